@@ -894,6 +894,14 @@ pub(crate) fn requests() -> Examples {
             "cordon",
             with_body("PUT /v1/nodes/2/cordon", json!({ "drains": true })),
         ),
+        ("names", head("GET /v1/cluster/names", "")),
+        (
+            "label-node",
+            with_body(
+                "POST /v1/nodes/2/labels",
+                json!({ "set": { "zone": "home" }, "unset": ["disk"] }),
+            ),
+        ),
         ("drain", head("GET /v1/nodes/2/drain?allows_cold=true", "")),
         (
             "vm_reach",

@@ -78,6 +78,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Client {
     transport: Transport,
     peers: Vec<PeerAddress>,
+    /// Members that the client has learned of after `peers` was set. Its copies share them.
+    later_members: Arc<Mutex<Vec<EndpointId>>>,
     /// Node that the client tries first: the one that it used last, unless that one is busy.
     preferred: Arc<Mutex<Option<EndpointId>>>,
     /// Time until which the first connection is tried again, because a node is known to run.
@@ -233,6 +235,7 @@ impl Client {
         Ok(Self {
             transport,
             peers,
+            later_members: Arc::default(),
             preferred: Arc::default(),
             dial_until: None,
             on_stale: None,

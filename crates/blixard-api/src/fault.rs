@@ -126,9 +126,9 @@ pub fn next_step_for(code: ErrorCode) -> Option<&'static str> {
         ErrorCode::LimitReached => "delete those that are no longer needed",
         ErrorCode::DoesNotFit => "`blixard vm explain NAME` shows what each node lacks",
         ErrorCode::NodeHasVms => {
-            "`blixard cluster drain NODE` or `blixard cluster leave --drain` moves them to other nodes"
+            "`blixard host drain HOST` or `blixard cluster leave --drain` moves them to other nodes"
         }
-        ErrorCode::Unavailable => "`blixard cluster status` shows which nodes answer",
+        ErrorCode::Unavailable => "`blixard host list` shows which hosts answer",
         ErrorCode::NoLeader => {
             "start more voters: `blixard cluster status --stale` shows the missing ones"
         }
@@ -309,9 +309,9 @@ mod tests {
             (
                 Rejection::VmProtected(name()),
                 ErrorCode::Protected,
-                "`blixard vm set web --protect=off` allows",
+                "`blixard vm set web --locked=off` allows",
             ),
-            (has_vms, ErrorCode::NodeHasVms, "`blixard cluster drain"),
+            (has_vms, ErrorCode::NodeHasVms, "`blixard host drain"),
             (
                 Rejection::Impossible(not_stopped.to_owned()),
                 ErrorCode::Conflict,

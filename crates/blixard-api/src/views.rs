@@ -165,6 +165,26 @@ pub struct NodeView {
     /// What its host can run; `null` for a witness, and until its first report.
     #[serde(default)]
     pub hypervisor: Option<HypervisorView>,
+    /// Keys of the labels that an admin has assigned. The other labels come from the node's configuration.
+    #[serde(default)]
+    pub assigned_labels: Vec<String>,
+}
+
+/// Name of a node.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NodeNameView {
+    /// Number of the node.
+    pub node: NodeId,
+    /// Its label `name`, or else the name of its host. Several nodes may have the same.
+    pub name: Option<String>,
+}
+
+impl NodeNameView {
+    /// Creates the view.
+    pub fn new(node: NodeId, name: Option<String>) -> Self {
+        Self { node, name }
+    }
 }
 
 /// What the host of a node can run.

@@ -19,7 +19,7 @@ use super::environment::{Environment, Group, LogId, SnapshotMeta, Vote};
 use super::machine::OpenRaft;
 
 /// Error of a node that has committed entries which the recovered cluster lacks.
-const DIVERGED: &str = "the cluster was recovered without changes that this node has: remove it with `blixard cluster remove` at another \
+const DIVERGED: &str = "the cluster was recovered without changes that this node has: remove it with `blixard host remove` at another \
                     node, then start it with an empty data directory to join again";
 
 #[derive(Clone)]

@@ -10,7 +10,7 @@ use super::files::{LOG_FILE, STATE_FILE};
 use super::log::check_journal;
 
 /// Advice for the case that one of the files is lost.
-const LOG_LOST: &str = "at another node, remove this one with `blixard cluster remove`, then start it with an empty data \
+const LOG_LOST: &str = "at another node, remove this one with `blixard host remove`, then start it with an empty data \
                         directory to join again. Do not restore an older copy: it lacks votes and entries that this node has \
                         acknowledged since then. Only a cluster with a single node can be restored from a copy";
 

@@ -275,6 +275,7 @@ impl State {
             }
             Change::DefineLan(lan) => self.define_lan(lan),
             Change::DeleteLan(name) => self.delete_lan(name),
+            Change::LabelNode(node, change) => self.label_node(*node, change),
             Change::SetSubnet(subnet) => self.set_subnet(*subnet),
             Change::ReportNetworks { node, networks } => {
                 check_reporter(by, *node)?;

@@ -224,6 +224,13 @@ impl State {
             })?;
             limits::node(node).map_err(|broken| format!("node {id}: {broken}"))?;
         }
+        for (id, labels) in &self.node_labels {
+            let own = self.nodes.get(id).map(|node| &node.labels);
+            ensure(
+                !labels.assigned.is_empty() && own == Some(&labels.merged()),
+                || format!("node {id} does not have its assigned labels"),
+            )?;
+        }
         Ok(())
     }
 

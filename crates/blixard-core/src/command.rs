@@ -444,6 +444,8 @@ pub enum Change {
     SetSubnet(crate::Subnet),
     /// Begins, advances or ends the operation with this id.
     Operation(crate::OperationId, crate::OperationChange),
+    /// Assigns labels to a node, or removes some.
+    LabelNode(NodeId, crate::LabelChange),
 }
 
 impl Change {

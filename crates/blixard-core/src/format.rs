@@ -141,6 +141,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.operations),
         decode: |state, json| from_json(json).map(|value| state.operations = value),
     },
+    Section {
+        name: "node_labels",
+        encode: |state| unless_default(&state.node_labels),
+        decode: |state, json| from_json(json).map(|value| state.node_labels = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

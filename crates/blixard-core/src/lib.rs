@@ -44,6 +44,7 @@ pub use cluster::document::{
 pub use cluster::handover::RoundTrips;
 pub use cluster::history::{Event, EventKind, History, Note, VmOrder};
 pub use cluster::hosts::RunHardware;
+pub use cluster::labels::{LabelChange, NodeLabels};
 pub use cluster::level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
 pub use cluster::log::{Generation, LogPosition, elections};
 pub use cluster::login::{LoginGeneration, LoginSecret, Logins};

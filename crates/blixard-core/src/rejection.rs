@@ -85,7 +85,7 @@ pub enum Rejection {
         limit: u64,
     },
     /// The client is the last admin, which can be neither revoked nor given a lesser role.
-    #[error("this is the only admin: make another client admin first with `blixard cluster grant`")]
+    #[error("this is the only admin: make another client admin first with `blixard client grant`")]
     LastAdmin,
     /// The client does not exist.
     #[error("no such client key")]
@@ -171,7 +171,7 @@ pub enum Rejection {
     #[error("{0}")]
     Impossible(String),
     /// The VM is protected against deletion.
-    #[error("VM {0} is protected: `blixard vm set {0} --protect=off` allows its deletion")]
+    #[error("VM {0} is locked: `blixard vm set {0} --locked=off` allows its deletion")]
     VmProtected(VmName),
     /// No target for backups has the name.
     #[error("there is no target named {0}: see `blixard backup target list`")]

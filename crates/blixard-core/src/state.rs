@@ -109,6 +109,9 @@ pub struct State {
     /// Operations, and their history.
     #[serde(skip)]
     pub operations: crate::Operations,
+    /// Sources of the labels of those nodes to which an admin has assigned some.
+    #[serde(skip)]
+    pub node_labels: BTreeMap<NodeId, crate::NodeLabels>,
     /// See [`State::build_index`]. No snapshot has it.
     #[serde(skip)]
     #[doc(hidden)]

@@ -153,7 +153,7 @@ impl Dashboard {
         let pages =
             blixard_ui::Dashboard::of_node(api, self.logins.clone(), self.address.port(), node)
                 .with_tools(self.tools);
-        tracing::info!(address = %self.address, "serving the dashboard; `blixard ui --node {node}` prints a link to it");
+        tracing::info!(address = %self.address, "serving the dashboard; `blixard ui --host {node}` prints a link to it");
         let serve = |stream: TcpStream, from| {
             // Without the option, keystrokes of a console are only slower.
             let _ = stream.set_nodelay(true);

@@ -108,7 +108,7 @@ impl Dashboard {
             logins,
             has_tls: true,
             port,
-            command: format!("blixard ui --node {node}"),
+            command: format!("blixard ui --host {node}"),
         });
         Self {
             cluster: Arc::new(Cluster::Local(api)),

@@ -13,6 +13,7 @@ use blixard_node::transport::Ticket;
 const OTHER_VARIABLES: &[&str] = &[
     "BLIXARD_CONFIG_DIR",
     "BLIXARD_CONTEXT",
+    "BLIXARD_HOST_NUMBERS",
     "BLIXARD_LOG",
     "BLIXARD_LOG_FORMAT",
     "BLIXARD_NODE_ADDR",

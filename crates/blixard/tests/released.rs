@@ -3,7 +3,8 @@
 //!
 //! Each release has a folder in `tests/released/` with what it has added. Each line of a file has a subject and the
 //! promises about it. A promise that begins with `required` names what callers must give; a later release must not
-//! require more. If a test fails, restore what is missing, for example as an alias.
+//! require more. If a test fails, restore what is missing, for example as an alias. The help need not show
+//! it: a command line that uses it proves it too.
 //!
 //! To record a release, make its folder, and write its new settings, exit codes and command lines there by hand. Then
 //! run `BLIXARD_RECORD=SOURCE cargo test -p blixard --test released`. SOURCE is the absolute path of the release's
@@ -252,14 +253,14 @@ fn help(env: &TestEnv, arguments: &[&str]) -> String {
         .stdout
 }
 
-/// Returns the entries of a section in a help text: the name in the first column, and all lines.
-fn entries<'a>(help: &'a str, section: &str) -> Vec<(&'a str, String)> {
-    let lines = help
-        .split_once(&format!("\n{section}:\n"))
-        .map_or("", |(_, section)| section)
-        .lines();
+/// Returns the entries of all sections in a help text: the name in the first column, and all lines.
+fn entries(help: &str) -> Vec<(&str, String)> {
+    let sections = help.split("\nExamples:\n").next().unwrap();
+    let lines = sections
+        .lines()
+        .skip_while(|line| !line.starts_with("Usage:"));
     let mut found: Vec<(&str, String)> = Vec::new();
-    for line in lines.take_while(|line| line.is_empty() || line.starts_with(' ')) {
+    for line in lines.filter(|line| line.is_empty() || line.starts_with(' ')) {
         let text = line.trim_start();
         let indent = line.len() - text.len();
         // Flags without a short form are indented further, by the width of one.
@@ -293,10 +294,10 @@ fn possible_values(help: &str) -> Vec<&str> {
 /// Adds the promises about a command, as `blixard vm list`, and about all commands below it.
 fn add_commands(env: &TestEnv, name: &str, found: &mut BTreeMap<String, Promises>) {
     let help = help(env, &name.split(' ').skip(1).collect::<Vec<_>>());
-    let usage = help
-        .split_once(&format!("Usage: {name}"))
-        .and_then(|(_, usage)| usage.lines().next())
-        .unwrap();
+    // An alias shows the usage of its command, whose name has as many words.
+    let usage = help.lines().find_map(|line| line.strip_prefix("Usage: "));
+    let usage = usage.unwrap().splitn(name.split(' ').count() + 1, ' ');
+    let usage = usage.skip(name.split(' ').count()).collect::<String>();
     // An optional part may have two words, as `[-- <COMMAND>...]`.
     let is_optional = |word: &&str| word.starts_with('[') || word.ends_with(']');
     let required: Vec<&str> = usage
@@ -307,10 +308,9 @@ fn add_commands(env: &TestEnv, name: &str, found: &mut BTreeMap<String, Promises
     if !required.is_empty() {
         promises.insert(format!("{REQUIRED}{}", required.join(" ")));
     }
-    for (argument, text) in entries(&help, "Arguments")
-        .into_iter()
-        .chain(entries(&help, "Options"))
-    {
+    let is_argument = |(name, _): &(&str, String)| name.starts_with(['-', '<', '[']);
+    let (arguments, verbs): (Vec<_>, Vec<_>) = entries(&help).into_iter().partition(is_argument);
+    for (argument, text) in arguments {
         let short = argument.split([',', ' ']).next().unwrap();
         promises.extend(
             possible_values(&text)
@@ -320,10 +320,7 @@ fn add_commands(env: &TestEnv, name: &str, found: &mut BTreeMap<String, Promises
         // An argument that may be repeated may also be given once.
         promises.extend([argument, argument.trim_end_matches("...")].map(str::to_owned));
     }
-    for (verb, text) in entries(&help, "Commands")
-        .into_iter()
-        .filter(|(verb, _)| *verb != "help")
-    {
+    for (verb, text) in verbs.into_iter().filter(|(verb, _)| *verb != "help") {
         let inner = format!("{name} {verb}");
         add_commands(env, &inner, found);
         // The help shows `[alias: ls]` or `[aliases: ls, l]`, possibly on two lines.
@@ -341,11 +338,82 @@ fn add_commands(env: &TestEnv, name: &str, found: &mut BTreeMap<String, Promises
     }
 }
 
+/// Placeholders of arguments that the help now calls by another word.
+const RENAMED_PLACEHOLDERS: [(&str, &str); 2] = [("<NODE>", "<HOST>"), ("[NODE]", "[HOST]")];
+
+/// Returns true if a command takes what a release has promised, although its help does not show that in these words.
+fn still_takes(env: &TestEnv, command: &str, promise: &str, shown: &Promises) -> bool {
+    let words = Vec::from_iter(command.split(' ').skip(1));
+    let run = |more: &[&str]| env.run(&[&words, more].concat());
+    if let Some(alias) = promise.strip_prefix("alias ") {
+        let by_alias = env.run(&[&words[..words.len() - 1], &[alias, "--help"]].concat());
+        return by_alias.code == 0 && by_alias.stdout == help(env, &words);
+    }
+    if !promise.starts_with('-') {
+        // An argument may have become optional.
+        let renamed = with_todays_placeholders(promise);
+        return shown.contains(&renamed)
+            || shown.contains(&renamed.replace('<', "[").replace('>', "]"));
+    }
+
+    let (flags, placeholder) = promise.split_once(" <").unwrap_or((promise, ""));
+    flags.split(", ").all(|flag| match flag.split_once("[=") {
+        Some((flag, _)) => {
+            run(&[flag, "--help"]).code == 0 && run(&[&format!("{flag}=off"), "--help"]).code == 0
+        }
+        None if placeholder.is_empty() => run(&[flag, "--help"]).code == 0,
+        None => run(&[flag]).stderr.contains("a value is required for"),
+    })
+}
+
+fn with_todays_placeholders(promise: &str) -> String {
+    let rename = |text: String, (old, new): &(&str, &str)| text.replace(old, new);
+    RENAMED_PLACEHOLDERS.iter().fold(promise.to_owned(), rename)
+}
+
 #[test]
 fn commands_and_flags_still_exist() {
+    let env = test_env();
     let mut today = BTreeMap::new();
-    add_commands(&test_env(), "blixard", &mut today);
+    add_commands(&env, "blixard", &mut today);
+
+    let releases = &RELEASES[..RELEASES.len() - usize::from(recorded_source().is_some())];
+    for (command, promises) in merged(read(releases, "commands.txt")) {
+        if !today.contains_key(&command) {
+            // This fails for a command that is gone, and not just hidden.
+            add_commands(&env, &command, &mut today);
+        }
+        let shown = today.get_mut(&command).unwrap();
+        for promise in promises.difference(&shown.clone()) {
+            let holds = match is_requirement(&promise) {
+                true => shown.remove(&with_todays_placeholders(promise)),
+                false => still_takes(&env, &command, promise, shown),
+            };
+            if holds {
+                shown.insert(promise.clone());
+            }
+        }
+    }
     check("commands.txt", today);
+}
+
+#[test]
+fn a_flag_that_is_gone_is_told_from_a_hidden_one() {
+    let env = test_env();
+    let takes = |command, promise| still_takes(&env, command, promise, &Promises::new());
+    assert!(takes("blixard vm stop", "--timeout <TIME>") && takes("blixard share", "--list"));
+    for gone in [
+        "--patience <TIME>",
+        "--force <TIME>",
+        "--timeout",
+        "-x, --force",
+        "--force[=<on|off>]",
+        "-o=xml",
+        "alias rm",
+        "<VM>",
+    ] {
+        assert!(!takes("blixard vm stop", gone), "{gone}");
+    }
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub(super) fn run(cluster: &mut Cluster, progress: &mut Progress, spared: u64) -
     cluster.ask(FIRST_NODE, &["vm", "set", VM, "--ha", "--unset", "node"])?;
     cluster.wait_for_protection(FIRST_NODE, 1)?;
     progress.step_done(&format!(
-        "vm {VM} wrote \"{DATA}\" to its disk on node {host}, and `vm set --ha` protected it"
+        "vm {VM} wrote \"{DATA}\" to its disk on node {host}, and got HA from `vm set --ha`"
     ));
     progress.show_output(&cluster.ask(FIRST_NODE, &["cluster", "what-if", "--lose", &node])?);
 

@@ -84,9 +84,9 @@ blixard vm restart db
 await_boot
 for node in 3 4 3 1; do move_to $node; done
 
-step "a protected guest has the time after a pause for its lease"
+step "a guest with HA has the time after a pause for its lease"
 blixard vm set db --ha
-soon prints '^ha  *protected' vm status db
+soon prints '^HA  *active' vm status db
 turn_clock_back
 others=$(cat node2.pid node3.pid node4.pid)
 kill -STOP $others

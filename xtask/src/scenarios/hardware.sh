@@ -110,7 +110,7 @@ blixard cluster uncordon 2
 blixard cluster cordon 1
 blixard backup restore secure
 blixard vm start secure
-blixard vm status secure | grep '^node  *2,'
+blixard vm show secure | grep '^state .* on node 2'
 has_secret
 blixard cluster uncordon 1
 blixard vm migrate secure --to 1

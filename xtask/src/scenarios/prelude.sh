@@ -30,6 +30,8 @@ explain_failure() {
 trap explain_failure EXIT
 
 export HOME="$PWD"
+# All nodes share the name of this machine.
+export BLIXARD_HOST_NUMBERS=1
 ip link set lo up
 # A node that runs as root has its settings and its data in these folders.
 mkdir settings lib

@@ -121,7 +121,7 @@ boot_a_microvm() {
     said ' ibpb '
     must_not grep -w svm output
     run blixard vm status small
-    said '^cpu in use .*-v[0-9] .*+ibpb'
+    said '^CPU in use .*-v[0-9] .*+ibpb'
     must grep -q '^vhost-' /proc/"$(qemu_of small)"/task/*/comm
 }
 

@@ -216,12 +216,7 @@ fn launch_of(vm: &Vm, definition: &VmDefinition, files: ImageFiles, is_cdrom: bo
         launch.disks.push(Disk::new(base, disk_bytes(definition)));
     }
 
-    let mut card = NetworkCard::new(
-        definition
-            .card()
-            .mac
-            .map_or_else(|| mac_address(id), |mac| mac.0),
-    );
+    let mut card = NetworkCard::new(main_mac(id, definition).0);
     card.publish = port_forwards(definition);
     card.model = definition.card().model;
     launch.network_cards.push(card);
@@ -296,11 +291,13 @@ fn seed_file(file: &ConfigFile) -> SeedFile {
     }
 }
 
-/// Returns a fixed hardware address for the vm: QEMU's prefix and three bytes of a hash of the vm's id.
-fn mac_address(id: VmId) -> [u8; 6] {
+/// Returns the hardware address of the card outside of LANs. The default is QEMU's prefix and three bytes of a hash of
+/// the VM's id.
+pub fn main_mac(id: VmId, definition: &VmDefinition) -> blixard_core::MacAddress {
     let hash = blake3::hash(&id.0);
     let [a, b, c, ..] = *hash.as_bytes();
-    [0x52, 0x54, 0x00, a, b, c]
+    let default = blixard_core::MacAddress([0x52, 0x54, 0x00, a, b, c]);
+    definition.card().mac.unwrap_or(default)
 }
 
 /// Returns the UUID that a VM's guest reads from SMBIOS: the VM's id, with the bits that mark a random UUID.

@@ -52,7 +52,7 @@ use blixard_consensus::Raft;
 use blixard_runtime::clock;
 use blixard_runtime::metrics::Metrics;
 pub use cache::{CachedImage, FreeSpaceError};
-pub use launch::{boot_mode_of, check as check_launch};
+pub use launch::{boot_mode_of, check as check_launch, main_mac};
 pub use observe::list_with_halts;
 use rounds::ROUND_WAIT_MIN;
 pub use verify::{Verification, VerifyState};

@@ -1,11 +1,11 @@
 //! Requests about the cluster and its nodes.
 
-use blixard_core::{FeatureLevel, NodeId, Settings};
+use blixard_core::{FeatureLevel, LabelChange, NodeId, Settings};
 use http::Method;
 
 use super::{Client, ClientError};
 use crate::fault::FaultKind;
-use crate::views::{ClusterView, LevelView, RemoveNode, TransferLeader};
+use crate::views::{ClusterView, LevelView, NodeNameView, RemoveNode, TransferLeader};
 
 impl Client {
     /// Returns the cluster: current as of this call, or with `stale` as the queried node last knew it.
@@ -77,6 +77,29 @@ impl Client {
         } else {
             Ok(())
         }
+    }
+
+    /// Returns the names of all nodes, as the queried node knows them. This needs no leader.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn node_names(&self) -> Result<Vec<NodeNameView>, ClientError> {
+        match self.get("/v1/cluster/names").await {
+            Err(error) if error.needs_upgrade() => {
+                let nodes = self.cluster_without_digest(true).await?.nodes.into_iter();
+                Ok(nodes.map(|it| NodeNameView::new(it.id, it.name)).collect())
+            }
+            names => names,
+        }
+    }
+
+    /// Assigns labels to a node, or removes some.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn label_node(&self, node: NodeId, change: &LabelChange) -> Result<(), ClientError> {
+        let path = format!("/v1/nodes/{node}/labels");
+        self.call(Method::POST, &path, Some(change)).await
     }
 
     /// Removes a node from the cluster.

@@ -43,7 +43,7 @@ async fn refresh(client: Client, every: Duration) {
     loop {
         tokio::time::sleep(every).await;
         // Without an answer, the client keeps the addresses that it knows.
-        let _ = client.learn_members().await;
+        let _ = client.update_members().await;
     }
 }
 
@@ -66,9 +66,35 @@ impl Client {
     pub async fn with_members(&self) -> Result<Self, ClientError> {
         let client = Self {
             peers: self.learn_members().await?,
+            later_members: Arc::default(),
             ..self.clone()
         };
         Ok(client.refreshed(REFRESH_EVERY))
+    }
+
+    /// Learns of the members that have joined, and of the addresses of all. Only for a client from
+    /// [`with_members`](Self::with_members), which also does this by itself once a minute.
+    ///
+    /// # Errors
+    /// When no node responds.
+    #[doc(hidden)]
+    pub async fn update_members(&self) -> Result<(), ClientError> {
+        let later = self.learn_members().await?.split_off(self.peers.len());
+        *self.later_members() = later.iter().map(|peer| peer.endpoint).collect();
+        Ok(())
+    }
+
+    fn later_members(&self) -> MutexGuard<'_, Vec<EndpointId>> {
+        self.later_members
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the keys of all nodes that the client may use, in the order in which it tries them.
+    fn candidates(&self) -> VecDeque<EndpointId> {
+        let mut keys: VecDeque<_> = self.peers.iter().map(|peer| peer.endpoint).collect();
+        keys.extend(self.later_members().iter());
+        keys
     }
 
     /// Learns the current addresses of the members. Returns the nodes that this client knows, and then the others.
@@ -169,8 +195,7 @@ impl Client {
     /// `NEXT_NODE_AFTER` without a connection.
     async fn dial_nodes(&self) -> Result<Connection, ClientError> {
         let before = *self.preferred();
-        let mut waiting: VecDeque<EndpointId> =
-            self.peers.iter().map(|peer| peer.endpoint).collect();
+        let mut waiting = self.candidates();
         if let Some(at) = waiting.iter().position(|peer| Some(*peer) == before) {
             waiting.swap(0, at);
         }
@@ -211,12 +236,11 @@ impl Client {
 
     /// Sends the next request to the node after the current one, which is busy or stops.
     pub(super) fn prefer_next(&self) {
+        let candidates = self.candidates();
         let mut preferred = self.preferred();
-        let at = preferred.and_then(|key| self.peers.iter().position(|peer| peer.endpoint == key));
-        let next = at
-            .and_then(|at| self.peers.get(at + 1))
-            .or(self.peers.first());
-        *preferred = next.map(|peer| peer.endpoint);
+        let at = preferred.and_then(|key| candidates.iter().position(|known| *known == key));
+        let next = at.and_then(|at| candidates.get(at + 1));
+        *preferred = next.or(candidates.front()).copied();
     }
 
     /// Sends a request, and retries while the node is busy: users may start many commands at the same time. The nodes
@@ -309,6 +333,7 @@ mod tests {
         Client {
             transport,
             peers,
+            later_members: Arc::default(),
             preferred: Arc::default(),
             dial_until: None,
             on_stale: None,
@@ -337,6 +362,7 @@ mod tests {
     /// Returns a cluster with one node.
     fn cluster(node: PeerAddress) -> ClusterView {
         let node = NodeView {
+            assigned_labels: Vec::new(),
             hypervisor: None,
             name: None,
             id: NodeId(2),

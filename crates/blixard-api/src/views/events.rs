@@ -1,6 +1,8 @@
 //! Events of the cluster.
 
-use blixard_core::{ImageName, NodeId, UnixMs, VmName};
+use blixard_core::{
+    AvailabilityEventKind, EventKind, ImageName, NodeId, StorageEventKind, UnixMs, VmName,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +25,42 @@ pub struct EventView {
     pub by: String,
     /// Description of the event in a sentence.
     pub text: String,
+    /// Details of an event of the kind `failed over`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<FailoverEventView>,
+}
+
+/// A failover that has happened.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FailoverEventView {
+    /// The lost node; `null` if a user asked for the failover.
+    pub from: Option<NodeId>,
+    /// Instant of the replica's point. Later writes are lost. It is `null` for a VM without disks.
+    pub point_at: Option<UnixMs>,
+}
+
+impl FailoverEventView {
+    /// Returns the details of an event, if it is a failover.
+    pub fn of(event: &EventKind) -> Option<Self> {
+        match event {
+            EventKind::Availability(event) => match event.what {
+                AvailabilityEventKind::Restarted { from, point_at } => Some(Self {
+                    from: Some(from),
+                    point_at,
+                }),
+                _ => None,
+            },
+            EventKind::Storage(event) => match event.what {
+                StorageEventKind::FailedOver(at) => Some(Self {
+                    from: None,
+                    point_at: Some(at),
+                }),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
 }
 
 /// Selects events.

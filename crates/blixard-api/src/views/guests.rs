@@ -85,6 +85,9 @@ pub struct VmOptionsView {
     /// Code of its `reason`, if that tells why it does not start.
     #[serde(default)]
     pub reason_code: Option<blixard_core::ErrorCode>,
+    /// Hardware address of its card outside of LANs; `null` from a node before release 0.4.0.
+    #[serde(default)]
+    pub mac: Option<String>,
 }
 
 /// Result of applying the changes of a vm to its running guest, which then has its ports and its disk size.

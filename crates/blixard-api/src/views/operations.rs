@@ -341,7 +341,7 @@ impl OperationProgress {
         if !left.is_empty() && left.iter().all(blixard_core::PlannedMove::is_blocked) {
             let staying = names(left.iter().collect());
             progress.obstacle = Some(format!(
-                "node {node} still has {staying}: see `blixard cluster drain {node} --dry-run`"
+                "node {node} still has {staying}: see `blixard host drain {node} --dry-run`"
             ));
         }
         progress

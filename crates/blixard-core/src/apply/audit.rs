@@ -254,6 +254,18 @@ impl State {
             Change::SetSubnet(subnet) => {
                 (AuditOperation::ChangeSettings, format!("subnet {subnet}"))
             }
+            Change::LabelNode(node, change) => {
+                let set = change
+                    .set
+                    .iter()
+                    .map(|(key, value)| format!("{key}={value}"));
+                let unset = change.unset.iter().map(|key| format!("-{key}"));
+                let labels = Vec::from_iter(set.chain(unset)).join(" ");
+                (
+                    AuditOperation::ChangeSettings,
+                    format!("label node={node} {labels}"),
+                )
+            }
             Change::CancelJobs(id) => (
                 AuditOperation::ChangeSettings,
                 format!("cancel jobs vm={}", vm(id)),

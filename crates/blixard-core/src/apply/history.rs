@@ -239,6 +239,7 @@ impl State {
             | Change::DefineLan(_)
             | Change::DeleteLan(_)
             | Change::SetSubnet(_)
+            | Change::LabelNode(..)
             | Change::ReportNetworks { .. }
             | Change::ConnectClient { .. }
             | Change::ReportHostName { .. }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use crate::limits::{self, NODES_MAX, RECOVERIES_MAX, REMOVED_MAX, check_limit, listed};
 use crate::{
-    Answer, DiskId, FeatureLevel, ImageId, LogPosition, Node, NodeId, Outcome, Power, Rejection,
-    SecretHash, State, TokenId, UnixMs, VmId,
+    Answer, DiskId, FeatureLevel, ImageId, LabelChange, LogPosition, Node, NodeId, NodeLabels,
+    Outcome, Power, Rejection, SecretHash, State, TokenId, UnixMs, VmId,
 };
 
 impl State {
@@ -88,6 +88,49 @@ impl State {
             joined_at: known.joined_at,
             ..node.clone()
         };
+        if let Some(labels) = self.node_labels.get_mut(&node.id) {
+            labels.configured.clone_from(&node.labels);
+            known.labels = labels.merged();
+        }
+        Ok(Answer::Done)
+    }
+
+    pub(super) fn label_node(&mut self, id: NodeId, change: &LabelChange) -> Outcome {
+        limits::labels(&change.set)?;
+        limits::at_most("labels", change.unset.len(), limits::LABELS_MAX)?;
+        let node = self.nodes.get_mut(&id).ok_or(Rejection::UnknownNode(id))?;
+        let mut labels = match self.node_labels.get(&id) {
+            Some(labels) => labels.clone(),
+            None => NodeLabels {
+                assigned: Default::default(),
+                configured: node.labels.clone(),
+            },
+        };
+
+        for key in &change.unset {
+            if labels.assigned.remove(key).is_none() && labels.configured.contains_key(key) {
+                return Err(Rejection::Impossible(format!(
+                    "the label {key} is in the configuration of node {id}: remove it there, and restart the node"
+                )));
+            }
+        }
+        labels.assigned.extend(change.set.clone());
+        let keys: BTreeSet<_> = labels
+            .assigned
+            .keys()
+            .chain(labels.configured.keys())
+            .collect();
+        // A node whose configuration has grown past the limit can still lose labels.
+        if !change.set.is_empty() {
+            limits::at_most("labels", keys.len(), limits::LABELS_MAX)?;
+        }
+
+        node.labels = labels.merged();
+        if labels.assigned.is_empty() {
+            self.node_labels.remove(&id);
+        } else {
+            self.node_labels.insert(id, labels);
+        }
         Ok(Answer::Done)
     }
 
@@ -112,6 +155,7 @@ impl State {
         self.removed.push_back(endpoint);
         self.remove_moves_of(id);
         self.host_names.remove(&id);
+        self.node_labels.remove(&id);
         self.remove_storage_of(id);
         self.detach_vms_of(id);
         self.remove_copies_of(id);

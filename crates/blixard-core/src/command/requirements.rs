@@ -50,6 +50,7 @@ impl Change {
             | Self::ReportRun { .. }
             | Self::Trash(_)
             | Self::SetSubnet(_)
+            | Self::LabelNode(..)
             | Self::Operation(..)
             | Self::RecordAccess { .. }
             | Self::AddJob {
@@ -135,6 +136,7 @@ impl Change {
             | Self::DefineLan(_)
             | Self::DeleteLan(_)
             | Self::SetSubnet(_)
+            | Self::LabelNode(..)
             | Self::Move(MoveChange::Cordon(_) | MoveChange::Drain(..) | MoveChange::Uncordon(_))
             | Self::RevokeClient(_) => Some(ClientRole::Admin),
             Self::AddImage(_)

@@ -229,8 +229,8 @@ impl fmt::Display for AvailabilityEvent {
         match &self.what {
             Fenced => write!(f, "node {node} is fenced: its lease has ended"),
             Unfenced => write!(f, "node {node} has its lease again"),
-            Protected => write!(f, "VM {vm} is protected against the loss of node {node}"),
-            Unprotected => write!(f, "VM {vm} is no longer protected"),
+            Protected => write!(f, "HA of VM {vm} is active on node {node}"),
+            Unprotected => write!(f, "HA of VM {vm} is no longer active"),
             Restarted {
                 from,
                 point_at: None,

@@ -135,7 +135,7 @@ impl State {
         }
         match self.awaited_volume(vm.id) {
             Some(volume) => Err(Rejection::Impossible(format!(
-                "volume {0} is not on the node of VM {1} yet: see `blixard volume status {0}`",
+                "volume {0} is not on the node of VM {1} yet: see `blixard volume show {0}`",
                 volume.definition.name, vm.name
             ))),
             None => Ok(()),

@@ -889,7 +889,7 @@ fn each_change_requires_its_role() {
             "AddTarget",
             "RemoveTarget",
         ],
-        &["DefineLan", "DeleteLan", "SetSubnet"],
+        &["DefineLan", "DeleteLan", "SetSubnet", "LabelNode"],
     ]
     .concat();
     let operator = [

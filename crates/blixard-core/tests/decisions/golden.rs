@@ -337,6 +337,7 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
         crate::backups::record_access(member),
         Change::SetSubnet("10.77.0.0/16".parse().unwrap()),
         crate::operations::restore(id, true),
+        crate::labels::change(member, &[("name", "attic")], &["zone"]),
     ];
     all.into_iter()
         .map(|change| (file_of(&change), change))
@@ -421,6 +422,7 @@ fn file_of(change: &Change) -> &'static str {
         Change::RecordAccess { .. } => "record_access",
         Change::SetSubnet(_) => "set_subnet",
         Change::Operation(..) => "operation",
+        Change::LabelNode(..) => "label_node",
     }
 }
 

@@ -23,6 +23,7 @@ mod golden;
 mod handover;
 mod history;
 mod hosts;
+mod labels;
 mod level;
 mod logins;
 mod lost_copies;

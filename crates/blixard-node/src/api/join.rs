@@ -138,7 +138,7 @@ pub enum JoinRefusal {
     },
     /// A voter has lost its log. It could contradict its earlier votes and acknowledgements.
     #[error(
-        "node {0} is a voter, and has restarted without its log: remove it with `blixard cluster remove` at another node, then \
+        "node {0} is a voter, and has restarted without its log: remove it with `blixard host remove` at another node, then \
          start it with an empty data directory to join again"
     )]
     LogLost(NodeId),

@@ -124,7 +124,7 @@ impl Availability {
             .as_ref()
             != Some(&reason)
         {
-            tracing::warn!(reason, "the protection of VMs is incomplete; retrying");
+            tracing::warn!(reason, "HA of some VMs is incomplete; retrying");
         }
     }
 

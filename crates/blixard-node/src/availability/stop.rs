@@ -39,7 +39,7 @@ impl Availability {
         if tasks::blocking(is_shutting_down).await.unwrap_or(false) {
             tracing::info!(
                 vms = vms.len(),
-                "the host shuts down; handing its protected VMs over"
+                "the host shuts down; handing its VMs with HA over"
             );
             let handover = async {
                 agent.stop_launches().await;
@@ -64,7 +64,7 @@ impl Availability {
         };
         if tokio::time::timeout(LEASE_TIMEOUT, granted).await.is_err() {
             tracing::warn!(
-                "the leader has granted no longer lease: protected guests pause until this node is back"
+                "the leader has granted no longer lease: guests with HA pause until this node is back"
             );
         }
     }

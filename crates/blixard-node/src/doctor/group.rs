@@ -65,7 +65,7 @@ impl Group {
                 Finding::warning(
                     "lag",
                     format!("the log of node {node} is {entries} entries behind"),
-                    format!("find the cause: `blixard doctor --node {node}`"),
+                    format!("find the cause: `blixard doctor --host {node}`"),
                 )
             });
         let mut behind: Vec<Finding> = behind.collect();

@@ -62,7 +62,7 @@ impl Peer {
                 return Finding::failure("peer", format!("{says}; its TCP port answers"), advice);
             }
             let advice = format!(
-                "check that it runs; if it is lost for good, fail its VMs over, and then remove it: `blixard cluster remove {node}`"
+                "check that it runs; if it is lost for good, fail its VMs over, and then remove it: `blixard host remove {node}`"
             );
             return if self.votes {
                 Finding::failure("peer", says, advice)

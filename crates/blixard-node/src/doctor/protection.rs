@@ -23,7 +23,7 @@ impl Protection {
             let ProtectionGap { reason, advice, .. } = gap.as_ref()?;
             Some(Finding::warning(
                 CHECK,
-                format!("VM {name} is not protected: {reason}"),
+                format!("HA of VM {name} is at risk: {reason}"),
                 advice,
             ))
         });

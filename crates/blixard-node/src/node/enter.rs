@@ -91,7 +91,7 @@ fn other_node(data: &DataDir, node: NodeId) -> StartError {
 fn other_cluster(data: &DataDir, own: ClusterId, asked: ClusterId) -> StartError {
     StartError::OtherOwner(format!(
         "the data directory {} belongs to cluster {own}, but this node is configured to join cluster {asked}: give \
-         an empty --data-dir, and if the old cluster has other nodes, remove this one there with `blixard cluster remove`",
+         an empty --data-dir, and if the old cluster has other nodes, remove this one there with `blixard host remove`",
         data.path().display()
     ))
 }

@@ -91,7 +91,9 @@ impl MembershipTask {
             return ControlFlow::Break(Ended::Failed(format!("consensus has stopped: {reason}")));
         }
 
-        match self.me.raft.read(|state| self.me.record_in(state).cloned()) {
+        let reported =
+            |state: &blixard_core::State| Some(state.reported_record(self.me.record_in(state)?));
+        match self.me.raft.read(reported) {
             Some(known) => {
                 self.was_member = true;
                 self.publish_bootstrap();

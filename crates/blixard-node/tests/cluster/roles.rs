@@ -185,6 +185,8 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("DELETE", "/v1/vms/{name}/move", Operator),
     ("POST", "/v1/vms/{name}/suspend", Operator),
     ("GET", "/v1/cluster/cordons", Viewer),
+    ("GET", "/v1/cluster/names", Viewer),
+    ("POST", "/v1/nodes/{node}/labels", Admin),
     ("PUT", "/v1/nodes/{node}/cordon", Admin),
     ("DELETE", "/v1/nodes/{node}/cordon", Admin),
     ("GET", "/v1/nodes/{node}/drain", Viewer),

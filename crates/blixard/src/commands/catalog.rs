@@ -13,8 +13,9 @@ use clap::Subcommand;
 use super::fetch::ticket_argument;
 use super::image::kind_word;
 use super::share::show_ticket;
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
+use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 use crate::support::progress::StatusLine;
 use crate::support::values::{self, Ttl};
@@ -28,11 +29,11 @@ pub(super) enum Verb {
     /// Publish images of this cluster, and print a ticket. Other clusters use it to follow the catalog.
     #[command(after_help = "Examples:
   blixard catalog publish debian appliance
-  blixard catalog publish debian --note 'with the updates of May' --expires 30d
+  blixard catalog publish debian --note 'with the updates of May' --ttl 30d
   blixard catalog publish                 print only a ticket
 
 A ticket also gives access to images that are published later. So while one is valid, another one is printed only with \
---expires, or without images. `blixard doc share catalog --list` shows the tickets, and `--stop` invalidates one.")]
+--ttl, or without images. `blixard doc share catalog --list` shows the tickets, and `--stop` invalidates one.")]
     Publish {
         /// The names of the images. Without any, only a ticket is printed.
         #[arg(value_name = "IMAGE")]
@@ -41,7 +42,7 @@ A ticket also gives access to images that are published later. So while one is v
         #[arg(long, value_name = "TEXT", requires = "images")]
         note: Option<String>,
         /// Limit the ticket's lifetime, as in 30m, 7d or 2030-05-01. Default: `unlimited`, until the ticket is stopped.
-        #[arg(long, value_name = "TIME", value_parser = values::ttl)]
+        #[arg(long = "ttl", alias = "expires", value_name = "TIME", value_parser = values::ttl)]
         expires: Option<Ttl>,
         #[command(flatten)]
         output: Output,
@@ -58,24 +59,27 @@ A ticket also gives access to images that are published later. So while one is v
     },
     /// Follow the catalog of another cluster, with its ticket.
     #[command(after_help = "Examples:
-  blixard catalog follow blixarddocaf3... --as upstream")]
+  blixard catalog follow blixarddocaf3... --name upstream")]
     Follow {
         /// The ticket from `blixard catalog publish`, or - to read it from standard input.
         #[arg(value_name = "TICKET")]
         ticket: String,
         /// Set the catalog's name in this cluster.
-        #[arg(long = "as", value_name = "NAME")]
+        #[arg(long, alias = "as", value_name = "NAME")]
         name: DocumentName,
         #[command(flatten)]
         output: Output,
     },
-    /// Stop following a catalog. Images pulled from it stay.
-    #[command(after_help = "Examples:
-  blixard catalog unfollow upstream")]
+    /// Stop following catalogs. Images pulled from them stay.
+    #[command(
+        visible_alias = "delete",
+        after_help = "Examples:
+  blixard catalog unfollow upstream"
+    )]
     Unfollow {
-        /// The catalog's name in this cluster.
-        #[arg(value_name = "NAME")]
-        name: DocumentName,
+        /// The catalogs' names in this cluster.
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<DocumentName>,
         #[command(flatten)]
         output: Output,
     },
@@ -83,6 +87,16 @@ A ticket also gives access to images that are published later. So while one is v
     #[command(after_help = "Examples:
   blixard catalog list")]
     List {
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Show the images of one catalog.
+    #[command(after_help = "Examples:
+  blixard catalog show upstream")]
+    Show {
+        /// The catalog's name in this cluster. Its own is named `catalog`.
+        #[arg(value_name = "NAME")]
+        name: DocumentName,
         #[command(flatten)]
         output: Output,
     },
@@ -157,17 +171,30 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             })
             .await
         }
-        Verb::Unfollow { name, output } => {
+        Verb::Unfollow { names, output } => {
             node.ask(async |client| {
-                client.leave_document(&name).await?;
-                let answer = serde_json::json!({ "left": name });
-                output.show(
-                    &answer,
-                    |_| format!("stopped following catalog {name}\n"),
-                    |_| vec![name.clone()],
-                )
+                let unfollow = async |name| {
+                    client.leave_document(&name).await?;
+                    output.show(
+                        &serde_json::json!({ "left": name }),
+                        |_| format!("stopped following catalog {name}\n"),
+                        |_| vec![&name],
+                    )
+                };
+                listing::for_each(names, unfollow).await
             })
             .await
+        }
+        Verb::Show { name, output } => {
+            let all = node
+                .ask(async |client| Ok(client.catalogs().await?))
+                .await?;
+            let Some(catalog) = all.iter().find(|catalog| catalog.name == name) else {
+                let failure = Failure::new(Exit::NotFound, format!("there is no catalog {name}"));
+                bail!(failure.next_step("see `blixard catalog list`"));
+            };
+            let one = std::slice::from_ref(catalog);
+            output.show(catalog, |_| text(one), |_| names(one))
         }
         Verb::List { output } => {
             node.ask(async |client| {
@@ -247,7 +274,7 @@ async fn publish(
     let end = show_ticket(output, &created, &created.ticket, created.share.id, ttl_ms)?;
     let id = created.share.id;
     output::note(&format!(
-        "the ticket lets other clusters pull published images {end}: `blixard catalog follow TICKET --as NAME`; its id is {id}"
+        "the ticket lets other clusters pull published images {end}: `blixard catalog follow TICKET --name NAME`; its id is {id}"
     ));
     Ok(())
 }

@@ -1,13 +1,14 @@
-//! `blixard cluster`: nodes, settings, join tokens and clients.
+//! `blixard cluster`: its quorum, its settings and its join tokens.
 
 use blixard_api::{Client, CreateToken, TokenView};
-use blixard_core::{EndpointId, NodeId, Settings, TokenId};
+use blixard_core::{NodeId, Settings, TokenId};
 use blixard_node::transport::Domain;
 use clap::{Args, Subcommand};
 
 use super::audit;
 use super::client;
 use super::dns;
+use super::host;
 use super::recover::{self, Recover};
 use super::status;
 use super::upgrade;
@@ -16,6 +17,8 @@ use super::voters;
 use super::what_if::WhatIf;
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
+use crate::support::hosts;
+use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 use crate::support::values::{self, Ttl, Uses};
 
@@ -23,12 +26,15 @@ use crate::support::values::{self, Ttl, Uses};
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
     /// Show the cluster: its leader, its quorum margin and its nodes.
-    #[command(after_help = "Examples:
+    #[command(
+        after_help = "Examples:
   blixard cluster status
   blixard cluster status --addr ./data1/node-1-registry.json
   blixard cluster status --stale        works without a leader
   blixard cluster status --all          show every node of a large cluster
-  blixard cluster status -o name        the numbers of the nodes")]
+  blixard cluster status -o name        the numbers of the nodes",
+        visible_alias = "show"
+    )]
     Status {
         /// Show the last state that the answering node knows, without asking the leader. Works without a leader.
         #[arg(long)]
@@ -39,7 +45,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Plan an upgrade: show the order of the nodes, what each restart interrupts, and what holds the feature level
+    /// Plan an upgrade. Shows the order of the hosts, what each restart interrupts, and what holds the feature level
     /// back. Changes nothing.
     #[command(after_help = "Examples:
   blixard cluster upgrade
@@ -61,42 +67,26 @@ Run it with the new version of Blixard. The plan leads to the newest version amo
   blixard cluster voters --count 5      survive the loss of two nodes
   blixard cluster voters -o name        the numbers of the voters
 
-Voters are spread over zones. A label sets the zone of a node: `blixard node --label zone=paris`.")]
+Voters are spread over zones. A label sets the zone of a host: `blixard host label attic zone=home`.")]
     Voters(Voters),
-    /// Show which VMs would restart where after the loss of a node or zone, and how much each would lose now.
+    /// Plan the loss of a host or zone. Shows which VMs would restart where, and how much each would lose now.
     #[command(after_help = "Examples:
-  blixard cluster what-if --lose 2
-  blixard cluster what-if --lose paris      all nodes with the label zone=paris
-  blixard cluster what-if --lose 2 -o name  the VMs that would stay down")]
+  blixard cluster what-if --lose attic
+  blixard cluster what-if --lose paris          all hosts with the label zone=paris
+  blixard cluster what-if --lose attic -o name  the VMs that would stay down")]
     WhatIf(WhatIf),
-    /// Move all VMs, volumes, replicas and last copies of images away from a node, and cordon it.
-    #[command(after_help = "Examples:
-  blixard cluster drain 3 --dry-run
-  blixard cluster drain 3               before its host goes down
-  blixard cluster drain 3 --cold        reboot the guests that cannot move live
-
-The cluster continues the drain after Ctrl-C, until `blixard cluster uncordon`.")]
-    Drain(super::drain::Drain),
-    /// Keep new VMs and replicas off a node. Those that it has stay.
-    #[command(after_help = "Examples:
-  blixard cluster cordon 3")]
-    Cordon(super::drain::OfNode),
-    /// Let a node get VMs again, and end its drain.
-    #[command(after_help = "Examples:
-  blixard cluster uncordon 3")]
-    Uncordon(super::drain::OfNode),
     /// Move VMs one by one, to restore their placement rules and to even out the load. No guest reboots.
     #[command(after_help = "Examples:
   blixard cluster rebalance --dry-run
   blixard cluster rebalance --pace 1m")]
     Rebalance(super::drain::Rebalance),
-    /// Transfer leadership to another voter, for example before the leader's host goes down.
+    /// Transfer leadership to another voter. Use it before the leader's host goes down.
     #[command(after_help = "Examples:
   blixard cluster transfer-leader           to the voter with the most recent log
-  blixard cluster transfer-leader 2")]
+  blixard cluster transfer-leader attic")]
     TransferLeader {
-        /// The number of the new leader. Default: the voter with the most recent log.
-        #[arg(value_name = "NODE", value_parser = values::node_id)]
+        /// The new leader. Default: the voter with the most recent log.
+        #[arg(value_name = "HOST", value_parser = hosts::parse)]
         to: Option<NodeId>,
         #[command(flatten)]
         output: Output,
@@ -110,23 +100,7 @@ The cluster continues the drain after Ctrl-C, until `blixard cluster uncordon`."
         /// Drain the node first.
         #[arg(long, conflicts_with = "force")]
         drain: bool,
-        /// Leave even if the node has vms or the last copy of an image. Both are lost.
-        #[arg(long)]
-        force: bool,
-        #[command(flatten)]
-        confirmation: Confirmation,
-        #[command(flatten)]
-        output: Output,
-    },
-    /// Remove a node from the cluster, whether it runs or not.
-    #[command(after_help = "Examples:
-  blixard cluster remove 3
-  blixard cluster remove 3 --force      its host is lost with all its data")]
-    Remove {
-        /// The number of the node.
-        #[arg(value_name = "NODE", value_parser = values::node_id)]
-        node: NodeId,
-        /// Remove the node even if it has vms or the last copy of an image. Both are lost.
+        /// Leave even if the node has VMs or the last copy of an image. Both are lost.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -139,7 +113,7 @@ The cluster continues the drain after Ctrl-C, until `blixard cluster uncordon`."
     #[command(after_help = "Examples:
   blixard cluster recover --dry-run            show the consequences, and change nothing
   blixard cluster recover                      show them, ask for confirmation, and recover
-  blixard cluster recover --lost 2,3 --yes
+  blixard cluster recover --lost attic,cloud --yes
 
 Recovery is refused while the voters that are not lost can still form a majority: start them again, which loses nothing. \
 Any remaining node can run the command.")]
@@ -161,30 +135,7 @@ Each voter has a record with its addresses. The records contain no secret. Publi
     /// Create, list and revoke tokens for nodes that join.
     #[command(subcommand)]
     Token(TokenVerb),
-    /// Give a client access to the cluster, or change its role.
-    #[command(after_help = "Examples:
-  blixard cluster grant $(sudo -u ada blixard client id) --role operator --name ada
-  blixard cluster grant $(ssh desk blixard client id) --role viewer")]
-    Grant(client::Grant),
-    /// Revoke all rights of a client. Its open connections end.
-    #[command(after_help = "Examples:
-  blixard cluster revoke 1f0c9d2e4b8a37d5a8e0b1c2d3e4f5061728394a5b6c7d8e9fa0b1c2d3e4f506")]
-    Revoke {
-        /// The id of the client's key, from `blixard cluster clients`.
-        #[arg(value_name = "CLIENT")]
-        client: EndpointId,
-        #[command(flatten)]
-        output: Output,
-    },
-    /// List the clients and their roles.
-    #[command(after_help = "Examples:
-  blixard cluster clients
-  blixard cluster clients -o json")]
-    Clients {
-        #[command(flatten)]
-        output: Output,
-    },
-    /// Replace the secret that signs logins to guests, for example after the removal of a node. Changes running guests
+    /// Replace the secret that signs logins to guests. Use it after the removal of a host. Changes running guests
     /// over ssh.
     #[command(after_help = "Examples:
   blixard cluster rotate-logins
@@ -196,6 +147,27 @@ Each voter has a record with its addresses. The records contain no secret. Publi
   blixard cluster log -n 1000 -o json
   blixard cluster log -f")]
     Log(audit::Log),
+    /// Earlier name of `blixard host drain`.
+    #[command(hide = true)]
+    Drain(super::drain::Drain),
+    /// Earlier name of `blixard host cordon`.
+    #[command(hide = true)]
+    Cordon(super::drain::OfNode),
+    /// Earlier name of `blixard host uncordon`.
+    #[command(hide = true)]
+    Uncordon(super::drain::OfNode),
+    /// Earlier name of `blixard host remove`.
+    #[command(hide = true, alias = "rm")]
+    Remove(host::Removal),
+    /// Earlier name of `blixard client grant`.
+    #[command(hide = true)]
+    Grant(client::Grant),
+    /// Earlier name of `blixard client revoke`.
+    #[command(hide = true)]
+    Revoke(client::Revocation),
+    /// Earlier name of `blixard client list`.
+    #[command(hide = true)]
+    Clients(Output),
 }
 
 /// Arguments of `blixard cluster set`.
@@ -245,13 +217,26 @@ pub(super) enum TokenVerb {
         #[command(flatten)]
         output: Output,
     },
-    /// Revoke a token: no more nodes can join with it. Nodes that have joined stay.
+    /// Show a token. Its ticket cannot be shown again.
     #[command(after_help = "Examples:
-  blixard cluster token revoke 6a1f0c9d2e4b8a37")]
-    Revoke {
+  blixard cluster token show 6a1f0c9d2e4b8a37")]
+    Show {
         /// The id of the token, from `blixard cluster token list`.
         #[arg(value_name = "ID")]
         id: TokenId,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Revoke tokens: no more hosts can join with them. Hosts that have joined stay.
+    #[command(
+        visible_alias = "delete",
+        after_help = "Examples:
+  blixard cluster token revoke 6a1f0c9d2e4b8a37"
+    )]
+    Revoke {
+        /// The ids of the tokens, from `blixard cluster token list`.
+        #[arg(value_name = "ID", required = true)]
+        ids: Vec<TokenId>,
         #[command(flatten)]
         output: Output,
     },
@@ -311,7 +296,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             output,
         } => {
             if force && confirmation.will_ask() {
-                ask_about_losses(client, client.own_node().await?, confirmation).await?;
+                host::ask_about_losses(client, client.own_node().await?, confirmation).await?;
             }
             if drain {
                 super::drain::drain(client, client.own_node().await?, false).await?;
@@ -324,32 +309,13 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 |_| vec![node],
             )
         }
-        Verb::Remove {
-            node,
-            force,
-            confirmation,
-            output,
-        } => {
-            if force && confirmation.will_ask() {
-                ask_about_losses(client, node, confirmation).await?;
-            }
-            client.remove_node(node, force).await?;
-            let answer = serde_json::json!({ "removed": node });
-            output.show(
-                &answer,
-                |_| format!("node {node} is removed from the cluster\n"),
-                |_| vec![node],
-            )
-        }
+        Verb::Remove(removal) => removal.run(client).await,
         Verb::Recover(recover) => recover::run(client, recover).await,
         Verb::DnsRecord { name, output } => dns::print_records(client, &name, output).await,
         Verb::Token(verb) => run_token(client, verb).await,
         Verb::Grant(grant) => client::grant(client, grant).await,
-        Verb::Revoke {
-            client: revoked,
-            output,
-        } => client::revoke(client, revoked, output).await,
-        Verb::Clients { output } => client::list(client, output).await,
+        Verb::Revoke(revocation) => revocation.run(client).await,
+        Verb::Clients(output) => client::list(client, output).await,
         Verb::RotateLogins(rotate) => rotation::run(client, &node, rotate).await,
         Verb::Log(log) => audit::run(client, log).await,
     })
@@ -386,22 +352,32 @@ async fn run_token(client: &Client, verb: TokenVerb) -> anyhow::Result<()> {
             ));
             Ok(())
         }
-        TokenVerb::List { output } => {
-            let ids = |tokens: &Vec<TokenView>| tokens.iter().map(|token| token.id).collect();
-            output.show(&client.tokens().await?, |tokens| tokens_text(tokens), ids)
+        TokenVerb::List { output } => TOKENS.list(&client.tokens().await?, output),
+        TokenVerb::Show { id, output } => {
+            TOKENS.show(&client.tokens().await?, &id.to_string(), output)
         }
-        TokenVerb::Revoke { id, output } => {
-            client.revoke_token(id).await?;
-            output.show(
-                &serde_json::json!({ "revoked": id }),
-                |_| format!("token {id} is revoked\n"),
-                |_| vec![id],
-            )
+        TokenVerb::Revoke { ids, output } => {
+            let revoke = async |id| {
+                client.revoke_token(id).await?;
+                output.show(
+                    &serde_json::json!({ "revoked": id }),
+                    |_| format!("token {id} is revoked\n"),
+                    |_| vec![id],
+                )
+            };
+            listing::for_each(ids, revoke).await
         }
     }
 }
 
-fn tokens_text(tokens: &[TokenView]) -> String {
+const TOKENS: listing::Kind<TokenView> = listing::Kind {
+    noun: "token",
+    list_command: "cluster token list",
+    name: |token| token.id.to_string(),
+    table: token_table,
+};
+
+fn token_table(tokens: &[TokenView]) -> Table {
     let mut table = Table::new(&["ID", "STATE", "USES LEFT", "EXPIRES IN", "AGE"]);
     for token in tokens {
         let expires = match token.expires_at {
@@ -422,26 +398,5 @@ fn tokens_text(tokens: &[TokenView]) -> String {
             &output::age(token.created_at),
         ]);
     }
-    table.render()
-}
-
-/// Names what the forced removal of a node gives up, and asks if that is anything.
-async fn ask_about_losses(
-    client: &Client,
-    node: NodeId,
-    confirmation: Confirmation,
-) -> anyhow::Result<()> {
-    let losses = match client.losses_of_removal(node).await {
-        Err(error) if error.needs_upgrade() => {
-            vec![format!("All that only node {node} has is lost.")]
-        }
-        losses => losses?,
-    };
-    if losses.is_empty() {
-        return Ok(());
-    }
-    for loss in &losses {
-        crate::support::output::note(&crate::support::output::clean(loss));
-    }
-    confirmation.ask(&format!("Remove node {node}?")).await
+    table
 }

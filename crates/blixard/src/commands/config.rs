@@ -95,7 +95,7 @@ pub(super) struct NodeSettings {
     /// Send traces to this collector, over OTLP with HTTP, as in http://127.0.0.1:4318. Default: no traces.
     #[arg(long, value_name = "URL")]
     otlp_endpoint: Option<String>,
-    /// Only vote: run no vms and store no images. A small host as a witness lets a cluster of two others survive the
+    /// Only vote: run no VMs and store no images. A small host as a witness lets a cluster of two others survive the
     /// loss of one host.
     #[arg(long)]
     witness: bool,

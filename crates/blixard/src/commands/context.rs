@@ -61,13 +61,14 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Remove a context. The cluster itself does not change.
+    /// Delete contexts. Their clusters do not change.
     #[command(after_help = "Examples:
-  blixard context remove lab")]
-    Remove {
-        /// The name of the context.
-        #[arg(value_name = "NAME")]
-        name: ContextName,
+  blixard context delete lab")]
+    #[command(alias = "remove")]
+    Delete {
+        /// The names of the contexts.
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<ContextName>,
         #[command(flatten)]
         output: Output,
     },
@@ -77,6 +78,9 @@ pub(super) enum Verb {
   blixard context show --context lab
   BLIXARD_CONTEXT=lab blixard context show -o json")]
     Show {
+        /// Show this context instead.
+        #[arg(value_name = "NAME")]
+        name: Option<ContextName>,
         #[command(flatten)]
         output: Output,
     },
@@ -95,7 +99,18 @@ pub(super) fn run(node: &NodeAddress, verb: Verb) -> anyhow::Result<()> {
     let file =
         || ContextFile::locate().context("no folder for contexts: set BLIXARD_CONFIG_DIR or HOME");
     match verb {
-        Verb::Show { output } => show(node.choose()?, output),
+        Verb::Show { name: None, output } => show(node.choose()?, output),
+        Verb::Show {
+            name: Some(name),
+            output,
+        } => {
+            let choice = Choice {
+                nodes: named(&file()?.read()?, &name)?.nodes.clone(),
+                context: Some(name),
+                origin: "argument".to_owned(),
+            };
+            show(choice, output)
+        }
         Verb::List { output } => {
             let Contexts { current, contexts } = file()?.read()?;
             let shown = contexts.into_iter().map(|(name, entry)| {
@@ -171,19 +186,23 @@ pub(super) fn run(node: &NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 name.iter().cloned().collect()
             })
         }
-        Verb::Remove { name, output } => {
+        Verb::Delete { names, output } => {
             file()?.change(|contexts| {
-                named(contexts, &name)?;
-                contexts.contexts.remove(&name);
-                contexts.current.take_if(|current| *current == name);
+                for name in &names {
+                    named(contexts, name)?;
+                    contexts.contexts.remove(name);
+                    contexts.current.take_if(|current| current == name);
+                }
                 Ok(())
             })?;
-            let answer = serde_json::json!({ "removed": name });
-            output.show(
-                &answer,
-                |_| format!("context {name} is removed\n"),
-                |_| vec![name.clone()],
-            )
+            names.iter().try_for_each(|name| {
+                let answer = serde_json::json!({ "removed": name });
+                output.show(
+                    &answer,
+                    |_| format!("context {name} is removed\n"),
+                    |_| vec![name],
+                )
+            })
         }
     }
 }

@@ -25,7 +25,7 @@ use crate::support::progress::NodeBar;
 /// Arguments of `blixard vm export-disk`.
 #[derive(Debug, Args)]
 pub(super) struct ExportDisk {
-    /// The name of the vm.
+    /// The name of the VM.
     #[arg(value_name = "NAME")]
     name: VmName,
     /// The qcow2 file to create.
@@ -88,7 +88,7 @@ pub(super) async fn run(client: &Client, args: ExportDisk) -> anyhow::Result<()>
         .iter()
         .map(|path| path.display().to_string())
         .collect();
-    let text = format!("vm {name}: wrote {}\n", output::clean(&names.join(" and ")));
+    let text = format!("VM {name}: wrote {}\n", output::clean(&names.join(" and ")));
     output.show(
         &serde_json::json!({ "files": names }),
         |_| text,
@@ -153,7 +153,7 @@ pub(super) async fn export(
     };
     let firmware = tokio::task::spawn_blocking(write)
         .await?
-        .with_context(|| format!("export the disk of vm {}", vm.name))?;
+        .with_context(|| format!("export the disk of VM {}", vm.name))?;
     file.persist_noclobber(path)
         .with_context(|| format!("create {}", path.display()))?;
     Ok(firmware)

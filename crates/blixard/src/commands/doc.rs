@@ -22,13 +22,14 @@ use super::share::show_ticket;
 use crate::failure::Failure;
 use crate::support::connect::NodeAddress;
 use crate::support::files;
-use crate::support::output::{self, Output, Table};
+use crate::support::listing;
+use crate::support::output::{self, Output, OutputOrFile, Table};
 use crate::support::values::{self, Ttl};
 
 /// Commands of `blixard doc`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Create a document, which all nodes store. The document `config` always exists.
+    /// Create a document, which all hosts store. The document `config` always exists.
     #[command(after_help = "Examples:
   blixard doc create web")]
     Create {
@@ -42,21 +43,21 @@ pub(super) enum Verb {
     /// document only.
     #[command(after_help = "Examples:
   blixard doc share config --read
-  blixard doc share web --write --expires 7d
+  blixard doc share web --write --ttl 7d
   blixard doc share config --list
   blixard doc share config --stop 6a1f0c9d2e4b8a37")]
     Share(Share),
-    /// Join a document of another cluster, with a ticket from `blixard doc share`. All nodes of this cluster store it
+    /// Join a document of another cluster, with a ticket from `blixard doc share`. All hosts of this cluster store it
     /// then.
     #[command(after_help = "Examples:
   blixard doc join blixarddocaf3...
-  blixard doc join blixarddocaf3... --as theirs")]
+  blixard doc join blixarddocaf3... --name theirs")]
     Join {
         /// The ticket, or - to read it from standard input, which hides it from lists of processes.
         #[arg(value_name = "TICKET")]
         ticket: String,
         /// Set the document's name in this cluster. Default: its name in the other cluster.
-        #[arg(long = "as", value_name = "NAME")]
+        #[arg(long, alias = "as", value_name = "NAME")]
         name: Option<DocumentName>,
         #[command(flatten)]
         output: Output,
@@ -78,15 +79,16 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// List the keys of a document, with the node and time of the last write of each.
+    /// Show the keys of a document, with the host and time of the last write of each.
     #[command(after_help = "Examples:
-  blixard doc ls config
-  blixard doc ls config --prefix web/
-  blixard doc ls config --all       the last write of each node to a key, deletions included")]
-    Ls {
+  blixard doc show config
+  blixard doc show config --prefix web/
+  blixard doc show config --all       the last write of each node to a key, deletions included")]
+    #[command(alias = "ls")]
+    Show {
         #[command(flatten)]
         keys: KeySelection,
-        /// Show the last write of each node to a key, deletions included, instead of only the current value.
+        /// Show the last write of each host to a key, deletions included, instead of only the current value.
         #[arg(long)]
         all: bool,
         #[command(flatten)]
@@ -95,13 +97,15 @@ pub(super) enum Verb {
     /// Print the value of a key, or write it to a file.
     #[command(after_help = "Examples:
   blixard doc get config app.conf
-  blixard doc get config app.conf -o /etc/app.conf")]
+  blixard doc get config app.conf /etc/app.conf")]
     Get {
         #[command(flatten)]
         key: KeyName,
-        /// Write the value to this file. Default, and for -: standard output.
-        #[arg(short = 'o', long = "output", value_name = "FILE", default_value = "-")]
-        file: PathBuf,
+        /// The file to write. Default, and for -: standard output.
+        #[arg(value_name = "FILE")]
+        file: Option<PathBuf>,
+        #[command(flatten)]
+        output: OutputOrFile,
     },
     /// Set the value of a key. Replaces the previous value.
     #[command(after_help = "Examples:
@@ -116,12 +120,16 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Delete a key, no matter which node wrote it.
+    /// Delete keys, no matter which host wrote them.
     #[command(after_help = "Examples:
   blixard doc delete config app.conf")]
     Delete {
-        #[command(flatten)]
-        key: KeyName,
+        /// The name of the document.
+        #[arg(value_name = "DOCUMENT")]
+        document: DocumentName,
+        /// The keys.
+        #[arg(value_name = "KEY", required = true)]
+        keys: Vec<DocumentKey>,
         #[command(flatten)]
         output: Output,
     },
@@ -164,7 +172,7 @@ pub(super) struct Share {
     #[arg(long)]
     write: bool,
     /// Limit the ticket's lifetime, as in 30m, 7d or 2030-05-01. `unlimited`: valid until it is stopped.
-    #[arg(long, value_name = "TIME", default_value = "unlimited", value_parser = values::ttl, conflicts_with_all = ["list", "stop"])]
+    #[arg(long = "ttl", alias = "expires", value_name = "TIME", default_value = "unlimited", value_parser = values::ttl, conflicts_with_all = ["list", "stop"])]
     expires: Ttl,
     /// List the tickets of the document.
     #[arg(long)]
@@ -260,11 +268,12 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 documents.iter().map(|one| one.name.clone()).collect()
             };
             node.ask(async |client| {
-                output.show(&client.documents().await?, |all| documents_text(all), names)
+                let all = listing::sorted(client.documents().await?, |it| it.name.as_str());
+                output.show(&all, |all| documents_text(all), names)
             })
             .await
         }
-        Verb::Ls { keys, all, output } => {
+        Verb::Show { keys, all, output } => {
             node.ask(async |client| {
                 let entries = client.entries(&keys.document, &keys.prefix, all).await?;
                 output.show(
@@ -278,9 +287,15 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Get {
             key: KeyName { document, key },
             file,
+            output,
         } => {
-            node.ask(async |client| write_value(&client.value(&document, &key).await?, &file))
-                .await
+            let (file, output) = output.with(file)?;
+            let file = file.unwrap_or_else(|| "-".into());
+            let value = node
+                .ask(async |client| Ok(client.value(&document, &key).await?))
+                .await?;
+            write_value(&value, &file)?;
+            output.show_written(&file, value.len() as u64)
         }
         Verb::Set {
             key: KeyName { document, key },
@@ -301,16 +316,20 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             .await
         }
         Verb::Delete {
-            key: KeyName { document, key },
+            document,
+            keys,
             output,
         } => {
             node.ask(async |client| {
-                let entry = client.delete_value(&document, &key).await?;
-                output.show(
-                    &entry,
-                    |_| format!("{key} in {document} is deleted\n"),
-                    key_of,
-                )
+                let delete = async |key| {
+                    let entry = client.delete_value(&document, &key).await?;
+                    output.show(
+                        &entry,
+                        |_| format!("{key} in {document} is deleted\n"),
+                        key_of,
+                    )
+                };
+                listing::for_each(keys, delete).await
             })
             .await
         }
@@ -422,7 +441,7 @@ fn write_value(value: &[u8], file: &Path) -> anyhow::Result<()> {
     };
     if io::stdout().is_terminal() && !std::str::from_utf8(value).is_ok_and(is_text) {
         bail!(Failure::usage(
-            "the value is not plain text: write it to a file with -o FILE, or redirect it"
+            "the value is not plain text: name a file for it, or redirect it"
         ));
     }
     output::print(value)

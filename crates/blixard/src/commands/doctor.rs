@@ -19,31 +19,31 @@ use futures::future::join_all;
 use super::config;
 use crate::failure::{Exit, Failure, exit_of};
 use crate::support::connect::NodeAddress;
+use crate::support::hosts;
 use crate::support::output::{self, Output};
-use crate::support::values;
 
 /// Arguments of `blixard doctor`.
 #[derive(Debug, Args)]
 pub(super) struct Doctor {
-    /// Check this node. Default: the node that answers the command.
-    #[arg(long, value_name = "N", value_parser = values::node_id, conflicts_with = "all")]
+    /// Check this host. Default: the host that answers the command.
+    #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse, conflicts_with = "all")]
     node: Option<NodeId>,
-    /// Check every node.
+    /// Check every host.
     #[arg(long)]
     all: bool,
     /// Prove this host with a tiny guest: boot it, take a snapshot, suspend and resume it, try the router, and remove it
-    /// all. It needs no node, and does not disturb one.
+    /// all. It needs no host, and does not disturb one.
     #[arg(long, conflicts_with_all = ["node", "all", "bundle"])]
     test: bool,
-    /// Write a tar archive for a bug report: the findings, the settings, the cluster, its nodes and the last events. It
+    /// Write a tar archive for a bug report: the findings, the settings, the cluster, its hosts and the last events. It
     /// contains names and addresses, but no keys, secrets, tickets or contents of documents.
     #[arg(long, value_name = "FILE")]
     bundle: Option<PathBuf>,
-    /// The data directory of this host's node. Used when no node answers and the configuration does not name the right
+    /// The data directory of this host's host. Used when no host answers and the configuration does not name the right
     /// one.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// The configuration file of this host's node. [default: /etc/blixard/blixard.toml, if it exists]
+    /// The configuration file of this host's host. [default: /etc/blixard/blixard.toml, if it exists]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]

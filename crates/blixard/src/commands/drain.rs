@@ -1,4 +1,4 @@
-//! `blixard cluster drain`, `cordon`, `uncordon` and `rebalance`: move the VMs of whole nodes.
+//! `blixard host drain`, `cordon` and `uncordon`, and `blixard cluster rebalance`: move the VMs of whole hosts.
 
 use std::time::Duration;
 
@@ -11,25 +11,26 @@ use super::operation::follow::{Followed, Follower};
 use super::operation::released::{self, ReleasedWork};
 use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
+use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
 use crate::support::values;
 
 /// Node of a command.
 #[derive(Debug, Args)]
 pub(super) struct OfNode {
-    /// The number of the node.
-    #[arg(value_name = "NODE", value_parser = values::node_id)]
-    node: NodeId,
+    /// The name of the host, or the number of its node.
+    #[arg(value_name = "HOST", value_parser = hosts::parse)]
+    pub(super) node: NodeId,
     #[command(flatten)]
-    output: Output,
+    pub(super) output: Output,
 }
 
-/// Arguments of `blixard cluster drain`.
+/// Arguments of `blixard host drain`.
 #[derive(Debug, Args)]
 pub(super) struct Drain {
     #[command(flatten)]
     of: OfNode,
-    /// Shut down the guests that cannot move live, and boot them on their new nodes.
+    /// Shut down the guests that cannot move live, and boot them on their new hosts.
     #[arg(long)]
     cold: bool,
     /// Show the plan. Change nothing.
@@ -63,7 +64,8 @@ impl OfNode {
         let node = self.node;
         client.cordon(node, &PutCordon::default()).await?;
         let text = format!(
-            "node {node} gets no more VMs and replicas, until `blixard cluster uncordon {node}`\n"
+            "node {node} gets no more VMs and replicas, until `blixard host uncordon {}`\n",
+            hosts::name(node)
         );
         self.output.show(
             &serde_json::json!({ "cordoned": node }),
@@ -95,7 +97,8 @@ impl Drain {
         };
         let empty = match view.is_draining {
             true => format!(
-                "node {node} is empty, and gets no VMs until `blixard cluster uncordon {node}`\n"
+                "node {node} is empty, and gets no VMs until `blixard host uncordon {}`\n",
+                hosts::name(node)
             ),
             false => format!("node {node} has nothing to move\n"),
         };
@@ -141,7 +144,8 @@ pub(super) async fn drain(
         let message = format!("node {node} still has {}", output::list(names(&view.moves)));
         let failure = Failure::new(Exit::WaitFailed, message).code(ErrorCode::Conflict);
         bail!(failure.next_step(format!(
-            "remove the reasons above, and run `blixard cluster drain {node}` again"
+            "remove the reasons above, and run `blixard host drain {}` again",
+            hosts::name(node)
         )));
     }
     if operation.failure.is_some() {
@@ -205,7 +209,7 @@ fn table(moves: &[PlannedMove]) -> String {
     for line in moves {
         let to = line.to.map_or(
             if line.is_blocked() { "stays" } else { "waits" }.to_owned(),
-            |to| to.to_string(),
+            hosts::name,
         );
         let reasons = line
             .reason
@@ -216,7 +220,7 @@ fn table(moves: &[PlannedMove]) -> String {
         table.row([
             &line.kind,
             &line.name,
-            &line.from,
+            &hosts::name(line.from),
             &to,
             &mode.unwrap_or_default(),
             &reasons.join(", but "),

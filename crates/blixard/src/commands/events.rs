@@ -9,8 +9,8 @@ use futures::{StreamExt, pin_mut};
 
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
+use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
-use crate::support::values;
 
 /// Time without an answer from any node after which the command gives up. A cluster that lost its leader elects another
 /// within seconds.
@@ -28,14 +28,14 @@ pub(super) struct Events {
     /// Also print new events as they happen, until Ctrl-C.
     #[arg(short, long)]
     follow: bool,
-    /// Show only events of this vm.
+    /// Show only events of this VM.
     #[arg(long, value_name = "NAME")]
     vm: Option<VmName>,
-    /// Show only events of this node, or those that happened on it.
-    #[arg(long, value_name = "N", value_parser = values::node_id)]
+    /// Show only events of this host, or those that happened on it.
+    #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
     node: Option<NodeId>,
     /// Show the last COUNT events. The cluster keeps about a thousand.
-    #[arg(short = 'n', long = "last", value_name = "COUNT", default_value_t = 50)]
+    #[arg(short = 'n', long = "last", value_name = "N", default_value_t = 50)]
     last: usize,
     #[command(flatten)]
     output: Output,
@@ -160,7 +160,7 @@ fn text(event: &EventView) -> String {
 fn line(event: &EventView) -> String {
     let time = time(event);
     let kind = output::clean(&event.kind);
-    let text = output::clean(&text(event));
+    let text = hosts::in_text(&output::clean(&text(event)));
     format!("{time:TIME_WIDTH$}  {kind:KIND_WIDTH$}  {text}\n")
 }
 
@@ -189,6 +189,7 @@ mod tests {
 
     fn event(by: &str, text: &str) -> EventView {
         EventView {
+            failover: None,
             number: 7,
             at: UnixMs(1_700_000_000_500),
             kind: "vm started".to_owned(),

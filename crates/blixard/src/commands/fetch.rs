@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::share::size;
 use crate::failure::{Exit, Failure};
-use crate::support::output;
+use crate::support::output::{self, OutputOrFile};
 use crate::support::progress::{ByteBar, Rate};
 
 /// Interval of progress lines without a terminal: short enough to show activity, long enough to keep the log readable.
@@ -31,20 +31,24 @@ pub(super) struct Fetch {
     ticket: String,
     /// Write to this path, file name included. Default: the shared name, in the current folder. Required when the
     /// shared name begins with a dot.
-    #[arg(short = 'o', long = "output", value_name = "PATH")]
-    target: Option<PathBuf>,
+    #[arg(value_name = "PATH")]
+    file: Option<PathBuf>,
     /// Replace an existing file, or an existing folder with all its content. A file never replaces a folder.
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    output: OutputOrFile,
 }
 
 /// Runs `blixard fetch`.
 pub(super) async fn run(fetch: Fetch) -> anyhow::Result<()> {
     let Fetch {
         ticket,
-        target,
+        file,
         force,
+        output,
     } = fetch;
+    let (target, output) = output.with(file)?;
     let ticket: ShareTicket = ticket_argument(&ticket)?;
     let progress = watch::Sender::default();
     let shown = show(progress.subscribe());
@@ -76,7 +80,9 @@ pub(super) async fn run(fetch: Fetch) -> anyhow::Result<()> {
         path.display(),
         size(bytes, files)
     );
-    output::print((output::clean(&text) + "\n").as_bytes())
+    let path = path.display().to_string();
+    let result = serde_json::json!({ "path": path, "files": files, "bytes": bytes, "received_bytes": received_bytes });
+    output.show(&result, |_| output::clean(&text) + "\n", |_| vec![&path])
 }
 
 /// Parses the ticket argument. Reads the ticket from standard input for `-`.
@@ -100,12 +106,12 @@ fn failure(error: FetchError) -> anyhow::Error {
         FetchError::Unreachable { .. } => Failure::new(Exit::Unreachable, &error)
             .next_step("run the same command again when the node is reachable: the transfer resumes where it stopped")
             .into(),
-        FetchError::Hidden(_) => Failure::new(Exit::Failure, &error).next_step("choose a name with -o PATH").into(),
+        FetchError::Hidden(_) => Failure::new(Exit::Failure, &error).next_step("give a PATH after the ticket").into(),
         FetchError::Staging(StagingError::Folder(_)) => {
-            Failure::new(Exit::Failure, &error).next_step("name the file in it, as with -o FOLDER/NAME").into()
+            Failure::new(Exit::Failure, &error).next_step("name the file in it, as in FOLDER/NAME").into()
         }
         FetchError::Staging(StagingError::Exists(_)) => Failure::new(Exit::Failure, &error)
-            .next_step("choose another path with -o PATH, or replace it and all its content with --force")
+            .next_step("give another PATH after the ticket, or replace it and all its content with --force")
             .into(),
         _ => error.into(),
     }

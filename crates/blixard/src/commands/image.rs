@@ -19,7 +19,9 @@ use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
 use crate::support::files::{self, Sink};
-use crate::support::output::{self, Output, Table};
+use crate::support::hosts;
+use crate::support::listing;
+use crate::support::output::{self, Output, OutputOrFile, Table};
 use crate::support::progress::ByteBar;
 use crate::support::values;
 pub(super) use import::{Purpose, import_entry, import_file, import_source, name_after, upload};
@@ -57,7 +59,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Show an image: its parts, the nodes that store it, and the vms that use it.
+    /// Show an image: its parts, the hosts that store it, and the VMs that use it.
     #[command(after_help = "Examples:
   blixard image show debian")]
     Show {
@@ -67,33 +69,33 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Fetch an image to a node in advance. The transfer has priority over redundant copies, but not over images that a
-    /// vm waits for.
+    /// Fetch an image to a host in advance. The transfer has priority over redundant copies, but not over images that a
+    /// VM waits for.
     #[command(after_help = "Examples:
-  blixard image fetch debian --node 3
-  blixard image fetch debian --node 3 --deadline 30m
+  blixard image fetch debian --host 3
+  blixard image fetch debian --host 3 --deadline 30m
   blixard transfer list                    show the progress")]
     Fetch {
         /// The name of the image.
         #[arg(value_name = "NAME")]
         name: ImageName,
-        /// The node that fetches it. Default: the node that answers the command.
-        #[arg(long, value_name = "N", value_parser = values::node_id)]
+        /// The host that fetches it. Default: the host that answers the command.
+        #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
         node: Option<NodeId>,
-        /// Cancel the fetch after this time, as in 90s, 30m or 2h. The time also counts while the node restarts.
-        #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+        /// Cancel the fetch after this time, as in 90s, 30m or 2h. The time also counts while the host restarts.
+        #[arg(long, value_name = "TIME", value_parser = values::duration)]
         deadline: Option<Duration>,
         #[command(flatten)]
         output: Output,
     },
-    /// Show the images on each node: their size, the limit (`cache.max`), the last use of each, and why it stays or
+    /// Show the images on each host: their size, the limit (`cache.max`), the last use of each, and why it stays or
     /// when it is evicted.
     #[command(after_help = "Examples:
   blixard image cache
-  blixard image cache --node 3 -o json")]
+  blixard image cache --host 3 -o json")]
     Cache {
-        /// Show only this node.
-        #[arg(long, value_name = "N", value_parser = values::node_id)]
+        /// Show only this host.
+        #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
         node: Option<NodeId>,
         #[command(flatten)]
         output: Output,
@@ -108,49 +110,49 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Pin an image on a node: it is never evicted. If the node has no copy, it fetches one.
+    /// Pin an image on a host: it is never evicted. If the host has no copy, it fetches one.
     #[command(after_help = "Examples:
-  blixard image pin debian --node 3")]
+  blixard image pin debian --host 3")]
     Pin(OnNode),
-    /// Unpin an image on a node. It is evicted when it is not needed there and space runs out.
+    /// Unpin an image on a host. It is evicted when it is not needed there and space runs out.
     #[command(after_help = "Examples:
-  blixard image unpin debian --node 3")]
+  blixard image unpin debian --host 3")]
     Unpin(OnNode),
-    /// Verify copies of an image: read them and compare the hashes. Damaged parts are fetched again from other nodes.
+    /// Verify copies of an image: read them and compare the hashes. Damaged parts are fetched again from other hosts.
     #[command(after_help = "Examples:
   blixard image verify debian                 verify every copy
-  blixard image verify debian --node 3
+  blixard image verify debian --host 3
 
 The exit code is 13 while a copy is damaged and no other node has the content.")]
     Verify {
         /// The name of the image.
         #[arg(value_name = "NAME")]
         name: ImageName,
-        /// Verify only the copy on this node.
-        #[arg(long, value_name = "N", value_parser = values::node_id)]
+        /// Verify only the copy on this host.
+        #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
         node: Option<NodeId>,
         #[command(flatten)]
         output: Output,
     },
-    /// Delete content that no image uses from a node at once, and print the freed size. Nodes also do this themselves,
+    /// Delete content that no image uses from a host at once, and print the freed size. Nodes also do this themselves,
     /// soon after an image is deleted or evicted.
     #[command(after_help = "Examples:
   blixard image gc
-  blixard image gc --node 3")]
+  blixard image gc --host 3")]
     Gc {
-        /// The node. Default: the node that answers the command.
-        #[arg(long, value_name = "N", value_parser = values::node_id)]
+        /// The host. Default: the host that answers the command.
+        #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
         node: Option<NodeId>,
         #[command(flatten)]
         output: Output,
     },
-    /// Delete an image. Fails while a vm uses it.
+    /// Delete images that no VM uses.
     #[command(after_help = "Examples:
   blixard image delete debian")]
     Delete {
-        /// The name of the image.
-        #[arg(value_name = "NAME")]
-        name: ImageName,
+        /// The names of the images.
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<ImageName>,
         #[command(flatten)]
         confirmation: Confirmation,
         #[command(flatten)]
@@ -158,9 +160,9 @@ The exit code is 13 while a copy is damaged and no other node has the content.")
     },
     /// Write a part of an image to a file.
     #[command(after_help = "Examples:
-  blixard image export debian -o debian.qcow2
-  blixard image export tiny --part kernel -o vmlinuz
-  blixard image export debian -o - | gzip > debian.gz")]
+  blixard image export debian debian.qcow2
+  blixard image export tiny --part kernel vmlinuz
+  blixard image export debian - | gzip > debian.gz")]
     Export {
         /// The name of the image.
         #[arg(value_name = "NAME")]
@@ -169,8 +171,10 @@ The exit code is 13 while a copy is damaged and no other node has the content.")
         #[arg(long, value_enum)]
         part: Option<PartName>,
         /// The file to write, or - for standard output.
-        #[arg(short = 'o', long = "output", value_name = "FILE")]
-        file: PathBuf,
+        #[arg(value_name = "FILE", required_unless_present = "format_or_file")]
+        file: Option<PathBuf>,
+        #[command(flatten)]
+        output: OutputOrFile,
         #[command(flatten)]
         confirmation: Confirmation,
     },
@@ -182,8 +186,8 @@ pub(super) struct OnNode {
     /// The name of the image.
     #[arg(value_name = "NAME")]
     name: ImageName,
-    /// The node. Default: the node that answers the command.
-    #[arg(long, value_name = "N", value_parser = values::node_id)]
+    /// The host. Default: the host that answers the command.
+    #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
     node: Option<NodeId>,
     #[command(flatten)]
     output: Output,
@@ -220,7 +224,9 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Search { word, output } => library::search(word.as_deref(), output).await,
         Verb::List { output } => {
             let names = |images: &Vec<ImageView>| images.iter().map(|image| image.name.clone()).collect();
-            node.ask(async |client| output.show(&client.images().await?, |images| images_text(images), names)).await
+            let images = node.ask(async |client| Ok(client.images().await?)).await?;
+            let images = listing::sorted(images, |image| image.name.as_str());
+            output.show(&images, |images| images_text(images), names)
         }
         Verb::Show { name, output } => {
             node.ask(async |client| output.show(&client.image(&name).await?, image_text, name_of)).await
@@ -249,31 +255,47 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Gc { node: target, output } => {
             node.ask(async |client| cache::collect(client, target, output).await).await
         }
-        Verb::Delete { name, confirmation, output } => {
-            node.ask(async |client| {
-                let question = format!("This erases image {name} on all nodes. A VM in the trash needs its image. Delete?");
-                confirmation.ask(&question).await?;
-                client.delete_image(&name).await?;
-                let answer = serde_json::json!({ "deleted": name });
-                output.show(&answer, |_| format!("image {name} is deleted\n"), |_| vec![name.clone()])
-            })
-            .await
+        Verb::Delete { names, confirmation, output } => {
+            node.ask(async |client| listing::for_each(&names, async |name| delete(client, name, confirmation, output).await).await).await
         }
-        Verb::Export { name, part, file, confirmation } => {
+        Verb::Export { name, part, file, output, confirmation } => {
+            let (file, output) = output.with(file)?;
+            let file = file.context("name the file to write")?;
             if !files::is_stdio(&file) && file.is_file() {
                 confirmation.ask(&format!("{} exists. Replace it?", file.display())).await?;
             }
-            node.ask(async |client| export(client, &name, part, &file).await).await
+            let bytes = node.ask(async |client| export(client, &name, part, &file).await).await?;
+            output.show_written(&file, bytes)
         }
     }
 }
 
+async fn delete(
+    client: &Client,
+    name: &ImageName,
+    confirmation: Confirmation,
+    output: Output,
+) -> anyhow::Result<()> {
+    let question = format!(
+        "This erases image {name} on all nodes. A VM in the trash needs its image. Delete?"
+    );
+    confirmation.ask(&question).await?;
+    client.delete_image(name).await?;
+    let answer = serde_json::json!({ "deleted": name });
+    output.show(
+        &answer,
+        |_| format!("image {name} is deleted\n"),
+        |_| vec![name],
+    )
+}
+
+/// Writes a part of an image to a file, and returns its size.
 async fn export(
     client: &Client,
     name: &ImageName,
     part: Option<PartName>,
     file: &Path,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<u64> {
     let image = client.image(name).await?;
     let parts = parts(&image.manifest);
     let words = || output::list(parts.iter().map(|(part, _)| part.word()));
@@ -297,7 +319,8 @@ async fn export(
             }
         },
     };
-    download_part(client, name, (part.word(), content), file).await
+    download_part(client, name, (part.word(), content), file).await?;
+    Ok(content.bytes)
 }
 
 /// Writes the part of an image that has this word to a file.
@@ -349,8 +372,8 @@ pub(super) fn kind_word(kind: ImageKind) -> &'static str {
 /// Returns the nodes that store an image, and marks those that are unreachable.
 fn holders(image: &ImageView) -> Vec<String> {
     let marked = |node: &NodeId| match image.unreachable.contains(node) {
-        true => format!("{node} (unreachable)"),
-        false => node.to_string(),
+        true => format!("{} (unreachable)", hosts::name(*node)),
+        false => hosts::name(*node),
     };
     image.holders.iter().map(marked).collect()
 }
@@ -369,8 +392,8 @@ fn images_text(images: &[ImageView]) -> String {
     for image in images {
         let used = match image.used_by.len() {
             0 => "-".to_owned(),
-            1 => "1 vm".to_owned(),
-            many => format!("{many} vms"),
+            1 => "1 VM".to_owned(),
+            many => format!("{many} VMs"),
         };
         table.row([
             &image.name,
@@ -378,7 +401,7 @@ fn images_text(images: &[ImageView]) -> String {
             &output::bytes(image.bytes),
             &image.id.short(),
             &output::list(holders(image)),
-            &output::list(&image.wanted),
+            &hosts::names(&image.wanted),
             &used,
             &output::age(image.added_at),
         ]);
@@ -389,10 +412,9 @@ fn images_text(images: &[ImageView]) -> String {
 fn image_text(image: &ImageView) -> String {
     let nodes = |nodes: &[String]| match nodes {
         [] => "none".to_owned(),
-        [node] => format!("node {node}"),
-        nodes => format!("nodes {}", output::list(nodes)),
+        nodes => output::list(nodes),
     };
-    let wanted: Vec<String> = image.wanted.iter().map(ToString::to_string).collect();
+    let wanted: Vec<String> = image.wanted.iter().copied().map(hosts::name).collect();
     let mut table = Table::of_pairs();
     table.row([&"name", &image.name]);
     table.row([&"id", &image.id]);

@@ -21,6 +21,8 @@ mod doctor;
 mod drain;
 mod events;
 mod fetch;
+mod help;
+mod host;
 mod image;
 mod inventory;
 mod level;
@@ -31,6 +33,7 @@ mod notify;
 mod operation;
 mod peer;
 mod recover;
+mod reference;
 mod relay;
 mod replicas;
 mod share;
@@ -47,14 +50,14 @@ mod voters;
 mod what_if;
 
 use std::ffi::OsString;
-use std::fmt::Write;
 use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::failure::{EXIT_CODES, Exit, Failure};
+use crate::failure::{Exit, Failure};
 use crate::support::connect::{self, NodeAddress};
+use crate::support::hosts::{self, UnknownHost};
 use crate::support::log;
 use crate::support::output::{self, Output};
 use crate::support::traces::Traces;
@@ -84,13 +87,13 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Create a vm from an image, and open a shell in it. Downloads the images of well-known distributions.
+    /// Create a VM from an image, and open a shell in it. Downloads the images of well-known distributions.
     #[command(after_help = "Examples:
   blixard run debian
   blixard run fedora --name build --memory 4G --disk 20G
   blixard run debian -- uname -a")]
     Run(Box<vm::run::Run>),
-    /// Run a node on this host until it receives a signal to stop.
+    /// Run the node of this host. The first one creates a cluster.
     #[command(after_help = "Examples:
   blixard node --bind 127.0.0.1:7001 --data-dir ./data1                             create a cluster
   blixard node --bind 127.0.0.1:7002 --data-dir ./data2 --peers 127.0.0.1:7001      join a cluster
@@ -103,41 +106,44 @@ enum Verb {
     /// Save names for clusters, and select the current one.
     #[command(subcommand)]
     Context(context::Verb),
-    /// Show and change the cluster: its nodes, settings, join tokens and clients.
+    /// Show the quorum, add hosts, change settings, and plan upgrades.
     #[command(subcommand)]
     Cluster(ClusterVerb),
-    /// Show your client key, which identifies you to clusters.
+    /// List, label, drain and remove hosts.
+    #[command(subcommand)]
+    Host(host::Verb),
+    /// Show your key, and give other keys access to the cluster.
     #[command(subcommand)]
     Client(client::Verb),
-    /// Import, list and export the images that vms boot from.
+    /// Import, list and export the images that VMs boot from.
     #[command(subcommand)]
     Image(image::Verb),
-    /// Publish images for other clusters, and pull images that they publish.
+    /// Publish images for other clusters, and pull theirs.
     #[command(subcommand)]
     Catalog(catalog::Verb),
-    /// Read and write documents: small values that every node stores. They work without a leader, too.
+    /// Read and write small values that every host stores. These documents work without a leader, too.
     #[command(subcommand)]
     Doc(doc::Verb),
     /// Share a file or a folder. Prints a ticket: each user who has it can fetch the content.
     #[command(after_help = "Examples:
   blixard share report.pdf                         share it for a day
-  blixard share ./photos --expires 7d --name trip
-  blixard share --list
-  blixard share --stop 6a1f0c9d2e4b8a37")]
+  blixard share ./photos --ttl 7d --name trip
+  blixard share list
+  blixard share delete 6a1f0c9d2e4b8a37")]
     Share(share::Share),
     /// Fetch a shared file or folder with its ticket. This needs no node and no cluster on this host.
     #[command(after_help = "Examples:
   blixard fetch TICKET                     write to the shared name
-  blixard fetch TICKET -o ./photos         run it again to resume the transfer
+  blixard fetch TICKET ./photos            run it again to resume the transfer
   pass show ticket | blixard fetch -")]
     Fetch(fetch::Fetch),
-    /// Show how nodes reach each other, and how well each served as a source of images.
+    /// Show how hosts reach each other. This includes how well each served as a source of images.
     #[command(subcommand)]
     Peer(peer::Verb),
-    /// Check the network connection of a node's host.
+    /// Manage the networks of guests, and check those of hosts.
     #[command(subcommand)]
     Net(net::Verb),
-    /// Diagnose a node: its host, network, peers, consensus and transfers. Prints each problem with advice.
+    /// Find problems of a host, with advice for each. It checks the host itself, its network, peers, consensus and transfers.
     #[command(after_help = "Examples:
   blixard doctor                             check the node that answers
   blixard doctor --all                       check every node
@@ -151,7 +157,7 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     /// Show transfers of images between nodes, and limit their rate.
     #[command(subcommand)]
     Transfer(transfer::Verb),
-    /// Run a relay for a cluster: it forwards packets between nodes that cannot reach each other directly.
+    /// Run a relay for hosts that cannot reach each other directly.
     ///
     /// Start at least one node with `--relay http://HOST:3340`, so that the nodes find the relay. The relay sees which
     /// nodes communicate, but cannot read their traffic. It asks the cluster which keys to serve. For this it uses your
@@ -161,29 +167,29 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
   blixard relay --addr TICKET --bind 0.0.0.0:443 --certificate chain.pem --key key.pem
   blixard relay --allow KEY --allow KEY                serve only these keys, without a cluster")]
     Relay(relay::RelayArgs),
-    /// Create, run and watch virtual machines.
+    /// Create, run, move and delete virtual machines.
     #[command(subcommand)]
     Vm(vm::Verb),
     /// Create disks for data that outlive VMs, and attach them.
     #[command(subcommand)]
     Volume(volume::Verb),
-    /// Bring back deleted VMs and volumes, replaced disks and dropped replicas.
+    /// Bring back deleted VMs, volumes and disks. The trash also has replaced disks and dropped replicas.
     #[command(subcommand)]
     Trash(trash::Verb),
-    /// Make, list, verify and restore backups of VMs, in an S3 bucket or a folder.
+    /// Make, verify and restore backups, in an S3 bucket or a folder.
     #[command(subcommand)]
     Backup(backup::Verb),
-    /// List, follow and cancel work that takes time: snapshots, backups, restores, moves and drains.
+    /// Follow and cancel work that takes time. That is snapshots, backups, restores, moves and drains.
     #[command(subcommand)]
     Operation(operation::Verb),
-    /// Create and change the VMs that a file describes, and import their images.
+    /// Create and change the VMs that a file describes. Imports their images.
     #[command(after_help = "Examples:
   blixard apply -f cluster.yaml --dry-run     show what would change, and when it would apply
   blixard apply -f cluster.yaml
   blixard apply -f cluster.yaml --prune       also delete what this file once made and no longer has
   blixard apply --schema > cluster.schema.json")]
     Apply(apply::Apply),
-    /// Print the definitions of VMs, and the images that they need, as a file for `blixard apply`.
+    /// Print VMs as a file for `blixard apply`. It includes the images that they need.
     #[command(after_help = "Examples:
   blixard export > cluster.yaml
   blixard export web db
@@ -194,29 +200,29 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
   blixard inventory > inventory.yaml
   ansible -i inventory.yaml label_team_shop -m ping")]
     Inventory(inventory::Inventory),
-    /// Print a configuration with which `ssh web.blixard`, scp, rsync and editors reach the guests.
+    /// Let ssh, scp, rsync and editors reach the guests. Prints a configuration for `ssh web.blixard`.
     #[command(after_help = "Examples:
   blixard ssh-config >> ~/.ssh/config")]
     SshConfig,
-    /// Show events of the cluster: changes of vms, images and nodes, and the client that caused each.
+    /// Show what has happened to VMs, images and hosts. Each event names the client that caused it.
     #[command(after_help = "Examples:
   blixard events                        the last 50 events
   blixard events -f                     the last 50, and new ones as they happen
   blixard events --vm web -n 1000       all stored events of a vm
-  blixard events -f --node 3 -o json    one JSON object per line")]
+  blixard events -f --host rack -o json   one JSON object per line")]
     Events(events::Events),
-    /// Show the logs of all nodes and their guests, merged by time. This works without a leader, too.
+    /// Show the logs of all hosts and guests, merged by time. This works without a leader, too.
     #[command(after_help = "Examples:
   blixard logs                                   the last hour
   blixard logs --since 2d --level warn
   blixard logs -f --vm web                       its console, and what the nodes log about it
-  blixard logs --node 3 --grep 'no space' -o json
+  blixard logs --host rack --grep 'no space' -o json
   blixard logs export ./logs --since 7d")]
     Logs(logs::Logs),
-    /// Send notifications about problems of the cluster by webhook, email or ntfy.
+    /// Send notifications about problems by webhook, email or ntfy.
     #[command(subcommand)]
     Notify(notify::Verb),
-    /// Show vms, nodes, transfers and events in a dashboard in this terminal. Start and stop vms, and open consoles.
+    /// Open a dashboard in this terminal. It shows VMs, hosts, transfers and events, starts and stops VMs, and opens consoles.
     #[command(after_help = "Examples:
   blixard top                           `?` lists the keys, `q` quits
   blixard top --context lab")]
@@ -225,13 +231,13 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     #[command(after_help = "Examples:
   blixard ui
   blixard ui --context lab
-  blixard ui --node 1                              a link to the dashboard that node 1 serves
+  blixard ui --host rack                           a link to the dashboard that this host serves
   blixard ui --listen 127.0.0.1:8420 --no-open     for `ssh -L 8420:127.0.0.1:8420` from another host")]
     Ui(ui::Ui),
     /// Offer the control API to other programs.
     #[command(subcommand)]
     Api(api::Verb),
-    /// Print a script that completes command lines of this program in a shell.
+    /// Print a script that completes command lines in a shell.
     #[command(after_help = "Examples:
   blixard completions bash > ~/.local/share/bash-completion/completions/blixard
   blixard completions zsh > ~/.zfunc/_blixard       a folder in fpath
@@ -240,16 +246,16 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     /// Print the version.
     #[command(after_help = "Examples:
   blixard version")]
-    Version,
+    Version(Output),
     /// Print the names that may follow an incomplete command line. Completion scripts run this.
     #[command(hide = true)]
     Names {
         /// The command line up to the cursor.
         line: String,
     },
-    /// Write manual pages. Packages already contain them.
+    /// Write the reference of the commands. Packages already contain it as manual pages.
     #[command(hide = true)]
-    Man(shell::ManArgs),
+    Man(reference::Arguments),
     /// Route the traffic of this host's guests. Nodes start routers themselves.
     #[command(hide = true, disable_help_flag = true)]
     Router {
@@ -280,12 +286,13 @@ impl Verb {
     fn ignores_node_address(&self) -> bool {
         match self {
             Self::Context(verb) => !matches!(verb, context::Verb::Show { .. }),
-            Self::Node(_) | Self::Config(_) | Self::Client(_) | Self::Fetch(_) => true,
+            Self::Client(verb) => matches!(verb, client::Verb::Id { .. }),
+            Self::Node(_) | Self::Config(_) | Self::Fetch(_) => true,
             Self::Completions(_)
             | Self::Man(_)
             | Self::Guard { .. }
             | Self::Router { .. }
-            | Self::Version
+            | Self::Version(_)
             | Self::Names { .. } => true,
             Self::Run(_)
             | Self::SshConfig
@@ -303,6 +310,7 @@ impl Verb {
             | Self::Peer(_)
             | Self::Transfer(_) => false,
             Self::Vm(_)
+            | Self::Host(_)
             | Self::Operation(_)
             | Self::Trash(_)
             | Self::Events(_)
@@ -314,95 +322,69 @@ impl Verb {
     }
 }
 
-const EXAMPLES: &str = "Examples:
-  blixard cluster status --addr 127.0.0.1:7001     ask the node at this address
-  blixard image import --name debian debian.qcow2  add an image
-  blixard vm create web --image debian             run a vm from it
-  blixard vm console web                           connect to its serial console";
-
-/// Text for the program's name alone.
-const FIRST_STEPS: &str = "Blixard turns Linux hosts in any location into one VM cluster.
-
-Usage: blixard <COMMAND>
-
-  blixard node --data-dir DIR      run a node on this host; the first one creates a cluster
-  blixard run debian               create a vm, and open a shell in it
-  blixard vm list                  list the vms
-  blixard vm ssh NAME              open a shell in a vm
-  blixard cluster token create     print a ticket with which another host joins
-
-`blixard --help` lists all commands.";
-
-/// Returns the text after the help of the whole program: examples and exit codes.
-fn closing_help() -> String {
-    let mut text = format!("{EXAMPLES}\n\nExit codes:\n");
-    for (exit, meaning) in EXIT_CODES {
-        writeln!(text, "  {:>3}  {meaning}", *exit as u8)
-            .expect("writing to a string does not fail");
-    }
-    text
-}
-
 /// Returns the definition of the command line, with all help texts.
 pub(crate) fn command() -> clap::Command {
-    with_short_names(Cli::command()).after_help(closing_help())
-}
-
-/// Short aliases that users know from other programs, each added to every command of that name.
-const SHORT_NAMES: &[(&str, &str)] = &[("list", "ls"), ("delete", "rm"), ("remove", "rm")];
-
-fn with_short_names(mut command: clap::Command) -> clap::Command {
-    let names: Vec<String> = command
-        .get_subcommands()
-        .map(|inner| inner.get_name().to_owned())
-        .collect();
-    for name in &names {
-        let short = SHORT_NAMES
-            .iter()
-            .find(|(long, short)| long == name && names.iter().all(|name| name != short));
-        command = command.mut_subcommand(name, |inner| {
-            let inner = with_short_names(inner);
-            match short {
-                Some((_, short)) => inner.visible_alias(short),
-                None => inner,
-            }
-        });
-    }
-    command
+    help::arrange(Cli::command())
 }
 
 /// Parses the command line. Ends the process when it only asks for help or is wrong.
 pub(crate) fn parse() -> Cli {
     if std::env::args_os().len() == 1 {
-        output::note(FIRST_STEPS);
+        output::note(help::FIRST_STEPS);
         std::process::exit(Exit::Usage as i32);
     }
-    let mut command = command();
-    let matches = command.try_get_matches_from_mut(std::env::args_os());
-    let matches = matches.unwrap_or_else(|error| {
-        exit_with(without_harmful_tips(with_other_groups(error, &command)))
-    });
-    let mut cli = Cli::from_arg_matches(&matches)
-        .unwrap_or_else(|error| exit_with(error.format(&mut command)));
-    let verbs = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
-    if let Some((_, arguments)) = verbs.clone().last() {
-        cli.output = Output::of(arguments);
+    try_parse().unwrap_or_else(|error| exit_with(error))
+}
+
+/// Parses the command line again if it has the name of a host, whose number only the cluster knows.
+fn with_host_numbers(cli: Cli) -> anyhow::Result<Cli> {
+    if !hosts::has_placeholder() {
+        return Ok(cli);
     }
+    block_on(cli.node.ask(async |client| Ok(hosts::load(client).await?)))?;
+    try_parse().map_err(|error| {
+        let cause = std::error::Error::source(&error).and_then(|it| it.downcast_ref());
+        let failure = match cause {
+            Some(missing @ UnknownHost::Missing { .. }) => Failure::new(Exit::NotFound, missing),
+            Some(ambiguous) => Failure::usage(ambiguous),
+            None => exit_with(error),
+        };
+        failure.next_step("see `blixard host list`").into()
+    })
+}
+
+/// Commands without a format that name hosts in their output.
+const PRINT_HOSTS: [&str; 3] = ["blixard run", "blixard export", "blixard net connect"];
+
+fn try_parse() -> Result<Cli, clap::Error> {
+    let mut words = Vec::from_iter(std::env::args_os());
+    share::keep_path_argument(&mut words);
+    let mut command = command();
+    let matches = command
+        .try_get_matches_from_mut(words)
+        .map_err(|error| without_harmful_tips(with_other_groups(error, &command)))?;
+    let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+
+    let verbs = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+    let output = verbs.clone().last().and_then(|(_, it)| Output::of(it));
+    cli.output = output.unwrap_or_default();
     cli.full_name = ["blixard"]
         .into_iter()
         .chain(verbs.map(|(verb, _)| verb))
         .collect::<Vec<_>>()
         .join(" ");
+    let is_for_people =
+        output.is_some_and(Output::is_table) || PRINT_HOSTS.contains(&cli.full_name.as_str());
+    cli.node.prints_hosts = is_for_people && hosts::are_shown();
+
     let names_a_node = [connect::ADDR, connect::CONTEXT]
         .iter()
         .any(|id| matches.value_source(id).is_some());
     if cli.verb.ignores_node_address() && names_a_node {
         let message = "this command does not use --addr and --context";
-        command
-            .error(clap::error::ErrorKind::ArgumentConflict, message)
-            .exit();
+        return Err(command.error(clap::error::ErrorKind::ArgumentConflict, message));
     }
-    cli
+    Ok(cli)
 }
 
 /// Runs the command. Returns success, or an exit code of the command's own, as guards and checks have.
@@ -412,7 +394,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         verb,
         full_name,
         ..
-    } = cli;
+    } = with_host_numbers(cli)?;
     let done = match verb {
         // The hypervisor dies with the thread that started it. So the guard runs on this thread, and starts no other.
         Verb::Guard { arguments } => return Ok(blixard_hypervisor::guard::run(arguments)),
@@ -424,14 +406,21 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Node(arguments) => block_on(node::run(arguments)),
         Verb::Relay(arguments) => block_on(relay::run(node, arguments)),
         Verb::Config(verb) => config::run(verb),
-        Verb::Client(verb) => client::run(verb),
+        Verb::Client(verb) => ask(&full_name, client::run(node, verb)),
+        Verb::Host(verb) => ask(&full_name, host::run(node, verb)),
         Verb::Context(verb) => context::run(&node, verb),
         Verb::Completions(args) => shell::completions(command(), &args),
-        Verb::Version => output::print(command().render_version().as_bytes()),
+        Verb::Version(output) => {
+            let version = env!("CARGO_PKG_VERSION");
+            let text = |_: &_| command().render_version();
+            output.show(&serde_json::json!({ "version": version }), text, |_| {
+                vec![version]
+            })
+        }
         Verb::Names { line } => block_on(shell::names(&line)),
         Verb::SshConfig => vm::ssh::config::print(&node),
         Verb::Run(run) => ask(&full_name, vm::run::run(node, *run)),
-        Verb::Man(args) => shell::man(command(), &args),
+        Verb::Man(args) => reference::write(command(), &args),
         Verb::Ui(ui) => ask(&full_name, ui::run(node, ui)),
         Verb::Api(verb) => ask(&full_name, api::run(node, verb)),
         Verb::Cluster(ClusterVerb::WithNode(verb)) => ask(&full_name, cluster::run(node, verb)),

@@ -13,22 +13,23 @@ use clap::Subcommand;
 use super::doctor;
 use super::peer::{milliseconds, path_name};
 use crate::support::connect::NodeAddress;
+use crate::support::hosts;
+use crate::support::listing;
 use crate::support::output::{self, Output, Table};
-use crate::support::values;
 pub(super) use lans::wait_for_bridge;
 
 /// Commands of `blixard net`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Check the network from a node: UDP, NAT, IPv6, packet size and relays.
+    /// Check the network from a host: UDP, NAT, IPv6, packet size and relays.
     #[command(after_help = "Examples:
   blixard net check
-  blixard net check --node 3            run the check on node 3
+  blixard net check --host 3            run the check on node 3
 
 Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for all commands.")]
     Check {
-        /// Run the check on this node. Default: the node that answers the command.
-        #[arg(long, value_name = "N", value_parser = values::node_id)]
+        /// Run the check on this host. Default: the host that answers the command.
+        #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
         node: Option<NodeId>,
         #[command(flatten)]
         output: Output,
@@ -67,17 +68,27 @@ Exit codes: 0 if it can connect, 1 if not; others as for all commands.")]
         #[command(flatten)]
         output: Output,
     },
-    /// List the LANs, with the nodes that have their bridges.
+    /// List the LANs, with the hosts that have their bridges.
     #[command(after_help = "Examples:
   blixard net list")]
     List(Output),
-    /// Delete a LAN that no VM uses. Its bridges stay.
+    /// Show a LAN and its VMs.
     #[command(after_help = "Examples:
-  blixard net delete lan")]
-    Delete {
+  blixard net show office")]
+    Show {
         /// The name of the LAN.
         #[arg(value_name = "NAME")]
         name: LanName,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Delete LANs that no VM uses. Their bridges stay.
+    #[command(after_help = "Examples:
+  blixard net delete lan")]
+    Delete {
+        /// The names of the LANs.
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<LanName>,
         #[command(flatten)]
         output: Output,
     },
@@ -99,12 +110,12 @@ Exit codes: 0 if it can connect, 1 if not; others as for all commands.")]
 
 Without sudo, use `blixard vm forward`.")]
     Connect,
-    /// Replace the guests' router on a node, as after an upgrade. Connections to and from the outside are reset.
+    /// Replace the guests' router on a host, as after an upgrade. Connections to and from the outside are reset.
     #[command(after_help = "Examples:
-  blixard net restart --node 3")]
+  blixard net restart --host 3")]
     Restart {
-        /// Replace it on this node. Default: the node that answers the command.
-        #[arg(long, value_name = "N", value_parser = values::node_id)]
+        /// Replace it on this host. Default: the host that answers the command.
+        #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
         node: Option<NodeId>,
         #[command(flatten)]
         output: Output,
@@ -173,18 +184,19 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<ExitCod
         }
         Verb::List(output) => {
             let views = node.ask(async |client| Ok(client.lans().await?)).await?;
-            lans::show(&views, output).map(|()| ExitCode::SUCCESS)
+            let views = listing::sorted(views, |view| view.name.as_str());
+            lans::LANS.list(&views, output).map(|()| ExitCode::SUCCESS)
         }
-        Verb::Delete { name, output } => {
-            node.ask(async |client| Ok(client.delete_lan(&name).await?))
-                .await?;
-            output.show(
-                &name,
-                |name| format!("network {name} is deleted\n"),
-                |name| vec![name.clone()],
-            )?;
-            Ok(ExitCode::SUCCESS)
+        Verb::Show { name, output } => {
+            let views = node.ask(async |client| Ok(client.lans().await?)).await?;
+            lans::LANS
+                .show(&views, name.as_str(), output)
+                .map(|()| ExitCode::SUCCESS)
         }
+        Verb::Delete { names, output } => node
+            .ask(async |client| lans::delete(client, &names, output).await)
+            .await
+            .map(|()| ExitCode::SUCCESS),
         Verb::Subnet { subnet, output } => {
             let view = node
                 .ask(async |client| match subnet {
@@ -274,7 +286,7 @@ async fn explain(
         };
         reach.reason = format!("{}, but {obstacle}", reach.reason);
         reach.is_allowed = false;
-        reach.advice = Some(format!("see `blixard doctor --node {node}`"));
+        reach.advice = Some(format!("see `blixard doctor --host {node}`"));
     }
     Ok(Explained { reach, path })
 }

@@ -191,7 +191,7 @@ fn next_steps(node: &Node, id: NodeId) -> String {
         .first()
         .map_or_else(String::new, |address| format!(" at {address}"));
     format!(
-        "Node {id} is ready{at}.\n  Get a shell in a new vm: blixard run debian\n  Add a host:              blixard cluster token create"
+        "Node {id} is ready{at}.\n  Get a shell in a new VM: blixard run debian\n  Add a host:              blixard cluster token create"
     )
 }
 

@@ -15,6 +15,7 @@ use serde_json::json;
 
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
+use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 
 /// Pause before the leader is asked again for the outcome of a test.
@@ -61,6 +62,16 @@ The URL for email is smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS.")]
         #[command(flatten)]
         output: Output,
     },
+    /// Show a recipient.
+    #[command(after_help = "Examples:
+  blixard notify show ntfy")]
+    Show {
+        /// The recipient.
+        #[arg(value_name = "NAME")]
+        name: RecipientName,
+        #[command(flatten)]
+        output: Output,
+    },
     /// Have the leader send a test message.
     #[command(after_help = "Examples:
   blixard notify test               to all recipients
@@ -72,13 +83,14 @@ The URL for email is smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS.")]
         #[command(flatten)]
         output: Output,
     },
-    /// Remove a recipient.
+    /// Delete recipients.
     #[command(after_help = "Examples:
-  blixard notify remove admins")]
-    Remove {
-        /// The recipient.
-        #[arg(value_name = "NAME")]
-        name: RecipientName,
+  blixard notify delete admins")]
+    #[command(alias = "remove")]
+    Delete {
+        /// The recipients.
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<RecipientName>,
         #[command(flatten)]
         output: Output,
     },
@@ -184,23 +196,26 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             output.show(&json!({ "added": name }), |_| text, |_| vec![&name])
         }
         Verb::List { output } => {
-            let names = |recipients: &Vec<RecipientView>| {
-                recipients.iter().map(|it| it.name.clone()).collect()
-            };
-            output.show(
-                &client.recipients().await?,
-                |recipients| table(recipients),
-                names,
-            )
+            let recipients = listing::sorted(client.recipients().await?, |it| it.name.as_str());
+            if recipients.is_empty() && output.is_table() {
+                return output::print(b"no recipients: add one with `blixard notify add`\n");
+            }
+            RECIPIENTS.list(&recipients, output)
+        }
+        Verb::Show { name, output } => {
+            RECIPIENTS.show(&client.recipients().await?, name.as_str(), output)
         }
         Verb::Test { name, output } => test(client, name, output).await,
-        Verb::Remove { name, output } => {
-            client.remove_recipient(&name).await?;
-            output.show(
-                &json!({ "removed": name }),
-                |_| format!("removed recipient {name}\n"),
-                |_| vec![&name],
-            )
+        Verb::Delete { names, output } => {
+            let delete = async |name| {
+                client.remove_recipient(&name).await?;
+                output.show(
+                    &json!({ "removed": name }),
+                    |_| format!("removed recipient {name}\n"),
+                    |_| vec![&name],
+                )
+            };
+            listing::for_each(names, delete).await
         }
     })
     .await
@@ -262,10 +277,14 @@ async fn test_one(client: &Client, name: &RecipientName) -> Result<(), ClientErr
     }
 }
 
-fn table(recipients: &[RecipientView]) -> String {
-    if recipients.is_empty() {
-        return "no recipients: add one with `blixard notify add`\n".to_owned();
-    }
+const RECIPIENTS: listing::Kind<RecipientView> = listing::Kind {
+    noun: "recipient",
+    list_command: "notify list",
+    name: |recipient| recipient.name.to_string(),
+    table,
+};
+
+fn table(recipients: &[RecipientView]) -> Table {
     let mut table = Table::new(&["NAME", "KIND", "ADDRESS", "TOPICS", "WAITING", "FAILURE"]);
     for RecipientView {
         name,
@@ -299,5 +318,5 @@ fn table(recipients: &[RecipientView]) -> String {
             &failure.as_deref().unwrap_or_default(),
         ]);
     }
-    table.render()
+    table
 }

@@ -7,17 +7,17 @@ use blixard_core::NodeId;
 use clap::Subcommand;
 
 use crate::support::connect::NodeAddress;
+use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
-use crate::support::values;
 
 /// Commands of `blixard peer`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// List the other nodes as seen from one node: path, latency, packet loss, the reason for a poor path, and the
+    /// List the other hosts as seen from one host: path, latency, packet loss, the reason for a poor path, and the
     /// quality as a source of images.
     #[command(after_help = "Examples:
   blixard peer list
-  blixard peer list --node 3                   as seen from node 3
+  blixard peer list --host 3                   as seen from node 3
   blixard peer list -o json                    with the total bytes in both directions
 
 PATH is lan, direct v6, direct v4, via the nodes that forward packets, relay, or none without a connection. LOSS, SENT and \
@@ -26,16 +26,16 @@ RECEIVED cover the last one to two minutes. REASON explains why no better path i
 SCORE begins at 100. Each failure as a source of images lowers it. Content that does not match its hash lowers it to almost 0. \
 Below 50, a node is a source only of content that no other node has. Half of the lost score returns every ten minutes.")]
     List {
-        /// Show the peers of this node. Default: the node that answers the command.
-        #[arg(long, value_name = "N", value_parser = values::node_id)]
+        /// Show the peers of this host. Default: the host that answers the command.
+        #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
         node: Option<NodeId>,
         #[command(flatten)]
         output: Output,
     },
-    /// Ping a node repeatedly, over the connection that all requests to it use, and print the round-trip times.
+    /// Ping a host repeatedly, over the connection that all requests to it use, and print the round-trip times.
     #[command(after_help = "Examples:
   blixard peer ping 3
-  blixard peer ping 3 --node 2 -n 20        from node 2, twenty times")]
+  blixard peer ping 3 --host 2 -n 20        from node 2, twenty times")]
     Ping {
         #[command(flatten)]
         route: reach::Route,
@@ -45,17 +45,18 @@ Below 50, a node is a source only of content that no other node has. Half of the
         #[command(flatten)]
         output: Output,
     },
-    /// Show all paths to a node, the one in use, and why no better path is in use.
+    /// Show all paths to a host, the one in use, and why no better path is in use.
     #[command(after_help = "Examples:
-  blixard peer path 3
-  blixard peer path 3 --node 2              from node 2")]
-    Path {
+  blixard peer show 3
+  blixard peer show 3 --host 2              from node 2")]
+    #[command(alias = "path")]
+    Show {
         #[command(flatten)]
         route: reach::Route,
         #[command(flatten)]
         output: Output,
     },
-    /// Show the hops to a node: the relay or the other nodes that forward packets, if there are any.
+    /// Show the hops to a host: the relay or the other hosts that forward packets, if there are any.
     #[command(after_help = "Examples:
   blixard peer trace 3")]
     Trace {
@@ -87,7 +88,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             node.ask(async |client| reach::ping(client, &route, count, output).await)
                 .await
         }
-        Verb::Path { route, output } => {
+        Verb::Show { route, output } => {
             let view = node.ask(async |client| route.paths(client).await).await?;
             output.show(&view, reach::paths, |view| {
                 view.paths.iter().map(|path| path.address.clone()).collect()
@@ -104,7 +105,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
 
 fn text(peers: &[PeerView]) -> String {
     let mut table = Table::new(&[
-        "NODE",
+        "HOST",
         "SITE",
         "PATH",
         "SINCE",
@@ -143,7 +144,7 @@ fn text(peers: &[PeerView]) -> String {
             .map(String::as_str)
             .collect();
         table.row([
-            &peer.node,
+            &hosts::name(peer.node),
             &site,
             &path(peer),
             &since,

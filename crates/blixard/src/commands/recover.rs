@@ -9,8 +9,8 @@ use blixard_core::NodeId;
 use clap::Args;
 
 use crate::failure::{Exit, Failure};
+use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
-use crate::support::values;
 
 /// Time limit for the remaining node to become leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 #[derive(Debug, Args)]
 pub(super) struct Recover {
     /// The nodes that are destroyed or switched off for good. Default: all nodes that do not answer.
-    #[arg(long, value_name = "NODES", value_delimiter = ',', value_parser = values::node_id)]
+    #[arg(long, value_name = "HOSTS", value_delimiter = ',', value_parser = hosts::parse)]
     lost: Option<Vec<NodeId>>,
     /// Skip the confirmation. Requires --lost.
     #[arg(long, requires = "lost", conflicts_with = "dry_run")]
@@ -157,7 +157,7 @@ fn text(plan: &RecoveryView) -> String {
     for lost in &plan.lost {
         let vms = match lost.vms.as_slice() {
             [] => "it had no vms".to_owned(),
-            vms => format!("the disks of these vms are lost: {}", output::list(vms)),
+            vms => format!("the disks of these VMs are lost: {}", output::list(vms)),
         };
         facts.row([&"removes", &format!("node {}: {vms}", lost.id)]);
     }

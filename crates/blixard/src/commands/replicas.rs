@@ -5,13 +5,14 @@ use blixard_core::{GroupName, NodeId};
 use clap::Args;
 
 use crate::support::confirmation::Confirmation;
+use crate::support::hosts;
 use crate::support::output::{self, Table};
 
 /// Arguments of a failover.
 #[derive(Debug, Clone, Copy, Args)]
 pub(super) struct FailoverArgs {
-    /// Use the replica of this node. Default: the newest one whose node has room.
-    #[arg(long, value_name = "NODE")]
+    /// Use the replica of this host. Default: the newest one whose host has room.
+    #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
     to: Option<NodeId>,
     #[command(flatten)]
     confirmation: Confirmation,
@@ -30,7 +31,7 @@ impl FailoverArgs {
 
         let host = match plan.from.filter(|_| !plan.from_answers && !plan.is_fenced) {
             Some(node) if of.vm().is_some() => {
-                format!(" If the host of node {node} is still on, {of} runs twice.")
+                format!(" If node {node} is still on, {of} runs twice.")
             }
             _ => String::new(),
         };

@@ -1,5 +1,6 @@
 //! `blixard share`: shares files and folders by ticket.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
@@ -7,37 +8,110 @@ use blixard_api::{Client, CreateShare, NodeSharesView, ShareState};
 use blixard_core::{Part, ShareId};
 use blixard_node::shares::{PackError, Packed};
 use bytes::Bytes;
-use clap::Args;
+use clap::{Args, Subcommand};
 use futures::StreamExt;
 use serde::Serialize;
 
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
 use crate::support::files::ReadFailure;
+use crate::support::hosts;
+use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 use crate::support::progress::ByteBar;
 use crate::support::values::{self, Ttl};
 
 /// Arguments of `blixard share`.
 #[derive(Debug, Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    disable_help_subcommand = true
+)]
 pub(super) struct Share {
-    /// The file or folder to share. It is copied to the node, so you can change or remove it afterwards.
+    /// The file or folder to share. It is copied to the host, so you can change or remove it afterwards.
     #[arg(value_name = "PATH", required_unless_present_any = ["list", "stop"], conflicts_with_all = ["list", "stop"])]
     path: Option<PathBuf>,
     /// Stop sharing after this time, as in 30m, 7d or 2030-05-01. `unlimited`: share until it is stopped.
-    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = values::ttl, conflicts_with_all = ["list", "stop"])]
+    #[arg(long = "ttl", alias = "expires", value_name = "TIME", default_value = "24h", value_parser = values::ttl, conflicts_with_all = ["list", "stop"])]
     expires: Ttl,
     /// Set the name that `blixard fetch` gives the copy. Default: the file's own name.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["list", "stop"])]
     name: Option<String>,
-    /// List the shares of each node.
-    #[arg(long, conflicts_with = "stop")]
+    /// Earlier form of `blixard share list`.
+    #[arg(long, hide = true, conflicts_with = "stop")]
     list: bool,
-    /// Stop sharing, by the id that `--list` shows. Running fetches end, and the space is freed.
-    #[arg(long, value_name = "ID")]
+    /// Earlier form of `blixard share delete`.
+    #[arg(long, hide = true, value_name = "ID")]
     stop: Option<ShareId>,
     #[command(flatten)]
     output: Output,
+    #[command(subcommand)]
+    verb: Option<Verb>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// List the shares of each host.
+    #[command(after_help = "Examples:
+  blixard share list")]
+    List(Output),
+    /// Show a share. Its ticket cannot be shown again.
+    #[command(after_help = "Examples:
+  blixard share show 6a1f0c9d2e4b8a37")]
+    Show {
+        /// The id of the share.
+        #[arg(value_name = "ID")]
+        id: ShareId,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Stop sharing. Running fetches end, and the space is freed.
+    #[command(after_help = "Examples:
+  blixard share delete 6a1f0c9d2e4b8a37")]
+    Delete {
+        /// The ids of the shares.
+        #[arg(value_name = "ID", required = true)]
+        ids: Vec<ShareId>,
+        #[command(flatten)]
+        output: Output,
+    },
+}
+
+/// Keeps the released meaning of `blixard share list` in a folder that has a file of this name.
+pub(super) fn keep_path_argument(words: &mut [OsString]) {
+    if let [_, group, word, ..] = words
+        && group == "share"
+        && ["list", "ls", "show", "delete", "rm"]
+            .iter()
+            .any(|verb| word == verb)
+        && Path::new(word).symlink_metadata().is_ok()
+    {
+        *word = Path::new(".").join(&word).into();
+    }
+}
+
+impl Verb {
+    async fn run(self, client: &Client) -> anyhow::Result<()> {
+        let ids = |views: &Vec<NodeSharesView>| {
+            let shares = views.iter().flat_map(|view| &view.shares);
+            shares.map(|share| share.id).collect()
+        };
+        match self {
+            Self::List(output) => {
+                output.show(&client.shares().await?, |views| table(views).render(), ids)
+            }
+            Self::Show { id, output } => {
+                let view = find(client, id).await?;
+                let text =
+                    |view: &NodeSharesView| table(std::slice::from_ref(view)).render_as_pairs();
+                output.show(&view, text, |_| vec![id])
+            }
+            Self::Delete { ids, output } => {
+                listing::for_each(ids, async |id| stop_share(client, id, output).await).await
+            }
+        }
+    }
 }
 
 /// Runs `blixard share`.
@@ -49,23 +123,18 @@ pub(super) async fn run(node: NodeAddress, share: Share) -> anyhow::Result<()> {
         list,
         stop,
         output,
+        verb,
     } = share;
-    if list {
-        let ids = |views: &Vec<NodeSharesView>| {
-            views
-                .iter()
-                .flat_map(|view| &view.shares)
-                .map(|share| share.id)
-                .collect::<Vec<_>>()
-        };
-        return node
-            .ask(async |client| output.show(&client.shares().await?, |views| text(views), ids))
-            .await;
-    }
-    if let Some(id) = stop {
-        return node
-            .ask(async |client| stop_share(client, id, output).await)
-            .await;
+    let verb = match stop {
+        Some(id) => Some(Verb::Delete {
+            ids: vec![id],
+            output,
+        }),
+        None if list => Some(Verb::List(output)),
+        None => verb,
+    };
+    if let Some(verb) = verb {
+        return node.ask(async |client| verb.run(client).await).await;
     }
     let Some(path) = path else {
         bail!(Failure::usage("name a file or a folder to share"))
@@ -170,7 +239,8 @@ pub(super) fn size(bytes: u64, files: usize) -> String {
     format!("{} in {files}", output::bytes(bytes))
 }
 
-async fn stop_share(client: &Client, id: ShareId, output: Output) -> anyhow::Result<()> {
+/// Returns the node that has a share, with only that share.
+async fn find(client: &Client, id: ShareId) -> anyhow::Result<NodeSharesView> {
     let nodes = client.shares().await?;
     let Some(holder) = nodes
         .iter()
@@ -179,7 +249,7 @@ async fn stop_share(client: &Client, id: ShareId, output: Output) -> anyhow::Res
         let silent: Vec<String> = nodes
             .iter()
             .filter(|view| view.silent.is_some())
-            .map(|view| view.node.to_string())
+            .map(|view| hosts::name(view.node))
             .collect();
         let message = match silent.as_slice() {
             [] => format!("no node has share {id}"),
@@ -188,8 +258,15 @@ async fn stop_share(client: &Client, id: ShareId, output: Output) -> anyhow::Res
                 output::list(silent)
             ),
         };
-        bail!(Failure::new(Exit::NotFound, message).next_step("see `blixard share --list`"));
+        bail!(Failure::new(Exit::NotFound, message).next_step("see `blixard share list`"));
     };
+    let mut holder = holder.clone();
+    holder.shares.retain(|share| share.id == id);
+    Ok(holder)
+}
+
+async fn stop_share(client: &Client, id: ShareId, output: Output) -> anyhow::Result<()> {
+    let holder = find(client, id).await?;
     let node = client.stop_share(id, Some(holder.node)).await?;
     let answer = serde_json::json!({ "stopped": id, "node": node });
     output.show(
@@ -199,9 +276,9 @@ async fn stop_share(client: &Client, id: ShareId, output: Output) -> anyhow::Res
     )
 }
 
-fn text(views: &[NodeSharesView]) -> String {
+fn table(views: &[NodeSharesView]) -> Table {
     let mut table = Table::new(&[
-        "NODE",
+        "HOST",
         "ID",
         "STATE",
         "NAME",
@@ -212,7 +289,16 @@ fn text(views: &[NodeSharesView]) -> String {
     ]);
     for view in views {
         if let Some(silent) = &view.silent {
-            table.row([&view.node, &"-", &"unknown", &silent, &"", &"", &"", &""]);
+            table.row([
+                &hosts::name(view.node),
+                &"-",
+                &"unknown",
+                &silent,
+                &"",
+                &"",
+                &"",
+                &"",
+            ]);
         }
         for share in &view.shares {
             let state = match share.state {
@@ -235,7 +321,7 @@ fn text(views: &[NodeSharesView]) -> String {
             let bytes = output::bytes(share.bytes);
             let age = output::age(share.created_at);
             table.row([
-                &view.node,
+                &hosts::name(view.node),
                 &share.id,
                 &state,
                 &name,
@@ -246,7 +332,7 @@ fn text(views: &[NodeSharesView]) -> String {
             ]);
         }
     }
-    table.render()
+    table
 }
 
 /// Prints a new ticket. Standard output has only the ticket, so that another command can take it. Returns the ticket's

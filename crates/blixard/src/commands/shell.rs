@@ -1,19 +1,18 @@
-//! Completion scripts and manual pages, generated from the definition of the command line.
+//! Completion scripts, generated from the definition of the command line.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::{Args, Command};
 use clap_complete::Shell;
-use clap_mangen::Man;
 
 use crate::support::connect::NodeAddress;
+use crate::support::hosts;
 use crate::support::output;
 
 /// Longest time for which a shell waits for names.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
-const NO_NAME: &str = "no name of a vm or image follows";
+const NO_NAME: &str = "no name of a VM, host or image follows";
 /// Beginning of the function that completes in bash and zsh, and the lines that make it offer names.
 const FUNCTION_START: &str = "_blixard() {\n";
 const BASH_NAMES: &str = r#"    local names
@@ -32,7 +31,7 @@ const FISH_NAMES: &str = r#"function __blixard_names
     blixard names (commandline -cp) 2>/dev/null
 end
 complete -c blixard -f -n '__blixard_names >/dev/null' -a '(__blixard_names)'
-complete -c blixard -x -l image -l base -l vm -n '__blixard_names >/dev/null' -a '(__blixard_names)'
+complete -c blixard -x -l image -l base -l vm -l host -l to -n '__blixard_names >/dev/null' -a '(__blixard_names)'
 "#;
 
 /// Arguments of `blixard completions`.
@@ -60,7 +59,14 @@ pub(super) fn completions(mut command: Command, args: &CompletionsArgs) -> anyho
     output::print(script.as_bytes())
 }
 
-/// Prints the names of the vms or images that may follow a command line. Fails if something else follows.
+/// Kind of the things whose names a shell completes.
+enum Kind {
+    Vm,
+    Host,
+    Image,
+}
+
+/// Prints the names of the VMs, hosts or images that may follow a command line. Fails if something else follows.
 pub(super) async fn names(line: &str) -> anyhow::Result<()> {
     let mut words: Vec<&str> = line.split_whitespace().collect();
     let begun = if line.ends_with(char::is_whitespace) {
@@ -78,28 +84,39 @@ pub(super) async fn names(line: &str) -> anyhow::Result<()> {
         .filter(|at| !is_global(*at))
         .map(|at| words[at])
         .collect();
-    let is_for_vms = match own[..] {
+    let kind = match own[..] {
         _ if begun.starts_with('-') || matches!(words.last(), Some(&("--addr" | "--context"))) => {
             bail!(NO_NAME)
         }
-        [.., "--image" | "--base"] | ["run"] => false,
+        [.., "--host" | "--to"] => Kind::Host,
+        ["host", verb] if !["list", "ls"].contains(&verb) => Kind::Host,
+        [.., "--image" | "--base"] | ["run"] => Kind::Image,
         ["image", verb] if !["import", "search", "list", "ls", "cache", "gc"].contains(&verb) => {
-            false
+            Kind::Image
         }
-        [.., "--vm"] => true,
-        ["vm", "start" | "stop" | "delete" | "rm", .., last] if !last.starts_with('-') => true,
-        ["vm", verb] if !["create", "list", "ls", "ps", "cp"].contains(&verb) => true,
+        [.., "--vm"] => Kind::Vm,
+        [
+            "vm",
+            "start" | "stop" | "restart" | "delete" | "rm",
+            ..,
+            last,
+        ] if !last.starts_with('-') => Kind::Vm,
+        ["vm", verb] if !["create", "list", "ls", "ps", "cp"].contains(&verb) => Kind::Vm,
         _ => bail!(NO_NAME),
     };
     let listing = node.ask(async |client| {
-        Ok(match is_for_vms {
-            true => client
+        Ok(match kind {
+            Kind::Host => {
+                let directory = hosts::load(client).await?;
+                directory.names().map(|name| format!("{name}\n")).collect()
+            }
+            Kind::Vm => client
                 .vms(true)
                 .await?
                 .iter()
                 .map(|vm| format!("{}\n", vm.name))
                 .collect::<String>(),
-            false => client
+            Kind::Image => client
                 .images()
                 .await?
                 .iter()
@@ -113,34 +130,4 @@ pub(super) async fn names(line: &str) -> anyhow::Result<()> {
             .context("ask the cluster")??
             .as_bytes(),
     )
-}
-
-/// Arguments of `blixard man`.
-#[derive(Debug, Args)]
-pub(super) struct ManArgs {
-    /// The folder for the pages. It is created if it does not exist.
-    #[arg(value_name = "DIR")]
-    dir: PathBuf,
-}
-
-/// Writes a manual page for each command that is not hidden.
-pub(super) fn man(mut command: Command, args: &ManArgs) -> anyhow::Result<()> {
-    // A page for `help` would be useless.
-    command = command.disable_help_subcommand(true);
-    command.build();
-    let source = format!("Blixard {}", env!("CARGO_PKG_VERSION"));
-    std::fs::create_dir_all(&args.dir)
-        .and_then(|()| write_pages(&command, &source, &args.dir))
-        .with_context(|| format!("write manual pages to {}", args.dir.display()))
-}
-
-fn write_pages(command: &Command, source: &str, dir: &Path) -> std::io::Result<()> {
-    Man::new(command.clone())
-        .source(source)
-        .manual("Blixard")
-        .generate_to(dir)?;
-    command
-        .get_subcommands()
-        .filter(|inner| !inner.is_hide_set())
-        .try_for_each(|inner| write_pages(inner, source, dir))
 }

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::level::LevelStatus;
 use super::voters;
+use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
 
 /// Number of nodes shown without `--all`: about what fits on a screen below the facts. Nodes with problems are always
@@ -25,6 +26,16 @@ struct Status {
     cordons: Vec<blixard_api::CordonView>,
 }
 
+/// Returns the cordoned nodes. An older node has none.
+pub(super) async fn cordons(
+    client: &Client,
+) -> Result<Vec<blixard_api::CordonView>, blixard_api::ClientError> {
+    match client.cordons().await {
+        Err(error) if error.needs_upgrade() => Ok(Vec::new()),
+        cordons => cordons,
+    }
+}
+
 /// Prints the status.
 pub(super) async fn run(
     client: &Client,
@@ -32,17 +43,11 @@ pub(super) async fn run(
     all: bool,
     output: Output,
 ) -> anyhow::Result<()> {
-    let cordons = async {
-        client.cordons().await.or_else(|error| {
-            if error.needs_upgrade() {
-                Ok(Vec::new())
-            } else {
-                Err(error)
-            }
-        })
-    };
-    let (cluster, level, cordons) =
-        tokio::try_join!(client.cluster(stale), client.feature_level(stale), cordons)?;
+    let (cluster, level, cordons) = tokio::try_join!(
+        client.cluster(stale),
+        client.feature_level(stale),
+        cordons(client)
+    )?;
     output.show(
         &Status {
             feature_level: LevelStatus::new(level, &cluster),
@@ -102,7 +107,7 @@ fn text(
     } else {
         String::new()
     };
-    let vms = plural(view.vms, "vm", "vms");
+    let vms = plural(view.vms, "VM", "VMs");
     let images = plural(view.images, "image", "images");
     facts.row([&"contents", &format!("{vms}{unknown}, {images}")]);
     facts.row([&"in use", &use_text(view)]);
@@ -157,8 +162,10 @@ fn text(
 /// either node can fail.
 fn advice(view: &ClusterView) -> String {
     if view.leader.is_none() {
-        return "\nWithout a leader, the cluster accepts no changes; vms continue to run. Start the missing nodes again: this loses nothing. If\n\
-                they are lost for good, `blixard cluster recover --dry-run` shows the consequences of continuing without them.\n"
+        return "\nWithout a leader, the cluster accepts no changes. Guests with HA pause, and the others continue to run.\n\
+                Start the missing nodes again: this loses nothing. If \
+                they are lost for good,\n\
+                `blixard cluster recover --dry-run` shows the consequences of continuing without them.\n"
             .to_owned();
     }
     let ([_, _], 1, Some(voter)) = (view.nodes.as_slice(), view.voters, voters::of(view).next())
@@ -176,12 +183,13 @@ fn advice(view: &ClusterView) -> String {
 /// Returns a table with one row for each node.
 pub(super) fn table(nodes: &[&NodeView]) -> Table {
     let mut table = Table::new(&[
-        "NODE", "ADDRESS", "ROLE", "STATE", "CONTACT", "VCPUS", "MEMORY", "DISK", "VMS", "LABELS",
-        "VERSION", "QEMU",
+        "HOST", "NODE", "ADDRESS", "ROLE", "STATE", "CONTACT", "VCPUS", "MEMORY", "DISK", "VMS",
+        "LABELS", "VERSION", "QEMU",
     ]);
     table.may_drop(DROPPED_FIRST);
     for node in nodes {
         table.row([
+            &hosts::name(node.id),
             &node.id,
             &address_text(node),
             &role_word(node),
@@ -200,11 +208,17 @@ pub(super) fn table(nodes: &[&NodeView]) -> Table {
             &qemu_text(node),
         ]);
     }
+    if nodes
+        .iter()
+        .all(|node| hosts::name(node.id) == node.id.to_string())
+    {
+        table.remove("NODE");
+    }
     table
 }
 
 /// Names the QEMU of a node, and its accelerator.
-fn qemu_text(node: &NodeView) -> String {
+pub(super) fn qemu_text(node: &NodeView) -> String {
     let Some(hypervisor) = &node.hypervisor else {
         return String::new();
     };
@@ -280,10 +294,10 @@ pub(super) fn nodes_text(view: &ClusterView) -> String {
                 .nodes
                 .iter()
                 .filter(has_problem)
-                .map(|node| node.id)
+                .map(|node| format!("node {}", node.id))
                 .collect();
             match named.len() {
-                1..=NAMED_MAX => format!("{count} {state} (node {})", output::list(named)),
+                1..=NAMED_MAX => format!("{count} {state} ({})", output::list(named)),
                 _ => format!("{count} {state}"),
             }
         });
@@ -309,7 +323,7 @@ pub(super) fn use_text(view: &ClusterView) -> String {
     )
 }
 
-fn address_text(node: &NodeView) -> String {
+pub(super) fn address_text(node: &NodeView) -> String {
     match (node.addresses.as_slice(), &node.relay_url) {
         ([], Some(relay)) => relay.clone(),
         ([], None) => String::new(),
@@ -329,7 +343,7 @@ pub(super) fn contact_text(ms: Option<u64>) -> String {
 }
 
 /// Formats an amount as used of capacity.
-fn share(used_mib: u64, capacity_mib: u64) -> String {
+pub(super) fn share(used_mib: u64, capacity_mib: u64) -> String {
     format!(
         "{}/{}",
         output::mebibytes(used_mib),
@@ -345,6 +359,7 @@ pub(super) mod tests {
 
     fn node(id: u64) -> NodeView {
         NodeView {
+            assigned_labels: Vec::new(),
             name: None,
             hypervisor: None,
             id: NodeId(id),
@@ -419,7 +434,7 @@ pub(super) mod tests {
     fn nodes_in(text: &str) -> Vec<u64> {
         let rows = text
             .lines()
-            .skip_while(|line| !line.starts_with("NODE"))
+            .skip_while(|line| !line.starts_with("HOST"))
             .skip(1);
         rows.filter_map(|row| row.split_whitespace().next()?.parse().ok())
             .collect()
@@ -458,7 +473,7 @@ pub(super) mod tests {
             text.lines().count()
         );
         assert!(
-            text.contains("100: 97 ready, 2 unreachable (node 42, 99), 1 joining (node 50)"),
+            text.contains("100: 97 ready, 2 unreachable (node 42, node 99), 1 joining (node 50)"),
             "{text}"
         );
         assert!(text.contains("versions  0.1.0 on 99, 0.2.0 on 1"), "{text}");

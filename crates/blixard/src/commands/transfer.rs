@@ -12,6 +12,7 @@ use clap::{Args, Subcommand};
 
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
+use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
 use crate::support::values::{self, Rate};
 
@@ -23,7 +24,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Commands of `blixard transfer`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// List running and queued transfers to each node, and why one waits or failed.
+    /// List running and queued transfers to each host, and why one waits or failed.
     #[command(after_help = "Examples:
   blixard transfer list
   blixard transfer list -o json")]
@@ -39,20 +40,20 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Pause the transfer of an image to a node until it is resumed. Received content is kept, also over a restart.
+    /// Pause the transfer of an image to a host until it is resumed. Received content is kept, also over a restart.
     #[command(after_help = "Examples:
-  blixard transfer pause debian --node 3")]
+  blixard transfer pause debian --host 3")]
     Pause(Order),
     /// Resume a paused transfer, or retry a failed one at once.
     #[command(after_help = "Examples:
-  blixard transfer resume debian --node 3")]
+  blixard transfer resume debian --host 3")]
     Resume(Order),
     /// Cancel a transfer that `blixard image fetch` requested. Transfers that the cluster itself needs continue; pause
     /// them instead.
     #[command(after_help = "Examples:
-  blixard transfer cancel debian --node 3")]
+  blixard transfer cancel debian --host 3")]
     Cancel(Order),
-    /// Show the bytes that each node has sent and received since its start, by peer, and its failed transfers.
+    /// Show the bytes that each host has sent and received since its start, by peer, and its failed transfers.
     #[command(after_help = "Examples:
   blixard transfer stats
   blixard transfer stats -o yaml")]
@@ -60,12 +61,12 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Limit the rate at which a node sends and receives image content, or show its limits. Changes take effect at once
+    /// Limit the rate at which a host sends and receives image content, or show its limits. Changes take effect at once
     /// and are permanent.
     #[command(after_help = "Examples:
   blixard transfer limit                                   show the limits of the node that answers
   blixard transfer limit --up 20MiB/s --down 50MiB/s
-  blixard transfer limit --up 5MiB/s --peer 3 --node 1     what node 1 sends to node 3
+  blixard transfer limit --up 5MiB/s --peer 3 --host 1     what node 1 sends to node 3
   blixard transfer limit --up none --down none")]
     Limit(Limit),
 }
@@ -76,8 +77,8 @@ pub(super) struct Order {
     /// The name of the image.
     #[arg(value_name = "NAME")]
     image: ImageName,
-    /// The node that receives the image. Default: the node that answers the command.
-    #[arg(long, value_name = "N", value_parser = values::node_id)]
+    /// The host that receives the image. Default: the host that answers the command.
+    #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
     node: Option<NodeId>,
     #[command(flatten)]
     output: Output,
@@ -92,11 +93,11 @@ pub(super) struct Limit {
     /// Limit the rate of receiving, in the same form.
     #[arg(long, value_name = "RATE", value_parser = values::rate)]
     down: Option<Rate>,
-    /// Limit only the traffic between the node and this peer.
-    #[arg(long, value_name = "N", value_parser = values::node_id)]
+    /// Limit only the traffic between the host and this peer.
+    #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
     peer: Option<NodeId>,
-    /// The node to limit. Default: the node that answers the command.
-    #[arg(long, value_name = "N", value_parser = values::node_id)]
+    /// The host to limit. Default: the host that answers the command.
+    #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
     node: Option<NodeId>,
     #[command(flatten)]
     output: Output,
@@ -239,16 +240,16 @@ fn rate_text(bytes_per_s: Option<u64>) -> String {
 }
 
 fn limits_text(view: &LimitsView) -> String {
-    let mut table = Table::new(&["NODE", "PEER", "SENDS AT MOST", "RECEIVES AT MOST"]);
+    let mut table = Table::new(&["HOST", "PEER", "SENDS AT MOST", "RECEIVES AT MOST"]);
     let up = rate_text(view.up_bytes_per_s);
     let down = rate_text(view.down_bytes_per_s);
-    table.row([&view.node, &"all", &up, &down]);
+    table.row([&hosts::name(view.node), &"all", &up, &down]);
     for limits in &view.peers {
         let peer = limits
             .peer
-            .map_or_else(|| limits.endpoint_id.short(), |peer| peer.to_string());
+            .map_or_else(|| limits.endpoint_id.short(), hosts::name);
         table.row([
-            &view.node,
+            &hosts::name(view.node),
             &peer,
             &rate_text(limits.up_bytes_per_s),
             &rate_text(limits.down_bytes_per_s),

@@ -4,16 +4,29 @@ use blixard_api::{Client, EmptyTrash, RestoreFromTrash, RestoredView, TrashEntry
 use blixard_core::EntryId;
 use clap::Subcommand;
 
+use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
+use crate::support::hosts;
+use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// List the deleted VMs and volumes, replaced disks and dropped replicas that the nodes still have.
+    /// List the deleted VMs and volumes, replaced disks and dropped replicas that the hosts still have.
     #[command(after_help = "Examples:
   blixard trash list")]
     List {
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Show an entry, or all entries of a VM or volume.
+    #[command(after_help = "Examples:
+  blixard trash show db")]
+    Show {
+        /// The name of a VM or volume, or the id of an entry.
+        #[arg(value_name = "ENTRY")]
+        entry: String,
         #[command(flatten)]
         output: Output,
     },
@@ -36,10 +49,22 @@ pub(super) enum Verb {
     },
     /// Delete entries of the trash for good.
     #[command(after_help = "Examples:
-  blixard trash empty
-  blixard trash empty db                        only the entries of this VM or volume")]
+  blixard trash delete db                       all entries of this VM or volume
+  blixard trash delete 5c1f0a9d2e4b8a37")]
+    Delete {
+        /// The names of VMs or volumes, or the ids of entries.
+        #[arg(value_name = "ENTRY", required = true)]
+        entries: Vec<String>,
+        #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Delete all entries of the trash for good.
+    #[command(after_help = "Examples:
+  blixard trash empty")]
     Empty {
-        /// The name of a VM or volume, or the id of an entry. Default: all entries.
+        /// Delete only these entries, as `blixard trash delete` does.
         #[arg(value_name = "ENTRY")]
         entry: Option<String>,
         #[command(flatten)]
@@ -54,7 +79,26 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::List { output } => {
             let view = client.trash().await?;
             note_silent_nodes(&view);
-            output.show(&view, table, ids)
+            output.show(&view, |view| table(view).render(), ids)
+        }
+        Verb::Show { entry, output } => {
+            let mut view = client.trash().await?;
+            note_silent_nodes(&view);
+            view.entries.retain(|it| is_named(it, &entry));
+            if view.entries.is_empty() {
+                let failure =
+                    Failure::new(Exit::NotFound, format!("the trash has no entry {entry}"));
+                return Err(failure.next_step("see `blixard trash list`").into());
+            }
+            output.show(&view, |view| table(view).render_as_pairs(), ids)
+        }
+        Verb::Delete {
+            entries,
+            confirmation,
+            output,
+        } => {
+            let delete = async |entry| empty(client, Some(entry), confirmation, output).await;
+            listing::for_each(entries, delete).await
         }
         Verb::Restore {
             entry,
@@ -74,12 +118,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             entry,
             confirmation,
             output,
-        } => {
-            let done = empty(client, entry, confirmation).await?;
-            note_silent_nodes(&done);
-            let text = |done: &TrashView| format!("deleted {}\n", summary(&done.entries));
-            output.show(&done, text, ids)
-        }
+        } => empty(client, entry, confirmation, output).await,
     })
     .await
 }
@@ -94,7 +133,7 @@ async fn restore(
         let disk = &plan.disk;
         let twice = match plan.silent_node {
             Some(node) if !disk.is_volume => {
-                format!(" If the host of node {node} is still on, {disk} may run twice.")
+                format!(" If node {node} is still on, {disk} may run twice.")
             }
             _ => String::new(),
         };
@@ -130,7 +169,8 @@ async fn empty(
     client: &Client,
     entry: Option<String>,
     confirmation: Confirmation,
-) -> anyhow::Result<TrashView> {
+    output: Output,
+) -> anyhow::Result<()> {
     let mut request = EmptyTrash::default();
     request.entry = entry;
     if confirmation.will_ask() {
@@ -146,7 +186,15 @@ async fn empty(
         }
     }
     request.is_confirmed = true;
-    Ok(client.empty_trash(&request).await?)
+    let done = client.empty_trash(&request).await?;
+    note_silent_nodes(&done);
+    let text = |done: &TrashView| format!("deleted {}\n", summary(&done.entries));
+    output.show(&done, text, ids)
+}
+
+fn is_named(entry: &TrashEntry, wanted: &str) -> bool {
+    let has_name = |disk: &blixard_api::TrashedDisk| disk.name.as_deref() == Some(wanted);
+    entry.id.to_string() == wanted || entry.disks.iter().any(has_name)
 }
 
 fn summary(entries: &[TrashEntry]) -> String {
@@ -159,9 +207,9 @@ fn summary(entries: &[TrashEntry]) -> String {
 
 fn note_silent_nodes(view: &TrashView) {
     if !view.silent_nodes.is_empty() {
-        let nodes = output::list(&view.silent_nodes);
+        let nodes = output::list(view.silent_nodes.iter().map(|node| format!("node {node}")));
         output::note(&format!(
-            "warning: this leaves out node {nodes}, which does not answer or is older"
+            "warning: this leaves out {nodes}, which does not answer or is older"
         ));
     }
 }
@@ -170,8 +218,8 @@ fn ids(view: &TrashView) -> Vec<EntryId> {
     view.entries.iter().map(|entry| entry.id).collect()
 }
 
-fn table(view: &TrashView) -> String {
-    let mut table = Table::new(&["ID", "OF", "REASON", "NODE", "CONTENT", "SIZE", "EXPIRES"]);
+fn table(view: &TrashView) -> Table {
+    let mut table = Table::new(&["ID", "OF", "REASON", "HOST", "CONTENT", "SIZE", "EXPIRES"]);
     for entry in &view.entries {
         let expires = match entry.expires_at {
             Some(at) => format!("in {}", output::span(at.since_ms(output::now()))),
@@ -181,11 +229,11 @@ fn table(view: &TrashView) -> String {
             &entry.id,
             &output::list(&entry.disks),
             &entry.reason,
-            &entry.node,
+            &hosts::name(entry.node),
             &format!("{} old", output::age(entry.content_at)),
             &output::bytes(entry.bytes),
             &expires,
         ]);
     }
-    table.render()
+    table
 }

@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use super::level::LevelStatus;
 use super::status;
+use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
 
 /// Nodes whose drains are planned at once.
@@ -194,14 +195,14 @@ fn drain_advice(steps: &[Step]) -> Option<String> {
             output::list(names)
         ))
     });
-    let advice = "If a host has to reboot too, run `blixard cluster drain NODE` before, and\n`blixard cluster uncordon NODE` after.\n";
+    let advice = "If a host has to reboot too, run `blixard host drain NODE` before, and\n`blixard host uncordon NODE` after.\n";
     Some(staying.fold(advice.to_owned(), |text, line| text + &line))
 }
 
 fn table(steps: &[Step]) -> String {
     let mut table = Table::new(&[
         "STEP",
-        "NODE",
+        "HOST",
         "ROLE",
         "STATE",
         "VERSION",
@@ -213,10 +214,10 @@ fn table(steps: &[Step]) -> String {
             .then(|| "all writes (no majority)".to_owned());
         let waiting = writes
             .into_iter()
-            .chain(step.stalls_vms.iter().map(|vm| format!("vm {vm}")));
+            .chain(step.stalls_vms.iter().map(|vm| format!("VM {vm}")));
         table.row([
             &number,
-            &step.node,
+            &hosts::name(step.node),
             &step.role,
             &step.state,
             &step.version,

@@ -20,6 +20,8 @@ use super::vm::set::edit;
 use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
+use crate::support::hosts;
+use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 use crate::support::progress::NodeBar;
 use crate::support::values;
@@ -30,7 +32,7 @@ const POLL: Duration = Duration::from_millis(100);
 /// Commands of `blixard volume`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Create a volume, empty or as a copy of an image. It gets the node of the first VM that has it.
+    /// Create a volume, empty or as a copy of an image. It gets the host of the first VM that has it.
     #[command(after_help = "Examples:
   blixard volume create data --size 100G
   blixard volume create data --size 100G --replicas 1
@@ -44,7 +46,7 @@ pub(super) enum Verb {
         /// Begin with the content of this image, which `blixard image import --data` makes of a disk's file.
         #[arg(long, value_name = "NAME")]
         image: Option<ImageName>,
-        /// Keep this many copies on other nodes, also while no VM has the volume.
+        /// Keep this many copies on other hosts, also while no VM has the volume.
         #[arg(long, value_name = "N", value_parser = values::replicas)]
         replicas: Option<u8>,
     },
@@ -54,9 +56,10 @@ pub(super) enum Verb {
     List(Output),
     /// Show a volume, and the age of its replicas.
     #[command(after_help = "Examples:
-  blixard volume status data")]
-    Status(Named),
-    /// Give a volume to a running or stopped VM. A volume of another node is moved first.
+  blixard volume show data")]
+    #[command(alias = "status")]
+    Show(Named),
+    /// Give a volume to a running or stopped VM. A volume of another host is moved first.
     #[command(after_help = "Examples:
   blixard volume attach data db
 
@@ -92,23 +95,26 @@ A Linux guest finds it as /dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_data.")]
         /// The new size. A volume cannot shrink.
         #[arg(long, value_name = "SIZE", value_parser = values::mebibytes, group = "change")]
         size: Option<u64>,
-        /// Keep this many copies on other nodes, also while no VM has the volume.
+        /// Keep this many copies on other hosts, also while no VM has the volume.
         #[arg(long, value_name = "N", value_parser = values::replicas, group = "change")]
         replicas: Option<u8>,
     },
-    /// Delete a volume that no VM has. Its file and its replicas go to the trash.
+    /// Delete volumes that no VM has. Their files and replicas go to the trash.
     #[command(after_help = "Examples:
   blixard volume delete data")]
     Delete {
+        /// The names of the volumes.
+        #[arg(value_name = "VOLUME", required = true)]
+        names: Vec<VolumeName>,
         #[command(flatten)]
-        volume: Named,
+        output: Output,
         /// Erase the volume and its replicas at once, and its entries in the trash.
         #[arg(long)]
         purge: bool,
         #[command(flatten)]
         confirmation: Confirmation,
     },
-    /// Replace a detached volume whose node is lost by one of its replicas.
+    /// Replace a detached volume whose host is lost by one of its replicas.
     #[command(after_help = "Examples:
   blixard volume failover data")]
     Failover {
@@ -160,11 +166,11 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             )
         }
         Verb::List(output) => output.show(
-            &client.volumes().await?,
+            &listing::sorted(client.volumes().await?, |it| it.name.as_str()),
             |all| table(all),
             |all| all.iter().map(|it| it.name.clone()).collect(),
         ),
-        Verb::Status(volume) => status(client, &volume).await,
+        Verb::Show(volume) => status(client, &volume).await,
         Verb::Attach {
             volume,
             vm,
@@ -194,28 +200,14 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             volume.show(&view, &format!("has {size}, replicas: {replicas}{later}"))
         }
         Verb::Delete {
-            volume,
+            names,
+            output,
             purge,
             confirmation,
         } => {
-            let view = client.volume(&volume.name).await?;
-            if view.vm.is_none() {
-                let size = output::mebibytes(view.size_mib);
-                let age = output::age(view.created_at);
-                let what = format!("volume {} ({size}, {age} old)", view.name);
-                let question = if purge {
-                    format!("This erases {what}. Delete?")
-                } else {
-                    format!("This deletes {what}. The trash keeps it for a limited time. Delete?")
-                };
-                confirmation.ask(&question).await?;
-            }
-            if purge {
-                client.purge(&volume.group()).await?;
-            } else {
-                client.delete_volume(&volume.name).await?;
-            }
-            volume.show(&view, "is deleted")
+            let each =
+                async |name| delete(client, &Named { name, output }, purge, confirmation).await;
+            listing::for_each(names, each).await
         }
         Verb::Failover { volume, failover } => {
             let to = failover.fail_over(client, &volume.group()).await?.to;
@@ -226,6 +218,32 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         }
     })
     .await
+}
+
+async fn delete(
+    client: &Client,
+    volume: &Named,
+    purge: bool,
+    confirmation: Confirmation,
+) -> anyhow::Result<()> {
+    let view = client.volume(&volume.name).await?;
+    if view.vm.is_none() {
+        let size = output::mebibytes(view.size_mib);
+        let age = output::age(view.created_at);
+        let what = format!("volume {} ({size}, {age} old)", view.name);
+        let question = if purge {
+            format!("This erases {what}. Delete?")
+        } else {
+            format!("This deletes {what}. The trash keeps it for a limited time. Delete?")
+        };
+        confirmation.ask(&question).await?;
+    }
+    if purge {
+        client.purge(&volume.group()).await?;
+    } else {
+        client.delete_volume(&volume.name).await?;
+    }
+    volume.show(&view, "is deleted")
 }
 
 /// Creates a volume. Without a size, it has that of its image.
@@ -256,7 +274,7 @@ pub(super) async fn create(
 }
 
 fn table(volumes: &[VolumeView]) -> String {
-    let mut table = Table::new(&["NAME", "STATE", "SIZE", "VM", "NODE", "AGE", "REPLICAS"]);
+    let mut table = Table::new(&["NAME", "STATE", "SIZE", "VM", "HOST", "AGE", "REPLICAS"]);
     for view in volumes {
         let size = output::mebibytes(view.size_mib);
         let age = output::age(view.created_at);
@@ -268,7 +286,7 @@ fn table(volumes: &[VolumeView]) -> String {
             &view.state,
             &size,
             &output::list(&view.vm),
-            &output::list(view.node),
+            &hosts::names(&view.node),
             &age,
             &copies,
         ]);
@@ -300,7 +318,7 @@ async fn status(client: &Client, named: &Named) -> anyhow::Result<()> {
         table.row([&"state", &volume.state]);
         table.row([&"size", &output::mebibytes(volume.size_mib)]);
         table.row([&"vm", &output::list(&volume.vm)]);
-        table.row([&"node", &output::list(volume.node)]);
+        table.row([&"host", &hosts::names(&volume.node)]);
         table.row([&"replicas", &volume.replicas]);
         replicas::add_rows(&mut table, replica_status);
         table.row([
@@ -446,7 +464,7 @@ async fn wait_for_arrival(
                 let failure =
                     Failure::new(limit.exit, format!("volume {name} is still {}", view.state));
                 bail!(failure.next_step(format!(
-                    "it continues: see `blixard volume status {name}` and `blixard doctor`"
+                    "it continues: see `blixard volume show {name}` and `blixard doctor`"
                 )));
             }
             tokio::time::sleep(POLL).await;

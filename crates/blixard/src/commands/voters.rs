@@ -4,6 +4,7 @@ use blixard_api::{ClusterView, NodeView, Role};
 use blixard_core::Resources;
 
 use super::status;
+use crate::support::hosts;
 use crate::support::output::Table;
 
 /// Returns the nodes that vote.
@@ -21,7 +22,7 @@ pub(super) fn text(view: &ClusterView) -> String {
         voters => format!("{voters} voters"),
     };
     facts.row([&"desired", &desired]);
-    let mut voters = Table::new(&["NODE", "ZONE", "ROLE", "STATE", "CONTACT"]);
+    let mut voters = Table::new(&["HOST", "ZONE", "ROLE", "STATE", "CONTACT"]);
     for node in of(view) {
         let zone = node.labels.get("zone").map_or("", String::as_str);
         let contact = status::contact_text(node.last_contact_ms);
@@ -31,15 +32,21 @@ pub(super) fn text(view: &ClusterView) -> String {
         } else {
             status::role_word(node)
         };
-        voters.row([&node.id, &zone, &role, &status::state_word(node), &contact]);
+        voters.row([
+            &hosts::name(node.id),
+            &zone,
+            &role,
+            &status::state_word(node),
+            &contact,
+        ]);
     }
     let zones = match view.zones.as_slice() {
         [] => String::new(),
         [only] if only.name.is_none() => {
-            "No node has a zone. Set `--label zone=NAME` on each node to spread voters over zones.\n".to_owned()
+            "No host has a zone. `blixard host label HOST zone=NAME` sets one, to spread voters over zones.\n".to_owned()
         }
         zones => {
-            let mut table = Table::new(&["ZONE", "NODES", "VOTERS", "IF IT IS LOST"]);
+            let mut table = Table::new(&["ZONE", "HOSTS", "VOTERS", "IF IT IS LOST"]);
             for zone in zones {
                 let lost = match zone.is_spare {
                     Some(true) => "writes continue",

@@ -3,13 +3,14 @@
 use blixard_api::{Client, WhatIfView, WhatIfVm};
 use clap::Args;
 
+use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
 
 /// Arguments of `blixard cluster what-if`.
 #[derive(Debug, Args)]
 pub(super) struct WhatIf {
-    /// Assume the loss of this node, or of all nodes of this zone. May be repeated.
-    #[arg(long, value_name = "NODE|ZONE", required = true)]
+    /// Assume the loss of this host, or of all hosts of this zone. May be repeated.
+    #[arg(long, value_name = "HOST|ZONE", required = true)]
     lose: Vec<String>,
     #[command(flatten)]
     output: Output,
@@ -24,35 +25,47 @@ impl WhatIf {
                 .map(|vm| vm.name.clone())
                 .collect()
         };
+        // A word that is the name of a zone keeps its released meaning.
+        let cluster = client.cluster_without_digest(true).await?;
+        let directory = hosts::load(client).await?;
+        let is_zone = |word: &str| {
+            cluster
+                .zones
+                .iter()
+                .any(|zone| zone.name.as_deref() == Some(word))
+        };
+        let translated = |word: &String| match directory.find(word) {
+            Ok(node) if !is_zone(word) && word.parse::<u64>().is_err() => node.to_string(),
+            _ => word.clone(),
+        };
+        let lose = Vec::from_iter(self.lose.iter().map(translated));
         self.output
-            .show(&client.what_if(&self.lose).await?, text, staying_down)
+            .show(&client.what_if(&lose).await?, text, staying_down)
     }
 }
 
 fn text(view: &WhatIfView) -> String {
-    let nodes = output::list(&view.lost);
+    let nodes = output::list(view.lost.iter().map(|node| format!("node {node}")));
     let moving = view.vms.iter().filter(|vm| vm.to.is_some()).count();
     let mut text = format!(
-        "without node {nodes}: {moving} of {} running VMs would restart elsewhere\n",
+        "without {nodes}: {moving} of {} running VMs would restart elsewhere\n",
         view.vms.len()
     );
     if !view.has_majority {
         text.push_str(
-            "no majority of the voters would be left: protected guests on all nodes would pause\n",
+            "no majority of the voters would be left: guests with HA would pause on all hosts\n",
         );
     }
     if view.vms.is_empty() {
         return text;
     }
 
-    let mut table = Table::new(&["VM", "NODE", "PRIORITY", "TO", "LOSES", "WHY NOT"]);
+    let mut table = Table::new(&["VM", "HOST", "PRIORITY", "TO", "LOSES", "WHY NOT"]);
     for vm in &view.vms {
-        let to = vm
-            .to
-            .map_or_else(|| "stays down".to_owned(), |node| node.to_string());
+        let to = vm.to.map_or_else(|| "stays down".to_owned(), hosts::name);
         table.row([
             &vm.name,
-            &vm.node,
+            &hosts::name(vm.node),
             &vm.priority,
             &to,
             &loss(vm),

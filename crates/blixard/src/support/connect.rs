@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blixard_api::user::UserState;
-use blixard_api::{Client, Target, bootstrap};
+use blixard_api::{Client, ClientError, Target, bootstrap};
 use blixard_core::NodeId;
 use blixard_node::transport::{PeerAddress, Registry};
 use clap::Args;
@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::contexts::named;
 use super::contexts::{ContextFile, ContextName};
-use super::output;
+use super::{hosts, output};
 use crate::failure::{Exit, Failure, exit_of};
 
 /// Id of the flag that names the node to ask.
@@ -38,14 +38,18 @@ const CLOSE_STEPS: usize = 5;
 /// context.
 #[derive(Debug, Args)]
 pub(crate) struct NodeAddress {
-    /// Ask this node: HOST:PORT, a registry file, a ticket, an endpoint id or dns:NAME. Without it, the first of these
-    /// counts: --context, BLIXARD_NODE_ADDR, BLIXARD_CONTEXT, the current context, the nodes that you started on this
-    /// host.
+    /// Ask the node at this address.
+    ///
+    /// It is HOST:PORT, a registry file, a ticket, an endpoint id or dns:NAME. Without it, the first of these counts:
+    /// --context, BLIXARD_NODE_ADDR, BLIXARD_CONTEXT, the current context, the nodes that you started on this host.
     #[arg(id = ADDR, long, global = true, value_name = "NODE")]
     address: Option<String>,
-    /// Use this context. `blixard context list` shows all contexts.
+    /// Ask the cluster of this context, from `blixard context list`.
     #[arg(id = CONTEXT, long, global = true, value_name = "NAME", conflicts_with = ADDR)]
     context: Option<ContextName>,
+    /// True if the command prints for people, and so needs the names of the hosts.
+    #[arg(skip)]
+    pub(crate) prints_hosts: bool,
 }
 
 /// Nodes to ask, and the setting that selected them.
@@ -119,6 +123,7 @@ impl NodeAddress {
         Self {
             address: value("--addr").map(str::to_owned),
             context: value("--context").and_then(|name| name.parse().ok()),
+            prints_hosts: false,
         }
     }
 
@@ -184,7 +189,17 @@ impl NodeAddress {
         act: impl AsyncFnOnce(&Client) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         let choice = self.choose()?;
-        let result = ask_chosen(&choice, act).await;
+        let with_names = async |client: &Client| {
+            if self.prints_hosts {
+                match hosts::load(client).await {
+                    // The command's own request tells more about a node that refuses this one.
+                    Ok(_) | Err(ClientError::Fault(_) | ClientError::Unreadable(_)) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            act(client).await
+        };
+        let result = ask_chosen(&choice, with_names).await;
         let Some(name) = choice.context else {
             return result;
         };
@@ -395,6 +410,7 @@ mod tests {
             let node = NodeAddress {
                 address: address.map(str::to_owned),
                 context: context.map(|name| name.parse().unwrap()),
+                prints_hosts: false,
             };
             let variable = |name: &str| {
                 let at = [ADDR_VARIABLE, CONTEXT_VARIABLE]

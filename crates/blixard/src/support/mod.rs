@@ -3,8 +3,11 @@
 pub(crate) mod confirmation;
 pub(crate) mod connect;
 pub(crate) mod contexts;
+mod earlier_names;
 pub(crate) mod files;
+pub(crate) mod hosts;
 pub(crate) mod interrupt;
+pub(crate) mod listing;
 pub(crate) mod log;
 pub(crate) mod output;
 pub(crate) mod progress;

@@ -2,10 +2,11 @@
 //!
 //! Colours appear only on terminals, and only if `NO_COLOR` is not set. Files and programs get plain text.
 
+mod table;
 mod units;
 
-use std::fmt::Write as _;
 use std::io::{self, ErrorKind, Write};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use anstream::stream::RawStream;
@@ -16,15 +17,13 @@ use blixard_node::without_tickets;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use crate::failure::{ErrorView, OutputClosed};
+use super::hosts;
+use crate::failure::{ErrorView, Failure, OutputClosed};
+pub(crate) use table::{STATE_COLUMN, Table};
 pub(crate) use units::{age, bytes, mebibytes, now, span, unix_ms};
 
 /// Space between two columns.
 const GAP: &str = "  ";
-/// Name of the column whose words are coloured by their meaning: green for good, red for failed.
-pub(crate) const STATE_COLUMN: &str = "STATE";
-/// Style of table heads.
-const BOLD: Style = Style::new().bold();
 
 /// True once a result is shown on a terminal that takes colours. Until then, tables have no colours.
 static IS_COLOURED: AtomicBool = AtomicBool::new(false);
@@ -32,8 +31,6 @@ static IS_COLOURED: AtomicBool = AtomicBool::new(false);
 static HAS_PRINTED: AtomicBool = AtomicBool::new(false);
 /// Width of the terminal in characters; 0 when the result does not go to a terminal.
 static WIDTH: AtomicUsize = AtomicUsize::new(0);
-/// Minimum width of the last column, in characters, when a table is cut to fit.
-const LAST_WIDTH_MIN: usize = 12;
 
 /// Format of a command's result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
@@ -52,18 +49,57 @@ pub(crate) enum OutputFormat {
 /// Flag that selects the format of a result.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct Output {
-    /// Select the output format: a table for people, JSON or YAML for programs, or only names, one per line.
+    /// Select the format of the result.
     #[arg(short = 'o', long = "output", value_name = "FORMAT", value_enum, default_value_t = OutputFormat::Table)]
     format: OutputFormat,
 }
 
-impl Output {
-    /// Returns the format that the arguments of a command select. Some commands have no such flag.
-    pub(crate) fn of(arguments: &clap::ArgMatches) -> Self {
-        let format = arguments.try_get_one("format").ok().flatten();
-        Self {
-            format: format.copied().unwrap_or_default(),
+/// Flag `-o` of a command that writes a file. Without the argument for that file, the flag names the file, as it did up to
+/// release 0.3.0.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct OutputOrFile {
+    /// Select the format of the result: table, json, yaml or name. It needs the argument for the file.
+    #[arg(short = 'o', long = "output", value_name = "FORMAT")]
+    format_or_file: Option<PathBuf>,
+}
+
+impl OutputOrFile {
+    /// Returns the file and the format.
+    pub(crate) fn with(self, file: Option<PathBuf>) -> anyhow::Result<(Option<PathBuf>, Output)> {
+        let Some(value) = self.format_or_file else {
+            return Ok((file, Output::default()));
+        };
+        let text = value.to_string_lossy();
+        match (file, OutputFormat::from_str(&text, false)) {
+            (Some(file), Ok(format)) => Ok((Some(file), Output { format })),
+            (Some(_), Err(_)) => {
+                let failure = Failure::usage(format!(
+                    "-o {text} is no format, and the file is named already"
+                ));
+                Err(failure.next_step("choose table, json, yaml or name").into())
+            }
+            (None, format) => {
+                if format.is_ok() {
+                    note(&format!(
+                        "note: this writes a file named {text}; name the file as an argument, and -o selects the format"
+                    ));
+                }
+                Ok((Some(value), Output::default()))
+            }
         }
+    }
+}
+
+impl Output {
+    /// Returns the format that the arguments of a command select, or `None` if the command has no such flag.
+    pub(crate) fn of(arguments: &clap::ArgMatches) -> Option<Self> {
+        if let Ok(format) = arguments.try_get_one("format") {
+            return format.map(|format| Self { format: *format });
+        }
+        let value: &PathBuf = arguments.try_get_one("format_or_file").ok()??;
+        arguments.try_get_one::<PathBuf>("file").ok()??;
+        let format = OutputFormat::from_str(value.to_str()?, false).ok()?;
+        Some(Self { format })
     }
 
     /// Prints the error that ends a command as text. With JSON or YAML, the error is also the command's result, unless
@@ -83,6 +119,16 @@ impl Output {
         result["error"]["message"] = without_tickets(&error.message).into();
         // The exit code and standard error still tell of the failure.
         let _ = self.show(&result, |_| String::new(), |_| Vec::<String>::new());
+    }
+
+    /// Tells programs of a file that a command has written. People get no line, and standard output is no such file.
+    pub(crate) fn show_written(self, file: &std::path::Path, bytes: u64) -> anyhow::Result<()> {
+        if file.as_os_str() == "-" {
+            return Ok(());
+        }
+        let file = file.display().to_string();
+        let result = serde_json::json!({ "file": file, "bytes": bytes });
+        self.show(&result, |_| String::new(), |_| vec![&file])
     }
 
     /// Returns true if the result is shown to people.
@@ -106,7 +152,15 @@ impl Output {
                     size.map_or(0, |size| usize::from(size.ws_col)),
                     Ordering::Relaxed,
                 );
+                // The lines of a table have a gap, and their cells have the names already.
+                let with_names = |line: &str| match line.contains(GAP) {
+                    true => line.to_owned(),
+                    false => hosts::in_text(line),
+                };
                 table(result)
+                    .split_inclusive('\n')
+                    .map(with_names)
+                    .collect()
             }
             OutputFormat::Json => {
                 serde_json::to_string_pretty(result).context("encode the answer as JSON")? + "\n"
@@ -180,7 +234,7 @@ pub(crate) fn style_of_state(state: &str) -> Option<Style> {
         "ready" | "running" | "valid" | "ok" => AnsiColor::Green,
         "failed" | "unreachable" | "failure" => AnsiColor::Red,
         "pending" | "preparing" | "joining" | "stopping" | "deleting" | "unknown" | "queued"
-        | "paused" | "warning" => AnsiColor::Yellow,
+        | "paused" | "warning" | "cordoned" | "draining" => AnsiColor::Yellow,
         _ => return None,
     };
     Some(colour.on_default())
@@ -206,7 +260,11 @@ pub(crate) fn output_result(result: io::Result<()>) -> anyhow::Result<()> {
 
 /// Writes a note to standard error, without tickets. Ignores failures, as there is no other place to report them.
 pub(crate) fn note(text: &str) {
-    let _ = writeln!(io::stderr().lock(), "{}", without_tickets(text));
+    let _ = writeln!(
+        io::stderr().lock(),
+        "{}",
+        without_tickets(&hosts::in_text(text))
+    );
 }
 
 /// Prints an error and the next step to standard error, as text.
@@ -241,172 +299,6 @@ pub(crate) fn clean(text: &str) -> String {
     cleaned
 }
 
-/// Table with aligned columns.
-#[derive(Debug)]
-pub(crate) struct Table {
-    rows: Vec<Vec<String>>,
-    has_head: bool,
-    dropped_first: &'static [&'static str],
-}
-
-impl Table {
-    /// Creates a table with a head.
-    pub(crate) fn new(head: &[&str]) -> Self {
-        Self {
-            rows: vec![head.iter().map(ToString::to_string).collect()],
-            has_head: true,
-            dropped_first: &[],
-        }
-    }
-
-    /// Creates a table of names and values, without a head.
-    pub(crate) fn of_pairs() -> Self {
-        Self {
-            rows: Vec::new(),
-            has_head: false,
-            dropped_first: &[],
-        }
-    }
-
-    /// Sets the columns to drop when the terminal is too narrow for all. They are dropped in this order.
-    pub(crate) fn may_drop(&mut self, columns: &'static [&'static str]) {
-        self.dropped_first = columns;
-    }
-
-    /// Adds a row. Cells may contain text from other sources: control characters are escaped. An empty cell shows as
-    /// `-`.
-    pub(crate) fn row<const N: usize>(&mut self, cells: [&dyn std::fmt::Display; N]) {
-        let cell = |cell: &&dyn std::fmt::Display| match clean(&cell.to_string()) {
-            text if text.is_empty() => "-".to_owned(),
-            text => text,
-        };
-        self.rows.push(cells.iter().map(cell).collect());
-    }
-
-    /// Removes a column.
-    pub(crate) fn remove(&mut self, column: &str) {
-        if let Some(position) = self
-            .rows
-            .first()
-            .and_then(|head| head.iter().position(|name| name == column))
-        {
-            self.rows
-                .iter_mut()
-                .for_each(|row| drop(row.remove(position)));
-        }
-    }
-
-    /// Returns the table as text, cut to the width of the terminal.
-    pub(crate) fn render(&self) -> String {
-        let width_max = match WIDTH.load(Ordering::Relaxed) {
-            0 => usize::MAX,
-            width => width,
-        };
-        self.fitted(width_max)
-            .render_with(IS_COLOURED.load(Ordering::Relaxed))
-    }
-
-    /// Returns the rows, beginning with the head, and the columns that may be dropped. For callers with a layout of
-    /// their own.
-    pub(crate) fn into_cells(self) -> (Vec<Vec<String>>, &'static [&'static str]) {
-        (self.rows, self.dropped_first)
-    }
-
-    fn widths(&self) -> Vec<usize> {
-        let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let width = |column: usize| {
-            self.rows
-                .iter()
-                .filter_map(|row| row.get(column))
-                .map(|cell| cell.chars().count())
-                .max()
-        };
-        (0..columns)
-            .map(|column| width(column).unwrap_or(0))
-            .collect()
-    }
-
-    /// Returns a copy that fits this width: without the columns that may be dropped, and with the last column cut.
-    fn fitted(&self, width_max: usize) -> Self {
-        let mut rows = self.rows.clone();
-        let has_head = self.has_head;
-        let dropped_first = self.dropped_first;
-        let total = |rows: &Vec<Vec<String>>| {
-            let widths = Self {
-                rows: rows.clone(),
-                has_head,
-                dropped_first,
-            }
-            .widths();
-            widths.iter().sum::<usize>() + GAP.len() * widths.len().saturating_sub(1)
-        };
-        for name in self.dropped_first {
-            let column = rows
-                .first()
-                .and_then(|head| head.iter().position(|cell| cell == name));
-            if let Some(column) = column.filter(|_| total(&rows) > width_max) {
-                rows.iter_mut().for_each(|row| drop(row.remove(column)));
-            }
-        }
-        let over = total(&rows).saturating_sub(width_max);
-        let widths = Self {
-            rows: rows.clone(),
-            has_head,
-            dropped_first,
-        }
-        .widths();
-        if let Some(last) = widths.last().filter(|_| over > 0) {
-            // A shorter column would be useless. The terminal wraps the line then.
-            let width = last.saturating_sub(over).max(LAST_WIDTH_MIN);
-            for cell in rows
-                .iter_mut()
-                .filter(|row| row.len() == widths.len())
-                .filter_map(|row| row.last_mut())
-            {
-                if cell.chars().count() > width {
-                    *cell = cell.chars().take(width - 1).chain(['…']).collect();
-                }
-            }
-        }
-        Self {
-            rows,
-            has_head,
-            dropped_first,
-        }
-    }
-
-    fn render_with(&self, is_coloured: bool) -> String {
-        let widths = self.widths();
-        let style = |row: usize, column: usize, cell: &str| match row {
-            0 if self.has_head => Some(BOLD),
-            _ if self.has_head
-                && self.rows[0]
-                    .get(column)
-                    .is_some_and(|head| head == STATE_COLUMN) =>
-            {
-                style_of_state(cell)
-            }
-            _ => None,
-        };
-        let mut text = String::new();
-        for (at, row) in self.rows.iter().enumerate() {
-            for (column, (cell, width)) in row.iter().zip(&widths).enumerate() {
-                match style(at, column, cell) {
-                    Some(style) => text.push_str(&styled(cell, style, is_coloured)),
-                    None => text.push_str(cell),
-                }
-                // The last cell gets no padding, so that no line ends with blanks.
-                if column + 1 < row.len() {
-                    let blanks = width - cell.chars().count();
-                    write!(text, "{:blanks$}{GAP}", "").expect("writing to a string does not fail");
-                }
-            }
-            text.push('\n');
-        }
-        text
-    }
-}
-
 /// Joins a list for one cell.
 pub(crate) fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     items
@@ -421,69 +313,6 @@ mod tests {
     use blixard_core::UnixMs;
 
     use super::*;
-
-    #[test]
-    fn columns_are_aligned() {
-        let mut table = Table::new(&["NAME", "STATE"]);
-        table.row([&"a", &"running"]);
-        table.row([&"größer", &""]);
-        assert_eq!(
-            table.render(),
-            "NAME    STATE\na       running\ngrößer  -\n"
-        );
-        assert_eq!(Table::of_pairs().render(), "");
-    }
-
-    #[test]
-    fn narrow_terminals_drop_columns_and_cut_the_last() {
-        let mut table = Table::new(&["NODE", "ADDRESS", "STATE", "WHY"]);
-        table.may_drop(&["ADDRESS"]);
-        table.row([
-            &"1",
-            &"10.0.0.1:7001",
-            &"ready",
-            &"it is all as it should be",
-        ]);
-        let fitted = |width| table.fitted(width).render_with(false);
-        assert_eq!(
-            fitted(usize::MAX),
-            table.render(),
-            "without a terminal, the table is complete"
-        );
-        assert_eq!(fitted(53), table.render(), "the table fits exactly");
-        assert_eq!(
-            fitted(52),
-            "NODE  STATE  WHY\n1     ready  it is all as it should be\n"
-        );
-        assert_eq!(
-            fitted(30),
-            "NODE  STATE  WHY\n1     ready  it is all as it …\n"
-        );
-        assert_eq!(
-            fitted(5),
-            "NODE  STATE  WHY\n1     ready  it is all a…\n",
-            "the last column keeps its minimum width"
-        );
-    }
-
-    #[test]
-    fn states_are_coloured_without_changing_the_alignment() {
-        let mut table = Table::new(&["NAME", "STATE", "AGE"]);
-        table.row([&"running", &"failed", &"1d"]);
-        table.row([&"b", &"stopped", &"2d"]);
-        let plain = table.render_with(false);
-        let coloured = table.render_with(true);
-        assert_eq!(
-            plain,
-            "NAME     STATE    AGE\nrunning  failed   1d\nb        stopped  2d\n"
-        );
-        assert_eq!(anstream::adapter::strip_str(&coloured).to_string(), plain);
-        assert!(
-            coloured.contains("\nrunning  \x1b[31mfailed\x1b[0m   1d\nb        stopped  2d\n"),
-            "{coloured:?}"
-        );
-        assert_eq!(table.render(), plain, "no colours without a known terminal");
-    }
 
     /// Parses our YAML with another library, and returns it as JSON.
     fn read_back(text: &str) -> serde_json::Value {

@@ -63,7 +63,7 @@ fn a_file_creates_changes_and_prunes_only_its_own_vms() {
     .ends_with(0)
     .stdout;
     assert!(
-        plan.starts_with("vm web: to change\n  memory: 64M -> 32M (applies at the next start)\n"),
+        plan.starts_with("VM web: to change\n  memory: 64M -> 32M (applies at the next start)\n"),
         "{plan}"
     );
 
@@ -80,7 +80,7 @@ fn a_file_creates_changes_and_prunes_only_its_own_vms() {
         apply(&env, WEB, "")
             .ends_with(0)
             .stdout
-            .contains("vm db: no longer in the file")
+            .contains("VM db: no longer in the file")
     );
     run(&env, "vm set db --protect").ends_with(0);
     run(&env, "vm delete db").ends_with(6);

@@ -8,7 +8,7 @@ use crate::test_node::{CommandResult, TIMEOUT, TestEnv, rest_after, terminate};
 
 #[test]
 fn values_are_returned_unchanged() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     let file = env.write("app.conf", "level = 3\n");
     let set = env
@@ -88,7 +88,7 @@ fn values_are_returned_unchanged() {
 
 #[test]
 fn conflicting_keys_fail_before_anything_is_exported() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     let file = env.write("value", "1");
     for key in ["a", "web", "web-old", "web/conf/nginx.conf"] {
@@ -115,7 +115,7 @@ fn conflicting_keys_fail_before_anything_is_exported() {
 
 #[test]
 fn one_ticket_covers_images_that_are_published_later() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     for (name, seed) in [("one", 1), ("two", 2)] {
         let disk = env.disk(&format!("{name}.raw"), seed);
@@ -160,7 +160,7 @@ fn one_ticket_covers_images_that_are_published_later() {
 
 #[test]
 fn invalid_values_and_keys_fail_before_a_node_is_contacted() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let empty = env.write("empty", "");
     let large = env.write("large", vec![b'x'; (1 << 20) + 1]);
     let set = |key: &str, file: &str| {
@@ -185,7 +185,7 @@ fn invalid_values_and_keys_fail_before_a_node_is_contacted() {
 
 #[test]
 fn watching_a_document_prints_changes_until_interrupted() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     let file = env.write("value", "1");
     env.run(&["doc", "set", "config", "a", &file]).ends_with(0);

@@ -14,8 +14,9 @@ fn help(path: &[&str]) -> String {
 
 /// Returns the commands that the help of a group lists.
 fn verbs(help: &str) -> Vec<String> {
-    let commands = help.split("Commands:\n").nth(1).unwrap_or_default();
-    let lines = commands.lines().take_while(|line| !line.is_empty());
+    let body = help.split_once("\nUsage:").unwrap().1;
+    let body = body.split("\nOptions:").next().unwrap();
+    let lines = body.split("\nArguments:").next().unwrap().lines();
     let verbs = lines.filter(|line| line.starts_with("  ") && !line.starts_with("   "));
     verbs
         .filter_map(|line| line.split_whitespace().next())
@@ -52,32 +53,31 @@ fn every_command_shows_examples() {
     }
     seen.sort();
     let expected = "api openapi|api proxy|apply|backup create|backup delete|backup extract|backup list|\
-                    backup restore|backup target add|backup target export-key|\
-                    backup target list|backup target remove|backup verify|\
-                    catalog follow|catalog list|catalog publish|catalog pull|catalog unfollow|catalog withdraw|\
-                    client id|cluster clients|cluster cordon|cluster discover|cluster dns-record|cluster drain|\
-                    cluster grant|cluster join|\
-                    cluster leave|cluster log|cluster rebalance|\
-                    cluster recover|cluster remove|cluster revoke|cluster rotate-logins|\
-                    cluster set|cluster status|cluster token create|cluster token list|cluster token revoke|\
-                    cluster transfer-leader|cluster uncordon|cluster upgrade|cluster voters|cluster what-if|completions|\
-                    config show|context add|\
-                    context list|context remove|context show|context use|doc create|doc delete|doc export|doc get|\
-                    doc join|doc leave|doc list|doc ls|doc set|doc share|doc watch|doctor|events|export|fetch|\
+                    backup restore|backup show|backup target add|backup target delete|backup target export-key|\
+                    backup target list|backup target show|backup verify|catalog follow|catalog list|\
+                    catalog publish|catalog pull|catalog show|catalog unfollow|catalog withdraw|client grant|\
+                    client id|client list|client revoke|client show|cluster discover|cluster dns-record|\
+                    cluster join|cluster leave|cluster log|cluster rebalance|cluster recover|\
+                    cluster rotate-logins|cluster set|cluster status|cluster token create|cluster token list|\
+                    cluster token revoke|cluster token show|cluster transfer-leader|cluster upgrade|\
+                    cluster voters|cluster what-if|completions|config show|context add|context delete|\
+                    context list|context show|context use|doc create|doc delete|doc export|doc get|doc join|\
+                    doc leave|doc list|doc set|doc share|doc show|doc watch|doctor|events|export|fetch|\
+                    host cordon|host drain|host label|host list|host remove|host show|host uncordon|\
                     image cache|image delete|image explain|image export|image fetch|image gc|image import|\
-                    image list|image pin|image search|image show|image unpin|image verify|inventory|logs export|\
-                    net check|net connect|net create|net delete|net explain|net list|net restart|net subnet|\
-                    node|notify add|notify list|notify remove|notify test|\
-                    operation cancel|operation list|operation show|operation wait|peer list|peer path|peer ping|\
-                    peer trace|relay|run|share|ssh-config|top|transfer cancel|transfer limit|transfer list|\
-                    transfer pause|transfer resume|transfer stats|transfer watch|trash empty|trash list|\
-                    trash restore|ui|version|vm cancel|vm cd eject|vm cd insert|\
-                    vm clone|vm console|\
-                    vm cp|vm create|vm delete|vm exec|vm explain|vm export-disk|vm failover|vm forward|vm import|\
-                    vm list|vm logs|vm migrate|vm rename|vm restart|vm resume|\
-                    vm screen|vm set|vm snapshot create|vm snapshot delete|vm snapshot list|\
-                    vm snapshot restore|vm ssh|vm start|vm status|vm stop|vm suspend|volume attach|\
-                    volume create|volume delete|volume detach|volume failover|volume list|volume set|volume status";
+                    image list|image pin|image search|image show|image unpin|image verify|inventory|\
+                    logs export|net check|net connect|net create|net delete|net explain|net list|net restart|\
+                    net show|net subnet|node|notify add|notify delete|notify list|notify show|notify test|\
+                    operation cancel|operation list|operation show|operation wait|peer list|peer ping|peer show|\
+                    peer trace|relay|run|share delete|share list|share show|ssh-config|top|transfer cancel|\
+                    transfer limit|transfer list|transfer pause|transfer resume|transfer stats|transfer watch|\
+                    trash delete|trash empty|trash list|trash restore|trash show|ui|version|vm cancel|\
+                    vm cd eject|vm cd insert|vm clone|vm console|vm cp|vm create|vm delete|vm exec|vm explain|\
+                    vm export-disk|vm failover|vm forward|vm import|vm list|vm logs|vm migrate|vm rename|\
+                    vm restart|vm resume|vm screen|vm set|vm show|vm snapshot create|vm snapshot delete|\
+                    vm snapshot list|vm snapshot restore|vm snapshot show|vm ssh|vm start|vm stop|vm suspend|\
+                    volume attach|volume create|volume delete|volume detach|volume failover|volume list|\
+                    volume set|volume show";
     assert_eq!(seen.join("|"), expected);
 }
 
@@ -89,10 +89,12 @@ fn the_examples_are_valid_commands() {
         "cluster set",
         "cluster leave",
         "cluster transfer-leader",
-        "cluster remove",
+        "host remove",
         "cluster recover",
         "cluster what-if",
-        "cluster drain",
+        "host drain",
+        "host list",
+        "host show",
         "cluster rebalance",
         "vm migrate",
         "net create",
@@ -101,8 +103,8 @@ fn the_examples_are_valid_commands() {
         "net list",
         "net restart",
         "cluster token create",
-        "cluster grant",
-        "cluster revoke",
+        "client grant",
+        "client revoke",
         "cluster rotate-logins",
         "backup create",
         "backup delete",
@@ -110,7 +112,7 @@ fn the_examples_are_valid_commands() {
         "backup verify",
         "backup target add",
         "backup target list",
-        "backup target remove",
+        "backup target delete",
         "operation cancel",
         "operation list",
         "operation show",
@@ -125,12 +127,12 @@ fn the_examples_are_valid_commands() {
         "volume failover",
         "volume list",
         "volume set",
-        "volume status",
+        "volume show",
         "vm snapshot create",
         "vm snapshot delete",
         "vm snapshot list",
         "vm snapshot restore",
-        "cluster clients",
+        "client list",
         "cluster log",
         "client id",
         "vm create",
@@ -141,7 +143,7 @@ fn the_examples_are_valid_commands() {
         "vm logs",
         "doc create",
         "doc list",
-        "doc ls",
+        "doc show",
         "doc get",
         "doc set",
         "doc delete",
@@ -307,7 +309,7 @@ fn errors_about_values_show_a_valid_one() {
         (&create, "--memory", "256", "512M"),
         (&create, "--memory", "1Gbit", "512M"),
         (&create, "--disk", "0G", "at least 1M"),
-        (&create, "--node", "a", "1 or higher"),
+        (&create, "--node", "0", "1 or higher"),
         (&create, "--require", "zone", "zone=home"),
         (&create, "--strategy", "random", "spread"),
         (&create, "--publish", "80", "HOST_PORT:GUEST_PORT"),
@@ -353,7 +355,7 @@ fn missing_arguments_are_named() {
         (&["cluster", "set"][..], "--copies"),
         (&["cluster", "grant", KEY], "--role"),
         (&["image", "import", "--name", "d"], "DISKFILE"),
-        (&["image", "export", "d"], "--output"),
+        (&["image", "export", "d"], "<FILE>"),
         (&["vm", "create", "web"], "--image"),
         (&["vm", "stop"], "NAME"),
         (&["vm", "dance", "web"], "dance"),
@@ -431,7 +433,7 @@ fn common_aliases_work_and_similar_commands_are_suggested() {
         assert_eq!(help(&short), help(&long));
     }
     let status = ran(&["status"]).ends_with(2);
-    for verb in ["`blixard cluster status`", "`blixard vm status`"] {
+    for verb in ["`blixard cluster status`", "`blixard vm show`"] {
         assert!(
             status.stderr.contains(&format!("tip: there is {verb}\n")),
             "{status:?}"

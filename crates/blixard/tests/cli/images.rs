@@ -7,7 +7,7 @@ use crate::test_node::{CommandResult, TestEnv};
 
 #[test]
 fn an_exported_image_equals_the_imported_one() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     let disk = env.disk("d.raw", 1);
     let imported = env
@@ -40,7 +40,7 @@ fn an_exported_image_equals_the_imported_one() {
     assert_eq!(list.lines().count(), 3, "{list}");
     let shown = env.run(&["image", "show", "one"]).ends_with(0).stdout;
     assert!(
-        shown.contains("held by       node 1") && shown.contains("3 MiB, raw"),
+        shown.contains("held by       1\n") && shown.contains("3 MiB, raw"),
         "{shown}"
     );
 
@@ -56,7 +56,7 @@ fn an_exported_image_equals_the_imported_one() {
 
 #[test]
 fn cached_images_are_listed_pinned_and_verified() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     env.run(&["image", "import", "--name", "one", &env.disk("d.raw", 1)])
         .ends_with(0);
@@ -105,7 +105,7 @@ fn cached_images_are_listed_pinned_and_verified() {
 #[test]
 fn an_import_shows_the_amount_of_new_content() {
     const MIB: usize = 1 << 20;
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     let mut disk: Vec<u8> = (0..4_u32 << 20)
         .map(|n| (n.wrapping_mul(2_654_435_761) >> 24 ^ n >> 12) as u8)
@@ -156,7 +156,7 @@ fn an_import_shows_the_amount_of_new_content() {
 
 #[test]
 fn invalid_images_are_rejected() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     let text = env.write("notes.txt", "nothing that boots\n".repeat(100));
     for arguments in [&["notes.txt"][..], &["--kernel", &text]] {
@@ -169,7 +169,7 @@ fn invalid_images_are_rejected() {
 
 #[test]
 fn read_errors_name_the_file() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     env.write("empty", "");
     // The process's own memory, from address 0: the file opens, but the first read fails.
@@ -191,7 +191,7 @@ fn read_errors_name_the_file() {
 
 #[test]
 fn an_image_is_not_read_from_a_terminal() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let pty = nix::pty::openpty(None, None).unwrap();
     let mut command = env.command(&[
         "image",

@@ -182,7 +182,7 @@ fn write_list(env: &TestEnv, text: &str) {
 
 #[test]
 fn every_built_in_name_leads_to_the_current_release() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     let server = publishers(&env);
     let mut names = PUBLISHED.map(|(name, ..)| format!("{name}\n"));
@@ -209,7 +209,7 @@ fn every_built_in_name_leads_to_the_current_release() {
 
 #[test]
 fn a_moved_image_points_to_the_list_of_the_user() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     let server = WebServer::start(&env, |_, _| response("404 Not Found", ""));
     let failed = server.run(&env, "run fedora").ends_with(1).stderr;
@@ -234,7 +234,7 @@ fn a_moved_image_points_to_the_list_of_the_user() {
 
 #[test]
 fn run_refuses_a_system_without_cloud_init_before_the_download() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     let server = publishers(&env);
     let refused = server.run(&env, "run flatcar").ends_with(2).stderr;
@@ -260,7 +260,7 @@ fn run_refuses_a_system_without_cloud_init_before_the_download() {
 
 #[test]
 fn vms_get_the_sizes_that_their_system_needs() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let capacity = [
         ("BLIXARD_CAPACITY_MEMORY_MIB", "8192"),
         ("BLIXARD_CAPACITY_DISK_MIB", "65536"),
@@ -317,7 +317,7 @@ fn vms_get_the_sizes_that_their_system_needs() {
 
 #[test]
 fn names_come_from_the_lists_of_the_user() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let is_down = Arc::new(AtomicBool::new(true));
     let disk = std::fs::read(env.disk("d.raw", 1)).unwrap();
     let down = is_down.clone();
@@ -383,7 +383,7 @@ fn names_come_from_the_lists_of_the_user() {
 
 #[test]
 fn errors_in_a_list_name_their_line() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     for (list, expected) in [
         (

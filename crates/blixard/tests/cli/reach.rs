@@ -113,14 +113,14 @@ fn a_client_is_granted_roles_and_revoked() {
             .unwrap(),
     )
     .ends_with(0);
-    assert!(id.stderr.contains("blixard cluster grant"), "{id:?}");
+    assert!(id.stderr.contains("blixard client grant"), "{id:?}");
     let id = id.stdout.trim();
     // The advice contains the complete command, with the key.
     let refused = friend(&["vm", "list"]).ends_with(4);
     assert!(
         refused
             .stderr
-            .contains(&format!("`blixard cluster grant {id} --role admin`")),
+            .contains(&format!("`blixard client grant {id} --role admin`")),
         "{refused:?}"
     );
 
@@ -137,7 +137,7 @@ fn a_client_is_granted_roles_and_revoked() {
     let forbidden = friend(&["cluster", "set", "--copies", "3"]).ends_with(4);
     let needs = format!(
         "this needs the role admin, and client grace has the role viewer: an admin can give it with \
-                         `blixard cluster grant {id} --role admin`"
+                         `blixard client grant {id} --role admin`"
     );
     assert_eq!(forbidden.stderr, format!("error: {needs}\n"));
     env.run(&["cluster", "grant", id, "--role", "admin"])

@@ -179,7 +179,7 @@ fn a_failure_ends_the_wait_with_its_reason() {
     let ran = server.run(&["vm", "start", "web"]).ends_with(8);
     assert!(
         ran.stderr
-            .starts_with("error: vm web: no \\u{1b}[31mbootable disk\n"),
+            .starts_with("error: VM web: no \\u{1b}[31mbootable disk\n"),
         "{ran:?}"
     );
     assert!(ran.stderr.contains("blixard vm logs web"), "{ran:?}");
@@ -200,7 +200,7 @@ fn a_vm_that_disappears_is_a_failure_except_on_delete() {
     let ran = Scripted::start(watched(gone()))
         .run(&["vm", "delete", "web"])
         .ends_with(0);
-    assert_eq!(ran.stdout, "vm web is deleted\n");
+    assert_eq!(ran.stdout, "VM web is deleted\n");
     let namesake = vm(&json!({ "id": "03".repeat(16) }));
     let server = Scripted::start(watched(vec![Watch::Open(vec![
         vm(&json!({ "phase": "deleting" })),
@@ -208,7 +208,7 @@ fn a_vm_that_disappears_is_a_failure_except_on_delete() {
     ])]));
     assert_eq!(
         server.run(&["vm", "delete", "web"]).ends_with(0).stdout,
-        "vm web is deleted\n"
+        "VM web is deleted\n"
     );
 }
 
@@ -225,11 +225,11 @@ fn a_limited_wait_prints_its_reason_once_and_ends_with_code_9() {
         .collect();
     assert_eq!(
         notes,
-        ["still waiting: vm web: no node has reported its state yet"],
+        ["still waiting: VM web: no node has reported its state yet"],
         "{ran:?}"
     );
     assert!(
-        ran.stderr.contains("error: vm web is not stopped after 6s"),
+        ran.stderr.contains("error: VM web is not stopped after 6s"),
         "{ran:?}"
     );
 }

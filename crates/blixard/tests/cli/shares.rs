@@ -29,7 +29,7 @@ fn fetch(env: &TestEnv, arguments: &[&str]) -> CommandResult {
 
 #[test]
 fn a_shared_folder_is_fetched_without_a_node() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let mut node = env.node();
     std::fs::create_dir_all(env.path("trip/deep")).unwrap();
     let tool = env.write("trip/deep/tool", "#!/bin/sh\n");
@@ -124,7 +124,7 @@ fn a_shared_folder_is_fetched_without_a_node() {
 
 #[test]
 fn a_killed_fetch_resumes() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     let content: Vec<u8> = (0..BYTES as u32)
         .map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8)
@@ -180,7 +180,7 @@ fn a_killed_fetch_resumes() {
 
 #[test]
 fn a_fetch_creates_no_hidden_file_and_replaces_no_folder_by_a_file() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     env.write("notes", "by the sea\n");
     let shared = env
@@ -190,7 +190,7 @@ fn a_fetch_creates_no_hidden_file_and_replaces_no_folder_by_a_file() {
     let at = |name: &str| env.path("elsewhere").join(name);
     let hidden = fetch(&env, &[ticket, "--force"]).ends_with(1);
     assert!(
-        hidden.stderr.contains("-o PATH") && !at(".profile").exists(),
+        hidden.stderr.contains("a PATH after the ticket") && !at(".profile").exists(),
         "{hidden:?}"
     );
 
@@ -216,7 +216,7 @@ fn a_fetch_creates_no_hidden_file_and_replaces_no_folder_by_a_file() {
 
 #[test]
 fn invalid_shares_and_tickets_fail_before_a_node_is_contacted() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     std::fs::create_dir(env.path("folder")).unwrap();
     std::os::unix::fs::symlink("/etc/passwd", env.path("folder/link")).unwrap();
     let share = |path: &str| env.run(&["share", path, "--addr", "127.0.0.1:1"]);

@@ -19,7 +19,7 @@ fn restores_the_terminal(mut top: Session, code: i32) {
 
 #[test]
 fn the_dashboard_follows_and_changes_the_cluster() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let mut node = env.node();
     env.run(&["image", "import", "--name", "tiny", &env.disk("d.raw", 0)])
         .ends_with(0);
@@ -38,9 +38,9 @@ fn the_dashboard_follows_and_changes_the_cluster() {
             .all(|cell| cell.fgcolor() == vt100::Color::Default)
     });
     top.press(b"/web\rx");
-    top.shows(&["$ blixard vm stop web", "Stop vm web?"]);
+    top.shows(&["$ blixard vm stop web", "Stop VM web?"]);
     top.press(b"y");
-    top.shows(&["vm web is stopped on node 1", "1 running, 1 stopped"]);
+    top.shows(&["VM web is stopped on node 1", "1 running, 1 stopped"]);
     assert_eq!(
         env.run(&["vm", "status", "web", "-o", "json"]).json()["phase"],
         "stopped"
@@ -48,7 +48,7 @@ fn the_dashboard_follows_and_changes_the_cluster() {
     top.press(b"c");
     top.shows(&["$ blixard vm console web", "error: "]);
     top.press(b"s");
-    top.shows(&["$ blixard vm start web", "vm web is running on node 1"]);
+    top.shows(&["$ blixard vm start web", "VM web is running on node 1"]);
 
     top.press(b"l");
     top.shows(&["$ blixard vm logs --follow", "ready"]);
@@ -67,15 +67,15 @@ fn the_dashboard_follows_and_changes_the_cluster() {
     top.press(b"c");
     top.screen_has("the console", |screen| !screen.alternate_screen());
     env.run(&["vm", "stop", "web", "--force"]).ends_with(0);
-    top.shows(&["the console of vm web was closed"]);
+    top.shows(&["the console of VM web was closed"]);
     top.press(b"e");
     top.shows(&[
         "$ blixard vm ssh web",
-        "error: vm web is stopped; next:",
+        "error: VM web is stopped; next:",
         "> web ",
     ]);
     top.press(b"d");
-    top.shows(&["Delete vm web?"]);
+    top.shows(&["Delete VM web?"]);
     top.press(b"y");
     top.shows(&["1: 1 running"]);
     top.press(b"4");
@@ -106,7 +106,10 @@ fn the_dashboard_follows_and_changes_the_cluster() {
 
 #[test]
 fn the_dashboard_needs_a_terminal() {
-    let refused = TestEnv::new().run(&["top"]).ends_with(2);
+    let refused = TestEnv::new()
+        .with_host_numbers()
+        .run(&["top"])
+        .ends_with(2);
     assert!(
         refused.stderr.contains("needs a terminal") && refused.stdout.is_empty(),
         "{refused:?}"

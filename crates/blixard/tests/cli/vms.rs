@@ -14,7 +14,7 @@ fn with_image(env: &TestEnv) -> Node {
 
 #[test]
 fn a_vm_is_created_restarted_and_deleted() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = with_image(&env);
     let create = [
         "vm",
@@ -31,7 +31,7 @@ fn a_vm_is_created_restarted_and_deleted() {
     ];
     assert_eq!(
         env.run(&create).ends_with(0).stdout,
-        "vm web is running on node 1\n"
+        "VM web is running on node 1\n"
     );
     env.run(&create).ends_with(6);
     let view = env
@@ -50,7 +50,7 @@ fn a_vm_is_created_restarted_and_deleted() {
 
     assert_eq!(
         env.run(&["vm", "stop", "web"]).ends_with(0).stdout,
-        "vm web is stopped on node 1\n"
+        "VM web is stopped on node 1\n"
     );
     let started = env
         .run(&["vm", "start", "web", "-o", "json"])
@@ -75,13 +75,13 @@ fn a_vm_is_created_restarted_and_deleted() {
 
     let explained = env.run(&["vm", "explain", "web"]).ends_with(0).stdout;
     assert!(
-        explained.starts_with("vm web is on node 1: 1 of 1 nodes fit\n"),
+        explained.starts_with("VM web is on node 1: 1 of 1 nodes fit\n"),
         "{explained}"
     );
     env.run(&["image", "delete", "tiny"]).ends_with(6);
     assert_eq!(
         env.run(&["vm", "delete", "web"]).ends_with(0).stdout,
-        "vm web is deleted\n"
+        "VM web is deleted\n"
     );
     assert_eq!(
         env.run(&["vm", "list", "-o", "json"]).ends_with(0).json(),
@@ -96,7 +96,7 @@ fn a_vm_is_created_restarted_and_deleted() {
 
 #[test]
 fn waiting_ends_at_the_time_limit_with_the_state() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = with_image(&env);
     let create = [
         "vm",
@@ -135,7 +135,7 @@ fn waiting_ends_at_the_time_limit_with_the_state() {
 
 #[test]
 fn an_interrupted_wait_says_that_the_request_continues() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = with_image(&env);
     let child = env
         .command(&[
@@ -180,7 +180,7 @@ pub(crate) fn catches(pid: nix::unistd::Pid, signal: i32) -> bool {
 
 #[test]
 fn one_command_changes_several_vms() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = with_image(&env);
     for name in ["a", "b"] {
         env.run(&["vm", "create", name, "--image", "tiny", "--no-start"])
@@ -197,7 +197,7 @@ fn one_command_changes_several_vms() {
         .ends_with(5);
     assert_eq!(
         stopped.stdout,
-        "vm a is stopped on node 1\nvm b is stopped on node 1\n"
+        "VM a is stopped on node 1\nVM b is stopped on node 1\n"
     );
     assert!(
         stopped.stderr.contains("first-typo") && stopped.stderr.contains("second-typo"),
@@ -215,7 +215,7 @@ fn one_command_changes_several_vms() {
 
 #[test]
 fn a_user_at_a_terminal_confirms_the_loss_of_data() {
-    let env = TestEnv::new();
+    let env = TestEnv::new().with_host_numbers();
     let _node = with_image(&env);
     let answer = |arguments: &[&str], question: &str, keys: &[u8], code| {
         let mut session = Session::start(&env, arguments);

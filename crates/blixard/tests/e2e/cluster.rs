@@ -104,7 +104,7 @@ impl Cluster {
             }
         };
         Self {
-            env: TestEnv::new(),
+            env: TestEnv::new().with_host_numbers(),
             open_clients: OpenClients::default(),
             plan,
             members: (0..plan.nodes).map(member).collect(),
@@ -126,7 +126,7 @@ impl Cluster {
     pub(crate) fn on_hosts(plan: Plan, lab: Lab, hosts: &[Host]) -> Self {
         let members = hosts.iter().map(|host| Member::on(&lab, *host)).collect();
         Self {
-            env: TestEnv::new(),
+            env: TestEnv::new().with_host_numbers(),
             open_clients: OpenClients::default(),
             plan,
             members,

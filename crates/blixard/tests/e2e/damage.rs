@@ -403,7 +403,7 @@ fn lost_files_are_restored_from_the_cluster() {
     fs::remove_file(data_dir.join("node.json")).unwrap();
     let log = node.fails_to_start(&[], 10);
     assert!(
-        log.contains("without its log") && log.contains("cluster remove"),
+        log.contains("without its log") && log.contains("host remove"),
         "{log}"
     );
 

@@ -230,13 +230,13 @@ fn a_vm_comes_back_with_its_data_and_its_old_host_keeps_the_rest() {
         watched
             .run(1, "vm set db --ha --rpo 2m")
             .stdout
-            .contains("not protected: ")
+            .contains("HA is at risk: ")
     );
     let (boot, view) = watched.protected();
     let host = boot.host;
     let spare = view["options"]["replicas"][0]["node"].clone();
     assert_eq!(boot.first_at, first.first_at);
-    assert!(watched.run(1, "vm list").stdout.contains(" protected "));
+    assert!(watched.run(1, "vm list").stdout.contains(" active "));
     assert!(
         watched
             .cluster
@@ -269,7 +269,7 @@ fn a_vm_comes_back_with_its_data_and_its_old_host_keeps_the_rest() {
     let status = || watched.run(via, "vm status db").stdout;
     eventually("a new replica", || {
         status()
-            .contains("not protected: the loss of its node would end the majority")
+            .contains("HA is at risk: the loss of its node would end the majority")
             .then_some(())
     });
 
@@ -526,7 +526,7 @@ fn only_the_loss_of_the_majority_pauses_a_guest_and_only_one_with_ha() {
         watched
             .run(host, "vm status db")
             .stdout
-            .contains("a protected guest pauses while")
+            .contains("a guest with HA pauses while")
     );
     // The guest's own host is back last, long after the others have a leader.
     let (outage, apart) = if rounds.is_some() { (120, 20) } else { (0, 12) };

@@ -50,7 +50,7 @@ fn a_host_gets_only_what_it_has_tried_and_an_emulated_vm_says_so() {
     let created = cluster
         .line("vm create web --image disk --memory 64M")
         .ends_with(0);
-    assert_eq!(created.stdout, "vm web is running on node 1\n");
+    assert_eq!(created.stdout, "VM web is running on node 1\n");
     assert!(
         created.stderr.contains("VM web runs emulated"),
         "{created:?}"

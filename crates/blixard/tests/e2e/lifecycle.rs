@@ -98,7 +98,7 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
     ]
     .concat();
     let created = cluster.run(1, &create).ends_with(0);
-    assert_eq!(created.stdout, "vm web is running on node 2\n");
+    assert_eq!(created.stdout, "VM web is running on node 2\n");
     let registry = cluster.registry(1);
     let mut logs = Session::start(
         &cluster.env,
@@ -248,7 +248,7 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
     assert!(dir.join("seed.img").is_file());
     assert_eq!(
         cluster.run(1, &["vm", "delete", "web"]).ends_with(0).stdout,
-        "vm web is deleted\n"
+        "VM web is deleted\n"
     );
     assert!(!dir.exists(), "{} is still there", dir.display());
     wait_for_process_end(third.guard);

@@ -53,7 +53,7 @@ fn images_are_not_copied_when_sharing_is_off() {
     let created = cluster
         .run(1, &["vm", "create", "here", "--image", "disk"])
         .ends_with(0);
-    assert_eq!(created.stdout, "vm here is running on node 2\n");
+    assert_eq!(created.stdout, "VM here is running on node 2\n");
     let create = [
         "vm",
         "create",

@@ -49,7 +49,7 @@ fn two_hosts_and_a_witness_restart_by_priority_what_fits() {
         );
         let said = run(&cluster, 1, &create).ends_with(0).stdout;
         assert!(
-            said.contains("not protected: the cluster has fewer than 3 voters; add hosts"),
+            said.contains("HA is at risk: the cluster has fewer than 3 voters; add hosts"),
             "{said}"
         );
     }
@@ -77,7 +77,7 @@ fn two_hosts_and_a_witness_restart_by_priority_what_fits() {
     assert!(
         run(&cluster, 1, "doctor")
             .stdout
-            .contains("VM vm2 is not protected")
+            .contains("HA of VM vm2 is at risk")
     );
     assert_eq!(
         run(&cluster, 2, "cluster what-if --lose a -o name")

@@ -188,7 +188,7 @@ fn followed_logs_and_consoles_wait_for_an_unreachable_node() {
     let mut console = Session::start(&cluster.env, &["vm", "console", "web", "--addr", &registry]);
     followed
         .wait_for_error("waiting for the log of vm web: node 2, which has vm web, is unreachable");
-    console.sees("waiting for the console of vm web");
+    console.sees("waiting for the console of VM web");
     cluster.spawn(2);
     followed.wait_for("ready");
     console.sees("fake guest web");
@@ -251,7 +251,7 @@ fn consoles_survive_other_nodes_and_report_the_loss_of_their_own() {
         "no node returned the rest within 30s: node {host}, which has vm web, is unreachable"
     ));
     followed.wait_for_error("start the node that has the vm again");
-    console.sees("the console of vm web was closed");
+    console.sees("the console of VM web was closed");
     console.sees(&format!("node {host}"));
     console.ends_with(UNREACHABLE);
     // The vm is unchanged when its node is back.

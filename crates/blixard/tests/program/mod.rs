@@ -83,6 +83,7 @@ impl CommandResult {
 pub(crate) struct TestEnv {
     dir: TempDir,
     program: String,
+    has_host_numbers: bool,
 }
 
 impl TestEnv {
@@ -96,7 +97,15 @@ impl TestEnv {
         Self {
             dir: tempfile::tempdir().unwrap(),
             program: program.to_owned(),
+            has_host_numbers: false,
         }
+    }
+
+    /// Makes the output name nodes by their numbers. Nodes on one machine share its name, which identifies a node only
+    /// while it is the only one.
+    pub(crate) fn with_host_numbers(mut self) -> Self {
+        self.has_host_numbers = true;
+        self
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -119,6 +128,9 @@ impl TestEnv {
         command
             .env("BLIXARD_STATE_DIR", self.path("state"))
             .env("BLIXARD_CONFIG_DIR", self.path("config"));
+        if self.has_host_numbers {
+            command.env("BLIXARD_HOST_NUMBERS", "1");
+        }
         command
             .env("XDG_CACHE_HOME", self.path("cache"))
             .current_dir(self.dir.path());

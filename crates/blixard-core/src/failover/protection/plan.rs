@@ -143,7 +143,7 @@ impl State {
         Some(match replicas.keys().next() {
             Some(node) => ProtectionGap::new(
                 format!("its replica on node {node} is not whole yet"),
-                format!("wait; `blixard vm status {name}` shows the progress"),
+                format!("wait; `blixard vm show {name}` shows the progress"),
             ),
             None if self.disk_group(DiskId::of_vm(vm.id)).is_none() => {
                 ProtectionGap::new("it has no disk yet", "its first start makes one")
@@ -443,7 +443,7 @@ impl State {
                 planned.map(|planned| planned.to),
             ) {
                 (None, _) if !vm.should_run() => {
-                    ProtectionGap::new("it does not run", "protection begins with its next start")
+                    ProtectionGap::new("it does not run", "HA begins with its next start")
                 }
                 (None, _) => ProtectionGap::new(
                     "its guard does not enforce the lease yet",
@@ -464,7 +464,7 @@ impl State {
                 _ if self.is_stateless(vm) => return None,
                 _ if is_behind => ProtectionGap::new(
                     "its replica has fallen behind",
-                    format!("`blixard vm status {name}` shows the cause"),
+                    format!("`blixard vm show {name}` shows the cause"),
                 ),
                 _ if definition.rpo.ms() > definition.max_loss().ms() => ProtectionGap::new(
                     format!(

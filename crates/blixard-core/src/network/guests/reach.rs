@@ -112,7 +112,7 @@ impl State {
         match [from, to].into_iter().find(|vm| !runs(vm)) {
             Some(Vm { name, .. }) => Err((
                 format!("{reason}, but {name} does not run"),
-                format!("see `blixard vm status {name}`"),
+                format!("see `blixard vm show {name}`"),
             )),
             None => Ok(reason),
         }

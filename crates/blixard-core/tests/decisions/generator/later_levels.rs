@@ -29,6 +29,10 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         6 => crate::disks::any_report(),
         1 => option::of(4093_u16..4096).prop_map(|vlan| crate::network::define_lan("lan", "br0", vlan)),
         1 => Just(Change::SetSubnet("10.77.0.0/16".parse().unwrap())),
+        2 => (node_id(), 0_u8..3).prop_map(|(node, kind)| match kind {
+            0 => crate::labels::change(node, &[], &["zone"]),
+            _ => crate::labels::change(node, &[("zone", &kind.to_string())], &[]),
+        }),
         1 => Just(Change::DeleteLan("lan".parse().unwrap())),
         1 => node_id().prop_map(|node| crate::network::offer(node, &["private", "lan"])),
         1 => node_id().prop_map(|node| Change::ReportHostName { node, name: "attic".to_owned() }),

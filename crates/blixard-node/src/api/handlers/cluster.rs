@@ -230,11 +230,11 @@ async fn view(server: &Server, has_digest: bool) -> Result<EncodedJson, Fault> {
                 .get(&node.id)
                 .filter(|_| !node.is_witness())
                 .map(Into::into),
-            name: node
-                .labels
-                .get("name")
-                .or(state.host_names.get(&node.id))
-                .cloned(),
+            name: state.node_name(node.id).map(str::to_owned),
+            assigned_labels: match state.node_labels.get(&node.id) {
+                Some(labels) => labels.assigned.keys().cloned().collect(),
+                None => Vec::new(),
+            },
         });
         let nodes: Vec<NodeView> = nodes.collect();
         let reachable = seen

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use crate::api::messages::request::{Freshness, Query};
 use crate::api::messages::response::{Json, streamed};
 use crate::api::state::Server;
-use blixard_api::{EventView, Fault};
+use blixard_api::{EventView, FailoverEventView, Fault};
 
 /// Most lines that wait for a slow reader.
 const LINES_WAITING_MAX: usize = 64;
@@ -61,6 +61,7 @@ fn view(state: &ClusterState, event: &Event) -> EventView {
         node: event.what.node(),
         by,
         text: event.what.to_string(),
+        failover: FailoverEventView::of(&event.what),
     }
 }
 
@@ -104,6 +105,7 @@ fn missed(state: &ClusterState, after: u64) -> Option<EventView> {
         node: None,
         by: "nobody".to_owned(),
         text: format!("{missed} earlier events are no longer stored"),
+        failover: None,
     })
 }
 

@@ -19,6 +19,7 @@ pub(super) mod events;
 pub(super) mod guests;
 pub(super) mod images;
 pub(crate) mod imports;
+pub(super) mod labels;
 pub(super) mod leadership;
 pub(super) mod logins;
 pub(super) mod logs;

@@ -193,7 +193,7 @@ pub(crate) async fn suspend(
         return Err(Fault::new(
             FaultKind::Conflict,
             format!(
-                "node {node} does not answer, so it cannot save the guest of VM {name}: see `blixard vm status {name}`"
+                "node {node} does not answer, so it cannot save the guest of VM {name}: see `blixard vm show {name}`"
             ),
         ));
     }

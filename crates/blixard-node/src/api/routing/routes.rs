@@ -16,8 +16,8 @@ use http::Method;
 use super::route::{Route, route};
 use crate::api::handlers::{
     audit, backups, batches, cache, catalogs, changes, clients, cluster, compare, console,
-    defaults, definitions, doctor, documents, events, guests, images, leadership, logins, logs,
-    monitoring, moves, network, notifications, operations, peers, points, queue, rate_limits,
+    defaults, definitions, doctor, documents, events, guests, images, labels, leadership, logins,
+    logs, monitoring, moves, network, notifications, operations, peers, points, queue, rate_limits,
     reach, recovery, relays, replicas, restores, shares, tokens, trash, vms, volumes, what_if,
 };
 use crate::api::messages::openapi::{bytes, json, lines, stream};
@@ -29,10 +29,10 @@ use blixard_api::{
     CreatedToken, DashboardLinkView, DefinedView, DefinitionView, DocumentShareView, DocumentView,
     DrainView, EntryView, EventView, ExplainView, FailoverView, HistoryView, ImageView, JobView,
     LanView, LevelView, LimitsView, LogPage, LoginView, MountsView, MovePlan, MoveView,
-    NodeCacheView, NodeSharesView, NodeTransfersView, OperationView, PathsView, PeerView, PingView,
-    PointsView, ProbeView, ProgressView, PullView, RecipientView, RecoveryView, RelayedView,
-    ReplicaView, RestoredView, RotationView, TargetKeyView, TargetView, TokenView, TrashView,
-    VerificationView, VmView, VolumeView, WhatIfView,
+    NodeCacheView, NodeNameView, NodeSharesView, NodeTransfersView, OperationView, PathsView,
+    PeerView, PingView, PointsView, ProbeView, ProgressView, PullView, RecipientView, RecoveryView,
+    RelayedView, ReplicaView, RestoredView, RotationView, TargetKeyView, TargetView, TokenView,
+    TrashView, VerificationView, VmView, VolumeView, WhatIfView,
 };
 
 pub(crate) fn table() -> Vec<Route> {
@@ -87,6 +87,22 @@ pub(crate) fn table() -> Vec<Route> {
             cluster::remove,
             "Remove a node from the cluster.",
             json::<()>,
+        ),
+        route(
+            Admin,
+            Method::POST,
+            "/v1/nodes/{node}/labels",
+            labels::change,
+            "Assign labels to a node, or remove some.",
+            json::<()>,
+        ),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/cluster/names",
+            labels::names,
+            "List the names of the nodes, as the queried node knows them.",
+            json::<Vec<NodeNameView>>,
         ),
         route(
             Viewer,

@@ -299,7 +299,7 @@ fn vm_view(
         }
         _ if phase == VmPhase::Pending => waits.map(|waits| waits.text),
         _ if !is_recorded && state.runs_under_lease(vm) => Some(format!(
-            "last recorded as {}; a protected guest pauses while its node reaches no majority",
+            "last recorded as {}; a guest with HA pauses while its node reaches no majority",
             vm.phase().word()
         )),
         _ if !is_recorded => Some(format!(
@@ -415,6 +415,7 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
         view.next_backup_at = state.next_backup_at(vm);
     }
 
+    view.mac = Some(blixard_agent::agent::main_mac(vm.id, &definition).to_string());
     view.volumes = state
         .volumes_of(vm.id)
         .map(|volume| volume_view(state, volume))

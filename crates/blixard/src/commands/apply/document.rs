@@ -10,6 +10,7 @@ use serde_saphyr::Spanned;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 
 use super::file::ImageEntry;
+use super::names::Translated;
 
 const KEYS: &[&str] = &["project", "images", "networks", "volumes", "vms"];
 /// Beginning of the keys that only hold anchors, as in the files of Docker Compose.
@@ -61,7 +62,13 @@ impl<'de> Visitor<'de> for Document {
                 "images" => self.images = entries.next_value()?,
                 "networks" => self.networks = entries.next_value()?,
                 "volumes" => self.volumes = entries.next_value()?,
-                "vms" => self.vms = Some(entries.next_value()?),
+                "vms" => {
+                    let vms: Vec<Spanned<Translated<VmDefinition>>> = entries.next_value()?;
+                    let plain = |vm: Spanned<Translated<_>>| {
+                        Spanned::new(vm.value.0, vm.referenced, vm.defined)
+                    };
+                    self.vms = Some(vms.into_iter().map(plain).collect());
+                }
                 _ => _ = entries.next_value::<IgnoredAny>()?,
             }
         }

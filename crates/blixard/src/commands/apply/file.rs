@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_saphyr::{Location, Spanned};
 
 use super::document::{Document, line_of_folded_script};
+use super::names;
 use crate::failure::{Exit, Failure};
 use crate::support::{files, output};
 
@@ -92,6 +93,8 @@ pub(super) struct Source {
     pub(super) vms: Vec<Spanned<VmDefinition>>,
     /// Number of tabs that were replaced at the start of each line.
     tabs: Vec<usize>,
+    /// Content of the file, for a second reading with the names of the hosts.
+    text: String,
 }
 
 impl Source {
@@ -119,8 +122,14 @@ impl Source {
         Ok(source)
     }
 
-    fn parse(name: &str, text: &str) -> anyhow::Result<Self> {
-        let (text, tabs) = normalized(text);
+    /// Reads the VMs again, now that the names of the hosts are known.
+    pub(super) fn resolve_hosts(&mut self) -> anyhow::Result<()> {
+        self.vms = Self::parse(&self.name, &self.text)?.vms;
+        Ok(())
+    }
+
+    fn parse(name: &str, original: &str) -> anyhow::Result<Self> {
+        let (text, tabs) = normalized(original);
         let name = name.to_owned();
         let folder = PathBuf::from(".");
         let mut source = Self {
@@ -132,6 +141,7 @@ impl Source {
             volumes: Vec::new(),
             vms: Vec::new(),
             tabs,
+            text: original.to_owned(),
         };
         if text
             .lines()
@@ -389,15 +399,35 @@ fn project_of(path: &Path) -> String {
 
 /// Returns the YAML of a file, and checks that `apply` reads the same from it.
 pub(super) fn encode(content: &Plain) -> anyhow::Result<String> {
+    type Written =
+        Content<ImageEntry, LanDefinition, VolumeDefinition, names::Translated<VmDefinition>>;
+
     let reads_back = |text: &String| {
         let (text, _) = normalized(text);
-        let read = serde_saphyr::from_str_with_options::<Plain>(&text, options_for(&text));
-        read.is_ok_and(|read| read == *content) && line_of_folded_script(&text).is_none()
+        let read = serde_saphyr::from_str_with_options::<Written>(&text, options_for(&text));
+        let is_same = |read: Written| {
+            let Content {
+                project,
+                images,
+                networks,
+                volumes,
+                vms,
+            } = read;
+            let vms = vms.into_iter().map(|vm| vm.0).collect();
+            *content
+                == Content {
+                    project,
+                    images,
+                    networks,
+                    volumes,
+                    vms,
+                }
+        };
+        read.is_ok_and(is_same) && line_of_folded_script(&text).is_none()
     };
     let readable = serde_saphyr::ser_options! { folded_wrap_chars: usize::MAX };
-    if let Some(text) = serde_saphyr::to_string_with_options(content, readable)
-        .ok()
-        .filter(reads_back)
+    if let Ok(text) = serde_saphyr::to_string_with_options(content, readable)
+        && let Some(text) = [names::in_export(&text), text].into_iter().find(reads_back)
     {
         return Ok(text);
     }
@@ -418,6 +448,8 @@ pub(super) fn schema() -> String {
     let schema = schemars::generate::SchemaSettings::draft07()
         .into_generator()
         .into_root_schema_for::<Plain>();
+    let mut schema = schema.to_value();
+    names::in_schema(&mut schema);
     serde_json::to_string_pretty(&schema).expect("a schema is JSON") + "\n"
 }
 

@@ -7,6 +7,7 @@
 mod document;
 mod export;
 mod file;
+mod names;
 mod networks;
 mod plan;
 mod text;
@@ -22,6 +23,7 @@ use super::vm::Waiting;
 use crate::failure::Failure;
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
+use crate::support::hosts;
 use crate::support::output::{self, Output};
 pub(super) use export::{Export, run as export};
 use file::Source;
@@ -65,7 +67,7 @@ pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
     let Some(path) = &apply.file else {
         return output::print(file::schema().as_bytes());
     };
-    let source = Source::read(path)?;
+    let mut source = Source::read(path)?;
     if apply.prune && source.project.is_none() {
         let failure = Failure::usage("--prune cannot tell which VMs standard input once made");
         return Err(failure
@@ -85,6 +87,10 @@ pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
     node.ask(async |client| {
         // Fails at once if no node answers. Afterwards, any member can take the place of that node.
         let client = &client.with_members().await?;
+        if hosts::has_placeholder() {
+            hosts::load(client).await?;
+            source.resolve_hosts()?;
+        }
         let mut plan = plan::make(client, &source, &apply).await?;
         if apply.dry_run {
             return apply

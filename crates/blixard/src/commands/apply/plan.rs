@@ -135,7 +135,7 @@ pub(super) async fn make(client: &Client, source: &Source, apply: &Apply) -> any
         if let Some((request, at)) = &step.request
             && let Err(rejection) = request.definition.check_limits()
         {
-            let text = format!("{}: vm {}: {rejection}", source.position(*at), step.name);
+            let text = format!("{}: VM {}: {rejection}", source.position(*at), step.name);
             return Err(Failure::new(Exit::Conflict, text).into());
         }
     }

@@ -72,7 +72,7 @@ fn describe(
         } else {
             " (checked once its image, networks and volumes exist)"
         };
-        lines.push(format!("vm {}: {}{unchecked}", step.name, verb(step)));
+        lines.push(format!("VM {}: {}{unchecked}", step.name, verb(step)));
         lines.extend(
             step.differences
                 .iter()
@@ -87,7 +87,7 @@ fn describe(
     lines.extend(
         plan.left_over
             .iter()
-            .map(|name| format!("vm {name}: no longer in the file; --prune deletes it")),
+            .map(|name| format!("VM {name}: no longer in the file; --prune deletes it")),
     );
 
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();

@@ -108,10 +108,10 @@ pub(super) fn described(backup: &Backup, own_cluster: Option<&str>) -> String {
         Some(cluster) => format!(", from cluster {}", output::clean(cluster)),
     };
     let age = output::age(point.created_at);
-    format!("backup {} of vm {vm} ({age} old{origin})", backup.id)
+    format!("backup {} of VM {vm} ({age} old{origin})", backup.id)
 }
 
-pub(super) fn table(found: &[Listed], is_verified: bool, own_cluster: Option<&str>) -> String {
+pub(super) fn table(found: &[Listed], is_verified: bool, own_cluster: Option<&str>) -> Table {
     let mut table = Table::new(&[
         "ID", "VM", "CLUSTER", "TARGET", "TIME", "KIND", "GUEST", "DATA", "ADDED", "STATE",
     ]);
@@ -157,5 +157,5 @@ pub(super) fn table(found: &[Listed], is_verified: bool, own_cluster: Option<&st
             &state,
         ]);
     }
-    table.render()
+    table
 }

@@ -19,6 +19,7 @@ use super::vm::snapshot::point_text;
 use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
+use crate::support::listing::for_each;
 use crate::support::output::{self, Output};
 use choice::Surroundings;
 use listing::{Listed, Listing, described};
@@ -30,14 +31,13 @@ pub(super) enum Verb {
     /// Add, list and remove the buckets and folders that store backups.
     #[command(subcommand)]
     Target(target::Verb),
-    /// Make a backup of a VM now. It stays until it is deleted. `blixard vm set --backup` schedules backups.
+    /// Make a backup of VMs now. Each stays until it is deleted. `blixard vm set --backup` schedules backups.
     #[command(after_help = "Examples:
   blixard backup create db
   blixard backup create db --target offsite")]
     Create {
-        /// The name of the vm.
-        #[arg(value_name = "NAME")]
-        vm: VmName,
+        #[command(flatten)]
+        vms: super::vm::Selection,
         /// Write to this target. Default: that of the VM's schedule, else the only one.
         #[arg(long, value_name = "TARGET")]
         target: Option<TargetName>,
@@ -50,6 +50,20 @@ pub(super) enum Verb {
   blixard backup list db --target offsite
   blixard backup list --from /mnt/backups --key-file blixard-nas.key      without a cluster")]
     List(Survey),
+    /// Show a backup.
+    #[command(after_help = "Examples:
+  blixard backup show db                the newest backup of a VM
+  blixard backup show 5c1f0a9d2e4b8a37")]
+    Show {
+        /// The id of a backup, or the name of a VM for its newest one.
+        #[arg(value_name = "BACKUP|VM")]
+        backup: Wanted,
+        /// Use only this target. Default: all.
+        #[arg(long, value_name = "TARGET")]
+        target: Option<TargetName>,
+        #[command(flatten)]
+        output: Output,
+    },
     /// Read all content of backups, and compare its hashes. The next backup writes damaged parts again.
     #[command(after_help = "Examples:
   blixard backup verify
@@ -83,7 +97,7 @@ The exit code is 13 if a backup is damaged.")]
         #[command(flatten)]
         output: Output,
     },
-    /// Delete a backup, and free the space that no other one needs.
+    /// Delete backups, and free the space that no other one needs.
     #[command(after_help = "Examples:
   blixard backup delete 6a1f0c9d2e4b8a37")]
     Delete(Delete),
@@ -112,7 +126,7 @@ pub(super) struct Restore {
     #[arg(value_name = "BACKUP|VM")]
     backup: Wanted,
     /// Create a new VM with this name, and leave an existing one as it is.
-    #[arg(long, value_name = "NEW_NAME")]
+    #[arg(long, value_name = "NAME")]
     name: Option<VmName>,
     /// Shut a running guest down first, and start it again afterwards.
     #[arg(long, conflicts_with = "name")]
@@ -128,9 +142,9 @@ pub(super) struct Restore {
 
 #[derive(Debug, Args)]
 pub(super) struct Delete {
-    /// The id of the backup.
-    #[arg(value_name = "BACKUP")]
-    backup: PointId,
+    /// The ids of the backups.
+    #[arg(value_name = "BACKUP", required = true)]
+    backups: Vec<PointId>,
     /// Use only this target. Default: all.
     #[arg(long, value_name = "TARGET")]
     target: Option<TargetName>,
@@ -191,19 +205,35 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             node.ask(async |client| target::run(client, verb).await)
                 .await
         }
-        Verb::Create { vm, target, job } => {
-            node.ask(async |client| create(client, &vm, target, job).await)
-                .await
+        Verb::Create { vms, target, job } => {
+            node.ask(async |client| {
+                let back_up = async |vm| create(client, &vm, target.clone(), job).await;
+                for_each(vms.names(client).await?, back_up).await
+            })
+            .await
         }
         Verb::List(arguments) => survey(&node, arguments, false).await,
+        Verb::Show {
+            backup,
+            target,
+            output,
+        } => {
+            node.ask(async |client| show(client, &backup, target, output).await)
+                .await
+        }
         Verb::Verify(arguments) => survey(&node, arguments, true).await,
         Verb::Restore(arguments) => {
             node.ask(async |client| restore(client, arguments).await)
                 .await
         }
         Verb::Delete(arguments) => {
-            node.ask(async |client| delete(client, arguments).await)
+            node.ask(async |client| {
+                for_each(&arguments.backups, async |id| {
+                    delete(client, *id, &arguments).await
+                })
                 .await
+            })
+            .await
         }
         Verb::Extract {
             backup,
@@ -253,7 +283,7 @@ async fn create(
         (
             last,
             format!(
-                "vm {vm}: backup {} is complete{}",
+                "VM {vm}: backup {} is complete{}",
                 job.job,
                 details.unwrap_or_default()
             ),
@@ -292,7 +322,7 @@ async fn survey(node: &NodeAddress, arguments: Survey, verifies: bool) -> anyhow
 
     output.show(
         found,
-        |found| listing::table(found, verifies, listing.cluster.as_deref()),
+        |found| listing::table(found, verifies, listing.cluster.as_deref()).render(),
         |found| found.iter().map(|listed| listed.backup.id).collect(),
     )?;
     let damaged = found
@@ -371,14 +401,33 @@ async fn restore(client: &Client, arguments: Restore) -> anyhow::Result<()> {
         .await
 }
 
-async fn delete(client: &Client, arguments: Delete) -> anyhow::Result<()> {
+async fn show(
+    client: &Client,
+    wanted: &Wanted,
+    target: Option<TargetName>,
+    output: Output,
+) -> anyhow::Result<()> {
+    let mut surroundings = Surroundings::default();
+    let (target, backup) = choose(client, wanted, target, &mut surroundings).await?;
+    let listed = Listed {
+        target: Some(target),
+        backup,
+    };
+    let text = |listed: &Listed| {
+        let cluster = surroundings.cluster.as_deref();
+        listing::table(std::slice::from_ref(listed), false, cluster).render_as_pairs()
+    };
+    output.show(&listed, text, |listed| vec![listed.backup.id])
+}
+
+async fn delete(client: &Client, id: PointId, arguments: &Delete) -> anyhow::Result<()> {
     let Delete {
-        backup: id,
-        target,
         force,
         confirmation,
         output,
-    } = arguments;
+        ..
+    } = *arguments;
+    let target = arguments.target.clone();
     let mut surroundings = Surroundings::default();
     let (target, backup) = choose(client, &Wanted::Backup(id), target, &mut surroundings).await?;
     let what = described(&backup, surroundings.cluster.as_deref());

@@ -11,12 +11,13 @@ use serde_json::json;
 use super::location::{Access, is_free_for_key, read_key, write_key_file};
 use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
+use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 
 /// Commands of `blixard backup target`.
 #[derive(Debug, Subcommand)]
 pub(in crate::commands) enum Verb {
-    /// Add an S3 bucket, or a folder that all nodes mount. For a target that exists, replace its credentials.
+    /// Add an S3 bucket, or a folder that all hosts mount. For a target that exists, replace its credentials.
     ///
     /// Backups are encrypted with the key in the file blixard-NAME.key, or in the one that --key-file names. This command
     /// creates that file if it is missing, for a known target with the cluster's key. Keep a copy outside of the cluster: a
@@ -35,6 +36,16 @@ The credentials of a bucket come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KE
         #[command(flatten)]
         output: Output,
     },
+    /// Show a target.
+    #[command(after_help = "Examples:
+  blixard backup target show offsite")]
+    Show {
+        /// The name of the target.
+        #[arg(value_name = "TARGET")]
+        name: TargetName,
+        #[command(flatten)]
+        output: Output,
+    },
     /// Write the key of a target to a file. A new cluster needs it for a restore.
     #[command(after_help = "Examples:
   blixard backup target export-key nas
@@ -49,13 +60,14 @@ The credentials of a bucket come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KE
         #[command(flatten)]
         output: Output,
     },
-    /// Make the cluster forget a target and its key. The backups stay in the bucket or folder.
+    /// Make the cluster forget targets and their keys. The backups stay in the bucket or folder.
     #[command(after_help = "Examples:
-  blixard backup target remove nas")]
-    Remove {
-        /// The name of the target.
-        #[arg(value_name = "TARGET")]
-        name: TargetName,
+  blixard backup target delete nas")]
+    #[command(alias = "remove")]
+    Delete {
+        /// The names of the targets.
+        #[arg(value_name = "TARGET", required = true)]
+        names: Vec<TargetName>,
         #[command(flatten)]
         confirmation: Confirmation,
         #[command(flatten)]
@@ -68,7 +80,7 @@ pub(in crate::commands) struct Add {
     /// The name of the target.
     #[arg(value_name = "TARGET")]
     name: TargetName,
-    /// s3://BUCKET/PATH, or the absolute path of a folder on the nodes.
+    /// s3://BUCKET/PATH, or the absolute path of a folder on the hosts.
     #[arg(value_name = "LOCATION")]
     location: String,
     #[command(flatten)]
@@ -85,10 +97,11 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::Add(arguments) => add(client, arguments).await,
         Verb::List { output } => {
-            let names = |targets: &Vec<TargetView>| {
-                targets.iter().map(|target| target.name.clone()).collect()
-            };
-            output.show(&client.targets().await?, |targets| table(targets), names)
+            let targets = listing::sorted(client.targets().await?, |it| it.name.as_str());
+            TARGETS.list(&targets, output)
+        }
+        Verb::Show { name, output } => {
+            TARGETS.show(&client.targets().await?, name.as_str(), output)
         }
         Verb::ExportKey {
             name,
@@ -101,29 +114,41 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
             let text = format!("the key of target {name} is in {}\n", output::clean(&path));
             output.show(&json!({ "key_file": path }), |_| text, |_| vec![&name])
         }
-        Verb::Remove {
-            name,
+        Verb::Delete {
+            names,
             confirmation,
             output,
         } => {
-            if confirmation.will_ask() {
-                let targets = client.targets().await?;
-                if targets.iter().any(|it| it.name == name && it.is_encrypted) {
-                    let question = format!(
-                        "This erases the cluster's key of target {name}. Without your key file, its backups can never \
-                         be read again; `blixard backup target export-key {name}` writes that file. Remove?"
-                    );
-                    confirmation.ask(&question).await?;
-                }
-            }
-            client.remove_target(&name).await?;
-            output.show(
-                &json!({ "removed": name }),
-                |_| format!("removed target {name}; its backups stay\n"),
-                |_| vec![&name],
-            )
+            listing::for_each(names, async |name| {
+                delete(client, name, confirmation, output).await
+            })
+            .await
         }
     }
+}
+
+async fn delete(
+    client: &Client,
+    name: TargetName,
+    confirmation: Confirmation,
+    output: Output,
+) -> anyhow::Result<()> {
+    if confirmation.will_ask() {
+        let targets = client.targets().await?;
+        if targets.iter().any(|it| it.name == name && it.is_encrypted) {
+            let question = format!(
+                "This erases the cluster's key of target {name}. Without your key file, its backups can never \
+                         be read again; `blixard backup target export-key {name}` writes that file. Remove?"
+            );
+            confirmation.ask(&question).await?;
+        }
+    }
+    client.remove_target(&name).await?;
+    output.show(
+        &json!({ "removed": name }),
+        |_| format!("removed target {name}; its backups stay\n"),
+        |_| vec![&name],
+    )
 }
 
 fn default_key_file(name: &TargetName) -> PathBuf {
@@ -211,7 +236,14 @@ async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
     output.show(&answer, |_| text, |_| vec![&name])
 }
 
-fn table(targets: &[TargetView]) -> String {
+const TARGETS: listing::Kind<TargetView> = listing::Kind {
+    noun: "target",
+    list_command: "backup target list",
+    name: |target| target.name.to_string(),
+    table,
+};
+
+fn table(targets: &[TargetView]) -> Table {
     let mut table = Table::new(&["NAME", "LOCATION", "SERVER", "ENCRYPTED", "VMS"]);
     for TargetView {
         name,
@@ -230,5 +262,5 @@ fn table(targets: &[TargetView]) -> String {
             &output::list(vms),
         ]);
     }
-    table.render()
+    table
 }

@@ -9,6 +9,7 @@ use blixard_api::{
 use blixard_core::{ImageName, NodeId};
 
 use crate::failure::{Exit, Failure};
+use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
 use crate::support::progress::StatusLine;
 
@@ -54,7 +55,7 @@ pub(super) fn why(cached: &CachedView) -> String {
 }
 
 fn caches(views: &[NodeCacheView]) -> String {
-    let mut table = Table::new(&["NODE", "IMAGE", "SIZE", "LAST USED", "WHY"]);
+    let mut table = Table::new(&["HOST", "IMAGE", "SIZE", "LAST USED", "WHY"]);
     for view in views {
         let limit = view.max_bytes.map_or_else(
             || "no limit".to_owned(),
@@ -66,11 +67,17 @@ fn caches(views: &[NodeCacheView]) -> String {
         } else {
             output::bytes(view.used_bytes)
         };
-        table.row([&view.node, &"all", &used, &"", &note]);
+        table.row([&hosts::name(view.node), &"all", &used, &"", &note]);
         for cached in &view.images {
             let size = output::bytes(cached.bytes);
             let used = format!("{} ago", output::age(cached.used_at));
-            table.row([&view.node, &cached.image, &size, &used, &why(cached)]);
+            table.row([
+                &hosts::name(view.node),
+                &cached.image,
+                &size,
+                &used,
+                &why(cached),
+            ]);
         }
     }
     table.render()
@@ -177,10 +184,15 @@ fn verdict(view: &VerificationView) -> (&'static str, String) {
 }
 
 fn verdicts(views: &[VerificationView]) -> String {
-    let mut table = Table::new(&["NODE", "COPY", "READ", "WHY"]);
+    let mut table = Table::new(&["HOST", "COPY", "READ", "WHY"]);
     for view in views {
         let (word, why) = verdict(view);
-        table.row([&view.node, &word, &output::bytes(view.bytes_done), &why]);
+        table.row([
+            &hosts::name(view.node),
+            &word,
+            &output::bytes(view.bytes_done),
+            &why,
+        ]);
     }
     table.render()
 }

@@ -5,6 +5,7 @@ use blixard_api::{Client, ImageView, NodeCacheView, NodeTransfersView, QueuedSta
 use blixard_core::{ImageName, NodeId};
 use serde::Serialize;
 
+use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
 
 /// Copy of an image, complete or in transfer.
@@ -153,11 +154,17 @@ fn queued_copy(image: &ImageView, node: NodeId, queued: &QueuedView, wanted: u8)
 }
 
 fn text(copies: &[Copy]) -> String {
-    let mut table = Table::new(&["NODE", "COPY", "DONE", "OF", "WHY"]);
+    let mut table = Table::new(&["HOST", "COPY", "DONE", "OF", "WHY"]);
     for copy in copies {
         let done = output::bytes(copy.bytes_done);
         let total = output::bytes(copy.bytes_total);
-        table.row([&copy.node, &copy.state, &done, &total, &copy.why]);
+        table.row([
+            &hosts::name(copy.node),
+            &copy.state,
+            &done,
+            &total,
+            &copy.why,
+        ]);
     }
     if copies.is_empty() {
         "no node holds it, and none fetches it\n".to_owned()

@@ -34,7 +34,7 @@ pub(in crate::commands) struct Import {
     /// Verify the download with this SHA-256 or SHA-512 hash, or with the list of hashes at this URL.
     #[arg(long, value_name = "HASH|URL", conflicts_with = "kernel")]
     checksum: Option<String>,
-    /// Download on this host, and upload the file. Without it, a node downloads if it can.
+    /// Download on this host, and upload the file. Without it, a host downloads if it can.
     #[arg(long, conflicts_with = "kernel")]
     here: bool,
     /// Use this Linux kernel instead of a bootable disk.
@@ -70,7 +70,7 @@ pub(in crate::commands) struct Import {
     /// Import a disk or CD that need not boot, for `blixard volume create --image` or `blixard vm cd insert`.
     #[arg(long, conflicts_with = "kernel")]
     data: bool,
-    /// Compare with this image: print how much of the new image a node would fetch that already has this one.
+    /// Compare with this image: print how much of the new image a host would fetch that already has this one.
     #[arg(long, value_name = "NAME")]
     base: Option<ImageName>,
     #[command(flatten)]

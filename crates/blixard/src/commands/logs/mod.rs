@@ -18,6 +18,7 @@ use clap::{Args, Subcommand};
 use super::vm::plain_text;
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
+use crate::support::hosts;
 use crate::support::output::{self, Output, unix_ms};
 use crate::support::{times, values};
 use merge::Merge;
@@ -32,7 +33,7 @@ const TEXT_BYTES_MAX: usize = 1000;
 pub(super) struct Logs {
     #[command(flatten)]
     selection: Selection,
-    /// Also print new lines as they are written, and those of nodes that return, until Ctrl-C.
+    /// Also print new lines as they are written, and those of hosts that return, until Ctrl-C.
     #[arg(short, long)]
     follow: bool,
     #[command(flatten)]
@@ -52,16 +53,18 @@ enum Verb {
         folder: PathBuf,
         #[command(flatten)]
         selection: Selection,
+        #[command(flatten)]
+        output: Output,
     },
 }
 
 /// Flags that select lines.
 #[derive(Debug, Args)]
 struct Selection {
-    /// Only lines of this node. Repeat it for several nodes.
-    #[arg(long = "node", value_name = "N", value_parser = values::node_id)]
+    /// Only lines of this host. Repeat it for several hosts.
+    #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
     nodes: Vec<NodeId>,
-    /// Only the console of this vm, and lines of nodes about it.
+    /// Only the console of this VM, and lines of hosts about it.
     #[arg(long, value_name = "NAME")]
     vm: Option<VmName>,
     /// Only lines since this long ago, as 30m, or since this time, as "2026-05-01 14:00". A time is local unless it has
@@ -140,9 +143,14 @@ pub(super) async fn run(node: NodeAddress, logs: Logs) -> anyhow::Result<()> {
         output,
         verb,
     } = logs;
-    if let Some(Verb::Export { folder, selection }) = verb {
+    if let Some(Verb::Export {
+        folder,
+        selection,
+        output,
+    }) = verb
+    {
         return node
-            .ask(async |client| export(selection.open(client, false).await?, &folder).await)
+            .ask(async |client| export(selection.open(client, false).await?, &folder, output).await)
             .await;
     }
     node.ask(async |client| {
@@ -172,7 +180,7 @@ pub(super) async fn run(node: NodeAddress, logs: Logs) -> anyhow::Result<()> {
     .await
 }
 
-async fn export(mut merge: Merge<'_>, folder: &Path) -> anyhow::Result<()> {
+async fn export(mut merge: Merge<'_>, folder: &Path, output: Output) -> anyhow::Result<()> {
     let paths = ["all.log", "all.jsonl"].map(|name| folder.join(name));
     if let Some(path) = paths.iter().find(|path| path.symlink_metadata().is_ok()) {
         let failure = Failure::new(Exit::Conflict, format!("{} exists", path.display()));
@@ -211,14 +219,17 @@ async fn export(mut merge: Merge<'_>, folder: &Path) -> anyhow::Result<()> {
         paths[0].display(),
         paths[1].display()
     ));
-    Ok(())
+    let files = paths.map(|path| path.display().to_string());
+    let result = serde_json::json!({ "lines": count, "files": files });
+    output.show(&result, |_| String::new(), |_| files.to_vec())
 }
 
 /// Formats a line. That of a guest has the vm's name in place of the level, so a guest cannot pass for its node.
 fn line_text(NodeLine { node, line, .. }: &NodeLine) -> String {
     let mut text = format!(
-        "{}  node {node}  ",
-        humantime::format_rfc3339_millis(blixard_node::system_time(line.at))
+        "{}  {}  ",
+        humantime::format_rfc3339_millis(blixard_node::system_time(line.at)),
+        hosts::in_text(&format!("node {node}"))
     );
     let _ = match &line.guest {
         Some(vm) => write!(text, "vm {vm} | {}", plain_text(&line.message)),

@@ -1,11 +1,13 @@
-//! Creates and lists LANs.
+//! Creates, lists and deletes LANs.
 
 use std::time::Duration;
 
 use blixard_api::{Client, LanView, PutLan};
-use blixard_core::LanDefinition;
+use blixard_core::{LanDefinition, LanName};
 use tokio::time::Instant;
 
+use crate::support::hosts;
+use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 
 /// Time in which nodes report that they have the bridge of a new LAN, and the interval of checks.
@@ -66,21 +68,39 @@ pub(in crate::commands) async fn wait_for_bridge(
     Ok(view)
 }
 
-pub(super) fn show(views: &[LanView], output: Output) -> anyhow::Result<()> {
-    let text = |views: &&[LanView]| {
-        let mut table = Table::new(&["NAME", "BRIDGE", "VLAN", "NODES", "VMS"]);
-        for view in *views {
-            table.row([
-                &view.name,
-                &view.bridge,
-                &output::list(view.vlan),
-                &output::list(&view.nodes),
-                &view.vms.len(),
-            ]);
-        }
-        table.render()
+pub(super) async fn delete(
+    client: &Client,
+    names: &[LanName],
+    output: Output,
+) -> anyhow::Result<()> {
+    let delete = async |name: &LanName| {
+        client.delete_lan(name).await?;
+        output.show(
+            name,
+            |_| format!("network {name} is deleted\n"),
+            |_| vec![name],
+        )
     };
-    output.show(&views, text, |views| {
-        views.iter().map(|view| view.name.clone()).collect()
-    })
+    listing::for_each(names, delete).await
+}
+
+pub(super) const LANS: listing::Kind<LanView> = listing::Kind {
+    noun: "network",
+    list_command: "net list",
+    name: |view| view.name.to_string(),
+    table,
+};
+
+fn table(views: &[LanView]) -> Table {
+    let mut table = Table::new(&["NAME", "BRIDGE", "VLAN", "HOSTS", "VMS"]);
+    for view in views {
+        table.row([
+            &view.name,
+            &view.bridge,
+            &output::list(view.vlan),
+            &hosts::names(&view.nodes),
+            &output::list(&view.vms),
+        ]);
+    }
+    table
 }

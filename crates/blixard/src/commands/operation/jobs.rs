@@ -41,7 +41,7 @@ impl JobArgs {
     ) -> anyhow::Result<()> {
         let (result, text) = if self.no_wait {
             let text = format!(
-                "vm {}: the {what} is accepted; `blixard operation wait {}` follows it",
+                "VM {}: the {what} is accepted; `blixard operation wait {}` follows it",
                 job.vm, job.job
             );
             (None, text)
@@ -98,7 +98,7 @@ pub(in crate::commands) async fn begin_restore(
 /// Describes the success of a restore.
 pub(in crate::commands) fn restored_text(vm: &VmName, source: &str, restart: bool) -> String {
     if restart {
-        return format!("vm {vm} has the disk of {source}; a guest that ran boots again");
+        return format!("VM {vm} has the disk of {source}; a guest that ran boots again");
     }
-    format!("vm {vm} has the disk of {source}; `blixard vm start {vm}` starts it")
+    format!("VM {vm} has the disk of {source}; `blixard vm start {vm}` starts it")
 }

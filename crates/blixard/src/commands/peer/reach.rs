@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use super::{milliseconds, path_name};
 use crate::failure::{Exit, Failure};
+use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
-use crate::support::values;
 
 /// Interval between two pings.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -18,11 +18,11 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Arguments that name the two nodes of a connection.
 #[derive(Debug, Args)]
 pub(in crate::commands) struct Route {
-    /// The node to reach.
-    #[arg(value_name = "NODE", value_parser = values::node_id)]
+    /// The host to reach.
+    #[arg(value_name = "HOST", value_parser = hosts::parse)]
     peer: NodeId,
-    /// Start from this node. Default: the node that answers the command.
-    #[arg(long = "node", value_name = "N", value_parser = values::node_id)]
+    /// Start from this host. Default: the host that answers the command.
+    #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
     from: Option<NodeId>,
 }
 

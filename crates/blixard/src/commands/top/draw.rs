@@ -386,11 +386,11 @@ fn action(dashboard: &Dashboard, width: usize) -> Vec<Line<'static>> {
     let (command, text, style) = match (&dashboard.mode, &dashboard.message) {
         (Mode::Confirm(action, name), _) => {
             let question = match action {
-                Action::Stop => format!("Stop vm {name}? Its guest is asked to shut down. [y/N]"),
+                Action::Stop => format!("Stop VM {name}? Its guest is asked to shut down. [y/N]"),
                 Action::Delete => {
-                    format!("Delete vm {name}? Its disk and snapshots go to the trash. [y/N]")
+                    format!("Delete VM {name}? Its disk and snapshots go to the trash. [y/N]")
                 }
-                Action::Migrate => format!("Move vm {name} to the best other node? [y/N]"),
+                Action::Migrate => format!("Move VM {name} to the best other node? [y/N]"),
             };
             (
                 action.command(name),

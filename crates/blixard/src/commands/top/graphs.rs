@@ -128,7 +128,7 @@ pub(super) fn draw(
 ) {
     let subject = match &graphed.subject {
         Subject::Node(node) => format!("node {node}"),
-        Subject::Vm(name) => format!("vm {name}"),
+        Subject::Vm(name) => format!("VM {name}"),
     };
     let span = output::span(graphed.span.as_secs() * 1000);
     let block = Block::new()

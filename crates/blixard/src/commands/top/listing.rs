@@ -64,7 +64,6 @@ impl Listing {
         self.show(vm::text::table(vms, usage), vms, |vm, column| {
             let used = usage.get(&vm.id);
             let quantity = match column {
-                "NODE" => vm.node.map(|node| node.0),
                 "VCPUS" => Some(u64::from(vm.vcpus)),
                 "MEMORY" => Some(vm.memory_mib),
                 "DISK" => Some(vm.disk_mib),
@@ -122,7 +121,6 @@ impl Listing {
             &items,
             |(node, queued), column| {
                 let quantity = match (column, queued) {
-                    ("NODE", _) => Some(node.0),
                     ("DONE", Some(queued)) => Some(queued.bytes_done),
                     ("OF", Some(queued)) => Some(queued.bytes_total),
                     ("REUSED", Some(queued)) => Some(queued.bytes_reused),

@@ -219,7 +219,7 @@ impl Top {
                     let answer = client
                         .delete_vm(&name)
                         .await
-                        .map(|()| format!("vm {name} is being deleted"));
+                        .map(|()| format!("VM {name} is being deleted"));
                     ActionResult::Done(Action::Delete.command(&name), answer)
                 });
             }
@@ -229,7 +229,7 @@ impl Top {
                     let answer = client.migrate(&name, &Migrate::default()).await;
                     let answer = answer.map(|plan| {
                         format!(
-                            "vm {name} moves from node {} to node {}",
+                            "VM {name} moves from node {} to node {}",
                             plan.from, plan.to
                         )
                     });

@@ -11,6 +11,7 @@ use super::graphs::{Graphed, SPANS, Subject};
 use super::keys::Key;
 use super::listing::{Listing, RowId};
 use crate::failure::next_step_of;
+use crate::support::hosts;
 use crate::support::output;
 
 /// Number of events that are kept: as many as the cluster keeps.
@@ -292,6 +293,7 @@ impl Dashboard {
         self.is_outdated = true;
         match update {
             Update::Cluster(cluster, vms) => {
+                hosts::update(&cluster.nodes);
                 self.cluster = Some(*cluster);
                 self.disconnected = None;
                 if let Some(vms) = vms.or(self.received_vms.take()) {
@@ -357,19 +359,19 @@ impl Dashboard {
             {
                 None => (
                     Progress::Failed,
-                    format!("error: vm {name} was deleted meanwhile"),
+                    format!("error: VM {name} was deleted meanwhile"),
                 ),
                 Some((WaitOutcome::Done, view)) => (Progress::Done, text::outcome(view)),
                 Some((WaitOutcome::Failed(why), _)) => {
                     let next_step = format!("`blixard vm logs {name}` shows the guest's output");
                     (
                         Progress::Failed,
-                        format!("error: vm {name}: {why}; next: {next_step}"),
+                        format!("error: VM {name}: {why}; next: {next_step}"),
                     )
                 }
                 Some((WaitOutcome::Wait, view)) => (
                     Progress::Waiting,
-                    format!("accepted; vm {name} is {}", text::progress(view, None)),
+                    format!("accepted; VM {name} is {}", text::progress(view, None)),
                 ),
             };
             // Only a failure replaces the message of a later action.

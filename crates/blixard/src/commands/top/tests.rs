@@ -42,6 +42,7 @@ fn event(number: u64, text: &str) -> EventView {
     let by = "node 1".to_owned();
     let text = text.to_owned();
     EventView {
+        failover: None,
         number,
         at: UnixMs(0),
         kind,
@@ -175,7 +176,7 @@ fn a_stop_needs_a_yes_and_keeps_its_vm() {
     dashboard.update(with_vms(vec![vm(1, "running")]));
     shows(
         &mut dashboard,
-        &["$ blixard vm stop vm-0000", "Stop vm vm-0000?"],
+        &["$ blixard vm stop vm-0000", "Stop VM vm-0000?"],
     );
     assert_eq!(
         press(&mut dashboard, "y"),
@@ -199,8 +200,8 @@ fn the_result_of_an_action_follows_the_vm() {
         }
     };
     for (phase, result) in [
-        ("running", "vm vm-0000 is running on node 2"),
-        ("failed", "error: vm vm-0000: no room"),
+        ("running", "VM vm-0000 is running on node 2"),
+        ("failed", "error: VM vm-0000: no room"),
     ] {
         dashboard.update(with_vms(vec![vm(0, "stopped")]));
         assert_eq!(
@@ -330,7 +331,7 @@ fn graphs_belong_to_the_selected_row() {
     shows(
         &mut dashboard,
         &[
-            "vm vm-0000, last 1h",
+            "VM vm-0000, last 1h",
             "cpu 25 %",
             "memory 128 MiB",
             "0 to 256 MiB",
@@ -343,7 +344,7 @@ fn graphs_belong_to_the_selected_row() {
         "the figures of another vm"
     );
     answer(&mut dashboard, Err("it is down".to_owned()));
-    shows(&mut dashboard, &["vm vm-0001", "no figures: it is down"]);
+    shows(&mut dashboard, &["VM vm-0001", "no figures: it is down"]);
     press(&mut dashboard, "2tt");
     answer(&mut dashboard, Ok(history(&[(0, 250)])));
     shows(&mut dashboard, &["node 1, last 2d", "net 3 KiB/s"]);

@@ -3,6 +3,7 @@
 use blixard_api::{NodeTransfersView, QueuedState, QueuedView};
 use blixard_core::ImageName;
 
+use crate::support::hosts;
 use crate::support::output::{self, Table};
 
 /// Returns the images in transfer. An image appears once for each of its transfers.
@@ -61,7 +62,7 @@ pub(super) fn queues(views: &[NodeTransfersView]) -> String {
 /// Returns a table with, for each node, one row for each transfer, and then one if the node did not answer.
 pub(in crate::commands) fn table(views: &[NodeTransfersView]) -> Table {
     let mut table = Table::new(&[
-        "NODE", "IMAGE", "FOR", "STATE", "DONE", "OF", "REUSED", "RATE", "LEFT", "FROM", "WHY",
+        "HOST", "IMAGE", "FOR", "STATE", "DONE", "OF", "REUSED", "RATE", "LEFT", "FROM", "WHY",
     ]);
     table.may_drop(&["REUSED", "OF", "FROM", "FOR"]);
     for view in views {
@@ -78,7 +79,7 @@ pub(in crate::commands) fn table(views: &[NodeTransfersView]) -> Table {
                 (true, sources) => format!("{sources} nodes"),
             };
             table.row([
-                &view.node,
+                &hosts::name(view.node),
                 &queued.image,
                 &queued.priority,
                 &state(queued),
@@ -93,7 +94,17 @@ pub(in crate::commands) fn table(views: &[NodeTransfersView]) -> Table {
         }
         if let Some(silent) = &view.silent {
             table.row([
-                &view.node, &"", &"", &"unknown", &"", &"", &"", &"", &"", &"", silent,
+                &hosts::name(view.node),
+                &"",
+                &"",
+                &"unknown",
+                &"",
+                &"",
+                &"",
+                &"",
+                &"",
+                &"",
+                silent,
             ]);
         }
     }
@@ -103,11 +114,20 @@ pub(in crate::commands) fn table(views: &[NodeTransfersView]) -> Table {
 /// Formats the bytes that each node has sent and received.
 pub(super) fn stats(views: &[NodeTransfersView]) -> String {
     let mut table = Table::new(&[
-        "NODE", "PEER", "SENT", "RECEIVED", "REUSED", "DONE", "FAILED", "WHY",
+        "HOST", "PEER", "SENT", "RECEIVED", "REUSED", "DONE", "FAILED", "WHY",
     ]);
     for view in views {
         if let Some(silent) = &view.silent {
-            table.row([&view.node, &"", &"", &"", &"", &"", &"", silent]);
+            table.row([
+                &hosts::name(view.node),
+                &"",
+                &"",
+                &"",
+                &"",
+                &"",
+                &"",
+                silent,
+            ]);
             continue;
         }
         let peers = &view.stats.peers;
@@ -118,7 +138,7 @@ pub(super) fn stats(views: &[NodeTransfersView]) -> String {
         let classes = output::list(failed.map(|(class, count)| format!("{class}: {count}")));
         let count: u64 = view.stats.failed.values().sum();
         table.row([
-            &view.node,
+            &hosts::name(view.node),
             &"all",
             &output::bytes(sent),
             &output::bytes(received),
@@ -130,10 +150,19 @@ pub(super) fn stats(views: &[NodeTransfersView]) -> String {
         for peer in peers {
             let name = peer
                 .peer
-                .map_or_else(|| peer.endpoint_id.short(), |node| node.to_string());
+                .map_or_else(|| peer.endpoint_id.short(), hosts::name);
             let sent = output::bytes(peer.sent_bytes);
             let received = output::bytes(peer.received_bytes);
-            table.row([&view.node, &name, &sent, &received, &"", &"", &"", &""]);
+            table.row([
+                &hosts::name(view.node),
+                &name,
+                &sent,
+                &received,
+                &"",
+                &"",
+                &"",
+                &"",
+            ]);
         }
     }
     table.render()

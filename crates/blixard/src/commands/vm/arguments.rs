@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blixard_api::{LabelFilter, StopVm};
+use anyhow::bail;
+use blixard_api::{Client, LabelFilter, StopVm};
 use blixard_core::limits::STOP_TIMEOUT_MS_DEFAULT;
 use blixard_core::{PublishedPort, VmName};
 use clap::{Args, Subcommand};
@@ -11,30 +12,31 @@ use clap::{Args, Subcommand};
 use super::ssh::{Destination, Patience};
 use super::wait::Limit;
 use super::{copy, create, logs, ssh};
-use crate::failure::Exit;
+use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
+use crate::support::listing;
 use crate::support::output::Output;
 use crate::support::values;
 
 /// Time to wait for a stopped vm in addition to the guest's own time limit. Killing a guest takes milliseconds; the
 /// rest is for the report to arrive.
 const STOP_MARGIN: Duration = Duration::from_secs(60);
+/// Time limit of a wait for which the user has given none.
+const WAIT_DEFAULT: Duration = Duration::from_secs(300);
 
 /// Commands of `blixard vm`.
 #[derive(Debug, Subcommand)]
 pub(in crate::commands) enum Verb {
-    /// Create a vm and start it. The scheduler chooses its node.
+    /// Create a VM and start it. The scheduler chooses its host.
     #[command(after_help = "Examples:
   blixard vm create web --image debian --vcpus 2 --memory 1G --publish 8080:80/tcp
-  blixard vm create db --image debian --disk 50G --require disk=ssd --anti-affinity db
-  blixard vm create probe --image tiny --node 3 --restart never
+  blixard vm create db --image debian --disk 50G --ha --backup offsite
   blixard vm create web --image debian --ssh-key ~/.ssh/id_ed25519.pub --user-data cloud.yaml
-  blixard vm create web --image debian --config-file /etc/app.conf=doc:config/app.conf
   blixard vm create web --image debian --count 3
   blixard vm create desktop --cdrom installer.iso --disk 20G --memory 4G
   blixard vm create office --os windows --cdrom windows-11.iso")]
     Create(Box<create::Create>),
-    /// Create a VM with the disks and hardware of one from VMware, VirtualBox, Proxmox VE or libvirt.
+    /// Import a VM from VMware, VirtualBox, Proxmox VE or libvirt. It keeps its disks and its hardware.
     #[command(after_help = "Examples:
   blixard vm import appliance.ova --dry-run
   blixard vm import mail/mail.vmx --net office --start
@@ -44,15 +46,18 @@ pub(in crate::commands) enum Verb {
     /// Change the CD in a drive, also while the guest runs.
     #[command(subcommand)]
     Cd(super::cd::Verb),
-    /// Open a shell in the guest, as root unless you name a user. This needs no published port.
-    #[command(after_help = "Examples:
+    /// Open a shell in the guest. You are root unless you name a user. This needs no published port.
+    #[command(
+        visible_alias = "shell",
+        after_help = "Examples:
   blixard vm ssh web
   blixard vm ssh web 'ls /var/log | wc -l'
   blixard vm ssh debian@web      log in with a key of your own
 
-The exit code is that of the command, 128 + N if signal N ends it, or 255 if the connection fails.")]
+The exit code is that of the command, 128 + N if signal N ends it, or 255 if the connection fails."
+    )]
     Ssh(ssh::SshArgs),
-    /// Run a command in the guest, with your standard input and output. Ctrl-C interrupts it there.
+    /// Run a command in the guest. It gets your standard input and output. Ctrl-C interrupts it there.
     #[command(after_help = "Examples:
   blixard vm exec web -- uname -a
   blixard vm exec web 'ls /var/log | wc -l'
@@ -61,7 +66,7 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
 
 The exit code is that of the command, 128 + N if signal N ends it, or 255 if the connection fails.")]
     Exec(ssh::ExecArgs),
-    /// Copy files and folders to or from a guest, with their links, modes and times.
+    /// Copy files and folders to or from a guest. They keep their links, modes and times.
     #[command(after_help = "Examples:
   blixard vm cp ./site web:/var/www        makes /var/www/site
   blixard vm cp ./site/. web:/var/www      copies only the content of the folder
@@ -88,15 +93,15 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
         #[arg(long, value_name = "PORT")]
         port: Option<u16>,
     },
-    /// Change a vm. Prints what changes at once, and what at its next start.
+    /// Change a VM. Prints what changes at once, and what at its next start.
     #[command(after_help = "Examples:
   blixard vm set web --memory 4G --publish 443:443/tcp
   blixard vm set web --disk 50G --label team=shop
-  blixard vm set web --require disk=ssd --unset node
+  blixard vm set web --require disk=ssd --unset host
   blixard vm set db --backup offsite --every daily --keep 7d,4w,6mo
   blixard vm set db --replicas 1 --rpo 30s")]
     Set(Box<super::set::Set>),
-    /// Give a vm another name.
+    /// Give a VM another name.
     #[command(after_help = "Examples:
   blixard vm rename web shop")]
     Rename {
@@ -108,7 +113,7 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
         #[command(flatten)]
         output: Output,
     },
-    /// Save the disk of a VM on its node, and bring it back.
+    /// Save the disk of a VM on its host, and bring it back.
     #[command(subcommand)]
     Snapshot(super::snapshot::Verb),
     /// Cancel the snapshots and backups of a VM that are in progress.
@@ -120,47 +125,50 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
         #[command(flatten)]
         output: Output,
     },
-    /// Create a stopped copy of a running or stopped VM, on the same node.
+    /// Create a stopped copy of a VM, on the same host. The VM may run.
     #[command(after_help = "Examples:
   blixard vm clone db db-test
   blixard vm clone db db-test --snapshot before-upgrade")]
     Clone(super::snapshot::CloneArgs),
-    /// Move a VM with its disks, volumes and snapshots to another node. A running guest continues there.
-    #[command(after_help = "Examples:
-  blixard vm migrate web --to 2
-  blixard vm migrate web --dry-run      show the node, the expected pause and what ends
-  blixard vm migrate web --to 2 --cold  between hosts that differ too much
+    /// Move a VM to another host, also while it runs. Its disks, volumes and snapshots move with it.
+    #[command(
+        visible_alias = "move",
+        after_help = "Examples:
+  blixard vm migrate web --to attic
+  blixard vm migrate web --dry-run          show the node, the expected pause and what ends
+  blixard vm migrate web --to attic --cold  between hosts that differ too much
 
-Ctrl-C cancels the move, and the guest runs on where it is.")]
+Ctrl-C cancels the move, and the guest runs on where it is."
+    )]
     Migrate(super::migrate::MigrateArgs),
-    /// Save the memory of a running guest on its node, and end it.
+    /// Save the memory of running guests on their hosts, and end them.
     #[command(after_help = "Examples:
   blixard vm suspend web
 
 `blixard vm resume` continues the guest. `blixard vm stop` discards its memory.")]
     Suspend {
         #[command(flatten)]
-        vm: Named,
+        vms: Selection,
         #[command(flatten)]
         waiting: Waiting,
         #[command(flatten)]
         output: Output,
     },
-    /// Continue a suspended guest.
+    /// Continue suspended guests.
     #[command(after_help = "Examples:
   blixard vm resume web")]
     Resume {
         #[command(flatten)]
-        vm: Named,
+        vms: Selection,
         #[command(flatten)]
         waiting: Waiting,
         #[command(flatten)]
         output: Output,
     },
-    /// Continue a VM whose host is lost on the node of one of its replicas.
+    /// Continue a VM from a replica, after the loss of its host.
     #[command(after_help = "Examples:
   blixard vm failover db
-  blixard vm failover db --to 3 --yes
+  blixard vm failover db --to cloud --yes
 
 Make sure first that the lost host is off. Without a terminal, the command needs --yes.")]
     Failover {
@@ -173,7 +181,7 @@ Make sure first that the lost host is off. Without a terminal, the command needs
         #[command(flatten)]
         output: Output,
     },
-    /// Write the disk of a running or stopped VM to a qcow2 file that needs no other file.
+    /// Write the disk of a VM to a qcow2 file. The VM may run, and the file needs no other one.
     #[command(after_help = "Examples:
   blixard vm export-disk db db.qcow2
   blixard vm export-disk db db.qcow2 --snapshot before-upgrade
@@ -199,27 +207,27 @@ Make sure first that the lost host is off. Without a terminal, the command needs
         #[arg(long, value_name = "DIR")]
         folder: Option<PathBuf>,
     },
-    /// Start a vm that is stopped or has failed.
+    /// Start VMs that are stopped or have failed.
     #[command(after_help = "Examples:
   blixard vm start web
-  blixard vm start web --no-wait")]
+  blixard vm start --label team=shop --no-wait")]
     Start {
         #[command(flatten)]
-        vms: Names,
+        vms: Selection,
         #[command(flatten)]
         waiting: Waiting,
         #[command(flatten)]
         output: Output,
     },
-    /// Stop a vm: ask the guest to shut down, and kill it after a time limit.
+    /// Shut VMs down. A guest that takes too long is killed.
     #[command(after_help = "Examples:
   blixard vm stop web
-  blixard vm stop web --timeout 2m
+  blixard vm stop web --grace 2m
   blixard vm stop web --wait 10s || echo 'not stopped yet, or its node is unreachable'
   blixard vm stop web --force")]
     Stop {
         #[command(flatten)]
-        vms: Names,
+        vms: Selection,
         #[command(flatten)]
         stopping: Stopping,
         #[command(flatten)]
@@ -227,13 +235,13 @@ Make sure first that the lost host is off. Without a terminal, the command needs
         #[command(flatten)]
         output: Output,
     },
-    /// Restart a vm: stop it, and start it again on its node.
+    /// Shut VMs down, and start them again. They restart one after the other.
     #[command(after_help = "Examples:
   blixard vm restart web
   blixard vm restart web --force")]
     Restart {
         #[command(flatten)]
-        vm: Named,
+        vms: Selection,
         #[command(flatten)]
         stopping: Stopping,
         #[command(flatten)]
@@ -241,14 +249,14 @@ Make sure first that the lost host is off. Without a terminal, the command needs
         #[command(flatten)]
         output: Output,
     },
-    /// Delete a vm, whether it runs or not. Its disk and snapshots go to the trash.
+    /// Delete VMs, whether they run or not. Their disks and snapshots go to the trash.
     #[command(after_help = "Examples:
   blixard vm delete web
   blixard vm delete web db --yes
   blixard vm delete web --purge")]
     Delete {
         #[command(flatten)]
-        vms: Names,
+        vms: Selection,
         /// Erase its disk, snapshots and replicas at once, and its entries in the trash.
         #[arg(long)]
         purge: bool,
@@ -259,39 +267,39 @@ Make sure first that the lost host is off. Without a terminal, the command needs
         #[command(flatten)]
         output: Output,
     },
-    /// Show a vm: its settings, its node and its state.
+    /// Show a VM: its settings, its host and its state.
     #[command(after_help = "Examples:
-  blixard vm status web
-  blixard vm status web -o json")]
-    #[command(visible_alias = "show")]
-    Status {
+  blixard vm show web
+  blixard vm show web -o json")]
+    #[command(alias = "status")]
+    Show {
         #[command(flatten)]
         vm: Named,
         #[command(flatten)]
         output: Output,
     },
-    /// Explain the placement of a vm: which nodes fit, and why the others do not.
+    /// Show which hosts fit a VM, and why the others do not.
     #[command(after_help = "Examples:
   blixard vm explain web
   blixard vm explain web -o name      only the nodes that fit")]
     Explain {
         #[command(flatten)]
         vm: Named,
-        /// Show a line for every node. Default: many nodes are grouped by the reason that excludes them.
+        /// Show a line for every host. Default: many hosts are grouped by the reason that excludes them.
         #[arg(long)]
         all: bool,
         #[command(flatten)]
         output: Output,
     },
-    /// List the vms.
+    /// List the VMs.
     #[command(after_help = "Examples:
   blixard vm list
   blixard vm list --label team=shop
   blixard vm list --stale -o json
-  blixard vm list -o name | xargs -n 1 blixard vm stop")]
+  blixard vm list -o name")]
     #[command(visible_alias = "ps")]
     List {
-        /// Show the last state that the answering node knows, without asking the leader. Works without a leader.
+        /// Show the last state that the answering host knows, without asking the leader. Works without a leader.
         #[arg(long)]
         stale: bool,
         #[command(flatten)]
@@ -317,17 +325,43 @@ Make sure first that the lost host is off. Without a terminal, the command needs
 /// Argument that names a vm.
 #[derive(Debug, Args)]
 pub(in crate::commands) struct Named {
-    /// The name of the vm.
+    /// The name of the VM.
     #[arg(value_name = "NAME")]
     pub(super) name: VmName,
 }
 
-/// Arguments that name vms.
+/// Arguments that select VMs by their names or by their labels.
 #[derive(Debug, Args)]
-pub(in crate::commands) struct Names {
-    /// The names of one or more vms.
-    #[arg(value_name = "NAME", required = true)]
-    pub(super) names: Vec<VmName>,
+pub(in crate::commands) struct Selection {
+    /// The names of one or more VMs.
+    #[arg(
+        value_name = "NAME",
+        required_unless_present = "filters",
+        conflicts_with = "filters"
+    )]
+    names: Vec<VmName>,
+    #[command(flatten)]
+    labels: Labels,
+}
+
+impl Selection {
+    /// Returns the names of the VMs. Labels that select none are an error.
+    pub(in crate::commands) async fn names(&self, client: &Client) -> anyhow::Result<Vec<VmName>> {
+        if !self.names.is_empty() {
+            return Ok(self.names.clone());
+        }
+        let mut vms = client.vms_with_labels(false, &self.labels.filters).await?;
+        // A node of release 0.1.0 ignores the labels, and lists all VMs.
+        vms.retain(|vm| {
+            !vm.desired.deleting && LabelFilter::all_match(&self.labels.filters, &vm.options.labels)
+        });
+        if vms.is_empty() {
+            let failure = Failure::new(Exit::NotFound, "no VM has these labels");
+            bail!(failure.next_step("`blixard vm show NAME` shows the labels of a VM"));
+        }
+        let names = vms.into_iter().map(|vm| vm.name).collect();
+        Ok(listing::sorted(names, |name: &VmName| name.as_str()))
+    }
 }
 
 /// Arguments that select VMs by their labels.
@@ -344,17 +378,28 @@ pub(in crate::commands) struct Waiting {
     /// Return as soon as the request is accepted.
     #[arg(long)]
     no_wait: bool,
-    /// Wait at most this long for the result. The request itself continues after that.
-    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = values::duration, conflicts_with = "no_wait")]
-    timeout: Duration,
+    /// Wait at most this long, then end with exit code 9. Default: 5m, then exit code 8.
+    ///
+    /// The request itself continues after that.
+    #[arg(long, value_name = "TIME", value_parser = values::duration, conflicts_with = "no_wait")]
+    wait: Option<Duration>,
+    /// Earlier form of --wait, which ends with exit code 8.
+    #[arg(long, hide = true, value_name = "TIME", value_parser = values::duration, conflicts_with_all = ["no_wait", "wait"])]
+    timeout: Option<Duration>,
 }
 
 impl Waiting {
     /// Returns the time limit of a wait that cannot be skipped.
     pub(in crate::commands) fn needed_limit(self) -> Limit {
-        Limit {
-            time: self.timeout,
-            exit: Exit::WaitFailed,
+        match self.wait {
+            Some(time) => Limit {
+                time,
+                exit: Exit::WaitEnded,
+            },
+            None => Limit {
+                time: self.timeout.unwrap_or(WAIT_DEFAULT),
+                exit: Exit::WaitFailed,
+            },
         }
     }
 
@@ -367,7 +412,7 @@ impl Waiting {
 #[derive(Debug, Clone, Copy, Args)]
 pub(in crate::commands) struct Stopping {
     /// Give the guest this time to shut down before it is killed. [default: 30s]
-    #[arg(long, value_name = "TIME", value_parser = values::duration)]
+    #[arg(long = "grace", alias = "timeout", value_name = "TIME", value_parser = values::duration)]
     timeout: Option<Duration>,
     /// Kill the guest at once, as a power cut would. Data that it has not written is lost.
     #[arg(long, conflicts_with = "timeout")]

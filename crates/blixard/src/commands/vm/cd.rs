@@ -87,7 +87,7 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
                 let failure = Failure::usage(format!(
                     "VM {name} has no CD drive {number}: it has {count}"
                 ));
-                bail!(failure.next_step(format!("`blixard vm status {name}` lists its drives")));
+                bail!(failure.next_step(format!("`blixard vm show {name}` lists its drives")));
             }
         }
         Ok(())
@@ -157,7 +157,7 @@ fn text(
         )
     });
     format!(
-        "vm {vm}: CD drive {drive} {content}\n{}",
+        "VM {vm}: CD drive {drive} {content}\n{}",
         String::from_iter(later)
     )
 }

@@ -65,7 +65,7 @@ pub(in crate::commands) enum End {
 pub(super) async fn run(client: &Client, name: &VmName) -> anyhow::Result<()> {
     // Fails at once if no node answers.
     let mut members = client.with_members().await?;
-    let what = format!("the console of vm {name}");
+    let what = format!("the console of VM {name}");
     let console = retry(&mut members, RETRY_TIMEOUT, &what, async |client| {
         client.vm_console(name).await
     })
@@ -95,7 +95,7 @@ pub(super) async fn run(client: &Client, name: &VmName) -> anyhow::Result<()> {
 
 /// Returns the line that a terminal shows before the guest's output.
 pub(in crate::commands) fn greeting(name: &VmName) -> String {
-    format!("This is the console of vm {name}. Ctrl-] leaves it. Press Enter to see a prompt.")
+    format!("This is the console of VM {name}. Ctrl-] leaves it. Press Enter to see a prompt.")
 }
 
 /// Returns the failure for a console that the other end has closed.
@@ -109,7 +109,7 @@ pub(in crate::commands) async fn closed(client: &Client, name: &VmName) -> Failu
             "`blixard vm console {name}` opens it again while the vm runs, `blixard vm logs {name}` shows its output"
         ),
     };
-    Failure::new(exit, format!("the console of vm {name} was closed: {why}")).next_step(next_step)
+    Failure::new(exit, format!("the console of VM {name} was closed: {why}")).next_step(next_step)
 }
 
 /// Returns why a console was closed by the other end.

@@ -19,13 +19,14 @@ use super::super::image;
 use super::properties::{Properties, ReleasedProperties};
 use super::{Waiting, released};
 use crate::failure::Failure;
+use crate::support::hosts;
 use crate::support::output::{self, Output};
 use crate::support::values;
 
 /// Arguments of `blixard vm create`.
 #[derive(Debug, Args)]
 pub(in crate::commands) struct Create {
-    /// The name of the vm and host name of its guest: lower-case letters, digits and `-`.
+    /// The name of the VM and host name of its guest: lower-case letters, digits and `-`.
     #[arg(value_name = "NAME")]
     name: VmName,
     /// Boot this image.
@@ -35,12 +36,12 @@ pub(in crate::commands) struct Create {
     /// the installer.
     #[arg(long, value_name = "NAME|FILE", conflicts_with_all = ["image", "lazy"], requires = "sized")]
     cdrom: Option<String>,
-    /// Create this many vms, named NAME-1, NAME-2 and so on.
+    /// Create this many VMs, named NAME-1, NAME-2 and so on.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     count: Option<u32>,
     #[command(flatten)]
     settings: Settings,
-    /// Create the vm without starting it.
+    /// Create the VM without starting it.
     #[arg(long)]
     no_start: bool,
     #[command(flatten)]
@@ -74,17 +75,17 @@ pub(super) struct Settings {
     /// image's disk.
     #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
     disk: Option<u64>,
-    /// Publish a port of the guest on its host: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. With @NODE, @KEY=VALUE
-    /// or @all after it, these nodes listen instead. May be repeated.
-    #[arg(long = "publish", value_name = "PORTS")]
+    /// Publish a port of the guest on its host: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. With @HOST, @KEY=VALUE
+    /// or @all after it, these hosts listen instead. May be repeated.
+    #[arg(long = "publish", value_name = "PORTS", value_parser = hosts::parse_publication)]
     publish: Vec<Publication>,
     /// Set when a guest that ends by itself is restarted: always, never, on-failure or on-failure:LIMIT.
     #[arg(long, value_name = "POLICY", default_value = "on-failure", value_parser = values::restart_policy)]
     restart: RestartPolicy,
-    /// Boot before the whole image is on the node. The guest reads the rest as it arrives. Default for large images.
+    /// Boot before the whole image is on the host. The guest reads the rest as it arrives. Default for large images.
     #[arg(long, conflicts_with = "no_lazy")]
     lazy: bool,
-    /// Boot only when the whole image is on the node.
+    /// Boot only when the whole image is on the host.
     #[arg(long)]
     no_lazy: bool,
     #[command(flatten)]
@@ -111,7 +112,8 @@ pub(super) async fn send_all(
     for (request, result) in requests.iter().zip(results) {
         views.push(created(client, request, result.map(|it| it.defined)).await);
     }
-    views
+    let names = Vec::from_iter(requests.iter().map(|it| it.definition.name.clone()));
+    super::name_the_rest(views, &names)
 }
 
 /// Returns the new VM of a result. A node that is too old for the request gets those of its release.

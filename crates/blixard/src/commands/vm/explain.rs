@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use blixard_api::{ExplainView, VerdictView};
 use blixard_core::NodeId;
 
+use crate::support::hosts;
 use crate::support::output::{self, Table};
 
 /// Maximum number of nodes that get a line each. Beyond it, nodes are grouped by the reason of their exclusion.
@@ -17,8 +18,8 @@ const EXAMPLES: usize = 4;
 /// Explains the placement of the vm. With `all`, each node gets a line.
 pub(super) fn text(view: &ExplainView, all: bool) -> String {
     let place = view.node.map_or_else(
-        || format!("vm {} is on no node yet", view.vm),
-        |node| format!("vm {} is on node {node}", view.vm),
+        || format!("VM {} is on no node yet", view.vm),
+        |node| format!("VM {} is on node {node}", view.vm),
     );
     let mut fitting: Vec<&VerdictView> = view
         .verdicts
@@ -60,10 +61,10 @@ pub(super) fn text(view: &ExplainView, all: bool) -> String {
 }
 
 fn list<'a>(verdicts: impl Iterator<Item = &'a &'a VerdictView>) -> String {
-    let mut table = Table::new(&["NODE", "FITS", "WHY"]);
+    let mut table = Table::new(&["HOST", "FITS", "WHY"]);
     for verdict in verdicts {
         table.row([
-            &verdict.node,
+            &hosts::name(verdict.node),
             &if verdict.fits { "yes" } else { "no" },
             &verdict.text,
         ]);
@@ -82,7 +83,7 @@ fn summary(excluded: &[&VerdictView]) -> String {
     }
     let mut reasons: Vec<_> = reasons.into_iter().collect();
     reasons.sort_by_key(|(reason, nodes)| (std::cmp::Reverse(nodes.len()), *reason));
-    let mut table = Table::new(&["EXCLUDED", "WHY", "NODES"]);
+    let mut table = Table::new(&["EXCLUDED", "WHY", "HOSTS"]);
     for (reason, nodes) in reasons {
         let count = if nodes.len() == 1 {
             "1 node".to_owned()
@@ -96,7 +97,7 @@ fn summary(excluded: &[&VerdictView]) -> String {
 
 /// Lists the first few nodes, and the number of the others.
 fn examples(nodes: &[NodeId]) -> String {
-    let shown = output::list(nodes.iter().take(EXAMPLES));
+    let shown = hosts::names(nodes.iter().take(EXAMPLES));
     match nodes.len().saturating_sub(EXAMPLES) {
         0 => shown,
         more => format!("{shown} and {more} more"),
@@ -150,8 +151,8 @@ mod tests {
         ]);
         assert_eq!(
             text(&view, false),
-            "vm web is on no node yet: 2 of 3 nodes fit\n\n\
-             NODE  FITS  WHY\n3     yes   choice 1\n2     yes   choice 2\n1     no    too little memory, 10 free\n"
+            "VM web is on no node yet: 2 of 3 nodes fit\n\n\
+             HOST  FITS  WHY\n3     yes   choice 1\n2     yes   choice 2\n1     no    too little memory, 10 free\n"
         );
     }
 
@@ -170,15 +171,15 @@ mod tests {
         };
         assert_eq!(
             text(&placed, false),
-            "vm web is on node 100: 7 of 100 nodes fit\n\n\
-             NODE  FITS  WHY\n\
+            "VM web is on node 100: 7 of 100 nodes fit\n\n\
+             HOST  FITS  WHY\n\
              100   yes   choice 1\n\
              99    yes   choice 2\n\
              98    yes   choice 3\n\
              97    yes   choice 4\n\
              96    yes   choice 5\n\
              and 2 more that fit (`--all` shows them)\n\n\
-             EXCLUDED  WHY                       NODES\n\
+             EXCLUDED  WHY                       HOSTS\n\
              60 nodes  too little memory         1, 2, 3, 4 and 56 more\n\
              32 nodes  label zone=a is required  61, 62, 63, 64 and 28 more\n\
              1 node    not reachable             93\n"
@@ -197,7 +198,7 @@ mod tests {
             false,
         );
         assert!(
-            text.starts_with("vm web is on no node yet: 0 of 40 nodes fit\n\nEXCLUDED"),
+            text.starts_with("VM web is on no node yet: 0 of 40 nodes fit\n\nEXCLUDED"),
             "{text}"
         );
     }

@@ -21,7 +21,7 @@ pub(super) struct HardwareFlags {
     /// Set the UUID that the guest reads from SMBIOS. Default: a random one.
     #[arg(long, value_name = "UUID")]
     uuid: Option<SystemUuid>,
-    /// Give the VM a TPM 2.0, until --tpm=off. Its node needs swtpm.
+    /// Give the VM a TPM 2.0, until --tpm=off. Its host needs swtpm.
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     tpm: Option<bool>,

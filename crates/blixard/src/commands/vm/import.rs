@@ -403,9 +403,7 @@ async fn await_volumes(
                     limit.exit,
                     format!("the VM is created, but volume {name} is not yet filled"),
                 );
-                bail!(
-                    failure.next_step(format!("it continues: see `blixard volume status {name}`"))
-                );
+                bail!(failure.next_step(format!("it continues: see `blixard volume show {name}`")));
             }
             tokio::time::sleep(POLL).await;
         }
@@ -447,7 +445,10 @@ fn plan_text(
         VmDefinition::new(definition.name.clone(), definition.image.clone()).differences(definition)
     {
         if !["vcpus", "memory", "volumes", "first_boot.login"].contains(&chosen.property.as_str()) {
-            table.row([&chosen.property, &chosen.to]);
+            table.row([
+                &super::text::file_key(&chosen.property),
+                &super::text::value_with_names(&chosen.property, &chosen.to),
+            ]);
         }
     }
 

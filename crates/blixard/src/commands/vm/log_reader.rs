@@ -40,7 +40,7 @@ impl<'a> LogReader<'a> {
         timeout: Duration,
     ) -> Result<Self, ClientError> {
         let mut client = client.clone();
-        let what = format!("the log of vm {name}");
+        let what = format!("the log of VM {name}");
         let log = retry(&mut client, timeout, &what, async |client| {
             client.vm_logs(name, follow, start).await
         })
@@ -82,7 +82,7 @@ impl<'a> LogReader<'a> {
                     self.is_lost = true;
                     let why = output::clean(&error.to_string());
                     output::note(&format!(
-                        "lost the connection to the log of vm {} ({why}); reconnecting",
+                        "lost the connection to the log of VM {} ({why}); reconnecting",
                         self.name
                     ));
                 }
@@ -114,7 +114,7 @@ impl<'a> LogReader<'a> {
             Err(error) => {
                 let why = output::clean(&format!("{:#}", anyhow::Error::from(error)));
                 let message = format!(
-                    "lost the log of vm {name}, and no node returned the rest within {RETRY_TIMEOUT:?}: {why}"
+                    "lost the log of VM {name}, and no node returned the rest within {RETRY_TIMEOUT:?}: {why}"
                 );
                 let next_step = "start the node that has the vm again: the guest may still run, and its log then continues; \
                                  `blixard cluster status` shows which nodes answer";
@@ -138,7 +138,7 @@ impl<'a> LogReader<'a> {
 
 /// Returns the error that ends a followed log.
 fn ended(name: &VmName, why: &str) -> anyhow::Error {
-    let message = format!("the log of vm {name} ends here: {why}");
+    let message = format!("the log of VM {name} ends here: {why}");
     Failure::new(Exit::NotFound, message)
         .next_step("`blixard events` shows what happened to it")
         .into()

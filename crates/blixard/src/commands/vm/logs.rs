@@ -20,7 +20,7 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 /// Arguments of `blixard vm logs`.
 #[derive(Debug, Args)]
 pub(in crate::commands) struct Logs {
-    /// The name of the vm.
+    /// The name of the VM.
     #[arg(value_name = "NAME")]
     name: VmName,
     /// Also print new output of the guest as it arrives, until Ctrl-C.

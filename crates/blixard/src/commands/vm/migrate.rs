@@ -13,9 +13,9 @@ use super::wait::{Goal, Limit, Wait};
 use crate::commands::operation::follow::{Followed, Follower};
 use crate::commands::operation::released::ReleasedWork;
 use crate::failure::{Exit, Failure};
+use crate::support::hosts;
 use crate::support::output::{self, Output};
 use crate::support::progress::StatusLine;
-use crate::support::values;
 
 const POLL: Duration = Duration::from_millis(100);
 /// Time for which the command waits for the old node to give the VM's folder up, and for the boot after a cold move.
@@ -30,10 +30,10 @@ const BOOT_LIMIT: Limit = Limit {
 pub(in crate::commands) struct MigrateArgs {
     #[command(flatten)]
     vm: Named,
-    /// Move it to this node. Default: the best one, first among those with a replica.
-    #[arg(long, value_name = "NODE", value_parser = values::node_id)]
+    /// Move it to this host. Default: the best one, first among those with a replica.
+    #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
     to: Option<NodeId>,
-    /// Shut the guest down, and boot it on the new node.
+    /// Shut the guest down, and boot it on the new host.
     #[arg(long)]
     cold: bool,
     /// Check the move and describe it. Change nothing.
@@ -221,7 +221,7 @@ pub(super) async fn suspend(
         if begun.elapsed() > limit.time {
             bail!(
                 Failure::new(limit.exit, format!("VM {name} is not suspended yet"))
-                    .next_step(format!("see `blixard vm status {name}`"))
+                    .next_step(format!("see `blixard vm show {name}`"))
             );
         }
         tokio::time::sleep(POLL).await;

@@ -34,11 +34,11 @@ use anyhow::Context;
 use blixard_api::{Client, ExplainView, ReplicaView, VmBatch, VmStep, VmView};
 use blixard_core::{GroupName, NodeId, VmId, VmName};
 
-use crate::failure::{Exit, exit_of};
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
+use crate::support::listing;
 use crate::support::output::{self, Output};
-pub(super) use arguments::{Labels, Verb, Waiting};
+pub(super) use arguments::{Labels, Selection, Verb, Waiting};
 pub(super) use logs::plain_text;
 use wait::{Goal, Limit, Wait};
 
@@ -113,33 +113,34 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         }
         Verb::Migrate(arguments) => node.ask(async |client| arguments.run(client).await).await,
         Verb::Suspend {
-            vm,
+            vms,
             waiting,
             output,
         } => {
             node.ask(async |client| {
-                let view = migrate::suspend(client, &vm.name, waiting).await?;
-                if waiting.limit().is_some() {
-                    output.show(&view, text::outcome, name_of)
-                } else {
-                    outcome(client, view, None, output).await
-                }
+                let suspend = async |name| {
+                    let view = migrate::suspend(client, &name, waiting).await?;
+                    if waiting.limit().is_some() {
+                        output.show(&view, text::outcome, name_of)
+                    } else {
+                        outcome(client, view, None, output).await
+                    }
+                };
+                listing::for_each(vms.names(client).await?, suspend).await
             })
             .await
         }
         Verb::Resume {
-            vm,
+            vms,
             waiting,
             output,
         } => {
             node.ask(async |client| {
-                outcome(
-                    client,
-                    migrate::resume(client, &vm.name).await?,
-                    waiting.limit(),
-                    output,
-                )
-                .await
+                let resume = async |name| {
+                    let view = migrate::resume(client, &name).await?;
+                    outcome(client, view, waiting.limit(), output).await
+                };
+                listing::for_each(vms.names(client).await?, resume).await
             })
             .await
         }
@@ -148,7 +149,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 client.cancel_jobs(&vm.name).await?;
                 let text = |vm: &VmView| {
                     format!(
-                        "vm {}: its snapshots and backups in progress are cancelled\n",
+                        "VM {}: its snapshots and backups in progress are cancelled\n",
                         vm.name
                     )
                 };
@@ -171,7 +172,11 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         } => {
             node.ask(async |client| {
                 let wait = async |view| outcome(client, view, waiting.limit(), output).await;
-                wait_for_all(change_all(client, &vms.names, VmStep::start).await, wait).await
+                wait_for_all(
+                    change_all(client, &vms.names(client).await?, VmStep::start).await,
+                    wait,
+                )
+                .await
             })
             .await
         }
@@ -182,23 +187,29 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             output,
         } => {
             node.ask(async |client| {
-                ask_about_memory(client, &vms.names, confirmation).await?;
+                let names = vms.names(client).await?;
+                ask_about_memory(client, &names, confirmation).await?;
                 let stop = |name| VmStep::stop(name, &stopping.request());
                 let wait = async |view| outcome(client, view, stopping.limit(), output).await;
-                wait_for_all(change_all(client, &vms.names, stop).await, wait).await
+                wait_for_all(change_all(client, &names, stop).await, wait).await
             })
             .await
         }
         Verb::Restart {
-            vm,
+            vms,
             stopping,
             confirmation,
             output,
         } => {
             node.ask(async |client| {
-                ask_about_memory(client, std::slice::from_ref(&vm.name), confirmation).await?;
-                let view = client.restart_vm(&vm.name, &stopping.request()).await?;
-                outcome(client, view, stopping.limit(), output).await
+                let names = vms.names(client).await?;
+                ask_about_memory(client, &names, confirmation).await?;
+                // One after the other, so that a service on several VMs stays up.
+                let restart = async |name| {
+                    let view = client.restart_vm(&name, &stopping.request()).await?;
+                    outcome(client, view, stopping.limit(), output).await
+                };
+                listing::for_each(names, restart).await
             })
             .await
         }
@@ -210,11 +221,19 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             output,
         } => {
             node.ask(async |client| {
-                delete(client, &vms.names, purge, confirmation, waiting, output).await
+                delete(
+                    client,
+                    &vms.names(client).await?,
+                    purge,
+                    confirmation,
+                    waiting,
+                    output,
+                )
+                .await
             })
             .await
         }
-        Verb::Status { vm, output } => {
+        Verb::Show { vm, output } => {
             node.ask(async |client| status(client, &vm.name, output).await)
                 .await
         }
@@ -241,7 +260,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 let (vms, usage) =
                     tokio::join!(client.vms_with_labels(stale, &labels.filters), usage);
                 output.show(
-                    &vms?,
+                    &listing::sorted(vms?, |vm| vm.name.as_str()),
                     |vms| text::table(vms, &text::by_vm(usage.unwrap_or_default())).render(),
                     names,
                 )
@@ -314,7 +333,7 @@ async fn outcome(
     let Some(limit) = limit else {
         let text = |view: &VmView| {
             format!(
-                "vm {}: the request is accepted; `blixard vm status {}` shows the progress\n",
+                "VM {}: the request is accepted; `blixard vm show {}` shows the progress\n",
                 view.name, view.name
             )
         };
@@ -341,7 +360,21 @@ async fn change_all(
     let batch = VmBatch::new(names.iter().cloned().map(step).collect());
     let results = client.change_vms(&batch).await.into_iter();
     let views = results.map(|result| result?.vm.context("the node's response has no VM"));
-    views.collect()
+    name_the_rest(views.collect(), names)
+}
+
+/// Names the VMs of a request that has failed as a whole, and those after it. That error is the last result.
+fn name_the_rest<Accepted>(
+    mut results: Vec<anyhow::Result<Accepted>>,
+    names: &[VmName],
+) -> Vec<anyhow::Result<Accepted>> {
+    if results.len() < names.len()
+        && let Some(last) = results.pop()
+    {
+        let rest = output::list(&names[results.len()..]);
+        results.push(last.with_context(|| format!("no result for the VMs {rest}")));
+    }
+    results
 }
 
 /// Waits for the result of each request that was accepted. Returns the last error, and prints the earlier ones.
@@ -349,22 +382,7 @@ async fn wait_for_all<Accepted>(
     answers: Vec<anyhow::Result<Accepted>>,
     wait: impl AsyncFn(Accepted) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut last = None;
-    for answer in answers {
-        let Err(error) = async { wait(answer?).await }.await else {
-            continue;
-        };
-        // An interruption or a closed output ends the whole command.
-        match exit_of(&error) {
-            Exit::Interrupted => return Err(error),
-            Exit::Success => return Err(last.unwrap_or(error)),
-            _ => last
-                .replace(error)
-                .iter()
-                .for_each(|earlier| output::report(earlier, None)),
-        }
-    }
-    last.map_or(Ok(()), Err)
+    listing::for_each(answers, async |answer| wait(answer?).await).await
 }
 
 /// Asks before a command discards the memory of suspended guests.
@@ -450,7 +468,7 @@ async fn delete(
     let answers = results.into_iter().zip(&vms);
     let answers = answers.map(|(result, vm)| Ok(result.map(|()| vm)?));
     let wait = async |vm: &VmView| deleted(client, &vm.name, vm.id, waiting, output).await;
-    wait_for_all(answers.collect(), wait).await
+    wait_for_all(name_the_rest(answers.collect(), names), wait).await
 }
 
 /// Waits until a vm is gone. Another vm may take its name at once, so the id distinguishes them.
@@ -465,7 +483,7 @@ async fn deleted(
         let answer = serde_json::json!({ "deleting": name });
         return output.show(
             &answer,
-            |_| format!("vm {name} is being deleted\n"),
+            |_| format!("VM {name} is being deleted\n"),
             |_| vec![name],
         );
     };
@@ -480,7 +498,28 @@ async fn deleted(
     let answer = serde_json::json!({ "deleted": name });
     output.show(
         &answer,
-        |_| format!("vm {name} is deleted\n"),
+        |_| format!("VM {name} is deleted\n"),
         |_| vec![name],
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_of_a_whole_request_names_the_vms_without_a_result() {
+        let names = ["a", "b", "c"].map(|name| name.parse().expect("a good name"));
+        let last_error = |count: usize| {
+            let mut results = Vec::from_iter((1..count).map(|_| Ok(())));
+            results.push(Err(anyhow::anyhow!("no leader")));
+            let last = name_the_rest(results, &names).pop();
+            last.and_then(Result::err).map(|error| format!("{error:#}"))
+        };
+        assert_eq!(
+            last_error(2).as_deref(),
+            Some("no result for the VMs b, c: no leader")
+        );
+        assert_eq!(last_error(3).as_deref(), Some("no leader"));
+    }
 }

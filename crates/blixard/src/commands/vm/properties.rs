@@ -15,6 +15,7 @@ use super::cards::Cards;
 use super::hardware::HardwareFlags;
 use super::{ssh_keys, user_data};
 use crate::failure::Failure;
+use crate::support::hosts;
 use crate::support::output;
 use crate::support::values::{self, Label};
 
@@ -27,19 +28,19 @@ enum FirmwareName {
 /// Strategy for choosing among suitable nodes.
 #[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
 enum StrategyName {
-    /// The emptiest node.
+    /// The emptiest host.
     Spread,
-    /// The fullest node that still has enough resources.
+    /// The fullest host that still has enough resources.
     Pack,
 }
 
 /// Flags whose properties nodes of release 0.2.0 can change, too.
 #[derive(Debug, Args)]
 pub(super) struct ReleasedProperties {
-    /// Set a label of the vm, for you and your tools. May be repeated.
+    /// Set a label of the VM, for you and your tools. May be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::label)]
     labels: Vec<Label>,
-    /// Describe the vm in one line.
+    /// Describe the VM in one line.
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
     /// Boot with this firmware. Default: the one that the image needs.
@@ -73,16 +74,16 @@ impl ReleasedProperties {
 /// Flags of all other properties. A flag that may be repeated replaces the whole list.
 #[derive(Debug, Default, PartialEq, Args)]
 pub(super) struct Properties {
-    /// Place the vm on this node only.
-    #[arg(long, value_name = "N", value_parser = values::node_id)]
+    /// Pin the VM to this host. It then neither moves nor fails over.
+    #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
     node: Option<NodeId>,
-    /// Place the vm only on nodes with this label. May be repeated.
+    /// Place the VM only on hosts with this label. May be repeated.
     #[arg(long = "require", value_name = "KEY=VALUE", value_parser = values::label)]
     require: Vec<Label>,
-    /// Place the vms of this group on different nodes.
+    /// Place the VMs of this group on different hosts.
     #[arg(long, value_name = "GROUP")]
     anti_affinity: Option<String>,
-    /// Select how to choose among suitable nodes. Default: spread.
+    /// Select how to choose among suitable hosts. Default: spread.
     #[arg(long, value_enum)]
     strategy: Option<StrategyName>,
     /// Pass this file to cloud-init in the guest as user data.
@@ -108,8 +109,8 @@ pub(super) struct Properties {
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     cloud_init: Option<bool>,
 
-    /// Refuse to delete the VM, until --protect=off.
-    #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    /// Refuse to delete the VM, until --locked=off.
+    #[arg(long = "locked", alias = "protect", value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     protect: Option<bool>,
     /// Make scheduled backups to this target.
@@ -129,13 +130,13 @@ pub(super) struct Properties {
     /// Attach this volume. May be repeated.
     #[arg(long = "volume", value_name = "VOLUME")]
     volumes: Vec<VolumeName>,
-    /// Keep this many copies of the disk and the volumes on other nodes, for `blixard vm failover`.
+    /// Keep this many copies of the disk and the volumes on other hosts, for `blixard vm failover`.
     #[arg(long, value_name = "N", value_parser = values::replicas)]
     replicas: Option<u8>,
     /// Keep these copies at most this old, from 1s to 24h. Default: 30s.
     #[arg(long, value_name = "TIME")]
     rpo: Option<Rpo>,
-    /// Restart the VM from a replica when its host is lost, until --ha=off. Its guest pauses while its node cannot reach
+    /// Restart the VM from a replica when its host is lost, until --ha=off. Its guest pauses while its host cannot reach
     /// a majority.
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
@@ -146,9 +147,9 @@ pub(super) struct Properties {
     /// Let such a restart lose at most this time of writes, from 1s to 24h. Default: 5m.
     #[arg(long, value_name = "TIME")]
     max_loss: Option<Rpo>,
-    /// Give the guest this CPU: host, cluster for the best one that all hosts have, or a model of QEMU such as EPYC-Rome.
+    /// Give the guest this model of CPU: host, cluster for the best one that all hosts have, or a model of QEMU such as EPYC-Rome.
     /// With host, the default, it moves live only between equal processors.
-    #[arg(long, value_name = "MODEL")]
+    #[arg(long, value_name = "MODEL", value_parser = cpu_model)]
     cpu: Option<blixard_core::CpuModel>,
     /// Select what the guest does when its host shuts down: shutdown, or suspend to keep its memory. Default: shutdown.
     #[arg(long, value_name = "ACTION")]
@@ -323,4 +324,13 @@ fn schedule_or_never(text: &str) -> Result<Verifications, String> {
         return Ok(Verifications(None));
     }
     text.parse().map(|schedule| Verifications(Some(schedule)))
+}
+
+fn cpu_model(text: &str) -> Result<blixard_core::CpuModel, String> {
+    if let Ok(count) = text.trim().parse::<u32>() {
+        return Err(format!(
+            "--cpu selects a model, such as host; write --vcpus {count} for the number of processors"
+        ));
+    }
+    text.parse()
 }

@@ -70,7 +70,7 @@ impl Requests {
                 client
                     .delete_vm(name)
                     .await
-                    .with_context(|| format!("delete the incomplete vm {name} ({error})"))?;
+                    .with_context(|| format!("delete the incomplete VM {name} ({error})"))?;
                 Err(error.into())
             }
         }

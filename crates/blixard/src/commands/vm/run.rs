@@ -26,7 +26,7 @@ pub(in crate::commands) struct Run {
     /// An image of the cluster, or one that `blixard image search` lists, which is then downloaded.
     #[arg(value_name = "IMAGE")]
     image: ImageName,
-    /// Name the vm. Default: the name of the image, with a number if that is taken.
+    /// Name the VM. Default: the name of the image, with a number if that is taken.
     #[arg(long, value_name = "NAME")]
     name: Option<VmName>,
     #[command(flatten)]
@@ -141,7 +141,7 @@ pub(in crate::commands) async fn run(node: NodeAddress, run: Run) -> anyhow::Res
         let view = wait.run(client).await?.unwrap_or(view);
         let name = &view.name;
         output::note(&format!(
-            "vm {name} runs{}; later, `blixard vm ssh {name}` returns to it, and `blixard vm delete {name}` deletes it",
+            "VM {name} runs{}; later, `blixard vm ssh {name}` returns to it, and `blixard vm delete {name}` deletes it",
             text::on_node(&view)
         ));
         // A connection that was opened earlier would still reach the server later, and delay the real one. After a failure,

@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use super::properties::{Edits, Properties, ReleasedProperties};
 use crate::failure::Failure;
+use crate::support::hosts;
 use crate::support::output::{self, Output};
 use crate::support::values;
 
@@ -20,6 +21,7 @@ const TRIES_MAX: usize = 10;
 /// Property that `--unset` resets, by the name of its flag.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Unset {
+    #[value(name = "host", alias = "node")]
     Node,
     Require,
     AntiAffinity,
@@ -38,7 +40,7 @@ enum Unset {
 /// Arguments of `blixard vm set`.
 #[derive(Debug, Args)]
 pub(in crate::commands) struct Set {
-    /// The name of the vm.
+    /// The name of the VM.
     #[arg(value_name = "NAME")]
     name: VmName,
     /// Set the number of virtual processors.
@@ -50,9 +52,9 @@ pub(in crate::commands) struct Set {
     /// Grow the disk to this size, as in 20G.
     #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
     disk: Option<u64>,
-    /// Publish one more port: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. With @NODE, @KEY=VALUE or @all after it, these
-    /// nodes listen instead of the VM's host. May be repeated.
-    #[arg(long, value_name = "PORTS")]
+    /// Publish one more port: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. With @HOST, @KEY=VALUE or @all after it, these
+    /// hosts listen instead of the VM's host. May be repeated.
+    #[arg(long, value_name = "PORTS", value_parser = hosts::parse_publication)]
     publish: Vec<Publication>,
     /// Stop publishing this port of the host. May be repeated.
     #[arg(long, value_name = "HOST_PORT")]
@@ -143,7 +145,7 @@ impl Set {
         if let Some(rule) = self.removed_rules.iter().find(|rule| !rules.contains(rule)) {
             let failure = Failure::usage(format!("VM {} has no rule {rule}", self.name));
             return Err(failure
-                .next_step(format!("`blixard vm status {}` lists its rules", self.name))
+                .next_step(format!("`blixard vm show {}` lists its rules", self.name))
                 .into());
         }
         rules.retain(|rule| !self.removed_rules.contains(rule));
@@ -350,9 +352,10 @@ pub(in crate::commands) fn difference_text(difference: &Difference) -> String {
         .as_ref()
         .map(|note| format!("; {note}"))
         .unwrap_or_default();
-    output::clean(&format!(
-        "{property}: {from} -> {to} (applies {applies}{note})"
-    ))
+    let key = super::text::file_key(property);
+    let from = super::text::value_with_names(property, from);
+    let to = super::text::value_with_names(property, to);
+    output::clean(&format!("{key}: {from} -> {to} (applies {applies}{note})"))
 }
 
 fn text(
@@ -366,7 +369,7 @@ fn text(
 ) -> String {
     let mut text = String::new();
     if !now.is_empty() {
-        text += &format!("vm {}: changed now: {}\n", vm.name, now.join(", "));
+        text += &format!("VM {}: changed now: {}\n", vm.name, now.join(", "));
     }
     if !at_next_start.is_empty() {
         let runs = vm.phase == VmPhase::Running.word();
@@ -376,7 +379,7 @@ fn text(
             String::new()
         };
         text += &format!(
-            "vm {}: changes at its next start{hint}: {}\n",
+            "VM {}: changes at its next start{hint}: {}\n",
             vm.name,
             at_next_start.join(", ")
         );
@@ -388,7 +391,7 @@ fn text(
         );
     }
     for difference in differences {
-        text += &format!("vm {}: {}\n", vm.name, difference_text(difference));
+        text += &format!("VM {}: {}\n", vm.name, difference_text(difference));
     }
     if differences
         .iter()
@@ -397,7 +400,7 @@ fn text(
         text += &super::text::gap_note(vm);
     }
     if text.is_empty() {
-        format!("vm {} has these values already\n", vm.name)
+        format!("VM {} has these values already\n", vm.name)
     } else {
         text
     }
@@ -414,7 +417,7 @@ pub(super) async fn rename(
     change.name = Some(new);
     let text = |vm: &VmView| {
         format!(
-            "vm {old} is now {}; its host name follows at its next start\n",
+            "VM {old} is now {}; its host name follows at its next start\n",
             vm.name
         )
     };

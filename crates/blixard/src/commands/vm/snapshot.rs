@@ -8,12 +8,13 @@ use super::super::operation::jobs::{self, JobArgs};
 use super::arguments::Named;
 use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
+use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 
 /// Commands of `blixard vm snapshot`.
 #[derive(Debug, Subcommand)]
 pub(in crate::commands) enum Verb {
-    /// Save the disk, the volumes and the UEFI variables of a running or stopped VM on its node.
+    /// Save the disk, the volumes and the UEFI variables of a running or stopped VM on its host.
     #[command(after_help = "Examples:
   blixard vm snapshot create db before-upgrade")]
     Create(SnapshotArgs),
@@ -23,6 +24,18 @@ pub(in crate::commands) enum Verb {
     List {
         #[command(flatten)]
         vm: Named,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Show a snapshot.
+    #[command(after_help = "Examples:
+  blixard vm snapshot show db before-upgrade")]
+    Show {
+        #[command(flatten)]
+        vm: Named,
+        /// The name of the snapshot.
+        #[arg(value_name = "SNAPSHOT")]
+        snapshot: SnapshotName,
         #[command(flatten)]
         output: Output,
     },
@@ -39,12 +52,17 @@ pub(in crate::commands) enum Verb {
         #[command(flatten)]
         confirmation: Confirmation,
     },
-    /// Delete a snapshot, and free the space that no other one needs.
+    /// Delete snapshots, and free the space that no other one needs.
     #[command(after_help = "Examples:
   blixard vm snapshot delete db before-upgrade")]
     Delete {
         #[command(flatten)]
-        snapshot: SnapshotArgs,
+        vm: Named,
+        /// The names of the snapshots.
+        #[arg(value_name = "SNAPSHOT", required = true)]
+        snapshots: Vec<SnapshotName>,
+        #[command(flatten)]
+        job: JobArgs,
         #[command(flatten)]
         confirmation: Confirmation,
     },
@@ -95,25 +113,24 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
                     .unwrap_or_default();
                 (
                     snapshot,
-                    format!("vm {vm}: snapshot {name} is complete{details}"),
+                    format!("VM {vm}: snapshot {name} is complete{details}"),
                 )
             };
             args.finish(client, &job, &format!("snapshot {name}"), made)
                 .await
         }
         Verb::List { vm, output } => {
-            let names = |snapshots: &Vec<Snapshot>| {
-                snapshots
-                    .iter()
-                    .map(|snapshot| snapshot.name.clone())
-                    .collect()
-            };
-            output.show(
-                &client.points(&vm.name).await?.snapshots,
-                |snapshots| table(snapshots),
-                names,
-            )
+            SNAPSHOTS.list(&client.points(&vm.name).await?.snapshots, output)
         }
+        Verb::Show {
+            vm,
+            snapshot,
+            output,
+        } => SNAPSHOTS.show(
+            &client.points(&vm.name).await?.snapshots,
+            snapshot.as_str(),
+            output,
+        ),
         Verb::Restore {
             snapshot:
                 SnapshotArgs {
@@ -139,27 +156,35 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
                 .await
         }
         Verb::Delete {
-            snapshot:
-                SnapshotArgs {
-                    vm: Named { name: vm },
-                    snapshot: name,
-                    job: args,
-                },
+            vm,
+            snapshots,
+            job,
             confirmation,
         } => {
-            let age = age_of(client, &vm, &name).await?;
-            confirmation
-                .ask(&format!(
-                    "This erases snapshot {name} of VM {vm} ({age} old). Delete?"
-                ))
-                .await?;
-            let job = client.delete_snapshot(&vm, &name).await?;
-            args.finish(client, &job, "deletion", |_| {
-                (None::<()>, format!("vm {vm}: snapshot {name} is deleted"))
-            })
-            .await
+            let each = async |name| delete(client, &vm.name, &name, confirmation, job).await;
+            listing::for_each(snapshots, each).await
         }
     }
+}
+
+async fn delete(
+    client: &Client,
+    vm: &VmName,
+    name: &SnapshotName,
+    confirmation: Confirmation,
+    args: JobArgs,
+) -> anyhow::Result<()> {
+    let age = age_of(client, vm, name).await?;
+    confirmation
+        .ask(&format!(
+            "This erases snapshot {name} of VM {vm} ({age} old). Delete?"
+        ))
+        .await?;
+    let job = client.delete_snapshot(vm, name).await?;
+    args.finish(client, &job, "deletion", |_| {
+        (None::<()>, format!("VM {vm}: snapshot {name} is deleted"))
+    })
+    .await
 }
 
 async fn age_of(client: &Client, vm: &VmName, name: &SnapshotName) -> anyhow::Result<String> {
@@ -193,7 +218,14 @@ pub(in crate::commands) fn point_text(point: &Point) -> String {
     )
 }
 
-fn table(snapshots: &[Snapshot]) -> String {
+const SNAPSHOTS: listing::Kind<Snapshot> = listing::Kind {
+    noun: "snapshot",
+    list_command: "vm snapshot list VM",
+    name: |snapshot| snapshot.name.to_string(),
+    table,
+};
+
+fn table(snapshots: &[Snapshot]) -> Table {
     let mut table = Table::new(&["NAME", "AGE", "GUEST", "DATA", "ADDED"]);
     for Snapshot { name, point, .. } in snapshots {
         let data = output::bytes(point.data_bytes);
@@ -206,7 +238,7 @@ fn table(snapshots: &[Snapshot]) -> String {
             &added,
         ]);
     }
-    table.render()
+    table
 }
 
 pub(super) async fn clone(client: &Client, args: CloneArgs) -> anyhow::Result<()> {
@@ -220,7 +252,7 @@ pub(super) async fn clone(client: &Client, args: CloneArgs) -> anyhow::Result<()
         .clone_vm(&vm, &CloneVm::new(new.clone(), snapshot))
         .await?;
     let text = format!(
-        "vm {new} is a copy of {vm}, without published ports; `blixard vm start {new}` starts it"
+        "VM {new} is a copy of {vm}, without published ports; `blixard vm start {new}` starts it"
     );
     args.finish(client, &job, "copy", |_| (None::<()>, text))
         .await

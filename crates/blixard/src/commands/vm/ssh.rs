@@ -348,7 +348,7 @@ fn failure(to: &Destination, log: &str, loss: Option<&String>) -> Option<Failure
         (format!("VM {vm} has no SFTP server"), next_step)
     } else if let Some(loss) = loss {
         let next_step = format!(
-            "a command may still run in the guest; `blixard vm status {vm}` shows the VM's state"
+            "a command may still run in the guest; `blixard vm show {vm}` shows the VM's state"
         );
         (format!("lost the connection to VM {vm}: {loss}"), next_step)
     } else if !lines.is_empty() {

@@ -6,10 +6,11 @@ use blixard_api::{ConfinementView, ReplicaView, TransferView, UsageView, VmView,
 use blixard_core::{Firmware, Power, ProtectionGap, VmDefinition, VmId};
 
 use super::super::replicas;
+use crate::support::hosts;
 use crate::support::output::{self, Table};
 
-/// Properties of a definition that [`details`] shows in words of its own.
-const IN_DETAILS: [&str; 14] = [
+/// Properties of a definition that [`details`] shows in words of its own. It also shows the parts of `network_cards`.
+const IN_DETAILS: [&str; 13] = [
     "ha",
     "volumes",
     "replicas",
@@ -18,13 +19,53 @@ const IN_DETAILS: [&str; 14] = [
     "vcpus",
     "memory",
     "disks",
-    "network_cards",
     "firmware",
     "cdrom",
     "screen",
     "first_boot.files",
     "restart",
 ];
+
+/// Returns the key that a property has in a file.
+pub(in crate::commands) fn file_key(property: &str) -> &str {
+    match property {
+        "protect" => "locked",
+        "placement.node" => "placement.host",
+        other => other,
+    }
+}
+
+/// Returns the words for a property in a table.
+pub(super) fn property_words(property: &str) -> String {
+    let words = match file_key(property) {
+        "placement.host" => "pinned to",
+        "placement.require" => "host needs",
+        "placement.anti_affinity" => "anti-affinity",
+        "first_boot.enabled" => "cloud-init seed",
+        "first_boot.login" => "root login",
+        "network_cards.model" => "network card",
+        "hardware.cds" => "CD drives",
+        "hardware.boot" => "boots from",
+        "hardware.tpm" => "TPM",
+        "hardware.uuid" => "UUID",
+        "backup" => "backup schedule",
+        "rpo" => "RPO",
+        "cpu" => "CPU model",
+        other => other.rsplit('.').next().unwrap_or(other),
+    };
+    words.replace('_', " ")
+}
+
+/// Returns the value of a property with the names of hosts in place of their numbers.
+pub(in crate::commands) fn value_with_names(property: &str, value: &str) -> String {
+    match (property, value.parse()) {
+        ("placement.node", Ok(node)) => hosts::name(node),
+        ("network_cards", _) => {
+            Vec::from_iter(value.split(' ').map(hosts::in_publication)).join(" ")
+        }
+        _ => value.to_owned(),
+    }
+}
 
 /// Returns the word for the state of a VM: its phase, unless its node does not answer.
 pub(in crate::commands) fn state(view: &VmView) -> &str {
@@ -107,12 +148,12 @@ pub(in crate::commands) fn outcome(view: &VmView) -> String {
     let name = output::clean(view.name.as_str());
     let place = on_node(view);
     match view.desired.power {
-        Power::On => format!("vm {name} is running{place}\n{}", gap_note(view)),
+        Power::On => format!("VM {name} is running{place}\n{}", gap_note(view)),
         Power::Off if view.desired.run == 0 => {
-            format!("vm {name} is created{place} and was not started\n")
+            format!("VM {name} is created{place} and was not started\n")
         }
-        Power::Off if view.options.is_suspended => format!("vm {name} is suspended{place}\n"),
-        Power::Off => format!("vm {name} is stopped{place}\n"),
+        Power::Off if view.options.is_suspended => format!("VM {name} is suspended{place}\n"),
+        Power::Off => format!("VM {name} is stopped{place}\n"),
     }
 }
 
@@ -129,7 +170,7 @@ fn fallbacks(view: &VmView) -> Option<&'static str> {
 /// Returns a warning about these substitutes, with the next step.
 pub(super) fn fallback_warning(view: &VmView) -> Option<String> {
     Some(format!(
-        "VM {} runs {}; `blixard doctor --node {}` says why",
+        "VM {} runs {}; `blixard doctor --host {}` says why",
         view.name,
         fallbacks(view)?,
         view.node?
@@ -141,10 +182,10 @@ fn gap_of(view: &VmView) -> Option<&ProtectionGap> {
 }
 
 fn gap_text(gap: &ProtectionGap) -> String {
-    format!("not protected: {}; {}", gap.reason, gap.advice)
+    format!("HA is at risk: {}; {}", gap.reason, gap.advice)
 }
 
-/// Returns a line that says why a VM with `ha` is not protected, or nothing.
+/// Returns a line that says why the HA of a VM is at risk, or nothing.
 pub(super) fn gap_note(view: &VmView) -> String {
     gap_of(view).map_or_else(String::new, |gap| output::clean(&gap_text(gap)) + "\n")
 }
@@ -155,16 +196,27 @@ pub(super) fn status(
     definition: Option<&VmDefinition>,
     replica_status: &[ReplicaView],
 ) -> String {
+    // The rows of the replicas replace their summary, unless that also tells of one without a host.
+    let has_all_replicas = replica_status.len() >= usize::from(view.options.replicas_wanted);
     let mut table = details(view);
+    if !replica_status.is_empty() && has_all_replicas {
+        table.remove_pair("replicas");
+    }
     if let Some(definition) = definition {
         let mut default = VmDefinition::new(definition.name.clone(), definition.image.clone());
         default.hardware.balloon = definition.hardware.balloon.map(|_| true);
-        for chosen in default
-            .differences(definition)
-            .iter()
-            .filter(|it| !IN_DETAILS.contains(&it.property.as_str()))
-        {
-            table.row([&chosen.property, &chosen.to]);
+        let is_shown = |property: &str| {
+            IN_DETAILS.contains(&property)
+                || property.starts_with("network_cards") && property != "network_cards.model"
+        };
+        for chosen in default.differences(definition) {
+            let value = match chosen.to.as_str() {
+                _ if is_shown(&chosen.property) => continue,
+                "true" => "yes".to_owned(),
+                "false" => "no".to_owned(),
+                other => value_with_names(&chosen.property, other),
+            };
+            table.row([&property_words(&chosen.property), &value]);
         }
     }
     replicas::add_rows(&mut table, replica_status);
@@ -200,11 +252,6 @@ pub(in crate::commands) fn details(view: &VmView) -> Table {
         table.row([&"since", &format!("{} ago", output::age(since))]);
     }
     table.row([&"desired", &desired(view)]);
-    let place = view.node.map_or_else(
-        || "none".to_owned(),
-        |node| format!("{node}, epoch {}", view.epoch),
-    );
-    table.row([&"node", &place]);
     table.row([
         &"image",
         &format!("{} ({})", view.image, view.image_id.short()),
@@ -247,7 +294,7 @@ pub(in crate::commands) fn details(view: &VmView) -> Table {
             for feature in &run.cpu_features {
                 model += &format!(" +{feature}");
             }
-            table.row([&"cpu in use", &model]);
+            table.row([&"CPU in use", &model]);
         }
         if let Some(pid) = live.pid {
             table.row([&"process", &pid]);
@@ -265,7 +312,7 @@ pub(in crate::commands) fn details(view: &VmView) -> Table {
 fn published(view: &VmView) -> String {
     view.options.network.as_ref().map_or_else(
         || output::list(&view.publish),
-        |card| output::list(&card.publish),
+        |card| output::list(card.publish.iter().map(|it| hosts::in_publication(it))),
     )
 }
 
@@ -300,10 +347,12 @@ fn optional_rows(table: &mut Table, view: &VmView) {
                 format!("{stage}, first error: {error}")
             })
         });
-    let addresses = view
-        .guest
+    let private = options
+        .network
         .as_ref()
-        .map(|guest| output::list(&guest.addresses));
+        .map(|card| card.address.to_string());
+    let reported = view.guest.iter().flat_map(|guest| &guest.addresses);
+    let addresses = output::list(reported.filter(|it| Some(it.to_string()) != private));
     let volume = |it: &VolumeView| {
         format!(
             "{} ({}, {})",
@@ -312,10 +361,10 @@ fn optional_rows(table: &mut Table, view: &VmView) {
             it.state
         )
     };
-    let protection = options
-        .protection
-        .as_ref()
-        .map(|it| it.gap.as_ref().map_or("protected".to_owned(), gap_text));
+    let protection = options.protection.as_ref().map(|it| match &it.gap {
+        Some(gap) => format!("at risk: {}; {}", gap.reason, gap.advice),
+        None => "active".to_owned(),
+    });
     let card = options.network.as_ref();
     let allowed = card
         .filter(|card| card.isolate)
@@ -337,7 +386,8 @@ fn optional_rows(table: &mut Table, view: &VmView) {
             card.map(|card| format!("{}, {}.internal", card.address, view.name))
                 .unwrap_or_default(),
         ),
-        ("lan", Vec::from_iter(lans).join(", ")),
+        ("MAC address", options.mac.clone().unwrap_or_default()),
+        ("LAN", Vec::from_iter(lans).join(", ")),
         ("isolated", allowed.unwrap_or_default()),
         (
             "outbound",
@@ -348,7 +398,7 @@ fn optional_rows(table: &mut Table, view: &VmView) {
         ("description", options.description.clone()),
         ("labels", labels.join(", ")),
         ("devices", devices.join(", ")),
-        ("addresses", addresses.unwrap_or_default()),
+        ("addresses", addresses),
         ("cloud-init", cloud_init.unwrap_or_default()),
         (
             "snapshots",
@@ -365,7 +415,7 @@ fn optional_rows(table: &mut Table, view: &VmView) {
             "replicas",
             replicas::copies_text(&options.replicas, options.replicas_wanted),
         ),
-        ("ha", protection.unwrap_or_default()),
+        ("HA", protection.unwrap_or_default()),
     ]
     .into_iter()
     .chain(super::backup_status::rows(options))
@@ -444,10 +494,18 @@ pub(in crate::commands) fn by_vm(usage: Vec<UsageView>) -> Usage {
     usage.into_iter().map(|view| (view.vm, view)).collect()
 }
 
+/// Returns the address of a VM in the private network, or else the first one that its guest reports.
+fn address(view: &VmView) -> Option<String> {
+    match &view.options.network {
+        Some(card) => Some(card.address.to_string()),
+        None => Some(view.guest.as_ref()?.addresses.first()?.to_string()),
+    }
+}
+
 /// Returns a table with one row for each vm.
 pub(in crate::commands) fn table(vms: &[VmView], usage: &Usage) -> Table {
     let mut table = Table::new(&[
-        "NAME", "STATE", "NODE", "HA", "IMAGE", "VCPUS", "CPU-USE", "MEMORY", "MEM-USE", "DISK",
+        "NAME", "STATE", "HOST", "HA", "IMAGE", "VCPUS", "CPU-USE", "MEMORY", "MEM-USE", "DISK",
         "DISK-USE", "PORTS", "AGE", "ADDRESS", "REASON",
     ]);
     table.may_drop(&[
@@ -458,14 +516,11 @@ pub(in crate::commands) fn table(vms: &[VmView], usage: &Usage) -> Table {
         table.row([
             &vm.name,
             &state(vm),
-            &vm.node.map_or_else(String::new, |node| node.to_string()),
-            &vm.options.protection.as_ref().map_or("", |it| {
-                if it.is_protected {
-                    "protected"
-                } else {
-                    "at risk"
-                }
-            }),
+            &hosts::names(&vm.node),
+            &vm.options
+                .protection
+                .as_ref()
+                .map_or("", |it| if it.is_protected { "active" } else { "at risk" }),
             &vm.image,
             &vm.vcpus,
             &used
@@ -479,10 +534,7 @@ pub(in crate::commands) fn table(vms: &[VmView], usage: &Usage) -> Table {
             &used.map_or_else(String::new, |it| output::bytes(it.disk_bytes)),
             &published(vm),
             &output::age(vm.created_at),
-            &vm.guest
-                .as_ref()
-                .and_then(|guest| guest.addresses.first())
-                .map_or_else(String::new, ToString::to_string),
+            &address(vm).unwrap_or_default(),
             &reason(vm)
                 .or_else(|| Some(gap_of(vm)?.reason.clone()))
                 .into_iter()
@@ -651,7 +703,7 @@ pub(in crate::commands) mod tests {
 
     #[test]
     fn each_result_has_its_own_text() {
-        assert_eq!(outcome(&view("running")), "vm web is running on node 2\n");
+        assert_eq!(outcome(&view("running")), "VM web is running on node 2\n");
         let off = |run| {
             let on = view("stopped");
             VmView {
@@ -663,13 +715,13 @@ pub(in crate::commands) mod tests {
                 ..on
             }
         };
-        assert_eq!(outcome(&off(1)), "vm web is stopped on node 2\n");
+        assert_eq!(outcome(&off(1)), "VM web is stopped on node 2\n");
         assert_eq!(
             outcome(&VmView {
                 node: None,
                 ..off(0)
             }),
-            "vm web is created and was not started\n"
+            "VM web is created and was not started\n"
         );
     }
 }

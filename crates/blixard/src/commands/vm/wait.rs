@@ -122,7 +122,7 @@ impl Wait {
         let interrupted = crate::support::interrupt::listen()?;
         let line = StatusLine::start();
         line.set(&format!(
-            "vm {}: no node has reported its state yet",
+            "VM {}: no node has reported its state yet",
             self.name
         ));
         let mut last = None;
@@ -152,20 +152,20 @@ impl Wait {
             End::Gone if is_deletion => Ok(None),
             End::Gone => Err(Failure::new(
                 Exit::WaitFailed,
-                format!("vm {name} was deleted meanwhile"),
+                format!("VM {name} was deleted meanwhile"),
             )
             .into()),
             End::Failed(reason) => {
-                let failure = Failure::new(Exit::WaitFailed, format!("vm {name}: {reason}"));
+                let failure = Failure::new(Exit::WaitFailed, format!("VM {name}: {reason}"));
                 let next_step = format!(
-                    "`blixard vm logs {name}` shows the guest's output, `blixard vm status {name}` its state"
+                    "`blixard vm logs {name}` shows the guest's output, `blixard vm show {name}` its state"
                 );
                 Err(failure.next_step(next_step).into())
             }
             End::Blocked(reason) => {
                 let failure = Failure::new(
                     Exit::WaitFailed,
-                    format!("vm {name} does not run: {reason}"),
+                    format!("VM {name} does not run: {reason}"),
                 );
                 let next_step = format!(
                     "the vm waits: see `blixard vm explain {name}`, and change it with `blixard vm set`, or delete it"
@@ -187,19 +187,19 @@ impl Wait {
                 };
                 let failure = Failure::new(
                     self.limit.exit,
-                    format!("vm {name} {missed} after {limit}: {state}"),
+                    format!("VM {name} {missed} after {limit}: {state}"),
                 );
                 let next_step = format!(
-                    "the request continues: see `blixard vm status {name}` and `blixard vm explain {name}`"
+                    "the request continues: see `blixard vm show {name}` and `blixard vm explain {name}`"
                 );
                 Err(failure.next_step(next_step).into())
             }
             End::Interrupted => {
                 let failure =
-                    Failure::new(Exit::Interrupted, format!("stopped waiting for vm {name}"));
+                    Failure::new(Exit::Interrupted, format!("stopped waiting for VM {name}"));
                 Err(failure
                     .next_step(format!(
-                        "the request continues: see `blixard vm status {name}`"
+                        "the request continues: see `blixard vm show {name}`"
                     ))
                     .into())
             }
@@ -247,7 +247,7 @@ impl Wait {
                         }
                         let speed = transfer_rate(&mut rate, &view);
                         line.set(&format!(
-                            "vm {}: {}",
+                            "VM {}: {}",
                             self.name,
                             text::progress(&view, speed)
                         ));
@@ -270,7 +270,7 @@ impl Wait {
                     }
                 }
                 Err(error) if error.is_passing() => {
-                    line.set(&format!("vm {}: {error}; retrying", self.name))
+                    line.set(&format!("VM {}: {error}; retrying", self.name))
                 }
                 Err(error) => return Err(error.into()),
             }

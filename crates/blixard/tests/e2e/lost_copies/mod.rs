@@ -33,7 +33,7 @@ fn a_vm_returns_to_its_first_host_when_the_second_is_lost_too() {
     bench.await_vm("db", "on node 2", |vm| {
         vm["node"] == 2 && vm["phase"] == "running"
     });
-    bench.await_output("events", "VM db is no longer protected");
+    bench.await_output("events", "HA of VM db is no longer active");
     bench.kill_host(2);
     bench.start_host(1);
 

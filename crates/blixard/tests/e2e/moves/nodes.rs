@@ -82,7 +82,7 @@ fn a_drain_survives_its_leader_and_a_rebalancing_refills_the_node() {
         .ends_with(0)
         .stdout;
     assert!(
-        plan.matches("live").count() == 6 && plan.contains("vm set pinned --unset node"),
+        plan.matches("live").count() == 6 && plan.contains("vm set pinned --unset host"),
         "{plan}"
     );
 

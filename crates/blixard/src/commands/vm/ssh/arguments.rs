@@ -78,7 +78,7 @@ fn variable(text: &str) -> Result<OsString, String> {
 #[derive(Debug, Clone, Copy, Args)]
 pub(in crate::commands) struct Patience {
     /// Wait at most this long for the guest's ssh server.
-    #[arg(long = "timeout", value_name = "TIME", default_value = "5m", value_parser = values::duration)]
+    #[arg(long = "wait", alias = "timeout", value_name = "TIME", default_value = "5m", value_parser = values::duration)]
     pub(in crate::commands::vm) time: Duration,
 }
 

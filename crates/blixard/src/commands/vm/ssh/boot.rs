@@ -76,7 +76,7 @@ pub(super) async fn wait_for_ssh(
             Ok(greeted) => return Ok(greeted),
             Err(state) => (
                 format!("VM {name} no longer runs: {state}"),
-                format!("`blixard vm logs {name}` shows the guest's output, `blixard vm status {name}` its state"),
+                format!("`blixard vm logs {name}` shows the guest's output, `blixard vm show {name}` its state"),
             ),
         },
         () = sleep(limit) => {
@@ -141,7 +141,7 @@ async fn attempt_until_greeted(
             }
             Ok(Err(error)) => {
                 let error = anyhow::Error::from(error).context(format!("connect to VM {name}"));
-                let next_step = format!("`blixard vm status {name}` shows the VM's state");
+                let next_step = format!("`blixard vm show {name}` shows the VM's state");
                 bail!(Failure::new(Exit::NoLogin, format!("{error:#}")).next_step(next_step));
             }
         }

@@ -28,7 +28,7 @@ pub(super) async fn prepare(
     let vm = &to.vm;
     let phase = client.vm(vm).await?.phase;
     if phase != VmPhase::Running.word() {
-        let failure = Failure::new(Exit::Conflict, format!("vm {vm} is {phase}"));
+        let failure = Failure::new(Exit::Conflict, format!("VM {vm} is {phase}"));
         bail!(failure.next_step(format!("`blixard vm start {vm}` starts it")));
     }
 

@@ -35,7 +35,7 @@ pub(in crate::commands) struct Rotate {
     #[arg(long)]
     finish: bool,
     /// Wait at most this long for the ssh server of each guest.
-    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = values::duration)]
+    #[arg(long = "wait", alias = "timeout", value_name = "TIME", default_value = "1m", value_parser = values::duration)]
     timeout: Duration,
     #[command(flatten)]
     output: Output,

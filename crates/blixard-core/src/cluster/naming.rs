@@ -1,0 +1,25 @@
+//! The names and reported labels of nodes, as the state knows them.
+
+use crate::{Node, NodeId, State};
+
+/// Label that replaces the name which a node's host reports.
+const NAME_LABEL: &str = "name";
+
+impl State {
+    /// Returns the record of a member as the member has reported it, without assigned labels.
+    #[doc(hidden)]
+    pub fn reported_record(&self, node: &Node) -> Node {
+        let mut record = node.clone();
+        if let Some(labels) = self.node_labels.get(&node.id) {
+            record.labels.clone_from(&labels.configured);
+        }
+        record
+    }
+
+    /// Returns the name of a node: its label `name`, or else the name of its host.
+    #[doc(hidden)]
+    pub fn node_name(&self, id: NodeId) -> Option<&str> {
+        let label = self.nodes.get(&id)?.labels.get(NAME_LABEL);
+        label.or(self.host_names.get(&id)).map(String::as_str)
+    }
+}

@@ -1,0 +1,234 @@
+//! The words of a file that the API does not have: names of hosts, and the keys `host` and `locked`.
+//!
+//! A reader translates them while the definition of a VM is read, so that each error keeps its position in the file.
+
+use std::cell::Cell;
+use std::fmt;
+
+use blixard_core::NodeId;
+use serde::de::value::StrDeserializer;
+use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_json::Value;
+
+use crate::support::hosts::{self, UnknownHost};
+
+/// Place in a definition on the way to a name.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Place {
+    Vm,
+    Placement,
+    Host,
+    Cards,
+    Card,
+    Ports,
+    Port,
+    /// Nothing below this place is translated.
+    Other,
+}
+
+impl Place {
+    /// Returns the key of the API for a key of a file, and the place of its value.
+    fn entry(self, key: &str) -> (&str, Self) {
+        match (self, key) {
+            (Self::Vm, "locked") => ("protect", Self::Other),
+            (Self::Vm, "placement") => (key, Self::Placement),
+            (Self::Vm, "network_cards") => (key, Self::Cards),
+            (Self::Placement, "host" | "node") => ("node", Self::Host),
+            (Self::Card, "publish") => (key, Self::Ports),
+            _ => (key, Self::Other),
+        }
+    }
+
+    fn item(self) -> Self {
+        match self {
+            Self::Cards => Self::Card,
+            Self::Ports => Self::Port,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Definition of a VM as a file has it.
+#[derive(Debug)]
+pub(super) struct Translated<Definition>(pub(super) Definition);
+
+impl<'de, Definition: Deserialize<'de>> Deserialize<'de> for Translated<Definition> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Definition::deserialize(At(Place::Vm, deserializer)).map(Self)
+    }
+}
+
+/// A deserializer, visitor, seed or list that knows its place.
+struct At<Inner>(Place, Inner);
+
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for At<D> {
+    type Error = D::Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.1.deserialize_any(At(self.0, visitor))
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.1.deserialize_seq(At(self.0, visitor))
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, D::Error> {
+        self.1.deserialize_struct(name, fields, At(self.0, visitor))
+    }
+
+    // The places that this type wraps are lists and structs.
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit unit_struct newtype_struct
+        tuple tuple_struct map enum identifier ignored_any
+    }
+}
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for At<V> {
+    type Value = V::Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.1.expecting(f)
+    }
+
+    fn visit_seq<Items: SeqAccess<'de>>(self, items: Items) -> Result<V::Value, Items::Error> {
+        self.1.visit_seq(At(self.0, items))
+    }
+
+    fn visit_map<Inner: MapAccess<'de>>(self, inner: Inner) -> Result<V::Value, Inner::Error> {
+        self.1.visit_map(Entries {
+            inner,
+            place: self.0,
+            place_of_value: Cell::new(Place::Other),
+        })
+    }
+}
+
+impl<'de, Items: SeqAccess<'de>> SeqAccess<'de> for At<Items> {
+    type Error = Items::Error;
+
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Self::Error> {
+        self.1.next_element_seed(At(self.0.item(), seed))
+    }
+}
+
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for At<S> {
+    type Value = S::Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<S::Value, D::Error> {
+        let Self(place, seed) = self;
+        let translated = match place {
+            Place::Other => return seed.deserialize(deserializer),
+            Place::Host => host(Option::deserialize(deserializer)?),
+            Place::Port => port(&String::deserialize(deserializer)?),
+            _ => return seed.deserialize(At(place, deserializer)),
+        };
+        seed.deserialize(translated.map_err(de::Error::custom)?)
+            .map_err(de::Error::custom)
+    }
+}
+
+fn host(text: Option<String>) -> Result<Value, UnknownHost> {
+    let Some(text) = text else {
+        return Ok(Value::Null);
+    };
+    let NodeId(number) = text.parse().or_else(|_| hosts::number_of(&text))?;
+    Ok(number.into())
+}
+
+fn port(text: &str) -> Result<Value, UnknownHost> {
+    hosts::publication_with_number(text, hosts::number_of).map(Value::String)
+}
+
+struct Entries<Inner> {
+    inner: Inner,
+    place: Place,
+    place_of_value: Cell<Place>,
+}
+
+/// Seed that reads a key, and notes the place of its value.
+struct Key<'a, S>(Place, &'a Cell<Place>, S);
+
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Key<'_, S> {
+    type Value = S::Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<S::Value, D::Error> {
+        let Self(place, place_of_value, seed) = self;
+        let written = String::deserialize(deserializer)?;
+        let (key, next) = place.entry(&written);
+        place_of_value.set(next);
+        seed.deserialize(StrDeserializer::new(key))
+    }
+}
+
+impl<'de, Inner: MapAccess<'de>> MapAccess<'de> for Entries<Inner> {
+    type Error = Inner::Error;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Self::Error> {
+        self.inner
+            .next_key_seed(Key(self.place, &self.place_of_value, seed))
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<S::Value, Self::Error> {
+        self.inner
+            .next_value_seed(At(self.place_of_value.get(), seed))
+    }
+}
+
+/// Gives the YAML of an export the words of a file. The caller has to check that the result reads back.
+pub(super) fn in_export(yaml: &str) -> String {
+    let mut keys: Vec<(usize, &str)> = Vec::new();
+    let mut named = String::new();
+    for line in yaml.lines() {
+        let content = line.trim_start_matches([' ', '-']);
+        let column = line.len() - content.len();
+        let head = &line[..column];
+        keys.retain(|(outer, _)| *outer < column || content.is_empty());
+
+        let path = Vec::from_iter(keys.iter().map(|(_, key)| *key));
+        let pinned = content
+            .strip_prefix("node: ")
+            .and_then(|it| it.parse().ok());
+        let content = match (&path[..], pinned) {
+            (["vms"], _) if content == "protect: true" => "locked: true".to_owned(),
+            // Quotes keep a name such as `no` a text for other readers of YAML.
+            (["vms", "placement"], Some(node)) if hosts::name(node) != node.to_string() => {
+                format!("host: \"{}\"", hosts::name(node))
+            }
+            (["vms", "network_cards", "publish"], _) => hosts::in_publication(content),
+            _ => {
+                keys.extend(content.split_once(':').map(|(key, _)| (column, key)));
+                content.to_owned()
+            }
+        };
+        named += &format!("{head}{content}\n");
+    }
+    named
+}
+
+/// Adds the words of a file to the JSON schema of a definition.
+pub(super) fn in_schema(schema: &mut Value) {
+    let types = &mut schema["definitions"];
+    let vm = &mut types["VmDefinition"]["properties"];
+    vm["locked"] = vm["protect"].clone();
+    vm["protect"]["description"] = "Earlier name of `locked`.".into();
+
+    let host = |description: &str| serde_json::json!({ "description": description, "type": ["string", "integer", "null"] });
+    let placement = &mut types["PlacementRules"]["properties"];
+    placement["host"] =
+        host("The only host on which the VM may be placed, by its name or the number of its node.");
+    placement["node"] = host("Earlier name of `host`.");
+}

@@ -1,0 +1,314 @@
+//! `blixard host`: lists, labels, drains and removes the hosts of the cluster.
+
+use blixard_api::{
+    Client, ClientError, ClusterView, CordonView, FaultKind, LabelFilter, NodeState, NodeView,
+    VmView,
+};
+use blixard_core::{LabelChange, NodeId};
+use clap::{ArgGroup, Args, Subcommand};
+use serde::Serialize;
+
+use super::drain::{Drain, OfNode};
+use super::{status, vm};
+use crate::failure::{Exit, Failure};
+use crate::support::confirmation::Confirmation;
+use crate::support::connect::NodeAddress;
+use crate::support::output::{self, Output, Table};
+use crate::support::values::{self, Label};
+use crate::support::{hosts, listing};
+
+/// Commands of `blixard host`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// List the hosts, with their state and their load. This works without a leader, too.
+    #[command(after_help = "Examples:
+  blixard host list
+  blixard host list --label zone=home -o name")]
+    List {
+        /// Select only the hosts with this label, or with any value of this key. May be repeated.
+        #[arg(long = "label", value_name = "KEY[=VALUE]")]
+        filters: Vec<LabelFilter>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Show a host and its VMs.
+    #[command(after_help = "Examples:
+  blixard host show attic")]
+    Show(OfNode),
+    /// Move all VMs, volumes, replicas and last copies of images away from a host, and cordon it.
+    #[command(after_help = "Examples:
+  blixard host drain attic --dry-run
+  blixard host drain attic              before it goes down
+  blixard host drain attic --cold       reboot the guests that cannot move live
+
+The cluster continues the drain after Ctrl-C, until `blixard host uncordon`.")]
+    Drain(Drain),
+    /// Keep new VMs and replicas off a host. Those that it has stay.
+    #[command(after_help = "Examples:
+  blixard host cordon attic")]
+    Cordon(OfNode),
+    /// Let a host get VMs again, and end its drain.
+    #[command(after_help = "Examples:
+  blixard host uncordon attic")]
+    Uncordon(OfNode),
+    /// Set or remove labels of a host, without a restart. The label `name` renames it.
+    #[command(after_help = "Examples:
+  blixard host label attic zone=home disk=ssd
+  blixard host label 3 name=cloud
+  blixard host label attic --unset disk
+
+These labels take precedence over those in the host's configuration.")]
+    Label(Labelling),
+    /// Remove a host from the cluster, whether it runs or not.
+    #[command(
+        visible_alias = "delete",
+        after_help = "Examples:
+  blixard host remove attic
+  blixard host remove attic --force     it is lost with all its data"
+    )]
+    Remove(Removal),
+}
+
+/// Arguments of `blixard host label`.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("change").required(true).multiple(true)))]
+pub(super) struct Labelling {
+    #[command(flatten)]
+    of: OfNode,
+    /// The labels to set.
+    #[arg(value_name = "KEY=VALUE", value_parser = values::label, group = "change")]
+    labels: Vec<Label>,
+    /// Remove a label that this command has set. May be repeated.
+    #[arg(long, value_name = "KEY", group = "change")]
+    unset: Vec<String>,
+}
+
+/// Arguments of `blixard host remove`.
+#[derive(Debug, Args)]
+pub(super) struct Removal {
+    #[command(flatten)]
+    of: OfNode,
+    /// Remove the host even if it has VMs or the last copy of an image. Both are lost.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+/// A node, and whether it gets VMs.
+#[derive(Serialize)]
+struct Host {
+    #[serde(flatten)]
+    node: NodeView,
+    is_cordoned: bool,
+    is_draining: bool,
+}
+
+pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
+    node.ask(async |client| match verb {
+        Verb::List { filters, output } => {
+            let mut all = load(client).await?;
+            all.retain(|host| LabelFilter::all_match(&filters, &host.node.labels));
+            all.sort_by(|a, b| listing::natural_order(&a.name(), &b.name()));
+            let names = |all: &Vec<Host>| all.iter().map(Host::name).collect();
+            output.show(&all, |all| table(all).render(), names)
+        }
+        Verb::Show(of) => show(client, of).await,
+        Verb::Drain(drain) => drain.run(client).await,
+        Verb::Cordon(of) => of.cordon(client).await,
+        Verb::Uncordon(of) => of.uncordon(client).await,
+        Verb::Label(labelling) => labelling.run(client).await,
+        Verb::Remove(removal) => removal.run(client).await,
+    })
+    .await
+}
+
+/// Returns the cluster. Without a leader, it is the last state that the answering node knows.
+async fn cluster(client: &Client) -> Result<ClusterView, ClientError> {
+    match client.cluster_without_digest(false).await {
+        Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NoLeader => {
+            output::note("there is no leader: this is the last state that one host knows");
+            client.cluster_without_digest(true).await
+        }
+        cluster => cluster,
+    }
+}
+
+async fn load(client: &Client) -> anyhow::Result<Vec<Host>> {
+    let (cluster, cordons) = tokio::try_join!(cluster(client), status::cordons(client))?;
+    hosts::update(&cluster.nodes);
+    let host = |node: NodeView| {
+        let cordon = cordons.iter().find(|it| it.node == node.id);
+        Host {
+            node,
+            is_cordoned: cordon.is_some(),
+            is_draining: cordon.is_some_and(|it: &CordonView| it.is_draining),
+        }
+    };
+    Ok(cluster.nodes.into_iter().map(host).collect())
+}
+
+async fn load_one(client: &Client, id: NodeId) -> anyhow::Result<Host> {
+    let found = load(client).await?.into_iter().find(|it| it.node.id == id);
+    let missing = || {
+        Failure::new(
+            Exit::NotFound,
+            format!("there is no node {id} in the cluster"),
+        )
+        .next_step("see `blixard host list`")
+    };
+    Ok(found.ok_or_else(missing)?)
+}
+
+impl Host {
+    fn name(&self) -> String {
+        hosts::name(self.node.id)
+    }
+
+    fn state(&self) -> &'static str {
+        match self.node.state {
+            NodeState::Ready if self.is_draining && self.node.vms > 0 => "draining",
+            NodeState::Ready if self.is_cordoned => "cordoned",
+            _ => status::state_word(&self.node),
+        }
+    }
+
+    fn labels(&self) -> String {
+        let pairs = self.node.labels.iter();
+        output::list(pairs.map(|(key, value)| format!("{key}={value}")))
+    }
+}
+
+fn table(all: &[Host]) -> Table {
+    let mut table = Table::new(&[
+        "HOST", "NODE", "STATE", "ROLE", "VMS", "VCPUS", "MEMORY", "DISK", "ADDRESS", "LABELS",
+    ]);
+    table.may_drop(&["ADDRESS", "DISK", "VCPUS"]);
+    for host in all {
+        let node = &host.node;
+        table.row([
+            &host.name(),
+            &node.id,
+            &host.state(),
+            &status::role_word(node),
+            &node.vms,
+            &format!("{}/{}", node.used.vcpus, node.capacity.vcpus),
+            &status::share(node.used.memory_mib, node.capacity.memory_mib),
+            &status::share(node.used.disk_mib, node.capacity.disk_mib),
+            &status::address_text(node),
+            &host.labels(),
+        ]);
+    }
+    table
+}
+
+async fn show(client: &Client, of: OfNode) -> anyhow::Result<()> {
+    let host = load_one(client, of.node).await?;
+    let mut vms = Vec::new();
+    if of.output.is_table() {
+        vms = listing::sorted(client.vms(true).await?, |vm| vm.name.as_str());
+        vms.retain(|vm| vm.node == Some(of.node));
+    }
+    of.output
+        .show(&host, |host| details(host, &vms), |host| vec![host.name()])
+}
+
+fn details(host: &Host, vms: &[VmView]) -> String {
+    let node = &host.node;
+    let reserved = |used, capacity| format!("{} reserved", status::share(used, capacity));
+    let lacking = node.hypervisor.iter().flat_map(|it| &it.lacking);
+    let mut table = Table::of_pairs();
+    for (name, value) in [
+        ("name", node.name.clone().unwrap_or_default()),
+        ("node", node.id.to_string()),
+        ("state", host.state().to_owned()),
+        ("last contact", status::contact_text(node.last_contact_ms)),
+        ("role", status::role_word(node).to_owned()),
+        (
+            "vcpus",
+            format!("{}/{} reserved", node.used.vcpus, node.capacity.vcpus),
+        ),
+        (
+            "memory",
+            reserved(node.used.memory_mib, node.capacity.memory_mib),
+        ),
+        ("disk", reserved(node.used.disk_mib, node.capacity.disk_mib)),
+        ("labels", host.labels()),
+        ("addresses", output::list(&node.addresses)),
+        ("relay", node.relay_url.clone().unwrap_or_default()),
+        ("version", node.version.clone()),
+        ("QEMU", status::qemu_text(node)),
+        ("limitations", output::list(lacking)),
+        ("key", node.endpoint_id.to_string()),
+    ] {
+        if !value.is_empty() {
+            table.row([&name, &value]);
+        }
+    }
+    if vms.is_empty() {
+        return table.render();
+    }
+    let mut list = vm::text::table(vms, &Default::default());
+    list.remove("HOST");
+    format!("{}\n{}", table.render(), list.render())
+}
+
+impl Labelling {
+    async fn run(self, client: &Client) -> anyhow::Result<()> {
+        let mut change = LabelChange::default();
+        change.set = self
+            .labels
+            .into_iter()
+            .map(|it| (it.key, it.value))
+            .collect();
+        change.unset = self.unset.into_iter().collect();
+        client.label_node(self.of.node, &change).await?;
+
+        let host = load_one(client, self.of.node).await?;
+        let text = |host: &Host| match host.labels() {
+            labels if labels.is_empty() => format!("node {} has no labels\n", host.node.id),
+            labels => format!(
+                "node {} has the labels {}\n",
+                host.node.id,
+                output::clean(&labels)
+            ),
+        };
+        self.of.output.show(&host, text, |host| vec![host.name()])
+    }
+}
+
+impl Removal {
+    pub(super) async fn run(self, client: &Client) -> anyhow::Result<()> {
+        let OfNode { node, output } = self.of;
+        if self.force && self.confirmation.will_ask() {
+            ask_about_losses(client, node, self.confirmation).await?;
+        }
+        client.remove_node(node, self.force).await?;
+        output.show(
+            &serde_json::json!({ "removed": node }),
+            |_| format!("node {node} is removed from the cluster\n"),
+            |_| vec![node],
+        )
+    }
+}
+
+/// Names what the forced removal of a node gives up, and asks if that is anything.
+pub(super) async fn ask_about_losses(
+    client: &Client,
+    node: NodeId,
+    confirmation: Confirmation,
+) -> anyhow::Result<()> {
+    let losses = match client.losses_of_removal(node).await {
+        Err(error) if error.needs_upgrade() => {
+            vec![format!("All that only node {node} has is lost.")]
+        }
+        losses => losses?,
+    };
+    if losses.is_empty() {
+        return Ok(());
+    }
+    for loss in &losses {
+        output::note(&output::clean(loss));
+    }
+    confirmation.ask(&format!("Remove node {node}?")).await
+}

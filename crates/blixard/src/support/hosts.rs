@@ -1,0 +1,118 @@
+//! Names of hosts. The API knows nodes by their numbers, and users know them by the names of their hosts.
+//!
+//! The process has one directory of names. It is loaded before a command prints for people, and before a command line
+//! with a name is parsed a second time. Without it, all output has numbers.
+
+mod directory;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use blixard_api::{Client, ClientError, NodeNameView, NodeView};
+use blixard_core::{NodeId, Publication};
+
+use super::{output, values};
+pub(crate) use directory::{Directory, UnknownHost, publication_with_number};
+
+/// Variable that makes all output name nodes by their numbers, for scripts that read tables.
+const NUMBERS_VARIABLE: &str = "BLIXARD_HOST_NUMBERS";
+/// Stands for a name until the directory is loaded. No command runs with it.
+const PLACEHOLDER: NodeId = NodeId(u64::MAX);
+
+static DIRECTORY: RwLock<Option<Arc<Directory>>> = RwLock::new(None);
+static HAS_PLACEHOLDER: AtomicBool = AtomicBool::new(false);
+
+/// Returns the directory, if it is loaded.
+fn directory() -> Option<Arc<Directory>> {
+    let directory = DIRECTORY.read();
+    directory.unwrap_or_else(PoisonError::into_inner).clone()
+}
+
+fn set_directory(views: Vec<NodeNameView>) -> Arc<Directory> {
+    let directory = Arc::new(Directory::new(views));
+    *DIRECTORY.write().unwrap_or_else(PoisonError::into_inner) = Some(directory.clone());
+    directory
+}
+
+/// Returns the directory, and loads it if that has not happened.
+pub(crate) async fn load(client: &Client) -> Result<Arc<Directory>, ClientError> {
+    match directory() {
+        Some(directory) => Ok(directory),
+        None => Ok(set_directory(client.node_names().await?)),
+    }
+}
+
+/// Replaces the directory with the names in a newer view of the cluster.
+pub(crate) fn update(nodes: &[NodeView]) {
+    let name = |node: &NodeView| NodeNameView::new(node.id, node.name.clone());
+    set_directory(nodes.iter().map(name).collect());
+}
+
+/// Returns false if the user has asked for numbers in all output.
+pub(crate) fn are_shown() -> bool {
+    std::env::var_os(NUMBERS_VARIABLE).is_none_or(|value| value.is_empty() || value == "0")
+}
+
+/// Returns true if a parser has met a name before the directory was loaded.
+pub(crate) fn has_placeholder() -> bool {
+    HAS_PLACEHOLDER.load(Ordering::Relaxed)
+}
+
+/// Returns the node of a host, or the placeholder while the directory is not loaded.
+pub(crate) fn number_of(name: &str) -> Result<NodeId, UnknownHost> {
+    let Some(directory) = directory() else {
+        HAS_PLACEHOLDER.store(true, Ordering::Relaxed);
+        return Ok(PLACEHOLDER);
+    };
+    directory.find(name)
+}
+
+type ParseError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Parses the name of a host, or the number of its node.
+pub(crate) fn parse(text: &str) -> Result<NodeId, ParseError> {
+    if directory::is_number(text) {
+        return Ok(values::node_id(text)?);
+    }
+    Ok(number_of(text)?)
+}
+
+/// Parses a published port, which may name a host after its `@`.
+pub(crate) fn parse_publication(text: &str) -> Result<Publication, ParseError> {
+    Ok(publication_with_number(text, number_of)?.parse::<Publication>()?)
+}
+
+fn shown_directory() -> Option<Arc<Directory>> {
+    directory().filter(|_| are_shown())
+}
+
+/// Returns the name of a node's host, or else its number. Commands accept both.
+pub(crate) fn name(node: NodeId) -> String {
+    let name = shown_directory().and_then(|all| all.name(node).map(str::to_owned));
+    name.unwrap_or_else(|| node.to_string())
+}
+
+/// Joins the names of nodes for one cell.
+pub(crate) fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+    output::list(nodes.into_iter().copied().map(name))
+}
+
+/// Replaces the numbers of nodes in a text of the product with the names of their hosts.
+pub(crate) fn in_text(text: &str) -> String {
+    let text = super::earlier_names::replaced(text);
+    match shown_directory() {
+        Some(directory) => directory.in_text(&text),
+        None => text,
+    }
+}
+
+/// Replaces the number after the `@` of a published port with the name of the host.
+pub(crate) fn in_publication(text: &str) -> String {
+    match text
+        .split_once('@')
+        .and_then(|(ports, node)| Some((ports, node.parse().ok()?)))
+    {
+        Some((ports, node)) => format!("{ports}@{}", name(node)),
+        None => text.to_owned(),
+    }
+}
