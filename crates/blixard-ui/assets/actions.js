@@ -4,9 +4,9 @@ import { failureOf, request } from "./api.js";
 import { element, h, patch } from "./dom.js";
 import { quote, sentence } from "./format.js";
 import { icon } from "./icons.js";
-import { may, reloadAll } from "./state.js";
+import { hasMajority, may, redraw, reloadAll, withHostNames } from "./state.js";
 
-/** Time for which the notice of a successful action stays. Errors stay until they are closed. */
+/** Time for which the notice of a successful action stays. Warnings and errors stay until they are closed. */
 const NOTICE_MS = 12_000;
 const NOTICES_MAX = 3;
 /** Pause in the typing after which the node checks a form. */
@@ -44,29 +44,30 @@ export function commandLine(text) {
 }
 
 /** @param {Failure | { message: string } | null | undefined} error */
-export const problem = (error) => error && h("p.banner.bad", { role: "alert" }, sentence(error.message));
+export const problem = (error) => error && h("p.banner.bad", { role: "alert" }, withHostNames(sentence(error.message)));
 
 /**
  * Shows the result of an action in a corner of the page, with a button for the action that undoes it.
- * @type {(text: string, line: string, isError: boolean, undo?: Action) => void}
+ * @type {(text: string, line: string, tone: "good" | "warn" | "bad", undo?: Action) => void}
  */
-export function notify(text, line, isError, undo) {
+export function notify(text, line, tone, undo) {
   const close = h("button.close", { "aria-label": "Close", onclick: () => notice.remove() }, "×");
   const undoButton =
-    undo &&
-    actionButton("Undo", "", { ...undo, run: (say) => undo.run(say).then(() => notice.remove()) });
-  const attributes = { class: isError && "bad", role: isError && "alert" };
-  const notice = element(h("div.notice", attributes, h("p", text), close, undoButton, commandLine(line)));
+    undo && actionButton("Undo", "", { ...undo, run: (say) => undo.run(say).then(() => notice.remove()) });
+  const attributes = { class: tone, role: tone !== "good" && "alert" };
+  const notice = element(
+    h("div.notice", attributes, h("p", withHostNames(text)), close, undoButton, commandLine(line)),
+  );
   const notices = /** @type {HTMLElement} */ (document.getElementById("notices"));
   notices.append(notice);
   if (notices.children.length > NOTICES_MAX) notices.firstChild?.remove();
   /** @type {() => unknown} */
   const expire = () => (notice.matches(":hover, :focus-within") ? setTimeout(expire, NOTICE_MS) : notice.remove());
-  if (!isError) setTimeout(expire, NOTICE_MS);
+  if (tone === "good") setTimeout(expire, NOTICE_MS);
 }
 
 /**
- * Describes a button. It is disabled for a user without its role, and shows why `onclick` has failed.
+ * Describes a button. It is disabled for a user without its role and while there is no majority, and shows why `onclick` has failed.
  * @param {string} label
  * @param {() => unknown} onclick
  * @param {object} [options]
@@ -75,14 +76,18 @@ export function notify(text, line, isError, undo) {
  * @param {"primary" | "risky" | false} [options.kind]
  * @param {import("./icons.js").IconName} [options.picture]
  * @param {string} [options.title]
+ * @param {boolean} [options.worksAlone] True if one node can carry it out, without a majority.
  */
-export function button(label, onclick, { subject, role = "operator", kind, picture, title } = {}) {
+export function button(label, onclick, { subject, role = "operator", kind, picture, title, worksAlone } = {}) {
+  let obstacle = "";
+  if (!may(role)) obstacle = `This needs the role ${role}.`;
+  else if (!hasMajority() && !worksAlone) obstacle = "This needs a majority of the voters.";
   async function press() {
-    if (!may(role)) return;
+    if (obstacle) return;
     try {
       await onclick();
     } catch (error) {
-      notify(sentence(failureOf(error).message), title ?? command("doctor"), true);
+      notify(sentence(failureOf(error).message), title ?? command("doctor"), "bad");
     }
   }
   const attributes = {
@@ -90,8 +95,8 @@ export function button(label, onclick, { subject, role = "operator", kind, pictu
     type: "button",
     class: kind,
     "aria-label": subject && `${label} ${subject}`,
-    "aria-disabled": !may(role) && "true",
-    title: may(role) ? title : `This needs the role ${role}.`,
+    "aria-disabled": Boolean(obstacle) && "true",
+    title: obstacle || title,
     onclick: press,
   };
   return h("button", attributes, picture && icon(picture), label);
@@ -104,9 +109,15 @@ export function button(label, onclick, { subject, role = "operator", kind, pictu
 export function actionButton(label, subject, action, picture) {
   async function run() {
     await action.run(() => {}).finally(reloadAll);
-    notify(action.done ?? "Done.", action.command, false);
+    notify(action.done ?? "Done.", action.command, "good");
   }
-  return button(label, run, { subject, role: action.role, title: action.command, picture });
+  return button(label, run, {
+    subject,
+    role: action.role,
+    title: action.command,
+    picture,
+    worksAlone: action.worksAlone,
+  });
 }
 
 /**
@@ -115,8 +126,8 @@ export function actionButton(label, subject, action, picture) {
  */
 export function confirmButton(label, subject, text, action, isHarmless) {
   const form = { title: `${label} ${subject}?`, text, submit: label, isDestructive: !isHarmless, plan: () => action };
-  const { role, command: title } = action;
-  return button(label, () => openForm(form), { subject, role, title, kind: !isHarmless && "risky" });
+  const { role, command: title, worksAlone } = action;
+  return button(label, () => openForm(form), { subject, role, title, worksAlone, kind: !isHarmless && "risky" });
 }
 
 /** Describes a button that opens a list of further buttons. @type {(subject: string, ...buttons: Content[]) => Described} */
@@ -145,7 +156,7 @@ export const restoreFromTrash = (id, name) => ({
 
 /** Opens a dialog, and returns its element. @param {string} [kind] */
 export function openDialog(kind) {
-  const attributes = { class: kind, "aria-labelledby": "dialog-title", onclose: () => dialog.remove() };
+  const attributes = { class: kind, "aria-labelledby": "dialog-title", onclose: () => (dialog.remove(), redraw()) };
   const dialog = /** @type {HTMLDialogElement} */ (element(h("dialog", attributes)));
   document.body.append(dialog);
   return dialog;
@@ -248,12 +259,13 @@ export function openForm({ title, text, fields, submit, isDestructive, plan, onI
         dialog.querySelector("button")?.focus();
       } else {
         dialog.close();
-        notify(action.done ?? "Done.", action.command, false, action.undo);
+        const warning = action.warning?.(answer);
+        notify(warning ?? action.done ?? "Done.", action.command, warning ? "warn" : "good", action.undo);
       }
     } catch (error) {
       isBusy = false;
       if (dialog.open) say(problem(failureOf(error)));
-      else notify(sentence(failureOf(error).message), action.command, true);
+      else notify(sentence(failureOf(error).message), action.command, "bad");
     }
     reloadAll();
   }

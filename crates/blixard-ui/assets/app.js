@@ -1,126 +1,123 @@
 // Logs in, and shows the page that the address names.
 
 import { problem, setClusterFlags } from "./actions.js";
-import { failureOf, logIn, logOut, login } from "./api.js";
+import { failureOf, logIn, login } from "./api.js";
 import { h, patch } from "./dom.js";
-import { icon } from "./icons.js";
 import { followImports } from "./imports.js";
+import { closeMenu, side } from "./navigation.js";
+import { alarm } from "./overview/quorum.js";
 import { backupsPage } from "./pages/backups.js";
 import { documentPage, documentsPage } from "./pages/documents.js";
 import { hostPage } from "./pages/host.js";
+import { hostsPage } from "./pages/hosts.js";
 import { imagesPage } from "./pages/images.js";
 import { auditPage, eventsPage } from "./pages/journal.js";
 import { lansPage } from "./pages/lans.js";
 import { logsPage } from "./pages/logs.js";
 import { networkPage } from "./pages/network.js";
-import { overviewPage, quorum } from "./pages/overview.js";
+import { overviewPage } from "./pages/overview.js";
 import { settingsPage } from "./pages/settings.js";
-import { taskCount, tasksPage } from "./pages/tasks.js";
-import { transfersPage } from "./pages/transfers.js";
+import { tasksPage } from "./pages/tasks.js";
+import { trafficPage } from "./pages/traffic.js";
 import { usersPage } from "./pages/users.js";
 import { vmPage } from "./pages/vm.js";
 import { vmsPage } from "./pages/vms.js";
 import { volumesPage } from "./pages/volumes.js";
 import { openSearch } from "./search.js";
-import { redraw, start, state } from "./state.js";
-import { badge } from "./widgets.js";
+import { start } from "./state.js";
 
-/**
- * Sections in their groups: first part of the address, title, icon, page, and page of one item.
- * @type {[string, string, import("./icons.js").IconName, Page, Page?][][]}
- */
+/** @typedef {[address: string, title: string, page: Page]} SectionTab */
+/** @typedef {import("./navigation.js").Entry & { tabs: SectionTab[] }} Section */
+
+/** @type {(title: string, picture: import("./icons.js").IconName, ...tabs: SectionTab[]) => Section} */
+const section = (title, picture, ...tabs) => ({ title, picture, address: tabs[0][0], tabs });
+const HOSTS = section(
+  "Hosts",
+  "host",
+  ["hosts", "Hosts", hostsPage],
+  ["network", "Paths", networkPage],
+  ["transfers", "Traffic", trafficPage],
+);
+const VMS = section("VMs", "vm", ["vms", "VMs", vmsPage]);
+const DOCUMENTS = section("Documents", "document", ["documents", "Documents", documentsPage]);
 const GROUPS = [
   [
-    ["nodes", "Overview", "overview", overviewPage, hostPage],
-    ["vms", "VMs", "vm", vmsPage, vmPage],
-    ["images", "Images", "image", imagesPage],
-    ["volumes", "Volumes", "volume", volumesPage],
-    ["backups", "Backups", "backup", backupsPage],
-    ["lans", "Networks", "network", lansPage],
-    ["documents", "Documents", "document", documentsPage, documentPage],
+    section("Overview", "overview", ["nodes", "Overview", overviewPage]),
+    HOSTS,
+    VMS,
+    section("Images", "image", ["images", "Images", imagesPage]),
+    section("Volumes", "volume", ["volumes", "Volumes", volumesPage]),
+    section("Backups", "backup", ["backups", "Backups", backupsPage]),
+    section("Networks", "network", ["lans", "Networks", lansPage]),
   ],
   [
-    ["tasks", "Tasks", "tasks", tasksPage],
-    ["transfers", "Transfers", "transfer", transfersPage],
-    ["network", "Paths", "paths", networkPage],
-    ["logs", "Logs", "logs", logsPage],
-    ["events", "Events", "events", eventsPage],
-  ],
-  [
-    ["audit", "Audit log", "shield", auditPage],
-    ["users", "Users", "user", usersPage],
-    ["settings", "Settings", "settings", settingsPage],
+    section("Tasks", "tasks", ["tasks", "Tasks", tasksPage]),
+    section(
+      "Logs",
+      "logs",
+      ["events", "Events", eventsPage],
+      ["logs", "Hosts and guests", logsPage],
+      ["audit", "Audit log", auditPage],
+    ),
+    DOCUMENTS,
+    section("Users", "user", ["users", "Users", usersPage]),
+    section("Settings", "settings", ["settings", "Settings", settingsPage]),
   ],
 ];
 const SECTIONS = GROUPS.flat();
+/** Pages of one item, with their sections, by the first part of the address. @type {Map<string, [Section, Page]>} */
+const ITEM_PAGES = new Map([
+  ["nodes", [HOSTS, hostPage]],
+  ["vms", [VMS, vmPage]],
+  ["documents", [DOCUMENTS, documentPage]],
+]);
 const root = /** @type {HTMLElement} */ (document.getElementById("app"));
 const focusHeading = () => root.querySelector("h1")?.focus();
-const search = () => openSearch(SECTIONS.map(([to, name, picture]) => ({ to, name, picture, detail: "page" })));
-/** @type {{ section: string, controller: AbortController, key: string, view: () => Content } | undefined} */
+const search = () =>
+  openSearch(
+    SECTIONS.flatMap(({ tabs, picture }) => tabs.map(([to, name]) => ({ to, name, picture, detail: "page" }))),
+  );
+/** @type {{ section: Section, tab?: SectionTab, controller: AbortController, key: string, view: () => Content } | undefined} */
 let current;
-let isMenuOpen = false;
 
 function open() {
   const [, first, ...rest] = location.hash.split("?")[0].split("/").filter(Boolean);
-  const [section, title, , listPage, itemPage] = SECTIONS.find(([part]) => part === first) ?? SECTIONS[0];
-  const [page, controller] = [(rest.length > 0 && itemPage) || listPage, new AbortController()];
+  const item = rest.length > 0 ? ITEM_PAGES.get(first) : undefined;
+  const isWanted = (/** @type {SectionTab} */ [address]) => address === first;
+  const section = item?.[0] ?? SECTIONS.find(({ tabs }) => tabs.some(isWanted)) ?? SECTIONS[0];
+  const tab = section.tabs.find(isWanted) ?? section.tabs[0];
+
   current?.controller.abort();
-  current = { section, controller, key: location.hash, view: page(controller.signal, ...rest) };
-  document.title = [page === itemPage && rest[0], title, "Blixard"].filter(Boolean).join(" · ");
-  isMenuOpen = false;
+  const controller = new AbortController();
+  const view = (item?.[1] ?? tab[2])(controller.signal, ...rest);
+  current = { section, tab: item ? undefined : tab, controller, key: location.hash, view };
+  document.title = [item && rest[0], tab[1], "Blixard"].filter(Boolean).join(" · ");
+  closeMenu();
   draw();
 }
 
-function side() {
-  const tasks = taskCount();
-  const link = (/** @type {(typeof SECTIONS)[0]} */ [section, title, picture]) =>
-    h(
-      "a",
-      { href: `#/${section}`, "aria-current": section === current?.section && "page" },
-      icon(picture),
-      title,
-      section === "tasks" && tasks > 0 && h("span.count", tasks),
-    );
-  function toggle() {
-    isMenuOpen = !isMenuOpen;
-    redraw();
-  }
-  const user = state.caller.value;
-  return h(
-    "header.side",
-    { class: isMenuOpen && "open" },
-    h("a.brand", { href: "#/" }, h("img", { src: "icon.svg", alt: "" }), "Blixard"),
-    h(
-      "button.find",
-      { onclick: search, "aria-label": "Search", "aria-keyshortcuts": "/" },
-      icon("search"),
-      h("span", "Search"),
-      h("kbd", "/"),
-    ),
-    h("button.toggle", { onclick: toggle, "aria-label": "Menu", "aria-expanded": `${isMenuOpen}` }, icon("menu")),
-    h("nav", { "aria-label": "Sections" }, ...GROUPS.map((group) => h("div", group.map(link)))),
-    h(
-      "div.user",
-      user && h("div", h("strong", user.name), h("div.hint", user.role)),
-      h("div.connection", { role: "status" }, badge(state.isLive ? "live" : state.error ? "offline" : "connecting")),
-      h("button.leave", { onclick: () => logOut().catch(() => location.reload()) }, "Log out"),
-    ),
-  );
+/** @type {(section: Section, shown: SectionTab) => Described} */
+function tabBar({ title, tabs }, shown) {
+  const link = (/** @type {SectionTab} */ tab) =>
+    h("a", { href: `#/${tab[0]}`, "aria-current": tab === shown && "page" }, tab[1]);
+  return h("nav.tabs", { "aria-label": title }, tabs.map(link));
 }
 
 function draw() {
   if (login.signal.aborted || !current) return;
-  const cluster = state.cluster.value;
+  const { section, tab, key, view } = current;
+  const [header, ...content] = /** @type {Content[]} */ (view());
   patch(
     root,
     h("button.skip", { onclick: focusHeading }, "Skip to the content"),
-    side(),
+    side(GROUPS, section, search),
     h(
       "main",
-      { key: current.key },
-      state.error && problem({ message: `this page may be out of date: ${state.error.message}` }),
-      cluster?.leader === null && quorum(cluster),
-      current.view(),
+      { key, "data-page": key },
+      header,
+      alarm(),
+      tab && section.tabs.length > 1 && tabBar(section, tab),
+      content,
     ),
   );
 }

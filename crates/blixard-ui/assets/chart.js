@@ -26,6 +26,21 @@ const GRAPHS = [
   },
 ];
 
+/** Time between two marks of the axis in seconds, by the span. */
+const MARKS_S = { 3600: 900, 21_600: 3600, 172_800: 43_200 };
+
+/** Returns the marks of the time axis, at round local times: the place as a fraction of the width, and the text. */
+function marks(now, spanS) {
+  const stepMs = MARKS_S[spanS] * 1000;
+  const last = now - ((now - new Date(now).getTimezoneOffset() * 60_000) % stepMs);
+  const text = (at) =>
+    (spanS > 86_400 ? `${new Date(at).toLocaleDateString("en", { weekday: "short" })} ` : "") + time(at).slice(11, 16);
+  return Array.from({ length: spanS / MARKS_S[spanS] }, (_, index) => last - index * stepMs).map((at) => ({
+    place: 1 - (now - at) / (spanS * 1000),
+    text: text(at),
+  }));
+}
+
 /** Splits samples where the node or the VM did not run. */
 function withoutGaps({ samples, step_s: stepS }) {
   const parts = [];
@@ -61,18 +76,26 @@ function graph({ title, format, top: leastTop, lines }, history, capacity, { spa
     const { left, width } = currentTarget.getBoundingClientRect();
     point((clientX - left) / width);
   };
+  const axis = marks(history.now, spanS);
   const frame = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img" };
   const label = `${title} over time, at most ${format(highest)}`;
   return h(
     "figure.graph",
-    h("figcaption", h("strong", title), fields.map(value)),
+    h("figcaption", h("strong", title), pointed !== null && h("time", time(shown.at)), fields.map(value)),
     h(
       "svg",
       { ...frame, "aria-label": label, onpointermove, onpointerleave: () => point(null) },
+      axis.map(({ place }) => h("line.mark", { x1: place * WIDTH, x2: place * WIDTH, y2: HEIGHT })),
       fields.map(line),
       pointed !== null && h("line", { x1: x(shown), x2: x(shown), y2: HEIGHT }),
     ),
-    h("div.toolbar.hint", h("span", `0 to ${format(top)}`), h("time", time(shown.at))),
+    h("span.top.hint", format(top)),
+    h(
+      "div.axis.hint",
+      axis
+        .filter(({ place }) => place > 0.04 && place < 0.96)
+        .map(({ place, text }) => h("span", { style: `left:${100 * place}%` }, text)),
+    ),
   );
 }
 

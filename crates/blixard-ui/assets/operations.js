@@ -28,7 +28,8 @@ export async function until(check) {
       if (result) return result;
       failures = 0;
     } catch (error) {
-      if (needsUpgrade(error)) throw new Error("it has begun, but the page can follow it only after the cluster's upgrade");
+      if (needsUpgrade(error))
+        throw new Error("it has begun, but the page can follow it only after the cluster's upgrade");
       const mayPass = ["unavailable", "no_leader"].includes(failureOf(error).kind ?? "");
       if (!mayPass || ++failures > FAILURES_MAX) throw error;
     }
@@ -57,9 +58,9 @@ export async function runOperation(body, say) {
 
 /** Shows the result of an operation that continues after its form is closed. @type {(id: string, done: string, command: string) => void} */
 export function announce(id, done, line) {
-  const failed = (/** @type {Failure} */ error) => notify(sentence(error.message), line, true);
+  const failed = (/** @type {Failure} */ error) => notify(sentence(error.message), line, "bad");
   awaitOperation(id)
-    .then(() => notify(done, line, false), failed)
+    .then(() => notify(done, line, "good"), failed)
     .finally(reloadAll);
 }
 

@@ -208,6 +208,18 @@ export function start(onChange) {
 export const nodes = () => state.cluster.value?.nodes ?? [];
 export const vms = () => state.vms.value ?? [];
 
+/** Returns true while the dashboard reaches no node, so that all it shows is from the past. */
+export const isOffline = () => Boolean(state.error ?? state.cluster.error);
+
+/** Returns false while the cluster accepts no changes. */
+export const hasMajority = () => state.cluster.value?.leader !== null;
+
+/** Returns the state of a host, as far as the dashboard can know it. @param {Host} node */
+export const stateOfHost = (node) => (isOffline() ? "unknown" : node.state);
+
+/** Returns the site of a host, or else its zone. @param {Host} node */
+export const siteOf = (node) => node.labels.site ?? node.labels.zone ?? "";
+
 /** Returns false if the user lacks a role. Nodes of older releases do not tell. @param {Role} role */
 export const may = (role) => ROLES.indexOf(state.caller.value?.role ?? "admin") >= ROLES.indexOf(role);
 
@@ -230,6 +242,27 @@ export function hostName(id) {
     names.set(all, new Map(all.map((node) => [node.id, name(node)])));
   }
   return names.get(all)?.get(id) || `node ${id}`;
+}
+
+/** Returns the word by which a command takes a host. @param {number | string | null | undefined} id */
+export function hostWord(id) {
+  if (id == null || id === "") return null;
+  const name = hostName(Number(id));
+  return /^[a-z][\w.-]*$/i.test(name) && name !== "all" ? name : String(id);
+}
+
+/** @type {WeakMap<Vm[], Map<number | null | undefined, Vm[]>>} */
+const placed = new WeakMap();
+
+/** Returns the VMs of a host. @param {number} id */
+export function vmsOn(id) {
+  const all = vms();
+  if (!placed.has(all))
+    placed.set(
+      all,
+      Map.groupBy(all, (vm) => vm.node),
+    );
+  return placed.get(all)?.get(id) ?? [];
 }
 
 /** Replaces "node 2" in a text of a node with the name of the host. @param {string} text */

@@ -41,10 +41,11 @@ export function setQuery(values) {
  * @param {Column<T>[]} options.columns
  * @param {() => Content} options.empty
  * @param {boolean} [options.hasFilter] Also keeps filter, order and page in the address.
+ * @param {boolean} [options.isDense] Gives each row one line.
  * @param {string} [options.order] Title of the column that sorts at first.
  * @param {(rows: T[]) => Content} [options.selected] Returns the buttons for selected rows.
  */
-export function table({ name, key, columns, empty, hasFilter, order = "", selected }) {
+export function table({ name, key, columns, empty, hasFilter, isDense, order = "", selected }) {
   const view = { q: "", sort: "", descending: "", page: "", ...(hasFilter && Object.fromEntries(query())) };
   /** @type {Set<string | number>} */
   const chosen = new Set();
@@ -158,7 +159,7 @@ export function table({ name, key, columns, empty, hasFilter, order = "", select
         : h(
             "div.scroll",
             { tabindex: 0, role: "group", "aria-label": name },
-            h("table", { "aria-label": name }, h("thead", head), h("tbody", body)),
+            h("table", { "aria-label": name, class: isDense && "dense" }, h("thead", head), h("tbody", body)),
           ),
       found.length > PAGE_ROWS && pager(page, found.length),
     ];

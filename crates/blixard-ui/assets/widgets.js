@@ -7,15 +7,20 @@ import { icon } from "./icons.js";
 import { hostName, nodes, withHostNames } from "./state.js";
 
 const TONES = {
-  good: ["ready", "running", "valid", "done", "succeeded", "live", "protected", "attached", "whole"],
+  good: ["ready", "running", "valid", "done", "succeeded", "live", "HA", "attached", "whole"],
   warn: `joining pending preparing starting stopping deleting queued paused unknown moving cordoned draining attaching
-    detaching copying lagging warn warning`.split(/\s+/),
-  bad: ["unreachable", "failed", "rejected", "offline", "lost", "stalled", "error", "failure", "damaged", "at risk"],
+    detaching copying lagging warn warning`
+    .split(/\s+/)
+    .concat("HA at risk"),
+  bad: ["unreachable", "failed", "rejected", "offline", "lost", "stalled", "error", "failure", "damaged"],
 };
 
+/** Returns the class that colours a state. @param {string} word */
+export const toneOf = (word) => Object.entries(TONES).find(([, words]) => words.includes(word))?.[0];
 /** @param {string} word */
-export const badge = (word) =>
-  h("span.badge", { class: Object.entries(TONES).find(([, words]) => words.includes(word))?.[0] }, word);
+export const badge = (word) => h("span.badge", { class: toneOf(word) }, word);
+/** Describes a state by its colour and shape alone, where there is no room for its word. @param {string} word */
+export const dot = (word) => h("span.dot", { class: toneOf(word), role: "img", "aria-label": word, title: word });
 /** @param {string[]} texts */
 export const tags = (texts) => (texts.length ? h("span.tags", ...texts.map((text) => h("span.tag", text))) : NONE);
 /** @param {number | null | undefined} id */
@@ -30,6 +35,9 @@ export const moment = (unixMs) => (unixMs == null ? NONE : h("time", time(unixMs
 export const ago = (unixMs) => `${duration(Date.now() - unixMs)} ago`;
 /** @param {Content[]} content */
 export const hint = (...content) => h("div.hint", content);
+
+/** Turns a text of a node into a sentence with the names of hosts. @param {string} text */
+export const told = (text) => withHostNames(sentence(text));
 
 /** Describes links to the first few of many VMs. @param {string[]} names */
 export const someVms = (names) => [
@@ -90,6 +98,6 @@ export function loaded({ value, error }, view) {
 export function latestEvents(events, length) {
   const items = events
     .slice(0, length)
-    .map((it) => h("li", { key: it.number }, moment(it.at), h("span", withHostNames(sentence(it.text)))));
+    .map((it) => h("li", { key: it.number }, moment(it.at), h("span", told(it.text))));
   return items.length ? h("ul.events", items) : h("p.empty", "No events.");
 }

@@ -57,6 +57,10 @@ declare global {
     run: (say: (content: Content) => void) => Promise<T>;
     /** Text for a success. */
     done?: string;
+    /** Returns the text for a success that needs attention, in place of `done`. */
+    warning?: (answer: T) => string | undefined;
+    /** True if one node can carry it out, without a majority. */
+    worksAlone?: boolean;
     /** Action that the notice of a success offers. */
     undo?: Action;
     /** Content that replaces the form after a success. */

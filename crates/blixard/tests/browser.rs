@@ -21,8 +21,10 @@ use program::dashboard::Browser;
 use test_node::{Node, TestEnv};
 
 /// Pages, each with a text that it shows once it has loaded.
-const PAGES: [(&str, &str); 24] = [
-    ("nodes", "site=office"),
+const PAGES: [(&str, &str); 26] = [
+    ("nodes", "office"),
+    ("hosts", "site=office"),
+    ("vms/web/hardware", "Firmware"),
     ("nodes/1", "If this host is lost"),
     ("vms/web/disks", "no CD drives"),
     ("vms/web/snapshots", "No snapshots"),
@@ -117,9 +119,8 @@ fn go(browser: &Browser, page: &str, text: &str) {
         .unwrap();
     let title = page.strip_prefix("vms/").map_or("", |_| "web");
     browser.until(page, || {
-        let section = browser.evaluate("document.querySelector('.side [aria-current]').hash")?;
-        let is_shown = format!("#/{page}").starts_with(section.as_str().unwrap())
-            && browser.text("h1").contains(title);
+        let section = browser.evaluate("document.querySelector('main').dataset.page")?;
+        let is_shown = section == format!("#/{page}") && browser.text("h1").contains(title);
         if is_shown {
             Ok(())
         } else {

@@ -14,7 +14,7 @@ import { redraw } from "../state.js";
  */
 
 /**
- * Connects a view to a guest, and again when the connection is lost. Returns a function that describes its frame.
+ * Connects a view to a guest, and again when the connection is lost. Returns the frame around it.
  * @param {string} address
  * @param {AbortSignal} signal
  * @param {View} view
@@ -22,12 +22,17 @@ import { redraw } from "../state.js";
  */
 export function attach(address, signal, view, canEnd) {
   let [text, isOpen, hasEnded] = ["Connecting…", false, false];
+  /** True until the guest has got the keyboard, after its tab was opened. */
+  let wantsFocus = true;
+  /** Ends the connection for good. It is set while the tab is closed. @type {(() => void) | undefined} */
+  let giveUp;
   /** @type {(status: string, open: boolean, ended?: boolean) => void} */
   function set(status, open, ended = false) {
     [text, isOpen, hasEnded] = [status, open, ended];
     redraw();
   }
   function connect() {
+    wantsFocus = true;
     set("Connecting…", false);
     const send = follow(address, signal, {
       onOpen() {
@@ -38,6 +43,7 @@ export function attach(address, signal, view, canEnd) {
       onEnd(error) {
         const staysClosed = error ? error.kind === "forbidden" : canEnd;
         set(error ? sentence(error.message) : "The connection has ended.", false, staysClosed);
+        giveUp?.();
         return !staysClosed;
       },
     });
@@ -52,8 +58,16 @@ export function attach(address, signal, view, canEnd) {
     await /** @type {{ keyboard?: { lock: () => Promise<void> } }} */ (navigator).keyboard?.lock().catch(() => {});
     view.element.querySelector("textarea")?.focus();
   }
-  return (/** @type {string} */ help, /** @type {Content[]} */ ...buttons) =>
-    h(
+  /** Runs after the page is drawn, because a field that is not in the page yet cannot take the focus. */
+  function focus() {
+    if (!wantsFocus || !view.element.isConnected || document.querySelector("dialog")) return;
+    wantsFocus = false;
+    view.element.querySelector("textarea")?.focus({ preventScroll: true });
+  }
+  /** @type {(help: string, ...buttons: Content[]) => Content} */
+  function describe(help, ...buttons) {
+    if (wantsFocus && isOpen) setTimeout(focus);
+    return h(
       "section.card.guest",
       h(
         "div.toolbar",
@@ -61,12 +75,26 @@ export function attach(address, signal, view, canEnd) {
         h(
           "div.buttons",
           isOpen && buttons,
-          hasEnded && button("Connect again", connect),
-          button("Full screen", enlarge, { role: "viewer", picture: "enlarge" }),
+          hasEnded && button("Connect again", connect, { worksAlone: true }),
+          button("Full screen", enlarge, { role: "viewer", picture: "enlarge", worksAlone: true }),
         ),
       ),
       view.element,
     );
+  }
+  return {
+    describe,
+    isOpen: () => isOpen,
+    show() {
+      wantsFocus = true;
+      giveUp = undefined;
+    },
+    /** @param {() => void} end */
+    hide(end) {
+      giveUp = end;
+      if (!isOpen) end();
+    },
+  };
 }
 
 /**
@@ -118,7 +146,11 @@ export function keyboard(label, { onKey, onText, onPaste }) {
 
 /** Describes a button for a guest, after which the focus is back in it. @type {(label: string, input: HTMLElement, press: () => unknown) => Described} */
 export const guestButton = (label, input, press) =>
-  button(label, async () => {
-    input.focus({ preventScroll: true });
-    await press();
-  });
+  button(
+    label,
+    async () => {
+      input.focus({ preventScroll: true });
+      await press();
+    },
+    { worksAlone: true },
+  );

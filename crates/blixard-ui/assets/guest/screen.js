@@ -58,7 +58,7 @@ function keysOf(character) {
 export function screen(label, onError) {
   /** @type {(message: unknown) => void} */
   let send = () => {};
-  let [isFirst, typing] = [true, Promise.resolve()];
+  let typing = Promise.resolve();
   /** Keysyms of the keys that are down, by their positions. @type {Map<string, number>} */
   const held = new Map();
 
@@ -140,8 +140,6 @@ export function screen(label, onError) {
     element: root,
     open(sender) {
       send = sender;
-      if (isFirst && !document.querySelector("dialog")) input.focus({ preventScroll: true });
-      isFirst = false;
     },
     async receive(bytes) {
       const head = new DataView(bytes.buffer);

@@ -3,7 +3,7 @@
 import { actionButton, command, notify } from "../actions.js";
 import { failureOf, request, url } from "../api.js";
 import { element, h } from "../dom.js";
-import { sentence } from "../format.js";
+import { plainText, sentence } from "../format.js";
 import { card, nothingYet } from "../widgets.js";
 import { startButton } from "../vm/actions.js";
 import { vmState } from "../vm/state.js";
@@ -13,9 +13,11 @@ import { terminal } from "./terminal.js";
 
 /** Length of the end of the log that is shown. */
 const LOG_BYTES_MAX = 256 * 1024;
-/** Escape sequences and control characters, except line ends and tabs. */
-const CONTROLS = /\x1b(?:\[[0-?]*[ -/]*[@-~]|[\]P^_][^\x07\x1b]*(?:\x07|\x1b\\)|[ -/]*[0-~])|[\0-\x08\x0b-\x1f\x7f]/g;
+/** Most shells and consoles that stay connected. */
+const SESSIONS_MAX = 6;
 const LEAVE = "Ctrl-] moves the focus out.";
+
+/** @typedef {{ controller: AbortController, frame: ReturnType<typeof attach>, view: () => Content }} Session */
 
 /**
  * Returns a tab that connects once the guest runs. It then stays, with its picture and the focus.
@@ -34,24 +36,54 @@ const whileRunning = (connect) => (signal, name) => {
   };
 };
 
-export const shell = whileRunning((signal, name) => {
+/** Shells and consoles that stay connected while the user looks at other pages, the one last seen at the end. @type {Map<string, Session>} */
+const sessions = new Map();
+
+/**
+ * Returns a tab whose connection outlasts it. A connection that fails while its tab is closed is not opened again.
+ * @param {string} kind
+ * @param {(name: string, signal: AbortSignal) => { frame: ReturnType<typeof attach>, view: () => Content }} connect
+ */
+const lasting = (kind, connect) =>
+  whileRunning((signal, name) => {
+    const key = `${kind} ${name}`;
+    let session = sessions.get(key);
+    if (!session?.frame.isOpen()) {
+      session?.controller.abort();
+      const controller = new AbortController();
+      session = { controller, ...connect(name, controller.signal) };
+    }
+    const { controller, frame, view } = session;
+    sessions.delete(key);
+    sessions.set(key, session);
+    for (const [oldKey, old] of [...sessions].slice(0, -SESSIONS_MAX)) {
+      old.controller.abort();
+      sessions.delete(oldKey);
+    }
+
+    frame.show();
+    signal.addEventListener("abort", () => frame.hide(() => controller.abort()));
+    return view;
+  });
+
+export const shell = lasting("shell", (name, signal) => {
   const view = terminal(`Shell of ${name}`, signal, [20, 5]);
   const frame = attach(`/guests/${name}/shell`, signal, view, true);
-  return () => frame(LEAVE, view.buttons());
+  return { frame, view: () => frame.describe(LEAVE, view.buttons()) };
 });
 
-export const serial = whileRunning((signal, name) => {
+export const serial = lasting("console", (name, signal) => {
   const view = terminal(`Console of ${name}`, signal, [80, 24]);
   const frame = attach(`/guests/${name}/console`, signal, view);
-  return () => frame(`Press Enter for a prompt. ${LEAVE}`, view.buttons(), view.sizeButton());
+  return { frame, view: () => frame.describe(`Press Enter for a prompt. ${LEAVE}`, view.buttons(), view.sizeButton()) };
 });
 
 const connectedScreen = whileRunning((signal, name) => {
   const report = (/** @type {unknown} */ error) =>
-    notify(sentence(failureOf(error).message), command("vm", "screen", name), true);
+    notify(sentence(failureOf(error).message), command("vm", "screen", name), "bad");
   const view = screen(`Screen of ${name}`, report);
   const frame = attach(`/guests/${name}/screen`, signal, view);
-  return () => frame(LEAVE, view.buttons());
+  return () => frame.describe(LEAVE, view.buttons());
 });
 
 /** @type {Tab} */
@@ -72,7 +104,7 @@ export function log(signal, name) {
   let [decoder, text, isDrawPending] = [new TextDecoder(), "", false];
   function draw() {
     const isAtEnd = shown.scrollTop + shown.clientHeight >= shown.scrollHeight - 8;
-    shown.textContent = text.replaceAll(CONTROLS, "");
+    shown.textContent = plainText(text);
     if (isAtEnd) shown.scrollTop = shown.scrollHeight;
     isDrawPending = false;
   }
@@ -85,5 +117,5 @@ export function log(signal, name) {
       isDrawPending = true;
     },
   });
-  return () => frame("New output of the serial console appears at the end.");
+  return () => frame.describe("New output of the serial console appears at the end.");
 }

@@ -128,11 +128,9 @@ export function terminal(label, signal, [columnsMin, rowsMin]) {
     element: root,
     /** @param {(message: unknown) => void} sender */
     open(sender) {
-      const isFirst = size === "";
       [send, size] = [sender, "unknown"];
       send({ size: { columns: frame.columns, rows: frame.rows } });
       resize();
-      if (isFirst && !document.querySelector("dialog")) input.focus({ preventScroll: true });
     },
     /** @param {Uint8Array} bytes */
     receive(bytes) {

@@ -86,7 +86,8 @@ function openTargetForm() {
           throw new Error("download the key first, and confirm that you have saved it");
         await request("PUT /v1/targets/{target}", { target }, body);
         const { warnings } = await request("POST /v1/targets/{target}/probe", { target });
-        for (const warning of warnings) notify(`Target ${target}: ${warning}`, command("backup", "target", "list"), true);
+        for (const warning of warnings)
+          notify(`Target ${target}: ${warning}`, command("backup", "target", "list"), "warn");
       }
       const flags = [
         flag("--endpoint", endpoint),
@@ -248,7 +249,7 @@ export function backupsPage(signal) {
   const targets = resource(() => request("GET /v1/targets"), signal, { on: /^state$/ });
   const removeButton = (/** @type {string} */ target) =>
     confirmButton("Remove", target, "Its backups stay where they are. The cluster forgets its key and credentials.", {
-      command: command("backup", "target", "remove", target),
+      command: command("backup", "target", "delete", target),
       run: () => request("DELETE /v1/targets/{target}", { target }),
       done: `Target ${target} is removed.`,
       role: "admin",

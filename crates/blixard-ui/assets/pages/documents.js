@@ -36,7 +36,7 @@ export function documentsPage(signal) {
     header(
       "Documents",
       command("doc", "list"),
-      button("Create document", openCreateForm, { kind: "primary", picture: "add" }),
+      button("Create document", openCreateForm, { kind: "primary", picture: "add", worksAlone: true }),
     ),
     card(null, loaded(documents, list)),
   ];
@@ -71,7 +71,7 @@ async function edit(name, key) {
     if (/[\0\ufffd]/.test(text)) throw new Error("the value is not text: read it with the command");
     openValueForm(name, key, text);
   } catch (error) {
-    notify(sentence(error.message), command("doc", "get", name, key), true);
+    notify(sentence(error.message), command("doc", "get", name, key), "bad");
   }
 }
 
@@ -84,8 +84,9 @@ export function documentPage(signal, name) {
       .map((key) => entries.get(key))
       .filter((entry) => !entry.deleted);
   const buttons = ({ key }) => [
-    button("Edit", () => edit(name, key), { subject: key }),
+    button("Edit", () => edit(name, key), { subject: key, worksAlone: true }),
     confirmButton("Delete", key, "This deletes the key on all nodes. It cannot be undone.", {
+      worksAlone: true,
       command: command("doc", "delete", name, key),
       run: () => request("DELETE /v1/documents/{document}/value", { document: name, key }),
       done: `Key ${key} is deleted.`,
@@ -104,9 +105,10 @@ export function documentPage(signal, name) {
       ["Actions", null, buttons],
     ],
   });
-  const addKey = () => button("Add key", () => openValueForm(name, "", ""), { kind: "primary", picture: "add" });
+  const addKey = () =>
+    button("Add key", () => openValueForm(name, "", ""), { kind: "primary", picture: "add", worksAlone: true });
   return () => [
-    header(`Document ${name}`, command("doc", "ls", name), addKey()),
+    header(`Document ${name}`, command("doc", "show", name), addKey()),
     card(
       null,
       loaded(entries, (entries) => list(present(entries))),

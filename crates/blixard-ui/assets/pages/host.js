@@ -9,6 +9,7 @@ import {
   commandLine,
   confirmButton,
   field,
+  flag,
   menu,
   openForm,
 } from "../actions.js";
@@ -17,7 +18,19 @@ import { historyCard } from "../chart.js";
 import { h } from "../dom.js";
 import { MIB, count, duration, labels, mebibytes, sentence } from "../format.js";
 import { icon } from "../icons.js";
-import { hostName, may, nodes, resource, state, vms, withHostNames } from "../state.js";
+import { rowsField } from "../rows.js";
+import {
+  hostWord,
+  hostName,
+  may,
+  nodes,
+  resource,
+  state,
+  stateOfHost,
+  vmsOn,
+  withHostNames,
+  hasMajority,
+} from "../state.js";
 import {
   badge,
   card,
@@ -70,7 +83,7 @@ export const lastHour = (node) => request("GET /v1/history", { node, span_s: 360
 /** @param {Host} node */
 export function hostState(node) {
   const cordon = state.cordons.value?.find((it) => it.node === node.id);
-  return [badge(node.state), cordon && [" ", badge(cordon.is_draining ? "draining" : "cordoned")]];
+  return [badge(stateOfHost(node)), cordon && [" ", badge(cordon.is_draining ? "draining" : "cordoned")]];
 }
 
 /** Describes what `doctor` has found. @type {(findings: (Api["Finding"] & { node?: number | null })[]) => Content} */
@@ -86,7 +99,7 @@ export function findingList(findings) {
           "div",
           node != null && [nodeLink(node), ": "],
           withHostNames(sentence(says)),
-          advice && hint(sentence(advice)),
+          advice && hint(withHostNames(sentence(advice))),
         ),
       ),
     );
@@ -113,11 +126,12 @@ function openJoinForm() {
   });
 }
 
-export const joinButton = () => button("Add host", openJoinForm, { role: "admin", picture: "host" });
+export const joinButton = (isMain = false) =>
+  button("Add host", openJoinForm, { role: "admin", picture: "host", kind: isMain && "primary" });
 
 /** @type {(node: number) => Action} */
 const uncordon = (node) => ({
-  command: command("cluster", "uncordon", node),
+  command: command("host", "uncordon", hostWord(node)),
   run: () => request("DELETE /v1/nodes/{node}/cordon", { node }),
   done: `Host ${hostName(node)} gets VMs again.`,
   role: "admin",
@@ -150,7 +164,7 @@ function openDrainForm(node) {
     fields: checkbox("Shut guests down that cannot move live", "cold"),
     submit: "Drain",
     plan: ({ cold }) => ({
-      command: command("cluster", "drain", node, cold && "--cold"),
+      command: command("host", "drain", hostWord(node), cold && "--cold"),
       check: async () =>
         moveList((await request("GET /v1/nodes/{node}/drain", { node, allows_cold: Boolean(cold) })).moves),
       run: () => request("PUT /v1/nodes/{node}/cordon", { node }, { drains: true, allows_cold: Boolean(cold) }),
@@ -169,11 +183,55 @@ function openRemoveForm(node) {
     submit: "Remove",
     isDestructive: true,
     plan: ({ force }) => ({
-      command: command("cluster", "remove", node, force && "--force"),
+      command: command("host", "remove", hostWord(node), force && "--force"),
       run: () =>
         request("POST /v1/nodes/{node}/remove", { node }, { force: Boolean(force) }).then(() => (location.hash = "#/")),
       done: `Host ${name} is removed.`,
     }),
+  });
+}
+
+/** @param {Host} host */
+function openLabelForm({ id: node, labels: present, assigned_labels: assigned = [] }) {
+  const { name = "", ...others } = present;
+  const shown = Object.entries(others);
+  openForm({
+    title: `Name and labels of ${hostName(node)}`,
+    text: "The label site groups hosts that are near each other. Hosts of one zone may fail together.",
+    fields: [
+      field("Name", "name", { value: name, placeholder: "that of its system" }),
+      rowsField({
+        label: "Labels",
+        name: "labels",
+        text: JSON.stringify(shown),
+        columns: [{ title: "Key" }, { title: "Value" }],
+        parse: JSON.parse,
+        format: (rows) => JSON.stringify(rows.filter(([key]) => key)),
+        adds: "Add a label",
+      }),
+    ],
+    submit: "Save",
+    plan(values) {
+      /** @type {Map<string, string>} */
+      const wanted = new Map(JSON.parse(values.labels));
+      if (values.name.trim()) wanted.set("name", values.name.trim());
+      const set = Object.fromEntries([...wanted].filter(([key, value]) => present[key] !== value));
+      const unset = Object.keys(present).filter((key) => !wanted.has(key));
+      const configured = unset.filter((key) => !assigned.includes(key));
+      const note = `Only the host's configuration can remove ${configured.join(", ")}.`;
+      return {
+        command: command(
+          "host",
+          "label",
+          hostWord(node),
+          labels(set),
+          unset.map((key) => flag("--unset", key)),
+        ),
+        check: async () => configured.length > 0 && h("p.banner.warn", note),
+        run: () => request("POST /v1/nodes/{node}/labels", { node }, { set, unset }),
+        done: "The labels are saved.",
+      };
+    },
   });
 }
 
@@ -190,7 +248,7 @@ function buttons({ id: node, role }) {
           "Cordon",
           subject,
           action(
-            ["cluster", "cordon", node],
+            ["host", "cordon", hostWord(node)],
             () => request("PUT /v1/nodes/{node}/cordon", { node }, {}),
             `Host ${subject} gets no new VMs.`,
           ),
@@ -202,7 +260,7 @@ function buttons({ id: node, role }) {
           "Transfer leadership",
           `to ${subject}`,
           action(
-            ["cluster", "transfer-leader", node],
+            ["cluster", "transfer-leader", hostWord(node)],
             () => request("POST /v1/cluster/leader", {}, { to: node }),
             `Host ${subject} leads.`,
           ),
@@ -211,7 +269,7 @@ function buttons({ id: node, role }) {
         "Free unused image data",
         `on ${subject}`,
         action(
-          ["image", "gc", "--node", node],
+          ["image", "gc", "--host", hostWord(node)],
           () => request("POST /v1/cache/gc", { node }),
           "The unused data is deleted.",
           "operator",
@@ -222,7 +280,7 @@ function buttons({ id: node, role }) {
         `of ${subject}`,
         "Its guests lose their connections to the outside.",
         action(
-          ["net", "restart", "--node", node],
+          ["net", "restart", "--host", hostWord(node)],
           () => request("POST /v1/net/restart", { node }),
           "The router is replaced.",
         ),
@@ -275,7 +333,10 @@ export function hostPage(signal, part) {
       "div.columns",
       toolCard(
         "Details",
-        h("a", { href: `#/logs?node=${id}` }, "Log"),
+        [
+          h("a", { href: `#/logs?node=${id}` }, "Log"),
+          button("Name and labels", () => openLabelForm(node), { role: "admin", picture: "edit" }),
+        ],
         facts({
           Node: `${id}, ${node.role ?? "joining"}`,
           "Last contact":
@@ -303,10 +364,10 @@ export function hostPage(signal, part) {
           "Checks",
           loaded(checkup, (it) => findingList(it.findings.filter(({ severity }) => severity !== "ok"))),
         ),
-      card("If this host is lost", loaded(loss, whatIf)),
+      hasMajority() && card("If this host is lost", loaded(loss, whatIf)),
     ),
     history(id, { memory_bytes: node.capacity.memory_mib * MIB, disk_bytes: node.capacity.disk_mib * MIB }),
-    card("VMs", list(vms().filter((vm) => vm.node === id))),
+    card("VMs", list(vmsOn(id))),
     card(
       "Latest events",
       latestEvents(
@@ -318,7 +379,11 @@ export function hostPage(signal, part) {
   return () => {
     const node = nodes().find((node) => node.id === id);
     return [
-      header([hostName(id), " ", node && hostState(node)], command("cluster", "status"), node && buttons(node)),
+      header(
+        [hostName(id), " ", node && hostState(node)],
+        command("host", "show", hostWord(id)),
+        node && buttons(node),
+      ),
       loaded(state.cluster, () => (node ? details(node) : h("p.empty", "The cluster has no such host."))),
     ];
   };

@@ -6,7 +6,7 @@ import { h } from "../dom.js";
 import { bytes, count } from "../format.js";
 import { imports, openImportForm } from "../imports.js";
 import { until } from "../operations.js";
-import { hostName, resource, state } from "../state.js";
+import { hostWord, hostName, resource, state } from "../state.js";
 import { table } from "../table.js";
 import { openCreateForm } from "../vm/form.js";
 import { card, header, hint, hostChoices, loaded, moment, nothingYet, progress, someVms } from "../widgets.js";
@@ -60,7 +60,7 @@ function openCopyForm({ name, holders }) {
     ],
     submit: "Apply",
     plan: ({ node, verb }) => ({
-      command: command("image", verb, name, "--node", node),
+      command: command("image", verb, name, "--host", hostWord(node)),
       run: (say) => verbs[verb][1](Number(node), say),
       done: `Host ${hostName(Number(node))} ${verbs[verb][2]} image ${name}.`,
     }),

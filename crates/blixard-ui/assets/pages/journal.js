@@ -5,7 +5,7 @@ import { command } from "../actions.js";
 import { url } from "../api.js";
 import { h } from "../dom.js";
 import { sentence, time } from "../format.js";
-import { ENTRIES_MAX, prepend, state, stream, withHostNames } from "../state.js";
+import { ENTRIES_MAX, hostName, prepend, state, stream, withHostNames } from "../state.js";
 import { table } from "../table.js";
 import { badge, card, header, loaded, moment } from "../widgets.js";
 
@@ -21,10 +21,10 @@ export function eventsPage() {
       TIME,
       ["Kind", (event) => event.kind, (event) => h("span.tag.whole", event.kind)],
       ["Event", (event) => withHostNames(sentence(event.text))],
-      ["By", (event) => event.by],
+      ["By", (event) => withHostNames(event.by)],
     ],
   });
-  return () => [header("Events", command("events", "-f")), card(null, list(state.events))];
+  return () => [header("Logs", command("events", "-f")), card(null, list(state.events))];
 }
 
 export function auditPage(signal) {
@@ -37,11 +37,11 @@ export function auditPage(signal) {
     hasFilter: true,
     columns: [
       TIME,
-      ["By", (entry) => entry.client_name ?? entry.client?.slice(0, 10) ?? `node ${entry.node}`],
+      ["By", (entry) => entry.client_name ?? entry.client?.slice(0, 10) ?? hostName(entry.node)],
       ["Write", (entry) => entry.action ?? entry.deed.replaceAll(/[_-]/g, " ")],
       ["Object", (entry) => entry.object],
       ["Outcome", outcome, (entry) => [badge(outcome(entry)), h("div.hint", entry.rejection)]],
     ],
   });
-  return () => [header("Audit log", command("cluster", "log")), card(null, loaded(entries, list))];
+  return () => [header("Logs", command("cluster", "log")), card(null, loaded(entries, list))];
 }

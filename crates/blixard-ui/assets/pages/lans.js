@@ -6,6 +6,7 @@ import { h } from "../dom.js";
 import { resource, vms } from "../state.js";
 import { table } from "../table.js";
 import { editButton } from "../vm/details.js";
+import { portLinks } from "../vm/ports.js";
 import { card, header, joined, loaded, nodeLink, nothingYet, someVms, tags, vmLink } from "../widgets.js";
 
 /** @param {Api["LanView"]} [lan] */
@@ -71,11 +72,7 @@ export function lansPage(signal) {
     columns: [
       ["VM", (vm) => vm.name, (vm) => vmLink(vm.name)],
       ["Address", (vm) => vm.options?.network?.address],
-      [
-        "Published ports",
-        (vm) => vm.options?.network?.publish.join(),
-        (vm) => tags(vm.options?.network?.publish ?? []),
-      ],
+      ["Published ports", (vm) => vm.options?.network?.publish.join(), portLinks],
       [
         "Open to",
         (vm) => vm.options?.network?.allow.join(),

@@ -3,8 +3,8 @@
 import { choice, command, field, flag } from "../actions.js";
 import { failureOf, request } from "../api.js";
 import { h } from "../dom.js";
-import { count, labels } from "../format.js";
-import { ENTRIES_MAX, hostName, redraw, resource, state } from "../state.js";
+import { count, labels, plainText } from "../format.js";
+import { ENTRIES_MAX, hostName, hostWord, redraw, resource, state } from "../state.js";
 import { query, setQuery, table } from "../table.js";
 import { badge, card, header, hint, hostChoices, loaded, moment, nodeLink, vmLink } from "../widgets.js";
 
@@ -94,7 +94,7 @@ export function logsPage(signal) {
           h(
             "div.message",
             line.guest && [vmLink(line.guest), ": "],
-            line.message,
+            plainText(line.message),
             hint(
               labels(line.fields)
                 .filter((it) => it !== `vm=${line.guest}`)
@@ -129,7 +129,7 @@ export function logsPage(signal) {
           "logs",
           "--since",
           span,
-          flag("--node", node),
+          flag("--host", hostWord(node)),
           flag("--level", level),
           flag("--vm", vm),
           flag("--grep", text),

@@ -5,7 +5,7 @@ import { command, flag } from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
 import { NONE, rate, roundTrip } from "../format.js";
-import { changesOf, hostName, nodes, redraw, resource, state } from "../state.js";
+import { hostWord, changesOf, hostName, nodes, redraw, resource, state } from "../state.js";
 import { table } from "../table.js";
 import { card, header, loaded, nodeLink } from "../widgets.js";
 
@@ -22,12 +22,19 @@ const KINDS = {
   relay: ["through a relay", "relay"],
   none: ["no connection", "none"],
 };
-const LEGEND = { direct: "direct", member: "through a member", relay: "through a relay", none: "no connection" };
+export const PATH_LEGEND = {
+  direct: "direct",
+  member: "through a member",
+  relay: "through a relay",
+  none: "no connection",
+};
 const [WIDTH, HEIGHT] = [720, 400];
 
-const kind = (row) => KINDS[row.path] ?? [row.path, "none"];
-const route = (row) => (row.via.length ? `through node ${row.via.join(", ")}` : kind(row)[0]);
-const sample = (style) =>
+/** Returns the text for the kind of a path, and the class of its line. @type {(row: Api["PeerView"]) => string[]} */
+export const pathKind = (row) => KINDS[row.path] ?? [row.path, "none"];
+const route = (row) => (row.via.length ? `through ${row.via.map(hostName).join(", ")}` : pathKind(row)[0]);
+/** @type {(style: string) => Described} */
+export const lineSample = (style) =>
   h("svg.sample", { "aria-hidden": "true" }, h("line.path", { class: style, x2: 28, y1: 5, y2: 5 }));
 
 /** Places the nodes on an ellipse, those of one site next to each other. */
@@ -58,8 +65,8 @@ function map(rows, selected, select) {
     const width = Math.max(1.5, Math.log10(1 + row.sent_bytes_per_s + row.received_bytes_per_s) - 2);
     return h(
       "g",
-      h("title", `Node ${row.from} to node ${row.node}: ${route(row)}, ${roundTrip(row.round_trip_us)}`),
-      h("line.path", { class: kind(row)[1], x1: a.x, y1: a.y, x2: b.x, y2: b.y, "stroke-width": width }),
+      h("title", `${hostName(row.from)} to ${hostName(row.node)}: ${route(row)}, ${roundTrip(row.round_trip_us)}`),
+      h("line.path", { class: pathKind(row)[1], x1: a.x, y1: a.y, x2: b.x, y2: b.y, "stroke-width": width }),
       // Labels are off centre, because diagonals cross there.
       hasLabel &&
         h("text.label", { x: a.x + 0.42 * (b.x - a.x), y: a.y + 0.42 * (b.y - a.y) }, roundTrip(row.round_trip_us)),
@@ -88,13 +95,13 @@ function map(rows, selected, select) {
   return [
     h(
       "svg.map",
-      { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "group", "aria-label": "Map of the nodes" },
+      { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "group", "aria-label": "Map of the hosts" },
       lines.map(line),
       [...places.values()].map(point),
     ),
     h(
       "div.legend",
-      Object.entries(LEGEND).map(([style, text]) => h("span", sample(style), text)),
+      Object.entries(PATH_LEGEND).map(([style, text]) => h("span", lineSample(style), text)),
     ),
   ];
 }
@@ -121,11 +128,15 @@ export function networkPage(signal) {
   const list = table({
     name: "paths",
     key: (row) => `${row.from} ${row.node}`,
-    empty: () => "There are no paths to other nodes.",
+    empty: () => "There are no paths to other hosts.",
     columns: [
       ["From", (row) => row.from, (row) => nodeLink(row.from)],
       ["To", (row) => row.node, (row) => nodeLink(row.node)],
-      ["Path", route, (row) => [h("span.whole", sample(kind(row)[1]), route(row)), h("div.hint", row.path_reason)]],
+      [
+        "Path",
+        route,
+        (row) => [h("span.whole", lineSample(pathKind(row)[1]), route(row)), h("div.hint", row.path_reason)],
+      ],
       ["Round trip", (row) => row.round_trip_us, (row) => roundTrip(row.round_trip_us)],
       [
         "Loss",
@@ -139,9 +150,12 @@ export function networkPage(signal) {
   function content() {
     if (!paths) select(null);
     return [
-      card(null, h("p.hint", "Select a node to see only its paths."), map(paths.value ?? [], selected, select)),
+      card(null, h("p.hint", "Select a host to see only its paths."), map(paths.value ?? [], selected, select)),
       card(selected === null ? "Paths" : `Paths of ${hostName(selected)}`, loaded(paths, list)),
     ];
   }
-  return () => [header("Paths", command("peer", "list", flag("--node", selected))), loaded(state.cluster, content)];
+  return () => [
+    header("Hosts", command("peer", "list", flag("--host", hostWord(selected)))),
+    loaded(state.cluster, content),
+  ];
 }

@@ -44,7 +44,7 @@ const buttons = ({ name }) => [
     role: "admin",
   }),
   confirmButton("Remove", name, "It gets no further notifications.", {
-    command: command("notify", "remove", name),
+    command: command("notify", "delete", name),
     run: () => request("DELETE /v1/recipients/{name}", { name }),
     role: "admin",
   }),

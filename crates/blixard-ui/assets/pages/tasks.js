@@ -3,10 +3,10 @@
 import { actionButton, command } from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
-import { duration, sentence } from "../format.js";
+import { duration, rate, sentence } from "../format.js";
 import { cancelImport, imports } from "../imports.js";
 import { cancellation, progressOf } from "../operations.js";
-import { changesOf, hostName, loadOperations, resource, state, vms, withHostNames } from "../state.js";
+import { hostWord, changesOf, hostName, loadOperations, resource, state, vms, withHostNames } from "../state.js";
 import { table } from "../table.js";
 import { badge, card, header, hint, loaded, moment, nothingYet, progress, vmLink } from "../widgets.js";
 
@@ -21,6 +21,7 @@ const ASKED_MAX = 20;
  * @property {Content} about
  * @property {Content} [progress]
  * @property {() => Promise<Content>} [ask] Loads the progress.
+ * @property {Content} [buttons]
  * @property {Action | false} [cancel]
  * @property {boolean} [hasFailed]
  */
@@ -64,16 +65,44 @@ const imported = ({ name, status }) => ({
   },
 });
 
+/** @type {Record<string, string>} */
+const REASONS = {
+  guest: "a guest reads it",
+  vm: "a VM waits",
+  operator: "requested",
+  copy: "redundant copy",
+  prefetch: "ahead of need",
+};
+
 /** @type {(node: number, transfer: Api["QueuedView"]) => Task} */
-const transfer = (node, { image: name, state, priority, bytes_done, bytes_total }) => ({
-  title: `Transfer of ${name} to ${hostName(node)}`,
-  about: h("a", { href: "#/transfers" }, "Transfers"),
-  progress: progress(state, bytes_done, bytes_total),
-  cancel: priority === "operator" && {
-    command: command("transfer", "cancel", name, "--node", node),
-    run: () => request("POST /v1/transfers/{name}/cancel", { name, node }),
-  },
-});
+function transfer(node, { image: name, state, priority, failure, ...now }) {
+  const title = `Transfer of ${name} to ${hostName(node)}`;
+  /** @type {(verb: string, run: Action["run"], done: string) => Action} */
+  const order = (verb, run, done) => ({
+    command: command("transfer", verb, name, "--host", hostWord(node)),
+    run,
+    done: `The transfer of ${name} is ${done}.`,
+  });
+  const resume = order("resume", () => request("POST /v1/transfers/{name}/resume", { name, node }), "resumed");
+  const pause = order("pause", () => request("POST /v1/transfers/{name}/pause", { name, node }), "paused");
+  const cancel = order("cancel", () => request("POST /v1/transfers/{name}/cancel", { name, node }), "cancelled");
+  const details = [
+    REASONS[priority],
+    now.holders.length > 0 && `from ${now.holders.map(hostName).join(", ")}`,
+    state === "running" && rate(now.bytes_per_s),
+    now.eta_ms != null && `${duration(now.eta_ms)} left`,
+    failure,
+  ];
+  return {
+    title,
+    about: h("a", { href: "#/images" }, "Images"),
+    progress: [progress(state, now.bytes_done, now.bytes_total), hint(details.filter(Boolean).join(" · "))],
+    buttons: ["paused", "failed"].includes(state)
+      ? actionButton("Resume", title, resume)
+      : actionButton("Pause", title, pause),
+    cancel: priority === "operator" && cancel,
+  };
+}
 
 /** Returns the tasks that follow from the data which all pages have. */
 const knownTasks = () => [
@@ -110,7 +139,8 @@ export function tasksPage(signal) {
     return new Map(
       await Promise.all(
         asked.map(
-          async (task) => /** @type {const} */ ([keyOf(task), await task.ask?.().catch((error) => hint(error.message))]),
+          async (task) =>
+            /** @type {const} */ ([keyOf(task), await task.ask?.().catch((error) => hint(error.message))]),
         ),
       ),
     );
@@ -118,6 +148,7 @@ export function tasksPage(signal) {
   const answers = resource(askAll, signal, { afterMs: () => PROGRESS_EVERY_MS });
   const recent = resource(() => loadOperations(false), signal, { on: /^state$/ });
   const ended = endedTable();
+  const silent = () => (transfers.value ?? []).filter((it) => it.silent).map((it) => hostName(it.node));
   const list = table({
     name: "tasks",
     key: keyOf,
@@ -133,7 +164,10 @@ export function tasksPage(signal) {
       [
         "Actions",
         null,
-        ({ cancel, title, hasFailed }) => cancel && actionButton(hasFailed ? "Dismiss" : "Cancel", title, cancel),
+        ({ buttons, cancel, title, hasFailed }) => [
+          buttons,
+          cancel && actionButton(hasFailed ? "Dismiss" : "Cancel", title, cancel),
+        ],
       ],
     ],
   });
@@ -141,6 +175,7 @@ export function tasksPage(signal) {
     header("Tasks", command("operation", "list")),
     card(
       "In progress",
+      silent().length > 0 && h("p.banner.warn", `Transfers to ${silent().join(", ")} may be missing: no answer.`),
       list([
         ...knownTasks(),
         ...(transfers.value ?? []).flatMap((it) => it.transfers.map((queued) => transfer(it.node, queued))),

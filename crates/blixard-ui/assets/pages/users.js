@@ -22,7 +22,7 @@ function openGrantForm(client) {
     ],
     submit: "Grant",
     plan: ({ id, name, role }) => ({
-      command: command("cluster", "grant", id || "KEY", "--role", role, flag("--name", name)),
+      command: command("client", "grant", id || "KEY", "--role", role, flag("--name", name)),
       run: () => request("PUT /v1/clients/{client}", { client: id }, { role, name: name || null }),
       done: `The user has the role ${role}.`,
     }),
@@ -32,7 +32,7 @@ function openGrantForm(client) {
 const buttons = (client) => [
   button("Change", () => openGrantForm(client), { subject: client.name, role: "admin" }),
   confirmButton("Revoke", client.name, "The key loses all rights, and its open connections end.", {
-    command: command("cluster", "revoke", client.id),
+    command: command("client", "revoke", client.id),
     run: () => request("DELETE /v1/clients/{client}", { client: client.id }),
     role: "admin",
     done: `User ${client.name} is revoked.`,
@@ -57,7 +57,7 @@ export function usersPage(signal) {
   return () => [
     header(
       "Users",
-      command("cluster", "clients"),
+      command("client", "list"),
       button("Add user", () => openGrantForm(), { role: "admin", kind: "primary", picture: "add" }),
     ),
     card(null, loaded(clients, list)),

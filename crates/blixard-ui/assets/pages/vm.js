@@ -7,6 +7,7 @@ import { redraw, stream } from "../state.js";
 import { vmButtons } from "../vm/actions.js";
 import { detailsTab, networkTab } from "../vm/details.js";
 import { backupsTab, disksTab, snapshotsTab } from "../vm/disks.js";
+import { hardwareTab } from "../vm/hardware.js";
 import { vmState } from "../vm/state.js";
 import { badge, header, loaded } from "../widgets.js";
 
@@ -23,15 +24,16 @@ const guestTab = (kind) => (signal, name) => {
 
 /** Part of the address, title, words of the command, and content. @type {[string, string, string, Tab][]} */
 const TABS = [
-  ["", "Details", "vm status", detailsTab],
+  ["", "Details", "vm show", detailsTab],
   ["shell", "Shell", "vm ssh", guestTab("shell")],
   ["console", "Console", "vm console", guestTab("serial")],
   ["screen", "Screen", "vm screen", guestTab("display")],
   ["log", "Log", "vm logs", guestTab("log")],
-  ["disks", "Disks", "vm status", disksTab],
+  ["hardware", "Hardware", "export", hardwareTab],
+  ["disks", "Disks", "vm show", disksTab],
   ["snapshots", "Snapshots", "vm snapshot list", snapshotsTab],
   ["backups", "Backups", "backup list", backupsTab],
-  ["network", "Network", "vm status", networkTab],
+  ["network", "Network", "vm show", networkTab],
 ];
 
 /** @type {Page} */

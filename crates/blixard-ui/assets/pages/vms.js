@@ -7,8 +7,8 @@ import { hostName, state, usageOfVms } from "../state.js";
 import { table } from "../table.js";
 import { bulkButtons, powerButton } from "../vm/actions.js";
 import { openCreateForm } from "../vm/form.js";
-import { lastReport, phase, protection, vmAddresses, vmState } from "../vm/state.js";
-import { badge, card, header, hint, loaded, nodeLink, nothingYet, tags, vmLink } from "../widgets.js";
+import { lastReport, phase, recovery, vmAddresses, vmState } from "../vm/state.js";
+import { badge, card, header, loaded, nodeLink, nothingYet, tags, told, vmLink } from "../widgets.js";
 
 /** @param {boolean} isMain */
 export const createButton = (isMain) =>
@@ -16,8 +16,9 @@ export const createButton = (isMain) =>
 
 /** @param {Vm} vm */
 function reason(vm) {
-  if (lastReport(vm)) return h("div.reason", `last report: ${lastReport(vm)}`);
-  return ["pending", "failed"].includes(phase(vm)) && vm.reason && h("div.reason", { title: vm.reason }, vm.reason);
+  const why = ["pending", "failed"].includes(phase(vm)) && vm.reason && told(vm.reason);
+  const text = lastReport(vm) ? `last report: ${lastReport(vm)}` : why;
+  return text && h("span.reason", { title: text }, text);
 }
 
 /** Returns a function that describes VMs. @type {(signal: AbortSignal, empty: () => Content) => (vms: Vm[]) => Content} */
@@ -27,42 +28,40 @@ export function vmTable(signal, empty) {
   const sizeNow = (/** @type {Vm} */ vm) => vm.options?.size_until_restart ?? vm;
   const vmLabels = (/** @type {Vm} */ vm) => labels(vm.options?.labels ?? {});
   /** @type {(reserved: Content, use: number | null | undefined, format: (use: number) => string) => Content} */
-  const pair = (reserved, use, format) => h("span.whole", reserved, use != null && hint(format(use)));
+  const pair = (reserved, use, format) =>
+    h("span.whole", use != null && h("span.hint", `${format(use)} of `), reserved);
   const list = table({
     name: "VMs",
     key: (/** @type {Vm} */ vm) => vm.id,
     empty,
     hasFilter: true,
+    isDense: true,
     order: "Name",
     selected: bulkButtons,
     columns: [
       [
         "Name",
         (vm) => vm.name,
-        (vm) => [vmLink(vm.name), hint(vm.image), vmLabels(vm).length > 0 && tags(vmLabels(vm))],
+        (vm) => h("div.line", vmLink(vm.name), h("span.hint", vm.image), vmLabels(vm).length > 0 && tags(vmLabels(vm))),
       ],
-      ["State", vmState, (vm) => [badge(vmState(vm)), reason(vm)]],
+      ["State", vmState, (vm) => h("div.line", badge(vmState(vm)), reason(vm))],
       ["Host", (vm) => (vm.node == null ? null : hostName(vm.node)), (vm) => nodeLink(vm.node)],
       ["Address", (vm) => vmAddresses(vm)[0]],
       [
-        "Processors",
+        "CPUs",
         (vm) => used(vm)?.cpu_permille,
-        (vm) => pair(sizeNow(vm).vcpus, used(vm)?.cpu_permille, (it) => `${Math.round(it / 10)} % busy`),
+        (vm) => pair(sizeNow(vm).vcpus, used(vm)?.cpu_permille, (it) => `${Math.round(it / 10)} %`),
       ],
       [
         "Memory",
         (vm) => sizeNow(vm).memory_mib,
-        (vm) => pair(mebibytes(sizeNow(vm).memory_mib), used(vm)?.memory_bytes, (it) => `takes ${bytes(it)}`),
+        (vm) => pair(mebibytes(sizeNow(vm).memory_mib), used(vm)?.memory_bytes, bytes),
       ],
+      ["Disk", (vm) => vm.disk_mib, (vm) => pair(mebibytes(vm.disk_mib), used(vm)?.disk_bytes, bytes)],
       [
-        "Disk",
-        (vm) => vm.disk_mib,
-        (vm) => pair(mebibytes(vm.disk_mib), used(vm)?.disk_bytes, (it) => `takes ${bytes(it)}`),
-      ],
-      [
-        "Protection",
-        protection,
-        (vm) => (protection(vm) === "none" ? h("span.hint", "unprotected") : badge(protection(vm))),
+        "Recovery",
+        recovery,
+        (vm) => (recovery(vm) === "no copy" ? h("span.hint.whole", "no copy") : badge(recovery(vm))),
       ],
       ["Actions", null, powerButton],
     ],

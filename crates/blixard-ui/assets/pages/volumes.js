@@ -1,9 +1,19 @@
 // Volumes: disks that outlive their VMs.
 
-import { button, checkbox, choice, command, confirmButton, field, flag, openForm, restoreFromTrash } from "../actions.js";
+import {
+  button,
+  checkbox,
+  choice,
+  command,
+  confirmButton,
+  field,
+  flag,
+  openForm,
+  restoreFromTrash,
+} from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
-import { mebibytes } from "../format.js";
+import { mebibytes, withUnit } from "../format.js";
 import { runOperation } from "../operations.js";
 import { resource, vms } from "../state.js";
 import { natural, table } from "../table.js";
@@ -31,7 +41,8 @@ export async function openVolumeForm(vm) {
       choice("Content", "image", [["", "empty"], ...images]),
     ],
     submit: "Create",
-    plan({ volume, size, replicas, image }) {
+    plan({ volume, size: typed, replicas, image }) {
+      const size = withUnit(typed);
       const body = { size, replicas: Number(replicas), image: image || undefined, only_new: true };
       const line = command(
         "volume",
@@ -62,8 +73,8 @@ function openChangeForm({ name: volume, size_mib, replicas }) {
     ],
     submit: "Save",
     plan: ({ size, replicas }) => ({
-      command: command("volume", "set", volume, "--size", size, "--replicas", Number(replicas)),
-      run: () => request("PUT /v1/volumes/{volume}", { volume }, { size, replicas: Number(replicas) }),
+      command: command("volume", "set", volume, "--size", withUnit(size), "--replicas", Number(replicas)),
+      run: () => request("PUT /v1/volumes/{volume}", { volume }, { size: withUnit(size), replicas: Number(replicas) }),
       done: `Volume ${volume} is changed.`,
     }),
   });

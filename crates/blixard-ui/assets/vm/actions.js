@@ -17,7 +17,7 @@ import { failureOf, needsUpgrade, request } from "../api.js";
 import { h } from "../dom.js";
 import { count, mebibytes, sentence, sum, time } from "../format.js";
 import { announce } from "../operations.js";
-import { hostName } from "../state.js";
+import { hostWord, hostName } from "../state.js";
 import { ago, hostChoices, meter } from "../widgets.js";
 import { NAME, openEditForm } from "./form.js";
 import { hasReplica, isOff } from "./state.js";
@@ -95,7 +95,7 @@ function openMoveForm({ name, node }) {
     submit: "Move",
     plan({ to, cold }) {
       const body = { to: to ? Number(to) : null, is_cold: Boolean(cold) };
-      const line = command("vm", "migrate", name, flag("--to", to), cold && "--cold");
+      const line = command("vm", "migrate", name, flag("--to", hostWord(to)), cold && "--cold");
       async function run() {
         const plan = await request("POST /v1/vms/{name}/move", { name }, body);
         announce(plan.id ?? "", `VM ${name} is on ${hostName(plan.to)}.`, line);

@@ -4,8 +4,8 @@ import { button, choice, command, field, openForm } from "../actions.js";
 import { request, url } from "../api.js";
 import { historyCard } from "../chart.js";
 import { h } from "../dom.js";
-import { MIB, bytes, count, labels, mebibytes, port, sentence } from "../format.js";
-import { resource, state, usageOfVms } from "../state.js";
+import { MIB, bytes, count, labels, mebibytes, sentence } from "../format.js";
+import { hasMajority, resource, state, usageOfVms } from "../state.js";
 import {
   ago,
   badge,
@@ -20,10 +20,12 @@ import {
   nodeLink,
   progress,
   tags,
+  told,
   toolCard,
 } from "../widgets.js";
 import { openEditForm } from "./form.js";
-import { lastReport, protection, vmAddresses, vmState } from "./state.js";
+import { portLinks } from "./ports.js";
+import { lastReport, recovery, vmAddresses, vmState } from "./state.js";
 
 /** @type {(name: string, section: string, title?: string) => Described} */
 export const editButton = (name, section, title = "Change") =>
@@ -35,7 +37,7 @@ function status(vm) {
   return facts({
     State: badge(vmState(vm)),
     "Last report": lastReport(vm),
-    Reason: vm.reason && sentence(vm.reason),
+    Reason: vm.reason && told(vm.reason),
     Accelerator: vm.options?.is_emulated && h("span.badge.warn", "emulated, without KVM"),
     "Private network": vm.options?.lacks_private_network && h("span.badge.warn", "missing in this run"),
     Since: moment(vm.unknown_since ?? vm.since),
@@ -43,6 +45,7 @@ function status(vm) {
     "Image transfer": transfer && progress("fetching", transfer.bytes_done, transfer.bytes_total),
     "In progress": Boolean(vm.options?.jobs?.length) && h("a", { href: "#/tasks" }, vm.options?.jobs?.join(", ")),
     Addresses: joined(vmAddresses(vm)),
+    "Published ports": (vm.options?.network?.publish ?? vm.publish).length > 0 && portLinks(vm),
     "cloud-init": cloudInit && [
       cloudInit.is_finished ? "finished" : "running",
       cloudInit.error && hint(cloudInit.error),
@@ -81,14 +84,14 @@ function ifHostIsLost(vm) {
   const { protection: automatic, last_backup: backup, backup_failure: failure } = vm.options ?? {};
   const { backup_obstacle: obstacle, retention_failure: retention, last_verification: verification } = vm.options ?? {};
   const outcome = {
-    protected: "It restarts on another host by itself.",
-    "at risk": `It cannot restart by itself: ${automatic?.gap?.reason}; ${automatic?.gap?.advice}.`,
+    HA: "HA restarts it on another host.",
+    "HA at risk": told(`HA is at risk: ${automatic?.gap?.reason}; ${automatic?.gap?.advice}.`),
     replica: "You can continue it from a replica.",
     backup: "You can restore it from a backup.",
-    none: "Its data is lost with the host: it has no replica and no backup.",
+    "no copy": "Its data is lost with the host: it has no replica and no backup.",
   };
   return [
-    h("p", outcome[protection(vm)], backup && ` Its last backup was ${ago(backup.point.created_at)}.`),
+    h("p", outcome[recovery(vm)], backup && ` Its last backup was ${ago(backup.point.created_at)}.`),
     failure && h("p.banner.bad", `A backup has failed: ${failure.reason}`),
     obstacle && h("p.banner.bad", `Its schedule makes no backups: ${obstacle}`),
     retention && h("p.banner.warn", `Its retention frees no space: ${retention.reason}`),
@@ -115,7 +118,7 @@ export function detailsTab(signal, name) {
       h(
         "div.stack",
         toolCard("Size", editButton(name, "Size"), size(vm, usage.value?.get(vm.id))),
-        toolCard("If its host is lost", editButton(name, "Replicas and backups"), ifHostIsLost(vm)),
+        hasMajority() && toolCard("If its host is lost", editButton(name, "HA and backups"), ifHostIsLost(vm)),
       ),
     ),
     vm.node == null
@@ -160,7 +163,7 @@ export const networkTab = (_, name) => (vm) => {
     h("div", h("span.name", network), ` ${ip ?? "DHCP"}, ${mac}`),
   );
   const buttons = [
-    own && button("Explain a connection", () => openReachForm(name), { role: "viewer" }),
+    own && button("Explain a connection", () => openReachForm(name), { role: "viewer", worksAlone: true }),
     editButton(name, "Network"),
   ];
   return toolCard(
@@ -169,7 +172,8 @@ export const networkTab = (_, name) => (vm) => {
     facts({
       Network: own ? ["private, as ", h("code", `${name}.internal`)] : "a NAT of its own",
       Addresses: joined(vmAddresses(vm)),
-      "Published ports": tags(own?.publish ?? vm.publish.map(port)),
+      "Published ports": portLinks(vm),
+      "MAC address": vm.options?.mac,
       "Other VMs":
         own &&
         (own.isolate ? ["may not connect", own.allow.length > 0 && [", except ", tags(own.allow)]] : "may connect"),

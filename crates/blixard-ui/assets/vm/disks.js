@@ -1,15 +1,15 @@
-// The tabs of a VM with its volumes, CDs, replicas, snapshots and backups.
+// The tabs of a VM with its disk, volumes, CDs, replicas, snapshots and backups.
 
 import { actionButton, button, choice, command, confirmButton, field, openForm } from "../actions.js";
 import { request } from "../api.js";
 import { backUpButton, backupList, loadBackups } from "../pages/backups.js";
 import { openVolumeForm, volumeTable } from "../pages/volumes.js";
 import { h } from "../dom.js";
-import { bytes, duration, time } from "../format.js";
+import { MIB, bytes, duration, mebibytes, time } from "../format.js";
 import { announce, runOperation } from "../operations.js";
-import { resource } from "../state.js";
+import { resource, usageOfVms } from "../state.js";
 import { table } from "../table.js";
-import { badge, facts, hint, loaded, moment, nodeLink, nothingYet, progress, toolCard } from "../widgets.js";
+import { badge, facts, hint, load, loaded, moment, nodeLink, nothingYet, progress, toolCard } from "../widgets.js";
 import { openCloneForm } from "./actions.js";
 import { editButton } from "./details.js";
 import { adjust, redefine } from "./work.js";
@@ -23,7 +23,7 @@ const CONSISTENCY = {
 };
 
 /** Returns the images in the drives. A VM that was created from a CD has a drive for that. @type {(vm: Vm, definition: Definition) => Api["CdDrive"][]} */
-const drivesOf = (vm, { hardware, image }) =>
+export const drivesOf = (vm, { hardware, image }) =>
   hardware?.cds?.length ? hardware.cds : vm.options?.boot_mode.cdrom ? [{ image }] : [];
 
 /** @type {(vm: Vm, index: number, image?: string) => Action} */
@@ -61,6 +61,7 @@ export function disksTab(signal, name) {
   const read = resource(() => request("GET /v1/definitions/{name}", { name, stale: true }), signal, { on: /^state$/ });
   const afterMs = (/** @type {unknown[]} */ all) => all.length > 0 && REPLICAS_EVERY_MS;
   const replicas = resource(() => request("GET /v1/vms/{name}/replicas", { name }), signal, { on: /^state$/, afterMs });
+  const usage = usageOfVms(signal);
   const volumes = volumeTable(() => "It has no volumes. A volume is a further disk, which outlives its VM.", false);
   const copies = table({
     name: "replicas",
@@ -92,7 +93,20 @@ export function disksTab(signal, name) {
       ];
       return [`Drive ${index + 1}`, h("div.toolbar", image ?? "empty", h("div.buttons", buttons))];
     };
+    const taken = usage.value?.get(vm.id)?.disk_bytes;
+    const size = [mebibytes(vm.disk_mib), taken != null && `, takes ${bytes(taken)}`];
+    const disk = facts({
+      Size: load(taken, 0, vm.disk_mib * MIB, size),
+      "Made from": vm.options?.boot_mode.cdrom ? "nothing: it began empty" : `image ${vm.image}`,
+      Host: nodeLink(vm.node),
+      Bus: read.value && (read.value.definition.hardware?.disk_bus ?? "virtio"),
+    });
     return [
+      toolCard(
+        "Disk",
+        editButton(name, "Size", "Grow"),
+        vm.disk_mib > 0 ? disk : h("p.empty", "It has no disk of its own."),
+      ),
       toolCard(
         "Volumes",
         button("Add volume", () => openVolumeForm(name), { picture: "add" }),
@@ -103,7 +117,7 @@ export function disksTab(signal, name) {
         button("Add drive", () => openCdForm(vm, drives.length, true), { picture: "add" }),
         drives.length ? facts(Object.fromEntries(drives.map(drive))) : h("p.empty", "It has no CD drives."),
       ),
-      toolCard("Replicas", editButton(name, "Replicas and backups"), loaded(replicas, copies)),
+      toolCard("Replicas", editButton(name, "HA and backups"), loaded(replicas, copies)),
     ];
   };
 }
@@ -184,9 +198,5 @@ export function backupsTab(signal, name) {
   const backups = resource(() => loadBackups(name), signal, { on: /backup/ });
   const list = backupList(false);
   return () =>
-    toolCard(
-      "Backups",
-      [editButton(name, "Replicas and backups", "Schedule"), backUpButton(name)],
-      loaded(backups, list),
-    );
+    toolCard("Backups", [editButton(name, "HA and backups", "Schedule"), backUpButton(name)], loaded(backups, list));
 }

@@ -3,9 +3,11 @@
 import { checkbox, choice, command, field, flag, openForm, textField } from "../actions.js";
 import { failureOf, needsUpgrade, request } from "../api.js";
 import { h } from "../dom.js";
-import { quote, sentence } from "../format.js";
+import { mebibytes, quote, sentence, withUnit } from "../format.js";
 import { importImage, loadCatalog, openImportForm } from "../imports.js";
-import { hint, hostChoices } from "../widgets.js";
+import { hostName, hostWord, nodes, pause } from "../state.js";
+import { hint, hostChoices, told } from "../widgets.js";
+import { listField, loadOffers } from "./lists.js";
 import { PROPERTIES, SECTIONS, itemsOf, valuesOf, withValues } from "./properties.js";
 import { createAsReleased } from "./released.js";
 import { adjust } from "./work.js";
@@ -27,29 +29,34 @@ const APPLIES = {
   unknown: "later",
 };
 
+const PLACEMENT_TRIES = 4;
+const PLACEMENT_POLL_MS = 500;
+
 /** @type {[string, string][]} */
 const SYSTEMS = [
   ["", "Linux"],
   ["windows", "Windows"],
 ];
 
-const loadTargets = () =>
-  request("GET /v1/targets").then(
-    (all) => all.map((target) => target.name),
-    () => [],
-  );
 const changed = (/** @type {Values} */ before, /** @type {Values} */ values) =>
   PROPERTIES.filter(({ flag }) => flag in before && (values[flag] ?? "") !== before[flag]);
 
-/** Describes the fields of those properties that have a value. @type {(values: Values, targets: string[], opened?: string) => Content} */
-function fieldsOf(values, targets, opened) {
+/** Describes the fields of those properties that have a value. @type {(values: Values, offers: import("./lists.js").Offers, opened?: string) => Content} */
+function fieldsOf(values, offers, opened) {
   /** @param {Property} property */
-  function input({ label, flag: name, kind, hint: placeholder, choices = [] }) {
+  function input(property) {
+    const { label, flag: name, kind, hint: placeholder, choices = [], rows, mibFrom } = property;
     const value = values[name];
+    if (rows) return listField(property, rows, value, offers);
+    if (mibFrom !== undefined) {
+      const onblur = (/** @type {{ target: HTMLInputElement }} */ { target }) =>
+        (target.value = withUnit(target.value, mibFrom));
+      return field(label, name, { value, placeholder, onblur });
+    }
     if (kind === "switch") return checkbox(label, name, Boolean(value));
     if (kind === "lines" || kind === "area") return textField(label, name, value, kind === "area" ? 5 : 2);
-    if (choices === "hosts") return choice(label, name, [["", "any"], ...hostChoices()], value);
-    if (choices === "targets") return choice(label, name, [["", "none"], ...targets], value);
+    if (choices === "hosts") return choice(label, name, [["", "no, any host"], ...hostChoices()], value);
+    if (choices === "targets") return choice(label, name, [["", "none"], ...offers.targets], value);
     return kind === "choice"
       ? choice(label, name, choices, value)
       : field(label, name, { value, placeholder, type: kind === "number" && kind });
@@ -68,6 +75,7 @@ function flagsOf(property, before, text, isNew) {
   if (property.kind === "switch" || ["true", "false"].includes(text))
     return [text && text !== "false" ? name : `${name}=off`];
   if (!text.trim()) return undefined;
+  if (property.choices === "hosts") return flag(name, hostWord(text));
   if (!["words", "pairs", "lines"].includes(property.kind ?? "")) return flag(name, text.trim());
   const items = itemsOf(property, text);
   const old = property.set === "replaces" ? [] : itemsOf(property, before);
@@ -93,14 +101,63 @@ const differenceList = (differences) =>
     differences.map(({ property, from, to, applies, note }) =>
       h(
         "li",
-        h("code", property),
+        h("strong", PROPERTIES.find(({ path }) => path === property)?.label ?? property),
         ` ${from} → ${to} `,
         h("span.badge", { class: applies === "now" ? "good" : "warn" }, APPLIES[applies]),
         note && hint(sentence(note)),
       ),
     ),
   );
-const warningList = (/** @type {string[]} */ warnings) => warnings.map((text) => h("p.banner.warn", sentence(text)));
+const warningList = (/** @type {string[]} */ warnings) => warnings.map((text) => h("p.banner.warn", told(text)));
+
+/** Returns the values of a form with a unit for each size. @param {Values} values */
+function withUnits(values) {
+  const sizes = PROPERTIES.filter(({ flag, mibFrom }) => mibFrom !== undefined && values[flag]);
+  return {
+    ...values,
+    ...Object.fromEntries(sizes.map(({ flag, mibFrom }) => [flag, withUnit(values[flag], mibFrom)])),
+  };
+}
+
+/** Returns what a pin costs. @param {Definition} definition */
+function pinWarnings({ placement, ha }) {
+  if (placement?.node == null) return [];
+  const cost = `a pinned VM stays on ${hostName(placement.node)}: no drain moves it, and`;
+  return [
+    ha ? `${cost} HA cannot restart it elsewhere. Remove the pin under Placement.` : `${cost} it cannot fail over.`,
+  ];
+}
+
+/** Returns a warning if no host has room for a checked definition. The scheduler has the last word. @param {Definition} definition */
+function roomWarnings({ memory, disks, placement }) {
+  const inMib = (/** @type {unknown} */ size) => parseFloat(`${size}`) * 1024 ** "MGT".indexOf(`${size}`.slice(-1));
+  const hosts = nodes().filter(({ id, state }) => state === "ready" && (placement?.node ?? id) === id);
+  /** @type {[string, "memory_mib" | "disk_mib", unknown][]} */
+  const needs = [
+    ["memory", "memory_mib", memory],
+    ["disk", "disk_mib", disks?.[0]?.size],
+  ];
+  return needs.flatMap(([word, field, size]) => {
+    const free = Math.max(0, ...hosts.map((node) => node.capacity[field] - node.used[field]));
+    const text = `no host has room for it, so it will wait: it needs ${mebibytes(inMib(size))} of ${word}, and the most that is free is ${mebibytes(free)}.`;
+    return inMib(size) > free ? [text] : [];
+  });
+}
+
+/** Waits briefly for the scheduler. Returns why no host takes a new VM, or nothing if one does. @param {string} name */
+async function whyUnplaced(name) {
+  for (let tries = 1; ; tries++) {
+    const view = await request("GET /v1/vms/{name}/explain", { name }).catch(() => undefined);
+    if (!view || view.node != null || view.verdicts.some(({ fits }) => fits)) return undefined;
+    // A host may still have to report what it can run.
+    if (tries === PLACEMENT_TRIES)
+      return view.verdicts
+        .slice(0, 3)
+        .map(({ node, text }) => `${hostName(node)}: ${text}`)
+        .join("; ");
+    await pause(PLACEMENT_POLL_MS);
+  }
+}
 
 /** Sets fields, except those that the user has changed. @type {(form: HTMLFormElement, values: Values, edited: Set<string>) => void} */
 function preset(form, values, edited) {
@@ -108,15 +165,16 @@ function preset(form, values, edited) {
     const input = /** @type {HTMLInputElement} */ (form.elements.namedItem(name));
     if (input.type === "checkbox") input.checked = Boolean(value);
     else input.value = value;
+    input.dispatchEvent(new Event("preset"));
   }
 }
 
 /** @param {string} [wanted] Name of the image. */
 export async function openCreateForm(wanted) {
-  const [images, whole, targets] = await Promise.all([
+  const [images, whole, offers] = await Promise.all([
     request("GET /v1/images"),
     loadCatalog().catch(() => []),
-    loadTargets(),
+    loadOffers(),
   ]);
   const catalog = whole.filter(({ name }) => images.every((image) => image.name !== name));
   const first = wanted ?? images[0]?.name ?? (catalog.find(({ name }) => name === "debian") ?? catalog[0])?.name;
@@ -157,7 +215,7 @@ export async function openCreateForm(wanted) {
     fields: [
       field("Name", "name", { required: true, ...NAME }),
       choice("Image", "image", [...images.map((image) => image.name), ...downloads], first),
-      fieldsOf(initial ?? empty, targets),
+      fieldsOf(initial ?? empty, offers),
       initial
         ? choice("Choose the hardware for", "os", SYSTEMS)
         : hint("The node suggests sizes and hardware only after its upgrade, so check them here."),
@@ -175,7 +233,8 @@ export async function openCreateForm(wanted) {
       edited.add(name);
       if (name === "cloud-init") preset(form, { login: values[name] ?? "" }, new Set());
     },
-    plan(values) {
+    plan(typed) {
+      const values = withUnits(typed);
       const { name, image } = values;
       const definition = withValues({ name, image }, changed(empty, values), values);
       const body = { definition, only_new: true, start: Boolean(values.start) };
@@ -184,16 +243,17 @@ export async function openCreateForm(wanted) {
       const line = commandOf(words, empty, values, definition);
 
       async function check() {
-        if (isDownload) return hint(`The image ${image} is downloaded first.`);
+        if (isDownload) return [hint(`The image ${image} is downloaded first.`), warningList(pinWarnings(definition))];
         const checked = request("PUT /v1/definitions/{name}", { name }, { ...body, dry_run: true });
         const warnings = await checked.then(
-          (it) => it.warnings,
+          (it) => [...it.warnings, ...pinWarnings(definition), ...roomWarnings(it.definition)],
           (error) => (needsUpgrade(error) ? [] : Promise.reject(error)),
         );
         return warningList(warnings);
       }
       /** @param {(content: Content) => void} say */
       async function run(say) {
+        if (definition.ha && definition.placement?.node != null) throw new Error(pinWarnings(definition)[0]);
         if (isDownload && (await request("GET /v1/images")).every((it) => it.name !== image))
           await importImage(image, { source: image }, say);
         try {
@@ -203,13 +263,16 @@ export async function openCreateForm(wanted) {
           await createAsReleased(definition, body.start, changed(empty, values), failureOf(error));
         }
         const tab = isCd(image) || values.cdrom || !values.login ? "screen" : "shell";
-        location.hash = `#/vms/${name}/${values.start ? tab : ""}`;
+        const obstacle = await whyUnplaced(name);
+        location.hash = `#/vms/${name}/${values.start && !obstacle ? tab : ""}`;
+        return obstacle;
       }
       return {
         command: isDownload ? `${command("image", "import", image)} && ${line}` : line,
         check,
         run,
         done: `VM ${name} is created.`,
+        warning: (obstacle) => obstacle && `No host can take VM ${name}, so it waits. ${obstacle}`,
       };
     },
   });
@@ -217,9 +280,9 @@ export async function openCreateForm(wanted) {
 
 /** @type {(name: string, section?: string) => Promise<void>} */
 export async function openEditForm(name, section) {
-  const [{ definition: original, id, revision }, targets] = await Promise.all([
+  const [{ definition: original, id, revision }, offers] = await Promise.all([
     request("GET /v1/definitions/{name}", { name }),
-    loadTargets(),
+    loadOffers(name),
   ]);
   const before = valuesOf(original);
   PROPERTIES.filter((property) => property.isFixed).forEach(({ flag }) => delete before[flag]);
@@ -228,9 +291,10 @@ export async function openEditForm(name, section) {
 
   openForm({
     title: `Edit ${name}`,
-    fields: fieldsOf(before, targets, section),
+    fields: fieldsOf(before, offers, section),
     submit: "Save",
-    plan(values) {
+    plan(typed) {
+      const values = withUnits(typed);
       const definition = withValues(original, changed(before, values), values);
       const put = (/** @type {boolean} */ dry_run) =>
         request("PUT /v1/definitions/{name}", { name }, { definition, id, revision, dry_run });
@@ -254,7 +318,10 @@ export async function openEditForm(name, section) {
         ];
       }
       const check = () =>
-        put(true).then(({ differences, warnings }) => [differenceList(differences), warningList(warnings)]);
+        put(true).then(({ differences, warnings }) => [
+          differenceList(differences),
+          warningList([...warnings, ...pinWarnings(definition)]),
+        ]);
       return { command: commandOf(["vm", "set", name], before, values, definition), check, run, result };
     },
   });

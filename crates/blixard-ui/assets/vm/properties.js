@@ -6,6 +6,8 @@
  * @property {string} label
  * @property {string} flag Flag of `vm create`, and the name of the field.
  * @property {"text" | "number" | "switch" | "choice" | "words" | "pairs" | "lines" | "area"} [kind]
+ * @property {"ports" | "rules" | "volumes" | "lans" | "cds"} [rows] Table with which its words are edited.
+ * @property {number} [mibFrom] Makes it a size. A bare number means GiB, and from this one on MiB.
  * @property {string} [hint] Value that applies while the field is empty, or an example.
  * @property {import("../actions.js").Choice[] | "hosts" | "targets"} [choices]
  * @property {boolean} [isOn] Value of a switch that the definition leaves out.
@@ -25,9 +27,8 @@ const ON_OFF = [
 export const SECTIONS = {
   Size: [
     { path: "vcpus", label: "Processors", flag: "vcpus", kind: "number", hint: "1" },
-    { path: "memory", label: "Memory", flag: "memory", hint: "512M" },
-    { path: "disks.size", label: "Disk", flag: "disk", hint: "size of the image" },
-    { path: "placement.node", label: "Host", flag: "node", kind: "choice", choices: "hosts" },
+    { path: "memory", label: "Memory", flag: "memory", hint: "512M", mibFrom: 128 },
+    { path: "disks.size", label: "Disk", flag: "disk", hint: "size of the image", mibFrom: Infinity },
   ],
   General: [
     { path: "description", label: "Description", flag: "description" },
@@ -38,8 +39,8 @@ export const SECTIONS = {
       flag: "restart",
       hint: "on-failure, on-failure:3, always, never",
     },
-    { path: "volumes", label: "Volumes", flag: "volume", kind: "words", hint: "names of volumes" },
-    { path: "protect", label: "Refuse to delete it", flag: "protect", kind: "switch" },
+    { path: "volumes", label: "Volumes", flag: "volume", kind: "words", rows: "volumes" },
+    { path: "protect", label: "Locked: refuse to delete it", flag: "locked", kind: "switch" },
     {
       path: "cdrom",
       label: "Install from the image as a CD",
@@ -90,13 +91,7 @@ export const SECTIONS = {
       choices: [["", "default"], "private", "user"],
       set: "none",
     },
-    {
-      path: "network_cards.publish",
-      label: "Published ports",
-      flag: "publish",
-      kind: "words",
-      hint: "8080:80 53:53/udp@all",
-    },
+    { path: "network_cards.publish", label: "Published ports", flag: "publish", kind: "words", rows: "ports" },
     {
       path: "network_cards.outbound",
       label: "May reach outside",
@@ -104,23 +99,10 @@ export const SECTIONS = {
       kind: "choice",
       choices: [["", "all"], "internet", "none"],
     },
-    {
-      path: "network_cards.allow",
-      label: "If isolated, allow",
-      flag: "allow",
-      kind: "words",
-      hint: "web:5432 tier=app",
-    },
     { path: "network_cards.isolate", label: "Isolate it from other VMs", flag: "isolate", kind: "switch" },
+    { path: "network_cards.allow", label: "While it is isolated, allow", flag: "allow", kind: "words", rows: "rules" },
     { path: "network_cards.mac", label: "MAC address", flag: "main-mac", hint: "random", set: "none" },
-    {
-      path: "network_cards",
-      label: "Further cards in LANs",
-      flag: "lans",
-      kind: "words",
-      hint: "names of LANs",
-      set: "none",
-    },
+    { path: "network_cards", label: "Further cards in LANs", flag: "lans", kind: "words", rows: "lans", set: "none" },
     {
       path: "network_cards.ip",
       label: "Address in the first LAN",
@@ -131,10 +113,10 @@ export const SECTIONS = {
     { path: "network_cards.gateway", label: "Gateway in the first LAN", flag: "gateway", isInLan: true },
     { path: "network_cards.mac", label: "MAC address in the first LAN", flag: "mac", hint: "random", isInLan: true },
   ],
-  "Replicas and backups": [
+  "HA and backups": [
+    { path: "ha", label: "HA: restart it elsewhere if its host is lost", flag: "ha", kind: "switch" },
     { path: "replicas", label: "Replicas on other hosts", flag: "replicas", kind: "number", hint: "0" },
-    { path: "rpo", label: "Their highest age", flag: "rpo", hint: "30s" },
-    { path: "ha", label: "Restart it elsewhere if its host is lost", flag: "ha", kind: "switch" },
+    { path: "rpo", label: "RPO: their highest age", flag: "rpo", hint: "30s" },
     { path: "max_loss", label: "Most writes that this may lose", flag: "max-loss", hint: "5m" },
     { path: "priority", label: "Priority of such restarts", flag: "priority", kind: "number", hint: "0" },
     { path: "backup.target", label: "Scheduled backups to", flag: "backup", kind: "choice", choices: "targets" },
@@ -143,6 +125,7 @@ export const SECTIONS = {
     { path: "backup.verify", label: "Verify them", flag: "verify-every", hint: "never" },
   ],
   Placement: [
+    { path: "placement.node", label: "Pin it to a host", flag: "host", kind: "choice", choices: "hosts" },
     {
       path: "placement.require",
       label: "Labels that its host needs",
@@ -205,14 +188,7 @@ export const SECTIONS = {
       kind: "choice",
       choices: [["", "virtio"], "e1000e"],
     },
-    {
-      path: "hardware.cds.image",
-      label: "CD drives",
-      flag: "cd",
-      kind: "words",
-      hint: "names of images, or none",
-      set: "replaces",
-    },
+    { path: "hardware.cds.image", label: "CD drives", flag: "cd", kind: "words", rows: "cds", set: "replaces" },
     {
       path: "hardware.boot",
       label: "Boot first from",
@@ -230,6 +206,7 @@ export const SECTIONS = {
       label: "Disk data in a second",
       flag: "disk-bandwidth",
       hint: "no limit, or 100M",
+      mibFrom: 0,
     },
     {
       path: "hardware.disk_iops",

@@ -4,7 +4,7 @@ import { request } from "../api.js";
 
 const PORT = /^(?:\[?(.+?)\]?:)?(\d+):(\d+)(?:\/(tcp|udp))?$/;
 /** Fields of the form that these requests have. */
-const FLAGS = ["vcpus", "memory", "disk", "node", "publish", "ssh-key", "user-data", "screen"];
+const FLAGS = ["vcpus", "memory", "disk", "host", "publish", "ssh-key", "user-data", "screen"];
 
 /** @param {string | undefined} text */
 function mebibytes(text) {

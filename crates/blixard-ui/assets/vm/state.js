@@ -1,6 +1,6 @@
 // What the pages say about the state of a VM.
 
-import { state } from "../state.js";
+import { isOffline } from "../state.js";
 import { ago } from "../widgets.js";
 
 /** Returns the phase of a VM. A request that its node has not reported on yet counts as begun. @param {Vm} vm */
@@ -15,7 +15,7 @@ export function phase({ phase, desired, observed_run, options }) {
 }
 
 /** Returns the word for the state of a VM. It is unknown while its node, or the dashboard's own, does not answer. @param {Vm} vm */
-export const vmState = (vm) => (vm.unknown_since != null || state.error ? "unknown" : phase(vm));
+export const vmState = (vm) => (vm.unknown_since != null || isOffline() ? "unknown" : phase(vm));
 
 /** Returns true if a VM needs a start to run. @param {Vm} vm */
 export const isOff = (vm) =>
@@ -30,9 +30,9 @@ export const hasReplica = (vm) =>
   Boolean(vm.options?.replicas?.some((copy) => ["whole", "lagging", "stalled"].includes(copy.state)));
 
 /** Returns the best means by which a VM outlives its host. @param {Vm} vm */
-export function protection(vm) {
-  if (vm.options?.protection) return vm.options.protection.is_protected ? "protected" : "at risk";
-  return hasReplica(vm) ? "replica" : vm.options?.last_backup ? "backup" : "none";
+export function recovery(vm) {
+  if (vm.options?.protection) return vm.options.protection.is_protected ? "HA" : "HA at risk";
+  return hasReplica(vm) ? "replica" : vm.options?.last_backup ? "backup" : "no copy";
 }
 
 /** Returns the addresses of a guest, that in the private network first. @param {Vm} vm */

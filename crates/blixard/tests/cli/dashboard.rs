@@ -262,11 +262,24 @@ fn requests_need_host_origin_cookie_and_csrf_token() {
 }
 
 /// Opens a section of the dashboard.
-fn go(browser: &Browser, section: &str) {
-    browser.press(&format!(".side a[href='#/{section}']"));
-    browser.until(section, || {
-        let shown = browser.evaluate("document.querySelector('.side [aria-current]').hash")?;
-        if shown == format!("#/{section}") {
+pub(crate) fn go(browser: &Browser, section: &str) {
+    follow(browser, ".side .sections", section);
+}
+
+/// Opens a tab of a section.
+fn go_to_tab(browser: &Browser, section: &str, tab: &str) {
+    go(browser, section);
+    follow(browser, "main .tabs", tab);
+}
+
+/// Activates a link of a bar, and waits until the bar marks it.
+fn follow(browser: &Browser, bar: &str, page: &str) {
+    browser.press(&format!("{bar} a[href='#/{page}']"));
+    browser.until(page, || {
+        let shown = browser.evaluate(&format!(
+            "document.querySelector('{bar} [aria-current]').hash"
+        ))?;
+        if shown == format!("#/{page}") {
             Ok(())
         } else {
             Err(shown.to_string())
@@ -308,13 +321,15 @@ fn a_browser_walks_through_all_pages() {
     browser.sees(".banner", &format!("{host} leads"));
     browser.sees(".user", "admin");
     let _second = env.join(&first, "2");
+    browser.sees(".picture", "office");
+    go(&browser, "hosts");
     browser.sees("table", "site=office");
     let run = |arguments: &[&str]| {
         env.run(&[arguments, &["--addr", &first.address]].concat())
             .ends_with(0)
     };
 
-    go(&browser, "network");
+    go_to_tab(&browser, "hosts", "network");
     browser.sees("table", "direct");
     limit_and_pause_a_transfer(&env, &browser, &first);
     operate_a_vm(&browser);
@@ -388,7 +403,7 @@ fn a_browser_walks_through_all_pages() {
     browser.sees("dd:last-child", "3 nodes");
     env.run(&["image", "delete", "debian", "--addr", &first.address])
         .ends_with(6);
-    go(&browser, "audit");
+    go_to_tab(&browser, "events", "audit");
     browser.sees("tbody", "rejected");
     go(&browser, "nodes");
     browser.press("a[href='#/nodes/1']");
@@ -404,8 +419,8 @@ fn a_browser_walks_through_all_pages() {
 }
 
 fn limit_and_pause_a_transfer(env: &TestEnv, browser: &Browser, first: &Node) {
-    go(browser, "transfers");
-    browser.press("[aria-label='Set limits of node 2']");
+    go_to_tab(browser, "hosts", "transfers");
+    browser.press("[aria-label^='Set limits of'][aria-label$='(2)']");
     browser.type_into("[name=down]", "128KiB/s");
     browser.submit();
     browser.sees("table[aria-label=limits]", "128 KiB/s");
@@ -425,9 +440,8 @@ fn limit_and_pause_a_transfer(env: &TestEnv, browser: &Browser, first: &Node) {
     .ends_with(0);
     go(browser, "tasks");
     browser.sees("tbody", "Transfer of debian");
-    go(browser, "transfers");
-    browser.press("[aria-label='Pause debian to node 2']");
-    browser.sees("table[aria-label=transfers]", "paused");
+    browser.press("[aria-label^='Pause Transfer of debian to']");
+    browser.sees("tbody", "paused");
     env.run(&[
         "transfer",
         "limit",
@@ -439,7 +453,7 @@ fn limit_and_pause_a_transfer(env: &TestEnv, browser: &Browser, first: &Node) {
         &first.address,
     ])
     .ends_with(0);
-    browser.press("[aria-label='Resume debian to node 2']");
+    browser.press("[aria-label^='Resume Transfer of debian to']");
     go(browser, "images");
     browser.sees("tbody .badge.good", "(2)");
 }
@@ -470,7 +484,7 @@ fn operate_a_vm(browser: &Browser) {
     browser.sees("dialog [role=alert]", "exists");
     browser.cancel();
 
-    browser.press("a[href='#/vms/web']");
+    browser.press("main a[href='#/vms/web']");
     browser.press("[aria-label='Edit web']");
     browser.fill("memory", "1G");
     browser.sees("dialog code", "blixard vm set web --memory 1G --addr");
@@ -502,7 +516,7 @@ fn operate_a_vm(browser: &Browser) {
     delete();
     browser.click("Undo");
     browser.sees("#notices", "is back from the trash");
-    browser.press("a[href='#/vms/web']");
+    browser.press("main a[href='#/vms/web']");
     browser.sees("h1 .badge", "stopped");
     delete();
 }

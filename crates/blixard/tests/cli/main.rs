@@ -7,6 +7,8 @@ mod archives;
 mod console;
 mod contexts;
 mod dashboard;
+mod dashboard_outage;
+mod dashboard_traps;
 mod definitions;
 mod disk_formats;
 mod documents;

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::guest_file;
+use crate::guests::{guest_file, kill_guests};
 use crate::program::as_text;
 use crate::program::dashboard::{Browser, Dashboard, ENTER};
 
@@ -32,10 +32,11 @@ fn publish(content: Vec<u8>) -> String {
 }
 
 impl Browser {
-    /// Opens the shell, and waits for its prompt.
+    /// Opens the shell, and waits until it has a prompt and the keyboard.
     #[track_caller]
     fn open_shell(&self) {
         self.click("Shell");
+        self.type_into(".terminal textarea:focus", "");
         self.sees(".terminal", "web:~#");
     }
 
@@ -98,11 +99,14 @@ fn from_an_empty_cluster_to_a_shell_a_snapshot_a_move_and_a_restore() {
 
     let write = |word| format!("printf {word} | dd of=/dev/vda bs=1M seek=60 conv=fsync");
     let read = "dd if=/dev/vda bs=1M skip=60 count=1 2>/dev/null | head -c 3 | tr a-z A-Z";
-    browser.shell_prints(&write("old"), "records out");
+    // The variable exists only as long as this shell.
+    browser.shell_prints(&format!("KEPT=same; {}", write("old")), "records out");
     browser.click("Snapshots");
     browser.confirm("Take snapshot");
     browser.is_told("has the snapshot");
     browser.open_shell();
+    browser.type_into(":focus", &format!("echo ${{KEPT}}X{ENTER}"));
+    browser.sees(".terminal", "sameX");
     browser.shell_prints(&format!("{}; {read}", write("new")), "NEW");
 
     let before = cluster.vm(1, "web").unwrap()["node"].clone();
@@ -162,4 +166,33 @@ fn an_encrypted_backup_becomes_a_new_vm(cluster: &Cluster, browser: &Browser) {
             .json()[0]["is_encrypted"],
         true
     );
+}
+
+#[test]
+fn a_vm_of_a_lost_host_comes_back_from_its_backup() {
+    let mut cluster = Cluster::with_disk(Plan::qemu(2));
+    let folder = cluster.env.path("backups");
+    std::fs::create_dir(&folder).unwrap();
+    for line in [
+        "vm create wiki --image disk --memory 64M --host 2 --net user",
+        &format!("backup target add nas {}", as_text(&folder)),
+        "backup create wiki --target nas",
+    ] {
+        cluster.line(line).ends_with(0);
+    }
+    let words = ["ui", "--no-open", "--addr", cluster.address(1)];
+    let dashboard = Dashboard::start(&mut cluster.env.command(&words));
+    let browser = Browser::open(&dashboard.link);
+
+    cluster.kill(&[2]);
+    kill_guests(&cluster.data_dir(2));
+    browser.sees(".outage", "wiki It has a backup from");
+    browser.click("Bring back 1 VM");
+    browser.sees("dialog", "the new VM wiki-restored");
+    browser.type_into("[name=off]", " ");
+    browser.click("Bring back 1 VM");
+    browser.sees("dialog", "1 VM of 1 will run again");
+    browser.cancel();
+    browser.sees(".outage", "wiki as wiki-restored running");
+    assert_eq!(browser.errors(), [""; 0]);
 }
