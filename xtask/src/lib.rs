@@ -30,6 +30,7 @@ pub mod schema;
 pub mod service;
 pub mod setup;
 pub mod sim;
+pub mod site;
 mod suite;
 pub mod tidy;
 pub mod upgrade;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use xtask::{
     bench, ci, demo, dist, fuzz, grafana, guest, lint, pages, qemus, scenarios, schema, service,
-    setup, sim, tidy, upgrade, workspace_root,
+    setup, sim, site, tidy, upgrade, workspace_root,
 };
 
 #[derive(Parser)]
@@ -104,6 +104,12 @@ enum Task {
     Hosts,
     /// Check the JavaScript of the web dashboard with ESLint and tsc.
     Pages,
+    /// Build the manual as a site with search in target/site, and check its links.
+    Site {
+        /// Take the reference of the commands from this build of blixard. Without it, a development build is made.
+        #[arg(long, value_name = "FILE")]
+        program: Option<PathBuf>,
+    },
     /// Run the commands of docs/tutorial.md on three hosts and a laptop, made of namespaces. Needs root and Debian.
     Tutorial {
         /// Package this build of blixard. Without it, a development build is made.
@@ -157,6 +163,7 @@ fn main() -> ExitCode {
         Task::Networks => scenarios::networks(),
         Task::Ansible => scenarios::ansible(),
         Task::Backups => scenarios::backups(),
+        Task::Site { program } => site::run(program),
         Task::Pages => pages::run(),
         Task::Hardware => scenarios::hardware(),
         Task::Replicas => scenarios::replicas(),

@@ -5,8 +5,9 @@
 //! before it runs.
 
 use crate::distribution::{self, Distribution};
-use crate::{backports, process};
+use crate::{backports, process, workspace_root};
 use anyhow::{Context, Result};
+use std::path::PathBuf;
 use std::process::Command;
 
 /// A program that some task runs.
@@ -438,6 +439,24 @@ fn install(distribution: Distribution, packages: &[&str]) -> Result<()> {
     println!("setup: {error:#}; trying again with fresh package lists");
     distribution::as_root(&update)?;
     distribution::as_root(&command)
+}
+
+/// Returns a program of a package of conda-forge, which is installed into `target` if necessary.
+pub(crate) fn from_conda_forge(package: &str, program: &str) -> Result<PathBuf> {
+    let prefix = workspace_root().join("target").join(package);
+    let program = prefix.join("bin").join(program);
+    if program.exists() {
+        return Ok(program);
+    }
+
+    let installer = process::find("micromamba")
+        .with_context(|| format!("install a current {package}, or micromamba, which gets it"))?;
+    let mut install = Command::new(installer);
+    install.args(["create", "--yes", "--channel", "conda-forge", package]);
+    install.arg("--prefix").arg(&prefix);
+    println!("running: {}", process::shown(&install));
+    process::output(&mut install)?;
+    Ok(program)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 use crate::qemus::Qemu;
 use crate::suite::{Selection, TestId};
 use crate::{
-    dist, fuzz, guest, package_cache, pages, process, scenarios, schema, service, setup, sim,
+    dist, fuzz, guest, package_cache, pages, process, scenarios, schema, service, setup, sim, site,
     suite, tidy, upgrade, workspace_root,
 };
 use anyhow::{Context, Result};
@@ -257,6 +257,11 @@ pub(super) const DEEP: &[Step] = &[
         name: "schema",
         run: |_| schema::run(),
         advice: "run `cargo xtask schema`; it shows each request whose answer does not match docs/openapi.json",
+    },
+    Step {
+        name: "site",
+        run: |_| site::run(None),
+        advice: "run `cargo xtask site`; it names each link that leads nowhere",
     },
     Step {
         name: "package",

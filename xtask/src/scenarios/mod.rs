@@ -62,7 +62,7 @@ pub fn backups() -> Result<()> {
     prepare(&[setup::BACKUPS, setup::BUCKETS].concat())?;
     let weed = match process::find("weed") {
         Some(found) => found,
-        None => from_conda_forge("seaweedfs", "weed")?,
+        None => setup::from_conda_forge("seaweedfs", "weed")?,
     };
     run("buckets", include_str!("buckets.sh"), &[("WEED", weed)])?;
 
@@ -133,26 +133,8 @@ pub(crate) fn rclone() -> Result<PathBuf> {
     };
     match process::find("rclone").filter(serves_s3) {
         Some(found) => Ok(found),
-        None => from_conda_forge("rclone", "rclone"),
+        None => setup::from_conda_forge("rclone", "rclone"),
     }
-}
-
-/// Returns a program of a package of conda-forge, which is installed into `target` if necessary.
-fn from_conda_forge(package: &str, program: &str) -> Result<PathBuf> {
-    let prefix = workspace_root().join("target").join(package);
-    let program = prefix.join("bin").join(program);
-    if program.exists() {
-        return Ok(program);
-    }
-
-    let installer = process::find("micromamba")
-        .with_context(|| format!("install a current {package}, or micromamba, which gets it"))?;
-    let mut install = Command::new(installer);
-    install.args(["create", "--yes", "--channel", "conda-forge", package]);
-    install.arg("--prefix").arg(&prefix);
-    println!("running: {}", process::shown(&install));
-    process::output(&mut install)?;
-    Ok(program)
 }
 
 fn prepare(tools: &[setup::Tool]) -> Result<()> {
