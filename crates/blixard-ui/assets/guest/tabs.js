@@ -17,21 +17,22 @@ const LOG_BYTES_MAX = 256 * 1024;
 const SESSIONS_MAX = 6;
 const LEAVE = "Ctrl-] moves the focus out.";
 
-/** @typedef {{ controller: AbortController, frame: ReturnType<typeof attach>, view: () => Content }} Session */
+/** @typedef {{ frame: ReturnType<typeof attach>, view: () => Content }} Connection */
+/** @typedef {Connection & { controller: AbortController, guest: string }} Session */
 
 /**
  * Returns a tab that connects once the guest runs. It then stays, with its picture and the focus.
- * @param {(signal: AbortSignal, name: string) => () => Content} connect
+ * @param {(signal: AbortSignal, name: string, vm: Vm) => (vm: Vm) => Content} connect
  * @returns {Tab}
  */
 const whileRunning = (connect) => (signal, name) => {
-  /** @type {(() => Content) | undefined} */
+  /** @type {((vm: Vm) => Content) | undefined} */
   let view;
   return (vm) => {
-    if (vm.phase === "running") view ??= connect(signal, name);
+    if (vm.phase === "running") view ??= connect(signal, name, vm);
     const text = [`VM ${name} is ${vmState(vm)}`, vm.reason && `: ${vm.reason}`, "."];
     return (
-      view?.() ?? card(null, h("div.empty", nothingYet("shell", text, vm.desired.power === "off" && startButton(vm))))
+      view?.(vm) ?? card(null, h("div.empty", nothingYet("shell", text, vm.desired.power === "off" && startButton(vm))))
     );
   };
 };
@@ -39,40 +40,56 @@ const whileRunning = (connect) => (signal, name) => {
 /** Shells and consoles that stay connected while the user looks at other pages, the one last seen at the end. @type {Map<string, Session>} */
 const sessions = new Map();
 
+/** Ends the session with a key, and makes room for another one. @param {string} key */
+function endSession(key) {
+  const oldest = [...sessions.keys()].slice(0, 1 - SESSIONS_MAX);
+  for (const ended of sessions.has(key) ? [key] : oldest) {
+    sessions.get(ended)?.controller.abort();
+    sessions.delete(ended);
+  }
+}
+
 /**
  * Returns a tab whose connection outlasts it. A connection that fails while its tab is closed is not opened again.
  * @param {string} kind
- * @param {(name: string, signal: AbortSignal) => { frame: ReturnType<typeof attach>, view: () => Content }} connect
+ * @param {(vm: Vm) => string} guestOf Changes when a connection cannot continue.
+ * @param {(name: string, signal: AbortSignal) => Connection} connect
  */
-const lasting = (kind, connect) =>
-  whileRunning((signal, name) => {
+const lasting = (kind, guestOf, connect) =>
+  whileRunning((signal, name, first) => {
     const key = `${kind} ${name}`;
-    let session = sessions.get(key);
-    if (!session?.frame.isOpen()) {
-      session?.controller.abort();
+    function begin(/** @type {Vm} */ vm) {
+      endSession(key);
       const controller = new AbortController();
-      session = { controller, ...connect(name, controller.signal) };
+      const begun = { controller, guest: guestOf(vm), ...connect(name, controller.signal) };
+      sessions.set(key, begun);
+      return begun;
     }
-    const { controller, frame, view } = session;
+    const kept = sessions.get(key);
+    let session = kept?.frame.isOpen() && kept.guest === guestOf(first) ? kept : begin(first);
     sessions.delete(key);
     sessions.set(key, session);
-    for (const [oldKey, old] of [...sessions].slice(0, -SESSIONS_MAX)) {
-      old.controller.abort();
-      sessions.delete(oldKey);
-    }
 
-    frame.show();
-    signal.addEventListener("abort", () => frame.hide(() => controller.abort()));
-    return view;
+    session.frame.show();
+    signal.addEventListener("abort", () => session.frame.hide(() => session.controller.abort()));
+    return (vm) => {
+      if (vm.phase === "running" && session.guest !== guestOf(vm)) session = begin(vm);
+      return session.view();
+    };
   });
 
-export const shell = lasting("shell", (name, signal) => {
+/** A shell ends with a move or a restart, and its connection may not say so. @param {Vm} vm */
+const runOf = (vm) => `${vm.id} ${vm.node} ${vm.observed_run}`;
+
+export const shell = lasting("shell", runOf, (name, signal) => {
   const view = terminal(`Shell of ${name}`, signal, [20, 5]);
   const frame = attach(`/guests/${name}/shell`, signal, view, true);
   return { frame, view: () => frame.describe(LEAVE, view.buttons()) };
 });
 
-export const serial = lasting("console", (name, signal) => {
+const idOf = (/** @type {Vm} */ vm) => vm.id;
+
+export const serial = lasting("console", idOf, (name, signal) => {
   const view = terminal(`Console of ${name}`, signal, [80, 24]);
   const frame = attach(`/guests/${name}/console`, signal, view);
   return { frame, view: () => frame.describe(`Press Enter for a prompt. ${LEAVE}`, view.buttons(), view.sizeButton()) };

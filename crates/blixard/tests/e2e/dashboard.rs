@@ -115,6 +115,11 @@ fn from_an_empty_cluster_to_a_shell_a_snapshot_a_move_and_a_restore() {
     browser.click("Move");
     browser.is_told("VM web is on");
     assert_ne!(cluster.vm(1, "web").unwrap()["node"], before);
+    browser.until("a new shell", || match browser.text(".terminal") {
+        text if text.contains("web:~#") && !text.contains("NEW") => Ok(()),
+        text => Err(text),
+    });
+    browser.shell_prints(read, "NEW");
 
     browser.click("Snapshots");
     browser.confirm("Restore");
