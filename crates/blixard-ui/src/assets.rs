@@ -66,24 +66,27 @@ const FILES: &[(&str, &str)] = embed![
     "vm/details.js",
     "vm/disks.js",
     "vm/form.js",
+    "vm/form/dialogs.js",
+    "vm/form/lists.js",
+    "vm/form/properties.js",
+    "vm/form/released.js",
     "vm/hardware.js",
-    "vm/lists.js",
     "vm/ports.js",
-    "vm/properties.js",
-    "vm/released.js",
     "vm/state.js",
     "vm/work.js",
     "widgets.js",
 ];
 
-/// Folder of the scripts that are loaded only when a console is opened.
-const LATER: &str = "guest/";
+/// Returns true for the scripts that are loaded only when a console or the form of a VM is opened.
+fn is_loaded_later(name: &str) -> bool {
+    name.starts_with("guest/") || name.starts_with("vm/form/")
+}
 
 /// The page, with the names of its scripts. A browser would otherwise learn of each from the one that imports it.
 static PAGE: LazyLock<String> = LazyLock::new(|| {
     let scripts = FILES
         .iter()
-        .filter(|(name, _)| name.ends_with(".js") && !name.starts_with(LATER));
+        .filter(|(name, _)| name.ends_with(".js") && !is_loaded_later(name));
     let links: String = scripts
         .map(|(name, _)| format!("<link rel=\"modulepreload\" href=\"{name}\">\n"))
         .collect();
@@ -194,7 +197,7 @@ mod tests {
     const OPERATION: &str = "the routes of operations do the same";
     const FINAL: &str = "each deletion in the dashboard can be undone";
     const SHARING: &str = "the dashboard manages one cluster, and this shares with others";
-    /// Most bytes that a browser loads before a console is opened.
+    /// Most bytes that a browser loads for the first page.
     const FIRST_BYTES_MAX: usize = 300 << 10;
 
     fn api() -> Value {
@@ -254,7 +257,7 @@ mod tests {
 
     #[test]
     fn the_pages_stay_small() {
-        let first = FILES.iter().filter(|(name, _)| !name.starts_with(LATER));
+        let first = FILES.iter().filter(|(name, _)| !is_loaded_later(name));
         let bytes =
             PAGE.len() + STYLE.len() + first.map(|(_, content)| content.len()).sum::<usize>();
         assert!(bytes <= FIRST_BYTES_MAX, "{bytes} bytes");

@@ -1,6 +1,6 @@
 // Creates a VM with the requests of release 0.2.0, in a cluster that is not upgraded yet.
 
-import { request } from "../api.js";
+import { request } from "../../api.js";
 
 const PORT = /^(?:\[?(.+?)\]?:)?(\d+):(\d+)(?:\/(tcp|udp))?$/;
 /** Fields of the form that these requests have. */

@@ -9,14 +9,14 @@
  * @property {"ports" | "rules" | "volumes" | "lans" | "cds"} [rows] Table with which its words are edited.
  * @property {number} [mibFrom] Makes it a size. A bare number means GiB, and from this one on MiB.
  * @property {string} [hint] Value that applies while the field is empty, or an example.
- * @property {import("../actions.js").Choice[] | "hosts" | "targets"} [choices]
+ * @property {import("../../actions.js").Choice[] | "hosts" | "targets"} [choices]
  * @property {boolean} [isOn] Value of a switch that the definition leaves out.
  * @property {boolean} [isInLan] True for a property of the card in the first LAN.
  * @property {boolean} [isFixed] True if it cannot change after the creation.
  * @property {"replaces" | "none"} [set] How the flag of `vm set` changes a list, or "none" if no flag has this effect.
  */
 
-/** @type {import("../actions.js").Choice[]} */
+/** @type {import("../../actions.js").Choice[]} */
 const ON_OFF = [
   ["", "default"],
   ["true", "on"],

@@ -1,10 +1,10 @@
 // The properties of a VM that are lists, as tables: ports, rules, volumes, LANs and CDs.
 
-import { request } from "../api.js";
-import { rowsField } from "../rows.js";
-import { vms } from "../state.js";
-import { hostChoices } from "../widgets.js";
-import { parsePort } from "./ports.js";
+import { request } from "../../api.js";
+import { rowsField } from "../../rows.js";
+import { vms } from "../../state.js";
+import { hostChoices } from "../../widgets.js";
+import { parsePort } from "../ports.js";
 import { itemsOf } from "./properties.js";
 
 /** @typedef {{ targets: string[], volumes: string[], lans: string[], cds: string[] }} Offers */
@@ -27,7 +27,7 @@ export async function loadOffers(vm) {
   return { targets, volumes, lans, cds };
 }
 
-/** @typedef {{ columns: import("../rows.js").RowColumn[], adds: string, lacks?: string, cells?: (item: string) => string[], item?: (cells: string[]) => string }} List */
+/** @typedef {{ columns: import("../../rows.js").RowColumn[], adds: string, lacks?: string, cells?: (item: string) => string[], item?: (cells: string[]) => string }} List */
 
 /** @type {Record<NonNullable<import("./properties.js").Property["rows"]>, (offers: Offers) => List>} */
 const LISTS = {
