@@ -338,8 +338,13 @@ fn add_commands(env: &TestEnv, name: &str, found: &mut BTreeMap<String, Promises
     }
 }
 
-/// Placeholders of arguments that the help now calls by another word.
-const RENAMED_PLACEHOLDERS: [(&str, &str); 2] = [("<NODE>", "<HOST>"), ("[NODE]", "[HOST]")];
+/// Arguments that the help now calls by another word. The earlier flag is tried separately.
+const RENAMED_PLACEHOLDERS: [(&str, &str); 4] = [
+    ("<NODE>", "<HOST>"),
+    ("[NODE]", "[HOST]"),
+    ("<NODE|ZONE>", "<HOST|ZONE>"),
+    ("--as <", "--name <"),
+];
 
 /// Returns true if a command takes what a release has promised, although its help does not show that in these words.
 fn still_takes(env: &TestEnv, command: &str, promise: &str, shown: &Promises) -> bool {

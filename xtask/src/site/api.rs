@@ -123,6 +123,10 @@ fn fields(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
 fn description(item: &Value) -> String {
     // The texts are comments of Rust, whose links have no targets here.
     let text = one_line(&item["description"]);
+    let mut parts = text.split("(crate::");
+    let first = parts.next().unwrap_or_default();
+    let rest = parts.map(|part| part.split_once(')').map_or(part, |(_, after)| after));
+    let text = first.to_owned() + &String::from_iter(rest);
     text.replace("[`", "`").replace("`]", "`")
 }
 

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Files and folders of the repository that the site has.
-const COPIED: [&str; 7] = [
+const COPIED: [&str; 9] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -23,6 +23,8 @@ const COPIED: [&str; 7] = [
     "LICENSE-MIT",
     "LICENSE-APACHE",
     "docs",
+    "crates/blixard-node/examples",
+    "crates/blixard-transport/examples",
 ];
 
 /// Settings of mdBook. The search leaves out what users do not look for.
@@ -73,8 +75,15 @@ pub fn run(program: Option<PathBuf>) -> Result<()> {
 /// Writes the pages, their summary and the settings into `source`.
 fn write_source(source: &Path, program: &Path) -> Result<()> {
     let mut copy = Command::new("cp");
-    copy.current_dir(workspace_root()).arg("-r").args(COPIED);
+    copy.current_dir(workspace_root());
+    copy.args(["-r", "--parents"]).args(COPIED);
     process::output(copy.arg(source))?;
+    // The site has the summary at its side, and not as a page.
+    let readme = fs::read_to_string(source.join("README.md"))?;
+    fs::write(
+        source.join("README.md"),
+        readme.replace("docs/SUMMARY.md", "docs/tutorial.md"),
+    )?;
     // mdBook renames this page, and not the links to it.
     let decisions = source.join("docs/decisions");
     fs::copy(decisions.join("README.md"), decisions.join("index.md"))?;

@@ -441,7 +441,7 @@ fn limit_and_pause_a_transfer(env: &TestEnv, browser: &Browser, first: &Node) {
     go(browser, "tasks");
     browser.sees("tbody", "Transfer of debian");
     browser.press("[aria-label^='Pause Transfer of debian to']");
-    browser.sees("tbody", "paused");
+    browser.sees("tbody", "Paused");
     env.run(&[
         "transfer",
         "limit",
