@@ -260,7 +260,7 @@ fn pages_follow_what_others_do_until_the_majority_is_lost() {
     browser.press(".leave");
     browser.until("the end of the session", || {
         match browser.evaluate("document.body.innerText") {
-            Ok(text) if text.as_str().unwrap().contains("blixard ui --node 1") => Ok(()),
+            Ok(text) if text.as_str().unwrap().contains("blixard ui --host 1") => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
@@ -290,5 +290,5 @@ fn a_login_that_has_ended_says_so() {
 
     run(&env, &node, &format!("cluster revoke {key}"));
     browser.sees("h1", "Your login has ended");
-    browser.sees("main", "blixard ui --node 1");
+    browser.sees("main", "blixard ui --host 1");
 }

@@ -161,7 +161,10 @@ fn own_arguments(words: &[String]) -> Option<Vec<String>> {
         word.split_once('=')
             .is_some_and(|(name, _)| name.starts_with("BLIXARD_"))
     };
-    let mut words = words.iter().skip_while(|word| is_assignment(word));
+    // A block with output has a prompt before each command.
+    let mut words = words
+        .iter()
+        .skip_while(|word| *word == "$" || is_assignment(word));
     (words.next()? == "blixard").then(|| words.cloned().collect())
 }
 
@@ -298,7 +301,7 @@ fn command_lines_in_documents_are_valid() {
 #[test]
 fn invalid_command_lines_are_found() {
     let text = "Run `blixard vm list`.\n```\nblixard image list -o json   # all\nBLIXARD_ID=1 blixard node --join $(blixard \
-                cluster token list --all)\necho x | blixard vm create web \\\n  --imagee tiny\nblixard vm create web\n\
+                cluster token list --all)\necho x | blixard vm create web \\\n  --imagee tiny\n$ blixard vm create web\n\
                 blixard cluster\n```\nNot `blixard vm fly`, `blixard/api/1`, `blixard vm list --fast`.\n";
     let all = command_lines(text);
     assert_eq!(all.len(), 9, "{all:?}");

@@ -36,7 +36,7 @@ fn add_route(page: &mut String, route: &Value) {
             one_line(&parameter["name"]),
             one_line(&parameter["in"]),
             type_of(&parameter["schema"]),
-            description(parameter)
+            description(parameter) + &description(&parameter["schema"])
         );
     }
     for (format, body) in fields(&route["requestBody"]["content"]) {

@@ -37,6 +37,7 @@ create-missing = false
 
 [output.html]
 no-section-label = true
+additional-css = ["wide.css"]
 fold = { enable = true }
 print = { enable = false }
 
@@ -44,6 +45,9 @@ print = { enable = false }
 "docs/decisions" = { enable = false }
 "CHANGELOG.md" = { enable = false }
 "#;
+
+/// Makes room for the 100 columns of the help, and for tables.
+const WIDE: &str = ":root { --content-max-width: 940px; }\n";
 
 /// Builds the site in `target/site`. `program` is the build of Blixard whose commands it describes.
 pub fn run(program: Option<PathBuf>) -> Result<()> {
@@ -111,6 +115,7 @@ fn write_source(source: &Path, program: &Path) -> Result<()> {
     summary += &subchapters(source, "commands")?;
     summary += "- [Routes of the API](routes.md)\n- [Types of the API](types.md)\n";
     fs::write(source.join("SUMMARY.md"), summary)?;
+    fs::write(source.join("wide.css"), WIDE)?;
     Ok(fs::write(source.join("book.toml"), SETTINGS)?)
 }
 
