@@ -84,7 +84,7 @@ fn a_running_guest_is_reached_and_changed_through_another_node() {
         "vm set web --publish 127.0.0.1:{published}:80 --disk 32M --memory 320M"
     ))
     .ends_with(0);
-    let expected = "vm web: changed now: ports, disk size\nvm web: changes at its next start (`blixard vm restart web`): memory\n\
+    let expected = "VM web: changed now: ports, disk size\nVM web: changes at its next start (`blixard vm restart web`): memory\n\
          not changed in the running guest: the guest was started without room for this size\n";
     assert_eq!((set.stdout.as_str(), page(published)), (expected, hello));
     let sectors =

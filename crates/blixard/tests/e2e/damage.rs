@@ -169,7 +169,7 @@ fn damaged_files_are_reported_with_a_remedy() {
             .map(move |damage| (path.clone(), *damage, advice))
     };
     for file in files(&node.data_dir(), "raft") {
-        cases.extend(of(file, "cluster remove"));
+        cases.extend(of(file, "host remove"));
     }
     cases.extend(of(node.data_dir().join("node.key"), "restore the key"));
     // A missing `node.json` is restored by the node. Another test covers that.

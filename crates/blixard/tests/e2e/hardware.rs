@@ -300,7 +300,7 @@ fn imported_vms_boot_from_each_bus_and_from_their_cds() {
     }
     assert_eq!(
         cluster.line("vm cd eject old-shop").ends_with(0).stdout,
-        "vm old-shop: CD drive 1 is empty\n"
+        "VM old-shop: CD drive 1 is empty\n"
     );
     cluster.line("vm restart old-shop --force").ends_with(0);
     assert_eq!(last_boot("old-shop", 5), "HD!");

@@ -146,7 +146,7 @@ fn vms_of_dead_nodes_are_unknown_with_and_without_a_majority() {
     );
     let status = cluster.run(2, &["cluster", "status"]).ends_with(0).stdout;
     assert!(
-        status.contains("4 vms (2 unknown)") && status.contains("2 unreachable (node 1, 3)"),
+        status.contains("4 VMs (2 unknown)") && status.contains("2 unreachable (node 1, node 3)"),
         "{status}"
     );
     assert!(

@@ -170,7 +170,7 @@ fn followed_log_resumes_through_another_node_without_loss_or_repetition() {
 
     cluster.run(1, &["vm", "delete", "web"]).ends_with(0);
     followed.ends_with(NOT_FOUND);
-    followed.wait_for_error("the log of vm web ends here: there is no vm named web");
+    followed.wait_for_error("the log of VM web ends here: there is no vm named web");
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn followed_logs_and_consoles_wait_for_an_unreachable_node() {
     let followed = FollowedLog::start(&cluster, 1, &["--tail", "1"]);
     let mut console = Session::start(&cluster.env, &["vm", "console", "web", "--addr", &registry]);
     followed
-        .wait_for_error("waiting for the log of vm web: node 2, which has vm web, is unreachable");
+        .wait_for_error("waiting for the log of VM web: node 2, which has vm web, is unreachable");
     console.sees("waiting for the console of VM web");
     cluster.spawn(2);
     followed.wait_for("ready");

@@ -150,6 +150,9 @@ impl Bench {
         let page = fs::read_to_string(page).unwrap();
         let (_, section) = page.split_once(&format!("## {heading}\n")).unwrap();
         let commands = section.split("```").nth(1).unwrap().trim();
+        if commands.contains(" rack ") {
+            self.ok("host label 1 name=rack");
+        }
         for line in commands.lines() {
             let line = line.strip_prefix("blixard ").unwrap();
             let asks = line.starts_with("vm failover") || line.starts_with("trash restore");
