@@ -27,7 +27,7 @@ pub struct LabelChange {
     #[schemars(schema_with = "limits::labels_schema")]
     pub set: BTreeMap<String, String>,
     /// Keys of assigned labels to remove. A label of the configuration with that key then counts again.
-    #[schemars(length(max = LABELS_MAX))]
+    #[schemars(with = "Vec<String>", length(max = LABELS_MAX))]
     pub unset: BTreeSet<String>,
 }
 

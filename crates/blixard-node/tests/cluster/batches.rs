@@ -102,6 +102,15 @@ async fn a_failed_step_affects_the_later_ones_only_if_the_batch_says_so() {
     assert_eq!(names(&client).await, ["a", "c", "d", "e"]);
     let desired = client.vm(&name("c")).await.unwrap().desired;
     assert_eq!((desired.power, desired.stop_timeout_ms), (Power::Off, 7));
+
+    // A value outside of the API's document refuses the whole request.
+    let request = StopVm {
+        timeout_ms: Some(86_400_001),
+    };
+    let steps = vec![delete("a"), VmStep::stop(name("d"), &request)];
+    let first = faults(&client, steps, false).await[0];
+    assert_eq!(first, Some(FaultKind::BadRequest));
+    assert_eq!(names(&client).await, ["a", "c", "d", "e"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

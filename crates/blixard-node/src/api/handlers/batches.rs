@@ -127,6 +127,18 @@ fn check_steps(steps: &[VmStep]) -> Result<(), Fault> {
         );
         return Err(Fault::invalid_field("steps", text));
     }
+    for (index, step) in steps.iter().enumerate() {
+        if let VmStep::Stop { timeout_ms, .. } = step
+            && *timeout_ms > Some(limits::STOP_TIMEOUT_MS_MAX)
+        {
+            let field = format!("steps[{index}].stop.timeout_ms");
+            let text = format!(
+                "`{field}` is above the limit of {}",
+                limits::STOP_TIMEOUT_MS_MAX
+            );
+            return Err(Fault::invalid_field(&field, text));
+        }
+    }
     // A step is checked before the earlier ones have changed its VM.
     let mut names = BTreeSet::new();
     match steps.iter().map(VmStep::name).find(|it| !names.insert(*it)) {
