@@ -98,13 +98,13 @@ moves_there_and_back
 step "memory grows at once, and with KVM the processors too"
 memory_kib() { blixard vm exec --timeout 10m "$1" -- awk '/MemTotal/ { print $2 }' /proc/meminfo; }
 before_kib=$(memory_kib debian)
-same "$(blixard vm set debian --memory 1280M)" "vm debian: changed now: memory"
+same "$(blixard vm set debian --memory 1280M)" "VM debian: changed now: memory"
 same "$(($(memory_kib debian) - before_kib))" 262144
 has_its_size() { ! blixard vm status debian | grep '^until restart'; }
 eventually has_its_size
 has_kvm() { blixard vm status debian -o json | grep -q '"accelerator": *"kvm"'; }
 if has_kvm; then
-    same "$(blixard vm set debian --vcpus 2) $(blixard vm exec debian -- nproc)" "vm debian: changed now: processors 2"
+    same "$(blixard vm set debian --vcpus 2) $(blixard vm exec debian -- nproc)" "VM debian: changed now: processors 2"
 else
     blixard vm set debian --vcpus 2 | grep 'started without room'
 fi
