@@ -51,6 +51,7 @@ fn commands_accept_and_print_the_names_of_hosts() {
     assert_has(&unknown.stderr, &["attik", "attic"]);
     let taken = cluster.run("host label cloud name=rack").ends_with(6);
     assert_has(&taken.stderr, &["rack"]);
+    cluster.run("host label cloud name=Rack").ends_with(6);
     files_have_names(&cluster, port);
 }
 

@@ -31,11 +31,16 @@ pub(crate) async fn change(
     Ok(Json(()))
 }
 
-/// Refuses the name of another node, because both would then appear only by their numbers.
+/// Refuses the name of another node, in any letter case, because both would then appear only by their numbers.
 fn refuse_taken_name(server: &Server, node: NodeId, name: &str) -> Result<(), Fault> {
+    let wanted = name.to_lowercase();
     let owner = server.inner.raft.read(|state| {
         let mut others = state.nodes.keys().copied().filter(|id| *id != node);
-        others.find(|id| state.node_name(*id) == Some(name))
+        others.find(|id| {
+            state
+                .node_name(*id)
+                .is_some_and(|it| it.to_lowercase() == wanted)
+        })
     });
     match owner {
         Some(_) => Err(Fault::new(
