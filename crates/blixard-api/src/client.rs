@@ -12,6 +12,7 @@ mod documents;
 mod guests;
 mod local;
 mod logins;
+mod members;
 mod monitoring;
 mod moves;
 mod networks;

@@ -77,8 +77,7 @@ impl Client {
     ///
     /// # Errors
     /// When no node responds.
-    #[doc(hidden)]
-    pub async fn update_members(&self) -> Result<(), ClientError> {
+    pub(super) async fn update_members(&self) -> Result<(), ClientError> {
         let later = self.learn_members().await?.split_off(self.peers.len());
         *self.later_members() = later.iter().map(|peer| peer.endpoint).collect();
         Ok(())

@@ -6,12 +6,11 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context;
+use blixard_api::Client;
 use blixard_api::user::UserState;
-use blixard_api::{Client, EventFilter};
 use blixard_core::NodeId;
 use blixard_ui::{Dashboard, Logins};
 use clap::Args;
-use futures::TryStreamExt;
 use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
 use tokio::process::Command;
@@ -23,10 +22,6 @@ use crate::support::connect::NodeAddress;
 use crate::support::hosts;
 use crate::support::interrupt::until_interrupted;
 use crate::support::output;
-
-/// Wait before the events are followed again.
-const FOLLOW_RETRY: Duration = Duration::from_secs(2);
-const NODE_JOINED: &str = "node joined";
 
 /// Flags of `blixard ui`.
 #[derive(Debug, Args)]
@@ -71,7 +66,7 @@ async fn print_link(client: &Client, node: NodeId) -> anyhow::Result<()> {
 async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<()> {
     // The dashboard continues with another node when this one stops.
     let client = client.with_members().await?;
-    let _follower = AbortOnDropHandle::new(tokio::spawn(follow_members(client.clone())));
+    let _follower = AbortOnDropHandle::new(tokio::spawn(client.clone().follow_members()));
     let listener = TcpListener::bind(ui.listen).await.map_err(|error| {
         Failure::new(Exit::Failure, format!("listen on {}: {error}", ui.listen))
             .next_step("choose another port with --listen")
@@ -112,31 +107,6 @@ async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<(
             }
         }
     }
-}
-
-/// Lets the client learn of each host as soon as it joins: the hosts that it knows may be lost a moment later.
-async fn follow_members(client: Client) {
-    loop {
-        // The client keeps the members that it knows while no node answers.
-        let _ = learn_of_joins(&client).await;
-        tokio::time::sleep(FOLLOW_RETRY).await;
-    }
-}
-
-async fn learn_of_joins(client: &Client) -> anyhow::Result<()> {
-    let filter = EventFilter::default();
-    let newest = client.events(&filter, 1).await?.pop();
-    let events = client
-        .watch_events(&filter, newest.map_or(0, |it| it.number))
-        .await?;
-    client.update_members().await?;
-    let mut events = std::pin::pin!(events);
-    while let Some(event) = events.try_next().await? {
-        if event.kind == NODE_JOINED {
-            client.update_members().await?;
-        }
-    }
-    Ok(())
 }
 
 /// Opens the link through a private file that redirects to it, because all users can read the arguments of a process.
