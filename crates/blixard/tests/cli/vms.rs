@@ -61,6 +61,14 @@ fn a_vm_is_created_restarted_and_deleted() {
         (&"running".into(), &2.into())
     );
     env.run(&["vm", "restart", "web", "--force"]).ends_with(0);
+    let series = env
+        .run(&["vm", "restart", "missing", "web", "--force"])
+        .ends_with(5);
+    assert!(
+        series.stderr.contains("not restarted: web"),
+        "{}",
+        series.stderr
+    );
 
     let logs = env.run(&["vm", "logs", "web"]).ends_with(0).stdout;
     assert_eq!(logs.matches("ready").count(), 3, "one for each run: {logs}");

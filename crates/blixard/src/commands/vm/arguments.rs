@@ -235,7 +235,7 @@ Make sure first that the lost host is off. Without a terminal, the command needs
         #[command(flatten)]
         output: Output,
     },
-    /// Shut VMs down, and start them again. They restart one after the other.
+    /// Shut VMs down, and start them again. They restart one after the other, until one fails.
     #[command(after_help = "Examples:
   blixard vm restart web
   blixard vm restart web --force")]

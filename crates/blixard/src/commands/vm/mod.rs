@@ -204,12 +204,21 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             node.ask(async |client| {
                 let names = vms.names(client).await?;
                 ask_about_memory(client, &names, confirmation).await?;
-                // One after the other, so that a service on several VMs stays up.
-                let restart = async |name| {
-                    let view = client.restart_vm(&name, &stopping.request()).await?;
-                    outcome(client, view, stopping.limit(), output).await
-                };
-                listing::for_each(names, restart).await
+                // One after the other, so that a service on several VMs stays up. For that, a failure ends the series.
+                for (position, name) in names.iter().enumerate() {
+                    let restart = async {
+                        let view = client.restart_vm(name, &stopping.request()).await?;
+                        outcome(client, view, stopping.limit(), output).await
+                    };
+                    let rest = &names[position + 1..];
+                    if let Err(error) = restart.await {
+                        if !rest.is_empty() {
+                            output::note(&format!("not restarted: {}", output::list(rest)));
+                        }
+                        return Err(error);
+                    }
+                }
+                Ok(())
             })
             .await
         }
