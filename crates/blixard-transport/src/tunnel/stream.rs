@@ -32,8 +32,8 @@ pub enum Cut {
     /// The guest closed the connection later, without a regular end.
     #[error("the guest reset the connection")]
     Reset = 3,
-    /// The VM no longer runs.
-    #[error("the VM has stopped")]
+    /// The VM no longer runs on the node.
+    #[error("the VM has stopped, or has moved")]
     VmStopped = 4,
     /// The node that forwards the tunnel lost its connection to the VM's node.
     #[error("the connection to the VM's node was lost")]
