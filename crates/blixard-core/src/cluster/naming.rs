@@ -1,6 +1,6 @@
 //! The names and reported labels of nodes, as the state knows them.
 
-use crate::{Node, NodeId, State};
+use crate::{LabelChange, Node, NodeId, State};
 
 /// Label that replaces the name which a node's host reports.
 const NAME_LABEL: &str = "name";
@@ -21,5 +21,13 @@ impl State {
     pub fn node_name(&self, id: NodeId) -> Option<&str> {
         let label = self.nodes.get(&id)?.labels.get(NAME_LABEL);
         label.or(self.host_names.get(&id)).map(String::as_str)
+    }
+}
+
+impl LabelChange {
+    /// Returns the name that the change gives a node.
+    #[doc(hidden)]
+    pub fn new_name(&self) -> Option<&str> {
+        self.set.get(NAME_LABEL).map(String::as_str)
     }
 }

@@ -22,7 +22,7 @@ pub(crate) async fn change(
     Path(node): Path<NodeId>,
     Body(context, change): Body<LabelChange>,
 ) -> Result<Json<()>, Fault> {
-    if let Some(name) = change.set.get("name") {
+    if let Some(name) = change.new_name() {
         refuse_taken_name(&server, node, name)?;
     }
     server
