@@ -101,6 +101,7 @@ pub use network::lan::{BRIDGE_PATTERN, LanDefinition, Lans};
 pub use operation::record::{
     BackupRestore, Detach, ImageDownload, Operation, OperationChange, OperationEnd,
     OperationFailure, OperationTask, OperationVm, Operations, Rebalance, Restore, RestoreStep,
+    Takeover,
 };
 #[doc(hidden)]
 pub use reconcile::reconcile_vms;

@@ -339,6 +339,21 @@ impl State {
                     request.backup, request.target
                 )
             }
+            OperationChange::TakeOver(takeover) => {
+                let job = self.job_object(
+                    takeover.original,
+                    &JobTask::Restore(takeover.source.clone()),
+                );
+                let original = self
+                    .vms
+                    .get(&takeover.original)
+                    .map(|it| it.name.to_string());
+                let original = original.unwrap_or(takeover.original.to_string());
+                format!(
+                    "{job} vm={} takes_over={original}",
+                    takeover.vm.definition.name
+                )
+            }
             OperationChange::Rebalance(rebalance) => format!("rebalance moves={}", rebalance.total),
             OperationChange::Detach(disk, is_forced) => {
                 let volume = self.storage.volumes.get(disk);

@@ -13,8 +13,9 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Actor, DiskId, ErrorCode, ImageName, JobTask, Migration, NodeId, OperationId, Placement,
-    PointId, RestoreSource, SnapshotName, TargetName, UnixMs, VmId, VmName, VolumeName,
+    Actor, DefineVm, DiskId, ErrorCode, ImageName, JobTask, Migration, NodeId, OperationId,
+    Placement, PointId, PointVolume, RestoreSource, SnapshotName, TargetName, UnixMs, VmId, VmName,
+    VolumeName,
 };
 
 /// Operations that run, and the last ones that have ended.
@@ -124,7 +125,7 @@ pub struct Restore {
     pub snapshot: Option<SnapshotName>,
     /// The present step.
     pub step: RestoreStep,
-    /// True if the restore has shut the guest down, and has to start it again.
+    /// True if the restore has to start the VM: it has shut the guest down, or the VM takes over from another.
     pub restarts: bool,
     /// Time after which the next step does not begin. The guest may have written data that its user wants by then.
     pub deadline: UnixMs,
@@ -157,6 +158,23 @@ pub struct BackupRestore {
     /// True to shut a running guest down first, and to start it again afterwards.
     #[serde(default)]
     pub restart: bool,
+    /// True to start the new VM, and to stop the VM of the backup, which keeps its disks. Needs a name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub take_over: bool,
+}
+
+/// Restore of a backup as a new VM that runs in place of the original.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Takeover {
+    /// The VM of the backup, which the cluster may no longer have.
+    pub original: VmId,
+    /// The new VM.
+    pub vm: DefineVm,
+    /// The backup.
+    pub source: RestoreSource,
+    /// Volumes of the backup. The VM gets a new one for each.
+    pub volumes: Vec<PointVolume>,
 }
 
 /// State of a rebalancing.
@@ -234,6 +252,8 @@ pub enum OperationChange {
     End(Option<OperationFailure>),
     /// Begins the download of an image.
     Download(ImageDownload),
+    /// Stops a VM, and begins to restore its backup as a new VM, which starts afterwards.
+    TakeOver(Box<Takeover>),
 }
 
 impl OperationChange {
@@ -245,6 +265,7 @@ impl OperationChange {
             | Self::Rebalance(_)
             | Self::Detach(..)
             | Self::Download(_)
+            | Self::TakeOver(_)
             | Self::Cancel => true,
             Self::Assign(_) | Self::Move(..) | Self::Expire | Self::End(_) => false,
         }
@@ -345,12 +366,30 @@ impl BackupRestore {
             backup,
             name: None,
             restart: false,
+            take_over: false,
         }
     }
 
     /// Returns the backup as the source of a job.
     pub fn source(&self) -> RestoreSource {
         RestoreSource::Backup(self.target.clone(), self.backup)
+    }
+}
+
+impl Takeover {
+    /// Creates the request.
+    pub fn new(
+        original: VmId,
+        vm: DefineVm,
+        source: RestoreSource,
+        volumes: Vec<PointVolume>,
+    ) -> Self {
+        Self {
+            original,
+            vm,
+            source,
+            volumes,
+        }
     }
 }
 

@@ -1,10 +1,10 @@
 //! Records of operations, the steps of restores, rebalancings, drains and detachments, and the history of each VM.
 
 use blixard_core::{
-    Actor, BackupRestore, Change, ClientRole, Command, ErrorCode, FeatureLevel, ImageDownload, Job,
-    JobResult, JobTask, MoveChange, MoveStep, NodeId, Observed, Operation, OperationChange,
-    OperationFailure, OperationId, OperationTask, Outcome, Phase, Power, RestoreSource,
-    RestoreStep, State, UnixMs, VmId,
+    Actor, BackupRestore, Change, ClientRole, Command, DefineVm, ErrorCode, FeatureLevel,
+    ImageDownload, Job, JobResult, JobTask, MoveChange, MoveStep, NodeId, Observed, Operation,
+    OperationChange, OperationFailure, OperationId, OperationTask, Outcome, Phase, Power,
+    RestoreSource, RestoreStep, State, Takeover, UnixMs, VmDefinition, VmId,
 };
 use proptest::prelude::*;
 
@@ -16,11 +16,21 @@ use crate::storage::{World, disk};
 const OPERATION: OperationId = OperationId([9; 8]);
 /// Time of the requests of [`World::ask`].
 const ASKED_MS: u64 = 5_000;
+/// Number of the VM that takes over.
+const COPY: u8 = 99;
 const HOUR_MS: u64 = 3_600_000;
 
 pub(crate) fn restore(vm: VmId, restart: bool) -> Change {
     let source = RestoreSource::Backup(nas(), id(1));
     Change::Operation(OPERATION, OperationChange::Restore(vm, source, restart))
+}
+
+/// Returns the restore of a backup as the VM `copy`, in place of another.
+fn take_over(original: VmId) -> OperationChange {
+    let definition = VmDefinition::new("copy".parse().unwrap(), "image-0".parse().unwrap());
+    let vm = DefineVm::create(vm_id(COPY), definition);
+    let source = RestoreSource::Backup(nas(), id(1));
+    OperationChange::TakeOver(Box::new(Takeover::new(original, vm, source, Vec::new())))
 }
 
 fn download(node: NodeId, has_secret: bool) -> ImageDownload {
@@ -44,7 +54,7 @@ pub(crate) fn any_change(
     vm: impl Strategy<Value = VmId>,
     node: impl Strategy<Value = NodeId>,
 ) -> impl Strategy<Value = Change> {
-    (0_u8..13, vm, node, any::<u8>()).prop_map(|(kind, vm, node, byte)| {
+    (0_u8..14, vm, node, any::<u8>()).prop_map(|(kind, vm, node, byte)| {
         let failure = OperationFailure::new(ErrorCode::Failed, "full");
         let change = match kind {
             0..4 => OperationChange::Restore(vm, RestoreSource::Backup(nas(), id(1)), kind > 0),
@@ -55,6 +65,7 @@ pub(crate) fn any_change(
             8 => OperationChange::Expire,
             9 => OperationChange::End(Some(failure)),
             10 => OperationChange::Download(download(node, byte % 2 == 0)),
+            11 => take_over(vm),
             _ => OperationChange::Cancel,
         };
         Change::Operation(OperationId([byte; 8]), change)
@@ -260,6 +271,62 @@ fn an_import_moves_to_another_node_and_a_cancelled_one_replaces_nothing() {
     world.ask(cancel).unwrap();
     assert!(world.ask(restore(vm_id(1), true)).is_err());
     assert_eq!(world.power_and_run(), (Power::On, 1));
+}
+
+/// Returns a cluster in which the restore of a VM that takes over from the first has ended with this result.
+fn taken_over(result: JobResult) -> World {
+    let mut world = World::with_operations("1: 1024\n2:");
+    world
+        .ask(Change::Operation(OPERATION, take_over(vm_id(1))))
+        .unwrap();
+    assert_eq!(world.power_and_run(), (Power::Off, 1));
+    assert_eq!(world.state.vms[&vm_id(COPY)].desired.power, Power::Off);
+
+    let place = Change::PlaceVm {
+        id: vm_id(COPY),
+        node: NodeId(1),
+        epoch: 1,
+    };
+    world.at(6_000, 1, place).unwrap();
+    world.job_ends(vm_id(COPY), OPERATION, result);
+    assert_eq!(world.power_and_run(), (Power::Off, 1));
+    world
+}
+
+#[test]
+fn a_vm_that_takes_over_stops_the_original_and_starts_only_with_its_disks() {
+    let world = taken_over(JobResult::Restored(None));
+    assert_eq!(world.failure(), None);
+    assert_eq!(world.state.vms[&vm_id(COPY)].desired.power, Power::On);
+
+    let world = taken_over(JobResult::Failed("damaged".into()));
+    assert_eq!(world.failure(), Some(ErrorCode::Failed));
+    let copy = world.state.vms.get(&vm_id(COPY));
+    assert!(copy.is_none_or(|vm| vm.desired.power == Power::Off));
+}
+
+#[test]
+fn a_refused_takeover_leaves_the_original_running() {
+    let mut world = World::with_operations("1: 1024\n2:");
+    world.ask(Change::RemoveTarget(nas())).unwrap();
+    assert!(
+        world
+            .ask(Change::Operation(OPERATION, take_over(vm_id(1))))
+            .is_err()
+    );
+    assert_eq!(world.power_and_run(), (Power::On, 1));
+}
+
+#[test]
+fn an_earlier_restore_does_not_start_the_original_of_a_takeover() {
+    let mut world = restoring();
+    let other = OperationId([8; 8]);
+    world
+        .ask(Change::Operation(other, take_over(vm_id(1))))
+        .unwrap();
+    world.guest_stops(6_000);
+    world.job_ends(vm_id(1), OPERATION, JobResult::Restored(None));
+    assert_eq!(world.power_and_run(), (Power::Off, 1));
 }
 
 /// Returns a cluster in which node 2 has begun a download, and is lost.

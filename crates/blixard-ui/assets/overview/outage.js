@@ -88,16 +88,13 @@ function comeback(vm) {
     };
   }
   const copy = restoredName(vm);
-  const restore = { target: last.target, backup: last.point.id, name: copy };
-  const line = command("backup", "restore", restore.backup, "--target", restore.target, "--name", copy);
+  const restore = { target: last.target, backup: last.point.id, name: copy, take_over: true };
   const loss = `Writes after ${time(last.point.created_at)} (${ago(last.point.created_at)}) are missing in it.`;
+  const change = `Its backup becomes the new VM ${copy}, with a new address and no published ports.`;
   return {
-    command: `${line} && ${command("vm", "start", copy)}`,
-    check: async () => h("p.banner.warn", `Its backup becomes the new VM ${copy}, with a new address. ${loss}`),
-    async run(say) {
-      await runOperation({ restore_backup: restore }, say);
-      await request("POST /v1/vms/{name}/start", { name: copy });
-    },
+    command: command("backup", "restore", restore.backup, "--target", restore.target, "--name", copy, "--take-over"),
+    check: async () => h("p.banner.warn", `${change} ${loss} ${name} stays off when its host returns.`),
+    run: (say) => runOperation({ restore_backup: restore }, say),
   };
 }
 
@@ -158,8 +155,9 @@ function cameBack({ vm: name, node, failover }, lostAt) {
 /** @param {Outage} outage */
 function story(outage) {
   const { node, lost, ended, failovers } = outage;
-  const own = isAway(outage) ? vmsOn(node).filter((vm) => vm.desired.power === "on" && phase(vm) !== "deleting") : [];
-  const down = own.filter((vm) => !restoredCopy(vm));
+  const own = isAway(outage) ? vmsOn(node).filter((vm) => phase(vm) !== "deleting") : [];
+  // The restored copy of a VM has stopped it.
+  const down = own.filter((vm) => vm.desired.power === "on" && !restoredCopy(vm));
   const restored = own.flatMap((vm) => {
     const copy = restoredCopy(vm);
     return copy ? h("li", vm.name, " as ", vmLink(copy.name), " ", badge(vmState(copy)), hint("From its backup.")) : [];

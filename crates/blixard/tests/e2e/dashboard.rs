@@ -5,8 +5,8 @@ use std::net::TcpListener;
 
 use crate::cluster::{Cluster, Plan};
 use crate::guests::{guest_file, kill_guests};
-use crate::program::as_text;
 use crate::program::dashboard::{Browser, Dashboard, ENTER};
+use crate::program::{as_text, eventually};
 
 /// The keys F11, and Shift-Tab, in WebDriver.
 const F11_AND_BACK_TAB: &str = "\u{e03b}\u{e008}\u{e004}\u{e000}";
@@ -181,6 +181,7 @@ fn a_vm_of_a_lost_host_comes_back_from_its_backup() {
     for line in [
         "vm create wiki --image disk --memory 64M --host 2 --net user",
         &format!("backup target add nas {}", as_text(&folder)),
+        "vm set wiki --backup nas --every 24h",
         "backup create wiki --target nas",
     ] {
         cluster.line(line).ends_with(0);
@@ -200,4 +201,17 @@ fn a_vm_of_a_lost_host_comes_back_from_its_backup() {
     browser.cancel();
     browser.sees(".outage", "wiki as wiki-restored running");
     assert_eq!(browser.errors(), [""; 0]);
+
+    // The original does not run beside its copy when its host returns.
+    cluster.spawn(2);
+    eventually("the original is stopped", || {
+        let original = cluster.line("vm show wiki -o json").ends_with(0).json();
+        (original["phase"] == "stopped").then_some(())
+    });
+    let copy = cluster
+        .line("vm show wiki-restored -o json")
+        .ends_with(0)
+        .json();
+    assert_eq!(copy["phase"], "running");
+    assert!(copy["options"]["next_backup_at"].is_u64(), "{copy}");
 }

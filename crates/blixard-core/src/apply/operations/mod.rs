@@ -41,6 +41,7 @@ impl State {
                 self.begin_restore(id, *vm, source, *restart, at)?;
             }
             OperationChange::Import(node, request) => self.check_import(id, *node, request)?,
+            OperationChange::TakeOver(takeover) => self.begin_takeover(id, takeover, at)?,
             OperationChange::Rebalance(rebalance) => self.check_rebalance(id, rebalance)?,
             OperationChange::Detach(volume, _) => self.begin_detach(id, *volume, at)?,
             OperationChange::Download(download) => self.check_download(id, download)?,
@@ -64,6 +65,7 @@ impl State {
     ) -> Vec<EventKind> {
         match change {
             OperationChange::Restore(vm, _, true) => self.order_events(*vm, VmOrder::Stop),
+            OperationChange::TakeOver(takeover) => self.takeover_events(takeover),
             OperationChange::Detach(volume, _) => self.detach_events(*volume),
             OperationChange::Move(vm, migration) => {
                 Vec::from_iter(self.move_event(&MoveChange::Begin(*vm, *migration)))

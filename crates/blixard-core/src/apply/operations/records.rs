@@ -9,9 +9,9 @@ use crate::limits::{
     ENDED_OPERATIONS_MAX, ENDED_OPERATIONS_PER_VM_MAX, ENDED_OTHER_OPERATIONS_MAX,
 };
 use crate::{
-    Actor, Change, Command, ErrorCode, EventKind, FeatureLevel, JobTask, MoveChange, MoveStep,
-    NodeId, Operation, OperationChange, OperationEnd, OperationFailure, OperationId, OperationTask,
-    OperationVm, RestoreSource, RestoreStep, SnapshotName, State, UnixMs, VmId,
+    Actor, Change, Command, DefineVm, ErrorCode, EventKind, FeatureLevel, JobTask, MoveChange,
+    MoveStep, NodeId, Operation, OperationChange, OperationEnd, OperationFailure, OperationId,
+    OperationTask, OperationVm, RestoreSource, RestoreStep, SnapshotName, State, UnixMs, VmId,
 };
 
 /// Condition of an operation, as the state shows it.
@@ -45,12 +45,7 @@ impl State {
                 vm, job, source, ..
             } => {
                 let task = self.job_task(vm.id, &JobTask::Restore(source.clone()));
-                let mut operation = self.new_operation(command, (*job).into(), None, task);
-                operation.vm = Some(OperationVm {
-                    id: vm.id,
-                    name: vm.definition.name.clone(),
-                });
-                operation
+                self.operation_of_new_vm(command, (*job).into(), vm, task)
             }
             Change::Move(MoveChange::Begin(vm, migration)) => {
                 let task = OperationTask::Migration(*migration);
@@ -86,6 +81,11 @@ impl State {
             OperationChange::Import(node, request) => {
                 let restore = super::restore::new_import(*node, request, command.at);
                 (None, OperationTask::Restore(restore))
+            }
+            OperationChange::TakeOver(takeover) => {
+                let restore = super::restore::new_takeover(takeover, command.at);
+                let task = OperationTask::Restore(restore);
+                return Some(self.operation_of_new_vm(command, id, &takeover.vm, task));
             }
             OperationChange::Rebalance(rebalance) => {
                 let mut rebalance = rebalance.clone();
@@ -159,6 +159,22 @@ impl State {
             task,
             end: None,
         }
+    }
+
+    /// Describes an operation whose VM the same command creates.
+    fn operation_of_new_vm(
+        &self,
+        command: &Command,
+        id: OperationId,
+        vm: &DefineVm,
+        task: OperationTask,
+    ) -> Operation {
+        let mut operation = self.new_operation(command, id, None, task);
+        operation.vm = Some(OperationVm {
+            id: vm.id,
+            name: vm.definition.name.clone(),
+        });
+        operation
     }
 
     /// Describes a new drain. Its released command has no id, so the id is derived.

@@ -1,12 +1,15 @@
 //! The steps of a restore. A guest that the restore has shut down runs again afterwards, unless the job has failed.
+//!
+//! A takeover restores a backup as a new VM, and starts that. It stops the original, whose host may be lost. So the two
+//! do not both run when that host returns.
 
 use super::records::{Progress, failed};
 use super::{expiry_of, outdated};
-use crate::limits::{Checked, IMPORTS_MAX, STOP_TIMEOUT_MS_DEFAULT, check_limit};
+use crate::limits::{self, Checked, IMPORTS_MAX, STOP_TIMEOUT_MS_DEFAULT, check_limit};
 use crate::{
     BackupRestore, Change, Command, ErrorCode, EventKind, Job, JobTask, NodeId, Operation,
-    OperationId, OperationTask, Power, Rejection, Restore, RestoreSource, RestoreStep, State,
-    UnixMs, Vm, VmId, VmOrder,
+    OperationChange, OperationId, OperationTask, Power, Rejection, Restore, RestoreSource,
+    RestoreStep, State, Takeover, UnixMs, Vm, VmId, VmOrder,
 };
 
 /// Time for the shutdown of a guest. Its node forces it off much sooner, so only a node that is away misses this.
@@ -21,6 +24,26 @@ pub(super) fn new_import(node: NodeId, request: &BackupRestore, at: UnixMs) -> R
         step: RestoreStep::Importing(node, request.clone()),
         restarts: false,
         deadline: at.plus_ms(IMPORTING_MS_MAX),
+    }
+}
+
+pub(super) fn new_takeover(takeover: &Takeover, at: UnixMs) -> Restore {
+    Restore {
+        source: takeover.source.clone(),
+        snapshot: None,
+        step: RestoreStep::Restoring,
+        restarts: true,
+        // Only the earlier steps have a deadline.
+        deadline: at,
+    }
+}
+
+/// Returns the VM that a user wants to stay off after a change.
+fn vm_stopped_by(change: &Change) -> Option<VmId> {
+    match change {
+        Change::StopVm { id, .. } => Some(*id),
+        Change::Operation(_, OperationChange::TakeOver(takeover)) => Some(takeover.original),
+        _ => None,
     }
 }
 
@@ -115,6 +138,49 @@ impl State {
         Ok(())
     }
 
+    pub(super) fn begin_takeover(
+        &mut self,
+        id: OperationId,
+        takeover: &Takeover,
+        at: UnixMs,
+    ) -> Checked {
+        if !matches!(takeover.source, RestoreSource::Backup(..)) {
+            return limits::invalid("only the restore of a backup can take over".to_owned());
+        }
+        let must_stop = self.takeover_stops(takeover.original);
+        self.define_vm_from(
+            &takeover.vm,
+            id.into(),
+            &takeover.source,
+            &takeover.volumes,
+            at,
+        )?;
+        if must_stop {
+            self.stop_vm(takeover.original, STOP_TIMEOUT_MS_DEFAULT)
+                .expect("the VM exists, and is not being deleted");
+        }
+        Ok(())
+    }
+
+    /// Returns true if a takeover has to stop this VM. A suspended guest does not run, and a stop would discard its memory.
+    fn takeover_stops(&self, original: VmId) -> bool {
+        let Some(vm) = self.vms.get(&original) else {
+            return false;
+        };
+        vm.desired.power == Power::On
+            && !vm.desired.deleting
+            && !self.moves.suspended.contains_key(&original)
+    }
+
+    pub(super) fn takeover_events(&self, takeover: &Takeover) -> Vec<EventKind> {
+        let vm = takeover.vm.definition.name.clone();
+        let mut events = vec![EventKind::VmCreated { vm }];
+        if self.takeover_stops(takeover.original) {
+            events.extend(self.order_events(takeover.original, VmOrder::Stop));
+        }
+        events
+    }
+
     fn restore_mut(&mut self, id: OperationId) -> Option<&mut Restore> {
         match &mut self.operations.running.get_mut(&id)?.task {
             OperationTask::Restore(restore) => Some(restore),
@@ -131,7 +197,7 @@ impl State {
             return Progress::Running;
         };
         // A user who stops the VM meanwhile wants it to stay off.
-        if matches!(command.change, Change::StopVm { id, .. } if Some(id) == operation.vm_id()) {
+        if vm_stopped_by(&command.change).is_some_and(|id| Some(id) == operation.vm_id()) {
             restore.restarts = false;
         }
         let (run, placement) = match restore.step {

@@ -456,7 +456,7 @@ impl World {
                         .disks
                         .get(&own)
                         .and_then(|file| file.snapshots.get(point).cloned()),
-                    RestoreSource::Backup(_, point) => self.backups.get(point).cloned(),
+                    RestoreSource::Backup(_, point) => self.contents_of_backup(*point, own),
                     RestoreSource::Vm(original) => host
                         .disks
                         .get(&DiskId::of_vm(*original))
@@ -470,6 +470,16 @@ impl World {
             }
             _ => failed(),
         }
+    }
+
+    /// Returns the contents that the restore of a backup writes. The backup of another VM gives only that VM's own disk.
+    fn contents_of_backup(&self, id: PointId, own: DiskId) -> Option<BTreeMap<DiskId, Content>> {
+        let contents = self.backups.get(&id)?;
+        if contents.contains_key(&own) {
+            return Some(contents.clone());
+        }
+        let original = DiskId::of_vm(crate::generator::vm_id(1));
+        Some([(own, *contents.get(&original)?)].into())
     }
 
     pub(super) fn save_snapshot(

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use blixard_core::{
     Change, DefineVm, DiskGroup, DiskId, DiskOwner, Failover, Job, JobTask, Migration, MoveChange,
     MoveStep, NodeId, OperationChange, Original, PointId, Promotion, ReplicaAnswer, RestartPolicy,
-    Restoration, RestoreSource, SecretHash, TokenId, TrashChange, UnixMs, VmDefinition, VmId,
-    VmSpec,
+    Restoration, RestoreSource, SecretHash, Takeover, TokenId, TrashChange, UnixMs, VmDefinition,
+    VmId, VmSpec,
 };
 
 use super::hosts::Host;
@@ -20,7 +20,7 @@ use crate::storage::{define, disk, name};
 const VMS: u8 = 2;
 const VOLUME: u8 = 1;
 /// Number of kinds of random steps. Frequent steps have several.
-const KINDS: u64 = 67;
+const KINDS: u64 = 68;
 
 /// A step. Numbers name a VM or a host.
 #[derive(Debug, Clone, Copy)]
@@ -41,6 +41,8 @@ pub(super) enum Step {
     RestoreBackup(u8),
     /// Restores the last snapshot, and restarts a guest that runs.
     RestoreWithRestart(u8),
+    /// Restores the last backup of the first VM as the second, which runs in its place.
+    TakeOver,
     /// Cancels the oldest operation.
     CancelOperation,
     CancelJobs(u8),
@@ -204,6 +206,7 @@ impl Step {
             57 => Self::OthersDie(host),
             58 => Self::RestoreWithRestart(vm),
             59 => Self::CancelOperation,
+            60 => Self::TakeOver,
             _ => Self::Returns(host),
         }
     }
@@ -253,6 +256,7 @@ impl World {
                 }
             }
             Step::RestoreWithRestart(vm) => self.restore_with_restart(vm_id(vm)),
+            Step::TakeOver => self.take_over(),
             Step::CancelOperation => {
                 let oldest = self.state.operations.running().min_by_key(|it| it.number);
                 if let Some(id) = oldest.map(|operation| operation.id) {
@@ -353,23 +357,45 @@ impl World {
         });
     }
 
-    fn clone_vm(&mut self) {
-        let Some(original) = self.state.vms.get(&vm_id(1)) else {
-            return;
-        };
+    /// Returns the command that defines the second VM like the first.
+    fn define_copy(&self) -> Option<DefineVm> {
+        let original = self.state.vms.get(&vm_id(1))?;
         if self.oracle.is_given_up(DiskId::of_vm(vm_id(VMS))) {
-            return;
+            return None;
         }
         let mut definition = self.state.definition(original).into_owned();
         definition.name = format!("vm{VMS}").parse().unwrap();
         definition.volumes.clear();
+        Some(DefineVm::create(vm_id(VMS), definition))
+    }
+
+    fn clone_vm(&mut self) {
+        let Some(copy) = self.define_copy() else {
+            return;
+        };
         let job = self.new_id();
         self.ask(Change::DefineVmFrom {
-            vm: Box::new(DefineVm::create(vm_id(VMS), definition)),
+            vm: Box::new(copy),
             job,
             source: RestoreSource::Vm(vm_id(1)),
             volumes: Vec::new(),
         });
+    }
+
+    fn take_over(&mut self) {
+        let Some(copy) = self.define_copy() else {
+            return;
+        };
+        let Some(last) = &self.state.points_of(vm_id(1)).last_backup else {
+            return;
+        };
+        let source = RestoreSource::Backup(nas(), last.point.id);
+        let takeover = Takeover::new(vm_id(1), copy, source, Vec::new());
+        let id = self.new_id().into();
+        self.ask(Change::Operation(
+            id,
+            OperationChange::TakeOver(Box::new(takeover)),
+        ));
     }
 
     fn edit(&mut self, number: u8, change: impl FnOnce(&mut VmDefinition)) {

@@ -149,6 +149,7 @@ pub(crate) async fn clone(
         files: vm.config_files().to_vec(),
         source,
         volumes,
+        takes_over: None,
     };
     let id = OperationId(new_id(context)?);
     server.create_vm_from(context, id, clone).await.map(Json)

@@ -57,6 +57,11 @@ pub(crate) async fn begin(
     id: OperationId,
     request: BackupRestore,
 ) -> Result<(), Fault> {
+    if request.take_over && request.name.is_none() {
+        return Err(Fault::bad_request(
+            "a restore that takes over creates a new VM: choose its name with --name",
+        ));
+    }
     let backup = open(server, &request.target, request.backup).await?;
     if missing_image(server, &backup)?.is_none() {
         let restored = restore_vm(server, context, id, &request, backup.manifest);
@@ -260,7 +265,7 @@ async fn restore_vm(
     }
 
     let name = request.name.as_ref().unwrap_or(&subject.name).clone();
-    let definition = raft.read(|state| definition_for(state, &subject, name, &request.target))?;
+    let definition = raft.read(|state| definition_for(state, &subject, name, request))?;
     let vm = VmFromPoint {
         // A missing VM keeps its id, and so its MAC address and its identity for cloud-init.
         id: present.is_none().then_some(subject.id),
@@ -268,6 +273,7 @@ async fn restore_vm(
         files: subject.files,
         source: request.source(),
         volumes,
+        takes_over: request.take_over.then_some(subject.id),
     };
     server.create_vm_from(context, id, vm).await
 }
@@ -303,14 +309,19 @@ fn definition_for(
     state: &blixard_core::State,
     subject: &Subject,
     name: VmName,
-    target: &TargetName,
+    request: &BackupRestore,
 ) -> Result<VmDefinition, Fault> {
     check_name(state, &name)?;
     let image = image_for(state, subject)
         .ok_or_else(|| conflict("the cluster lacks the image of the backup: import it first"))?;
     let mut definition = subject.definition().map_err(conflict)?;
     if state.vms.contains_key(&subject.id) {
+        let policy = definition.backup.take();
         definition = definition.cloned_as(name.clone());
+        // The VM that takes over gets the new data, so it needs the backups.
+        if request.take_over {
+            definition.backup = policy;
+        }
     }
     definition.name = name;
     definition.image = image.name.clone();
@@ -337,7 +348,7 @@ fn definition_for(
         .as_mut()
         .filter(|policy| state.target(&policy.target).is_err())
     {
-        policy.target = target.clone();
+        policy.target = request.target.clone();
     }
     Ok(definition)
 }

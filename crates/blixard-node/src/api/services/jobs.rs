@@ -3,8 +3,8 @@
 use blixard_api::{Fault, FaultKind, JobView};
 use blixard_core::{
     Answer, Change, ConfigFile, DefineVm, DiskId, FeatureLevel, Job, JobTask, OperationChange,
-    OperationId, PointId, PointVolume, Rejection, RestoreSource, State, Vm, VmDefinition, VmId,
-    VmName,
+    OperationId, PointId, PointVolume, Rejection, RestoreSource, State, Takeover, Vm, VmDefinition,
+    VmId, VmName,
 };
 
 use super::vm_lookup::{deleted, no_such};
@@ -19,6 +19,8 @@ pub(crate) struct VmFromPoint {
     pub(crate) files: Vec<ConfigFile>,
     pub(crate) source: RestoreSource,
     pub(crate) volumes: Vec<PointVolume>,
+    /// VM that is stopped, so that the new one runs in its place.
+    pub(crate) takes_over: Option<VmId>,
 }
 
 impl Server {
@@ -123,6 +125,7 @@ impl Server {
             files,
             source,
             volumes,
+            takes_over,
         } = vm;
         definition.volumes.clear();
         // The files keep the values that the original has, so none is read from a document.
@@ -134,6 +137,14 @@ impl Server {
         let _ = self.check_definition(&command)?;
 
         let job = operation.into();
+        if let Some(original) = takes_over {
+            let id = command.id;
+            let takeover = Takeover::new(original, command, source, volumes);
+            let change = OperationChange::TakeOver(Box::new(takeover));
+            self.change(context, Change::Operation(operation, change))
+                .await?;
+            return self.job_view(job, id);
+        }
         match self
             .change(
                 context,

@@ -76,7 +76,8 @@ The exit code is 13 if a backup is damaged.")]
   blixard backup restore db                         the newest backup of db
   blixard backup restore db --restart               while db runs
   blixard backup restore 6a1f0c9d2e4b8a37
-  blixard backup restore db --name db-yesterday     as a copy beside db")]
+  blixard backup restore db --name db-yesterday     as a copy beside db
+  blixard backup restore db --name db2 --take-over  when the host of db is lost")]
     Restore(Restore),
     /// Write a backup as plain files, without a cluster: its disk as qcow2, and all else that the VM boots from.
     #[command(after_help = "Examples:
@@ -131,6 +132,9 @@ pub(super) struct Restore {
     /// Shut a running guest down first, and start it again afterwards.
     #[arg(long, conflicts_with = "name")]
     restart: bool,
+    /// Start the new VM, and stop the VM of the backup, which keeps its disks.
+    #[arg(long, requires = "name")]
+    take_over: bool,
     /// Use only this target. Default: all.
     #[arg(long, value_name = "TARGET")]
     target: Option<TargetName>,
@@ -368,6 +372,7 @@ async fn restore(client: &Client, arguments: Restore) -> anyhow::Result<()> {
         backup,
         name,
         restart,
+        take_over,
         target,
         confirmation,
         job: args,
@@ -395,8 +400,13 @@ async fn restore(client: &Client, arguments: Restore) -> anyhow::Result<()> {
     let mut request = BackupRestore::new(target, backup.id);
     request.name = name;
     request.restart = restart;
+    request.take_over = take_over;
     let job = jobs::begin_restore(client, &BeginOperation::RestoreBackup(request)).await?;
-    let text = jobs::restored_text(&job.vm, &what, restart);
+    let text = if take_over {
+        format!("VM {} has the disk of {what}, and starts", job.vm)
+    } else {
+        jobs::restored_text(&job.vm, &what, restart)
+    };
     args.finish(client, &job, "restore", |_| (Some(backup), text))
         .await
 }

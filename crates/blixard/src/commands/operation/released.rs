@@ -121,6 +121,9 @@ pub(super) async fn begin_restore(
         BeginOperation::RestoreSnapshot(it) if !it.restart => {
             Ok(client.restore_snapshot(&it.vm, &it.snapshot).await?)
         }
+        BeginOperation::RestoreBackup(it) if it.take_over => {
+            Err(anyhow::Error::from(refusal).context("use --take-over"))
+        }
         BeginOperation::RestoreBackup(it) if !it.restart => {
             let bar = NodeBar::start("image");
             let show = |progress: &blixard_api::ProgressView| bar.show(progress);
