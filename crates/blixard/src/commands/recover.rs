@@ -150,7 +150,7 @@ fn text(plan: &RecoveryView) -> String {
     facts.row([
         &"continues with",
         &format!(
-            "node {}, which has the most recent log; the others follow it, and all their vms continue to run",
+            "node {}, which has the most recent log; the others follow it, and all keep their VMs",
             plan.node
         ),
     ]);

@@ -174,7 +174,7 @@ fn advice(view: &ClusterView) -> String {
     };
     format!(
         "\nOnly one of two nodes votes, because two voters would both be needed. While node {} is down, the cluster accepts no changes;\n\
-         vms continue to run. A cluster of three nodes survives the loss of any one. The third may be a small host that only votes:\n\
+         guests without HA continue to run. A cluster of three nodes survives the loss of any one. The third may be a small host that only votes:\n\
          `blixard node --witness`.\n",
         voter.id
     )

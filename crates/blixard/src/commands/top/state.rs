@@ -226,7 +226,7 @@ impl Dashboard {
             .as_ref()
             .is_some_and(|cluster| cluster.leader.is_none())
         {
-            let text = "No leader: vms continue to run, but cannot be started or stopped, and this state may be out \
+            let text = "No leader: guests with HA pause, no VM can be started or stopped, and this state may be out \
                         of date. Start the missing nodes.";
             return Some(text.to_owned());
         }

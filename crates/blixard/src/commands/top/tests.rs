@@ -266,7 +266,10 @@ fn notices_come_and_go_and_the_data_stays() {
         }),
         None,
     ));
-    shows(&mut dashboard, &["No leader", "1: 1 running", "vm-0000"]);
+    shows(
+        &mut dashboard,
+        &["No leader: guests with HA pause", "1: 1 running", "vm-0000"],
+    );
     dashboard.update(Update::Cluster(Box::new(cluster(3, &[])), None));
     assert_eq!(dashboard.notice(), None);
 }
