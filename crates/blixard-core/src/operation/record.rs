@@ -127,6 +127,9 @@ pub struct Restore {
     pub step: RestoreStep,
     /// True if the restore has to start the VM: it has shut the guest down, or the VM takes over from another.
     pub restarts: bool,
+    /// VM that is stopped when the restored one starts, if this is a takeover.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original: Option<VmId>,
     /// Time after which the next step does not begin. The guest may have written data that its user wants by then.
     pub deadline: UnixMs,
 }
@@ -252,7 +255,7 @@ pub enum OperationChange {
     End(Option<OperationFailure>),
     /// Begins the download of an image.
     Download(ImageDownload),
-    /// Stops a VM, and begins to restore its backup as a new VM, which starts afterwards.
+    /// Begins to restore the backup of a VM as a new VM, which then runs in its place.
     TakeOver(Box<Takeover>),
 }
 

@@ -273,36 +273,70 @@ fn an_import_moves_to_another_node_and_a_cancelled_one_replaces_nothing() {
     assert_eq!(world.power_and_run(), (Power::On, 1));
 }
 
-/// Returns a cluster in which the restore of a VM that takes over from the first has ended with this result.
-fn taken_over(result: JobResult) -> World {
-    let mut world = World::with_operations("1: 1024\n2:");
-    world
-        .ask(Change::Operation(OPERATION, take_over(vm_id(1))))
-        .unwrap();
-    assert_eq!(world.power_and_run(), (Power::Off, 1));
-    assert_eq!(world.state.vms[&vm_id(COPY)].desired.power, Power::Off);
-
+/// Begins the restore of a VM that takes over from the first, and places that VM.
+fn begin_takeover(world: &mut World, id: OperationId) {
+    let begin = Change::Operation(id, take_over(vm_id(1)));
+    world.ask(begin).unwrap();
     let place = Change::PlaceVm {
         id: vm_id(COPY),
         node: NodeId(1),
         epoch: 1,
     };
     world.at(6_000, 1, place).unwrap();
-    world.job_ends(vm_id(COPY), OPERATION, result);
-    assert_eq!(world.power_and_run(), (Power::Off, 1));
+}
+
+fn taking_over() -> World {
+    let mut world = World::with_operations("1: 1024\n2:");
+    begin_takeover(&mut world, OPERATION);
+    assert_eq!(world.power_and_run(), (Power::On, 1));
+    assert_eq!(world.state.vms[&vm_id(COPY)].desired.power, Power::Off);
     world
 }
 
 #[test]
-fn a_vm_that_takes_over_stops_the_original_and_starts_only_with_its_disks() {
-    let world = taken_over(JobResult::Restored(None));
+fn the_original_stops_when_the_vm_that_takes_over_starts() {
+    let mut world = taking_over();
+    world.job_ends(vm_id(COPY), OPERATION, JobResult::Restored(None));
     assert_eq!(world.failure(), None);
     assert_eq!(world.state.vms[&vm_id(COPY)].desired.power, Power::On);
+    assert_eq!(world.power_and_run(), (Power::Off, 1));
+}
 
-    let world = taken_over(JobResult::Failed("damaged".into()));
-    assert_eq!(world.failure(), Some(ErrorCode::Failed));
-    let copy = world.state.vms.get(&vm_id(COPY));
-    assert!(copy.is_none_or(|vm| vm.desired.power == Power::Off));
+#[test]
+fn the_original_runs_on_unless_the_new_vm_starts() {
+    type Ending = fn(&mut World);
+    let fail: Ending = |world| {
+        world.job_ends(vm_id(COPY), OPERATION, JobResult::Failed("damaged".into()));
+    };
+    let delete: Ending = |world| {
+        world.ask(Change::DeleteVm(vm_id(COPY))).unwrap();
+    };
+    let stop: Ending = |world| {
+        let stop = Change::StopVm {
+            id: vm_id(COPY),
+            timeout_ms: 0,
+        };
+        world.ask(stop).unwrap();
+        world.job_ends(vm_id(COPY), OPERATION, JobResult::Restored(None));
+    };
+
+    for end in [fail, delete, stop] {
+        let mut world = taking_over();
+        end(&mut world);
+        assert_eq!(world.power_and_run(), (Power::On, 1));
+        let copy = world.state.vms.get(&vm_id(COPY));
+        assert!(copy.is_none_or(|vm| vm.desired.power == Power::Off));
+    }
+}
+
+#[test]
+fn a_suspended_original_keeps_its_memory() {
+    let mut world = taking_over();
+    let suspend = Change::Move(MoveChange::Suspend(vm_id(1)));
+    world.ask(suspend).unwrap();
+    world.job_ends(vm_id(COPY), OPERATION, JobResult::Restored(None));
+    assert_eq!(world.state.vms[&vm_id(COPY)].desired.power, Power::On);
+    assert!(world.state.moves.suspended.contains_key(&vm_id(1)));
 }
 
 #[test]
@@ -321,9 +355,8 @@ fn a_refused_takeover_leaves_the_original_running() {
 fn an_earlier_restore_does_not_start_the_original_of_a_takeover() {
     let mut world = restoring();
     let other = OperationId([8; 8]);
-    world
-        .ask(Change::Operation(other, take_over(vm_id(1))))
-        .unwrap();
+    begin_takeover(&mut world, other);
+    world.job_ends(vm_id(COPY), other, JobResult::Restored(None));
     world.guest_stops(6_000);
     world.job_ends(vm_id(1), OPERATION, JobResult::Restored(None));
     assert_eq!(world.power_and_run(), (Power::Off, 1));

@@ -56,10 +56,17 @@ const isAway = (/** @type {Outage} */ { node }) => nodes().some((it) => it.id ==
 const restoredName = (/** @type {Vm} */ { name }) => name.slice(0, NAME_CHARS_MAX - RESTORED.length) + RESTORED;
 const restoredCopy = (/** @type {Vm} */ vm) => vms().find(({ name }) => name === restoredName(vm));
 
+/** Returns the restored copy of a VM, once that runs in its place. @param {Vm} vm */
+function successorOf(vm) {
+  const copy = restoredCopy(vm);
+  return copy?.desired.power === "on" || vm.desired.power !== "on" ? copy : undefined;
+}
+
 /** Returns the way in which a VM of a lost host comes back. @param {Vm} vm */
 function remedyOf(vm) {
   if (vm.options?.protection?.is_protected) return "itself";
   if (hasReplica(vm)) return "replica";
+  if (restoredCopy(vm)) return "copy";
   return vm.options?.last_backup ? "backup" : "none";
 }
 
@@ -70,6 +77,7 @@ function remedyText(vm) {
   const text = {
     itself: "HA restarts it in a moment.",
     replica: "It has a replica.",
+    copy: `${restoredName(vm)} has not taken over yet. If its restore has failed, delete that VM, and try again.`,
     backup: `It has a backup from ${backup && ago(backup.point.created_at)}.`,
     none: "Its only copy is on this host. It comes back with the host.",
   }[remedyOf(vm)];
@@ -156,10 +164,9 @@ function cameBack({ vm: name, node, failover }, lostAt) {
 function story(outage) {
   const { node, lost, ended, failovers } = outage;
   const own = isAway(outage) ? vmsOn(node).filter((vm) => phase(vm) !== "deleting") : [];
-  // The restored copy of a VM has stopped it.
-  const down = own.filter((vm) => vm.desired.power === "on" && !restoredCopy(vm));
+  const down = own.filter((vm) => vm.desired.power === "on" && !successorOf(vm));
   const restored = own.flatMap((vm) => {
-    const copy = restoredCopy(vm);
+    const copy = successorOf(vm);
     return copy ? h("li", vm.name, " as ", vmLink(copy.name), " ", badge(vmState(copy)), hint("From its backup.")) : [];
   });
   const back = failovers.map((event) => cameBack(event, Math.min(event.at, lost?.at ?? Infinity)));

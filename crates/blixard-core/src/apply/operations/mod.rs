@@ -65,7 +65,10 @@ impl State {
     ) -> Vec<EventKind> {
         match change {
             OperationChange::Restore(vm, _, true) => self.order_events(*vm, VmOrder::Stop),
-            OperationChange::TakeOver(takeover) => self.takeover_events(takeover),
+            OperationChange::TakeOver(takeover) => {
+                let vm = takeover.vm.definition.name.clone();
+                vec![EventKind::VmCreated { vm }]
+            }
             OperationChange::Detach(volume, _) => self.detach_events(*volume),
             OperationChange::Move(vm, migration) => {
                 Vec::from_iter(self.move_event(&MoveChange::Begin(*vm, *migration)))

@@ -1,15 +1,15 @@
 //! The steps of a restore. A guest that the restore has shut down runs again afterwards, unless the job has failed.
 //!
-//! A takeover restores a backup as a new VM, and starts that. It stops the original, whose host may be lost. So the two
-//! do not both run when that host returns.
+//! A takeover restores a backup as a new VM. The command that starts the new VM also stops the original, whose host may
+//! be lost. So the original stays off when that host returns, and a takeover that fails leaves the original as it was.
 
 use super::records::{Progress, failed};
 use super::{expiry_of, outdated};
 use crate::limits::{self, Checked, IMPORTS_MAX, STOP_TIMEOUT_MS_DEFAULT, check_limit};
 use crate::{
     BackupRestore, Change, Command, ErrorCode, EventKind, Job, JobTask, NodeId, Operation,
-    OperationChange, OperationId, OperationTask, Power, Rejection, Restore, RestoreSource,
-    RestoreStep, State, Takeover, UnixMs, Vm, VmId, VmOrder,
+    OperationId, OperationTask, Power, Rejection, Restore, RestoreSource, RestoreStep, State,
+    Takeover, UnixMs, Vm, VmId, VmOrder,
 };
 
 /// Time for the shutdown of a guest. Its node forces it off much sooner, so only a node that is away misses this.
@@ -23,6 +23,7 @@ pub(super) fn new_import(node: NodeId, request: &BackupRestore, at: UnixMs) -> R
         snapshot: None,
         step: RestoreStep::Importing(node, request.clone()),
         restarts: false,
+        original: None,
         deadline: at.plus_ms(IMPORTING_MS_MAX),
     }
 }
@@ -33,17 +34,9 @@ pub(super) fn new_takeover(takeover: &Takeover, at: UnixMs) -> Restore {
         snapshot: None,
         step: RestoreStep::Restoring,
         restarts: true,
+        original: Some(takeover.original),
         // Only the earlier steps have a deadline.
         deadline: at,
-    }
-}
-
-/// Returns the VM that a user wants to stay off after a change.
-fn vm_stopped_by(change: &Change) -> Option<VmId> {
-    match change {
-        Change::StopVm { id, .. } => Some(*id),
-        Change::Operation(_, OperationChange::TakeOver(takeover)) => Some(takeover.original),
-        _ => None,
     }
 }
 
@@ -64,6 +57,7 @@ impl State {
             snapshot: self.name_of_source(source),
             step: RestoreStep::Stopping(vm.desired.run, vm.placement),
             restarts: restart && vm.should_run(),
+            original: None,
             deadline: at.plus_ms(STOPPING_MS_MAX),
         }
     }
@@ -147,38 +141,38 @@ impl State {
         if !matches!(takeover.source, RestoreSource::Backup(..)) {
             return limits::invalid("only the restore of a backup can take over".to_owned());
         }
-        let must_stop = self.takeover_stops(takeover.original);
         self.define_vm_from(
             &takeover.vm,
             id.into(),
             &takeover.source,
             &takeover.volumes,
             at,
-        )?;
-        if must_stop {
-            self.stop_vm(takeover.original, STOP_TIMEOUT_MS_DEFAULT)
-                .expect("the VM exists, and is not being deleted");
-        }
-        Ok(())
+        )
+        .map(drop)
     }
 
-    /// Returns true if a takeover has to stop this VM. A suspended guest does not run, and a stop would discard its memory.
-    fn takeover_stops(&self, original: VmId) -> bool {
-        let Some(vm) = self.vms.get(&original) else {
-            return false;
-        };
-        vm.desired.power == Power::On
-            && !vm.desired.deleting
-            && !self.moves.suspended.contains_key(&original)
-    }
-
-    pub(super) fn takeover_events(&self, takeover: &Takeover) -> Vec<EventKind> {
-        let vm = takeover.vm.definition.name.clone();
-        let mut events = vec![EventKind::VmCreated { vm }];
-        if self.takeover_stops(takeover.original) {
-            events.extend(self.order_events(takeover.original, VmOrder::Stop));
+    /// Stops the VM from which another has taken over. Returns the events of that.
+    fn stop_original(&mut self, original: VmId) -> Vec<EventKind> {
+        for operation in self.operations.running.values_mut() {
+            // An earlier restore would start the original again.
+            if operation.vm_id() == Some(original)
+                && let OperationTask::Restore(restore) = &mut operation.task
+            {
+                restore.restarts = false;
+            }
         }
-        events
+
+        // A stop would discard the memory of a suspended guest.
+        let vm = self.vms.get(&original);
+        if vm.is_none_or(|vm| vm.desired.power == Power::Off) {
+            return Vec::new();
+        }
+        let events = self.order_events(original, VmOrder::Stop);
+        match self.stop_vm(original, STOP_TIMEOUT_MS_DEFAULT) {
+            Ok(_) => events,
+            // The original is being deleted.
+            Err(_) => Vec::new(),
+        }
     }
 
     fn restore_mut(&mut self, id: OperationId) -> Option<&mut Restore> {
@@ -197,7 +191,7 @@ impl State {
             return Progress::Running;
         };
         // A user who stops the VM meanwhile wants it to stay off.
-        if vm_stopped_by(&command.change).is_some_and(|id| Some(id) == operation.vm_id()) {
+        if matches!(command.change, Change::StopVm { id, .. } if Some(id) == operation.vm_id()) {
             restore.restarts = false;
         }
         let (run, placement) = match restore.step {
@@ -272,11 +266,14 @@ impl State {
         }
 
         let id = vm.id;
-        let events = self.order_events(id, VmOrder::Start);
-        match self.start_vm(id) {
-            Ok(_) => events,
+        let mut events = self.order_events(id, VmOrder::Start);
+        if self.start_vm(id).is_err() {
             // The VM is being deleted.
-            Err(_) => Vec::new(),
+            return Vec::new();
         }
+        if let Some(original) = restore.original {
+            events.extend(self.stop_original(original));
+        }
+        events
     }
 }

@@ -126,13 +126,13 @@ pub(super) struct Restore {
     /// The id of a backup, or the name of a VM for its newest one.
     #[arg(value_name = "BACKUP|VM")]
     backup: Wanted,
-    /// Create a new VM with this name, and leave an existing one as it is.
+    /// Create a new VM with this name. An existing one keeps its disks.
     #[arg(long, value_name = "NAME")]
     name: Option<VmName>,
     /// Shut a running guest down first, and start it again afterwards.
     #[arg(long, conflicts_with = "name")]
     restart: bool,
-    /// Start the new VM, and stop the VM of the backup, which keeps its disks.
+    /// Once the new VM has its disks, start it, and stop the VM of the backup.
     #[arg(long, requires = "name")]
     take_over: bool,
     /// Use only this target. Default: all.

@@ -136,6 +136,35 @@ fn a_cluster_without_operations_restores_and_detaches() {
 }
 
 #[test]
+fn only_a_restore_that_succeeds_takes_over() {
+    let bench = Bench::start();
+    bench.create("db", "");
+    let folder = bench.cluster.env.path("backups");
+    fs::create_dir(&folder).unwrap();
+    let target = as_text(&folder);
+    bench.ok(&format!("backup target add nas {target} --no-encryption"));
+    bench.ok("backup create db");
+    let power = |vm| bench.cluster.vm(WITNESS, vm).unwrap()["desired"]["power"].clone();
+
+    let chunks = crate::disk_model::files(&folder.join("chunks"));
+    let contents = Vec::from_iter(chunks.iter().map(|file| fs::read(file).unwrap()));
+    for file in &chunks {
+        fs::write(file, "damaged").unwrap();
+    }
+    let failure = bench.run("backup restore db --name first --take-over");
+    assert!(failure.stderr.contains("damaged"), "{failure:?}");
+    assert_eq!([power("db"), power("first")], ["on", "off"]);
+
+    for (file, content) in chunks.iter().zip(contents) {
+        fs::write(file, content).unwrap();
+    }
+    bench.ok("backup restore db --name second --take-over");
+    bench.await_vm("db", "stopping", |vm| vm["phase"] != "running");
+    assert_eq!(power("db"), "off");
+    assert!(bench.count("second") >= FIRST_COUNT);
+}
+
+#[test]
 fn the_cluster_imports_the_image_of_a_backup_that_a_witness_was_asked_for() {
     let bench = Bench::start();
     bench.create("db", "");
