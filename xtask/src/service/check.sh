@@ -33,7 +33,9 @@ guest_is_unharmed() {
 }
 
 runs_other_process_than() {
-    [ "$(unit ActiveState)" = active ] && [ "$(unit MainPID)" != "$1" ]
+    # One request, because the process may end between two.
+    systemctl show --property ActiveState,MainPID blixard >state
+    grep -qx ActiveState=active state && ! grep -qxE "MainPID=(0|$1)" state
 }
 
 has_restarted() {
