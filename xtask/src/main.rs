@@ -56,7 +56,7 @@ enum Task {
         #[command(flatten)]
         options: bench::Options,
     },
-    /// Build a package for Debian and its relatives in target/dist, and check it.
+    /// Build a release in target/dist, and check it: packages, a tarball, an installer and signed checksums.
     Dist {
         /// Package the build that tests use. It saves minutes of build time, and is slower than a release.
         #[arg(long)]
@@ -116,6 +116,8 @@ enum Task {
         #[arg(long, value_name = "FILE")]
         program: Option<PathBuf>,
     },
+    /// Add and upgrade hosts over ssh, on hosts made of namespaces. Needs root and Debian.
+    Provision,
     /// Test the package under systemd in a Debian guest: installation, upgrade, reboot, removal and purge. Needs root.
     Service {
         /// Debian release of the guest.
@@ -169,6 +171,7 @@ fn main() -> ExitCode {
         Task::Replicas => scenarios::replicas(),
         Task::Power => scenarios::power(),
         Task::Tutorial { program } => scenarios::tutorial::run(program),
+        Task::Provision => scenarios::provision(),
         Task::Service { release } => service::run(&release),
         Task::Upgrade => upgrade::run(),
         Task::Sim(arguments) => sim::run(&arguments),

@@ -49,6 +49,8 @@ pub enum Tool {
     Prometheus,
     /// `dpkg`, with `dpkg-deb`: builds and tests the package.
     Dpkg,
+    /// `rpmbuild`, with `rpm`: builds and tests the RPM.
+    Rpm,
     /// `fakeroot`: simulates root for `dpkg` when another user runs the task.
     Fakeroot,
     /// `shellcheck`: checks the scripts of the package.
@@ -73,7 +75,7 @@ pub enum Tool {
     Mtools,
     /// `openssl`: makes the certificate of a local HTTPS server.
     Openssl,
-    /// `curl`: creates the buckets of a local S3 server.
+    /// `curl`: downloads a release, and creates the buckets of a local S3 server.
     Curl,
     /// `chromium`: shows the web dashboard in tests.
     Chromium,
@@ -121,6 +123,7 @@ pub const TESTS: &[Tool] = &[
     Tool::Sfdisk,
     Tool::Mke2fs,
     Tool::Ssh,
+    Tool::Curl,
     Tool::Cpio,
     Tool::Groff,
     Tool::Ip,
@@ -138,7 +141,9 @@ pub const TESTS: &[Tool] = &[
 /// Tools for building and checking the package.
 pub const PACKAGE: &[Tool] = &[
     Tool::Gzip,
+    Tool::Ssh,
     Tool::Dpkg,
+    Tool::Rpm,
     Tool::Fakeroot,
     Tool::Shellcheck,
     Tool::Binutils,
@@ -205,8 +210,8 @@ pub const POWER: &[Tool] = &[
     Tool::Mke2fs,
     Tool::Binutils,
 ];
-/// Tools for the task `tutorial`.
-pub const TUTORIAL: &[Tool] = &[
+/// Tools for the tasks `tutorial` and `provision`.
+pub const MACHINES: &[Tool] = &[
     Tool::Qemu,
     Tool::QemuImg,
     Tool::Ssh,
@@ -229,7 +234,7 @@ pub const ALL_TOOLS: &[&[Tool]] = &[
     BACKUPS,
     BUCKETS,
     POWER,
-    TUTORIAL,
+    MACHINES,
 ];
 
 impl Tool {
@@ -254,6 +259,7 @@ impl Tool {
             Self::Cxx => "c++",
             Self::Prometheus => "prometheus",
             Self::Dpkg => "dpkg",
+            Self::Rpm => "rpmbuild",
             Self::Fakeroot => "fakeroot",
             Self::Shellcheck => "shellcheck",
             Self::Binutils => "objdump",
@@ -356,6 +362,9 @@ impl Tool {
             (Self::Prometheus, Fedora) => "golang-github-prometheus",
             (Self::Prometheus, _) => "prometheus",
             (Self::Dpkg, _) => "dpkg",
+            (Self::Rpm, Fedora) => "rpm-build",
+            (Self::Rpm, Arch) => "rpm-tools",
+            (Self::Rpm, _) => "rpm",
             (Self::Fakeroot, _) => "fakeroot",
             (Self::Shellcheck, Fedora) => "ShellCheck",
             (Self::Shellcheck, _) => "shellcheck",

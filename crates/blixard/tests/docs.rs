@@ -11,6 +11,8 @@ use blixard_node::transport::Ticket;
 
 /// Variables that are not settings of a node. `blixard config show` does not list them.
 const OTHER_VARIABLES: &[&str] = &[
+    // The installer reads it.
+    "BLIXARD_RELEASES",
     "BLIXARD_CONFIG_DIR",
     "BLIXARD_CONTEXT",
     "BLIXARD_HOST_NUMBERS",
@@ -252,6 +254,10 @@ fn usage_error(command: &CommandLine) -> Option<String> {
         }
         arguments.extend(for_guest);
         let output = text(&run(&arguments, &[]).stderr);
+        // This command would log in to the host that it names. It refuses `--addr` once all else is valid.
+        if verbs.starts_with("host init") && output.contains("does not use --addr") {
+            return None;
+        }
         return output.contains("Usage:").then_some(output);
     }
     None

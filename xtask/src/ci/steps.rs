@@ -266,13 +266,18 @@ pub(super) const DEEP: &[Step] = &[
     Step {
         name: "package",
         // A release build takes minutes, and these checks would give the same result.
-        run: |_| dist::run(true),
+        run: |_| dist::check_workflows().and_then(|()| dist::run(true)),
         advice: "run `cargo xtask dist --dev`; it shows the result of each check",
     },
     Step {
         name: "tutorial",
         run: |_| scenarios::tutorial::run(None),
         advice: "run `cargo xtask tutorial`; it shows the command of docs/tutorial.md that fails, and each node's log",
+    },
+    Step {
+        name: "provision",
+        run: |_| scenarios::provision(),
+        advice: "run `cargo xtask provision`; it shows the output of each command, and each node's log",
     },
     Step {
         name: "service",

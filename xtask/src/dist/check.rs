@@ -39,6 +39,15 @@ const CONTENTS: &[(&str, &str)] = &[
         "./usr/share/doc/blixard/changelog.gz",
     ),
 ];
+const SCRIPTS: [&str; 7] = [
+    "packaging/deb/postinst",
+    "packaging/deb/prerm",
+    "packaging/deb/postrm",
+    "packaging/apparmor/configure.sh",
+    "packaging/install.sh",
+    "packaging/setup.sh",
+    "crates/blixard/src/commands/provision/machine.sh",
+];
 /// Highest exposure of the service in tenths, as systemd calculates it; 100 means no confinement. Most of the current
 /// value comes from being root with access to devices and the network, and from the namespaces and taps of guests. The
 /// limit detects further permissions.
@@ -80,11 +89,11 @@ pub(super) fn contents(package: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Checks the scripts of the package with `shellcheck`.
-pub(super) fn scripts(dir: &Path) -> Result<()> {
-    let scripts = ["postinst", "prerm", "postrm"].map(|name| dir.join(name));
-    process::check(Command::new("shellcheck").args(scripts))?;
-    println!("dist: shellcheck found no problem in the package's scripts");
+/// Checks the scripts that run on a user's hosts with `shellcheck`.
+pub(super) fn scripts(source: &Path) -> Result<()> {
+    let mut shellcheck = Command::new("shellcheck");
+    process::check(shellcheck.args(SCRIPTS).current_dir(source))?;
+    println!("dist: shellcheck found no problem in the scripts");
     Ok(())
 }
 

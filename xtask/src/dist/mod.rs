@@ -1,63 +1,89 @@
-//! `cargo xtask dist`: builds a package for Debian and its relatives, and runs the checks that need no running
-//! systemd. `cargo xtask service` has the others.
+//! `cargo xtask dist`: builds a release, and runs the checks that need no running systemd. `cargo xtask service` and
+//! `cargo xtask provision` have the others.
 //!
-//! `dpkg-deb` builds it, like the distribution's own packages, so no other packaging tool is needed. `package.rs` and
-//! `packaging/` define the content.
+//! `dpkg-deb` and `rpmbuild` build the packages, like the distributions' own. `package.rs` and `packaging/` define the
+//! content.
 
 mod check;
+mod components;
 pub(crate) mod package;
+mod release;
+mod rpm;
+mod tarball;
 
 use crate::cluster::{self, Profile};
-use crate::{setup, workspace_root};
+use crate::{process, setup, workspace_root};
 use anyhow::{Context, Result};
+use package::{Package, Packing};
+use release::Publication;
 use std::fs;
-use std::path::PathBuf;
+use std::path::Path;
+use std::process::Command;
 
-/// Compression options. Packages for users are compressed well. Packages that are only checked are compressed quickly,
-/// which saves minutes.
-const SMALL: [&str; 2] = ["-Zxz", "-z6"];
-const QUICK: [&str; 2] = ["-Zgzip", "-z1"];
-/// An emulated guest would take long to unpack even those.
-pub(crate) const UNCOMPRESSED: [&str; 2] = ["-Znone", "-z0"];
-
-/// Builds the package in `target/dist` and checks it. With `is_dev` it contains the build that tests use, which saves
+/// Builds the release in `target/dist` and checks it. With `is_dev` it contains the build that tests use, which saves
 /// minutes of build time.
 pub fn run(is_dev: bool) -> Result<()> {
+    let publication = Publication::read()?;
     setup::install_missing(setup::PACKAGE)?;
-    let binary = cluster::blixard(if is_dev {
-        Profile::Dev
-    } else {
-        Profile::Packaged
-    })?;
-    let dir = folder()?;
-    let package = package::build(
-        &workspace_root(),
-        &binary,
-        &dir,
-        if is_dev { QUICK } else { SMALL },
-    )?;
-    println!(
-        "dist: {} ({} KiB)",
-        package.display(),
-        fs::metadata(&package)?.len() >> 10
-    );
-    check::contents(&package)?;
-    check::scripts(&workspace_root().join("packaging/deb"))?;
-    check::lifecycle(&package, &dir.join("scratch"))?;
-    check::unit(
-        &workspace_root().join("packaging/blixard.service"),
-        &binary,
-        &dir,
-    )?;
-    check::lint(&package)
+    let (profile, packing) = match is_dev {
+        true => (Profile::Dev, Packing::Quick),
+        false => (Profile::Packaged, Packing::Small),
+    };
+    let binary = cluster::blixard(profile)?;
+    let folder = workspace_root().join("target/dist");
+    empty(&folder)?;
+
+    let scratch = tempfile::tempdir_in(workspace_root().join("target"))?;
+    let package = Package::write(&workspace_root(), &binary, scratch.path(), packing)?;
+    let deb = package.build_deb(&folder)?;
+    let rpm = rpm::build(&package, &folder)?;
+    tarball::build(&package, &folder)?;
+    components::write(&package.version, &folder)?;
+    publication.complete(&folder, &package.version)?;
+    println!("dist: {} has the release", folder.display());
+
+    check::contents(&deb)?;
+    check::scripts(&workspace_root())?;
+    check::lifecycle(&deb, &scratch.path().join("dpkg"))?;
+    rpm::check(&rpm, &scratch.path().join("rpm"))?;
+    let unit = workspace_root().join("packaging/blixard.service");
+    check::unit(&unit, &binary, scratch.path())?;
+    check::lint(&deb)
 }
 
-/// Creates an empty folder for the package.
-fn folder() -> Result<PathBuf> {
-    let dir = workspace_root().join("target/dist");
-    if dir.exists() {
-        fs::remove_dir_all(&dir).with_context(|| format!("empty {}", dir.display()))?;
+/// Checks the workflows of the hosted CI.
+pub(crate) fn check_workflows() -> Result<()> {
+    let actionlint = match process::find("actionlint") {
+        Some(program) => program,
+        None => setup::from_conda_forge("actionlint", "actionlint")?,
+    };
+    process::check(Command::new(actionlint).current_dir(workspace_root()))?;
+    println!("dist: actionlint found no problem in the workflows");
+    Ok(())
+}
+
+/// Writes two releases for tests into a folder: `release`, with a Debian package and a tarball of the program; and
+/// `broken`, with a Debian package whose node fails at its start.
+pub(crate) fn write_test_releases(program: &Path, folder: &Path) -> Result<()> {
+    let scratch = tempfile::tempdir_in(workspace_root().join("target"))?;
+    let package = Package::write(&workspace_root(), program, scratch.path(), Packing::None)?;
+    let release = folder.join("release");
+    empty(&release)?;
+    package.build_deb(&release)?;
+    tarball::build(&package, &release)?;
+    Publication::default().complete(&release, &package.version)?;
+
+    let broken = folder.join("broken");
+    empty(&broken)?;
+    let failure = "#!/bin/sh\necho 'this program is broken' >&2\nexit 1\n";
+    fs::write(package.program(), failure)?;
+    package.build_deb(&broken)?;
+    Publication::default().complete(&broken, &package.version)
+}
+
+fn empty(folder: &Path) -> Result<()> {
+    if folder.exists() {
+        fs::remove_dir_all(folder).with_context(|| format!("empty {}", folder.display()))?;
     }
-    fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
-    Ok(dir)
+    fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))
 }

@@ -27,32 +27,93 @@ const COMPLETIONS: &[(&str, &str)] = &[
 /// Configuration file that the user edits and that upgrades keep.
 pub(super) const CONFIGURATION: &str = "etc/blixard/blixard.toml";
 
-/// Builds the package of a program and its source tree in `dir`, with these compression options of `dpkg-deb`, and
-/// returns its path.
-pub(crate) fn build(
-    source: &Path,
-    binary: &Path,
-    dir: &Path,
-    packing: [&str; 2],
-) -> Result<PathBuf> {
-    let version = version(source)?;
-    let tree = Tree {
-        root: dir.join("tree"),
-    };
-    let commit_time = commit_time()?;
-    write_files(&tree, source, binary, &version, &commit_time)?;
-    write_control(&tree, source, &version)?;
-    let package = dir.join(format!("blixard_{version}_{ARCHITECTURE}.deb"));
-    let mut command = Command::new("dpkg-deb");
-    // The same content at the same commit gives an identical package on every machine.
-    command
-        .args(packing)
-        .args(["--root-owner-group", "--build"])
-        .arg(&tree.root)
-        .arg(&package)
-        .env("SOURCE_DATE_EPOCH", commit_time);
-    process::output(&mut command)?;
-    Ok(package)
+/// Effort of the compression.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Packing {
+    /// For users.
+    Small,
+    /// For packages that are only checked. It saves minutes.
+    Quick,
+    /// For emulated guests, which would take long to unpack even those.
+    None,
+}
+
+impl Packing {
+    fn dpkg_options(self) -> [&'static str; 2] {
+        match self {
+            Self::Small => ["-Zxz", "-z6"],
+            Self::Quick => ["-Zgzip", "-z1"],
+            Self::None => ["-Znone", "-z0"],
+        }
+    }
+
+    pub(super) fn gzip_level(self) -> u8 {
+        match self {
+            Self::Small => 9,
+            Self::Quick | Self::None => 1,
+        }
+    }
+}
+
+/// The files of a program, ready to be packed.
+pub(crate) struct Package {
+    pub(super) version: String,
+    /// Folder with the files as they lie on the host, and with Debian's control files.
+    pub(super) tree: PathBuf,
+    /// Time of all files, in seconds since 1970.
+    pub(super) commit_time: String,
+    pub(super) packing: Packing,
+}
+
+impl Package {
+    /// Writes the files of a program and its source tree below `scratch`.
+    pub(crate) fn write(
+        source: &Path,
+        binary: &Path,
+        scratch: &Path,
+        packing: Packing,
+    ) -> Result<Self> {
+        let version = version(source)?;
+        let commit_time = commit_time()?;
+        let tree = Tree {
+            root: scratch.join("tree"),
+        };
+        write_files(&tree, source, binary, &version, &commit_time)?;
+        write_control(&tree, source, &version)?;
+        Ok(Self {
+            version,
+            tree: tree.root,
+            commit_time,
+            packing,
+        })
+    }
+
+    pub(super) fn program(&self) -> PathBuf {
+        self.tree.join("usr/bin/blixard")
+    }
+
+    /// Builds the Debian package in a folder, and returns its path.
+    pub(crate) fn build_deb(&self, folder: &Path) -> Result<PathBuf> {
+        let file = folder.join(format!("blixard_{}_{ARCHITECTURE}.deb", self.version));
+        let mut command = Command::new("dpkg-deb");
+        // The same content at the same commit gives an identical package on every machine.
+        command
+            .args(self.packing.dpkg_options())
+            .args(["--root-owner-group", "--build"])
+            .arg(&self.tree)
+            .arg(&file)
+            .env("SOURCE_DATE_EPOCH", &self.commit_time);
+        process::output(&mut command)?;
+        Ok(file)
+    }
+}
+
+/// Builds the uncompressed Debian package of a program and its source tree as this file.
+pub(crate) fn write_test_deb(source: &Path, program: &Path, file: &Path) -> Result<()> {
+    let scratch = tempfile::tempdir_in(workspace_root().join("target"))?;
+    let package = Package::write(source, program, scratch.path(), Packing::None)?;
+    let built = package.build_deb(file.parent().context("the file has no folder")?)?;
+    Ok(fs::rename(built, file)?)
 }
 
 fn version(source: &Path) -> Result<String> {
@@ -139,7 +200,11 @@ fn write_files(
     )?;
     // Earlier releases have no such folder.
     if source.join("packaging/apparmor").is_dir() {
-        for name in ["apparmor/blixard", "apparmor/swtpm"] {
+        for name in [
+            "apparmor/blixard",
+            "apparmor/swtpm",
+            "apparmor/configure.sh",
+        ] {
             tree.put(
                 &format!("usr/share/blixard/{name}"),
                 read(&format!("packaging/{name}"))?,

@@ -142,6 +142,13 @@ pub(crate) fn bootable_packages() -> Result<PathBuf> {
     Ok(packages::fetch(packages::for_scenarios, &folder().join("bootable"), false)?.root)
 }
 
+/// Returns a folder with the unpacked packages of an ssh server and of sudo.
+pub(crate) fn login_packages() -> Result<PathBuf> {
+    let wanted: packages::Wanted =
+        |distribution| Ok([packages::for_logins(distribution)?, vec!["sudo".to_owned()]].concat());
+    Ok(packages::fetch(wanted, &folder().join("sudo"), false)?.root)
+}
+
 /// `cargo xtask guest`: builds missing or stale files, and boots the guest if `check` is set.
 pub fn run(refresh: bool, check: bool) -> Result<()> {
     let folder = folder();

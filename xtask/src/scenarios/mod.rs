@@ -5,14 +5,15 @@
 //! their checks. It runs in namespaces of its own: its network has no way out, and its processes end with it.
 //! `prelude.sh` prepares each scenario, and `servers.sh` starts local servers of images and packages.
 //!
-//! [`tutorial`] needs several hosts, and takes its commands from the page that it tests.
+//! [`tutorial`] and [`provision`] need several hosts. The first takes its commands from the page that it tests.
 
+mod machines;
 pub mod tutorial;
 
 use crate::cluster::{self, Profile};
 use crate::guest::{self, cloud};
 use crate::qemus::Qemu;
-use crate::{process, setup, workspace_root};
+use crate::{process, service, setup, workspace_root};
 use anyhow::{Context, Result, ensure};
 use std::path::PathBuf;
 use std::process::Command;
@@ -22,6 +23,21 @@ const PRELUDE: &str = include_str!("prelude.sh");
 const DISKS: &str = include_str!("disks.sh");
 const NODES: &str = include_str!("nodes.sh");
 const SERVERS: &str = include_str!("servers.sh");
+
+/// Adds hosts over ssh, with mistakes and an interruption. Upgrades a cluster of the last release under writes.
+pub fn provision() -> Result<()> {
+    let machines = machines::Machines::start(&cluster::blixard(Profile::Dev)?, |folder| {
+        std::fs::write(folder.join("guest.raw"), service::boot_sector_disk())?;
+        service::write_old_deb(folder)
+    })?;
+    let mut script = machines.command("ada", machines::LAPTOP, include_str!("provision.sh"))?;
+    let status = script.status().context("start nsenter")?;
+    if !status.success() {
+        machines.print_logs();
+    }
+    ensure!(status.success(), "the scenario ended with {status}");
+    Ok(())
+}
 
 /// Boots Debian's cloud image by BIOS and UEFI, and the systems that Debian ships as packages. Imports a disk on XFS.
 pub fn boot() -> Result<()> {

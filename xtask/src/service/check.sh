@@ -1,5 +1,7 @@
-# Runs as root in a Debian guest, once at each boot. Its folder has new.deb, the last release as old.deb, and guest.raw,
-# a disk that writes GUEST-RUNS to its serial port.
+# Runs as root in a Debian guest, once at each boot. Its folder has the releases `release` and `broken`, the last
+# release's package as old.deb, and guest.raw, a disk that writes GUEST-RUNS to its serial port.
+
+ln -sf release/*.deb new.deb
 
 data=/var/lib/blixard
 group=/sys/fs/cgroup/system.slice/blixard.service
@@ -227,6 +229,55 @@ purge() {
     must_not dpkg-query --status blixard 2>/dev/null
 }
 
+# The client is another user of this host.
+as_ada() {
+    runuser -u ada -- env HOME=/home/ada "$PWD/client/blixard" "$@"
+}
+
+manage_over_ssh() {
+    step "ssh admits ada as root"
+    chmod a+rx /root
+    mkdir -p client /run/sshd /root/.ssh
+    tar -xzf release/*.tar.gz --strip-components 1 -C client
+    ssh-keygen -q -t ed25519 -N '' -f host-key
+    runuser -u ada -- ssh-keygen -q -t ed25519 -N '' -f /home/ada/.ssh/id_ed25519
+    cp /home/ada/.ssh/id_ed25519.pub /root/.ssh/authorized_keys
+    echo "$address $(cat host-key.pub)" >/home/ada/.ssh/known_hosts
+    /usr/sbin/sshd -f /dev/null -h "$PWD/host-key"
+
+    step "an upgrade over ssh returns from a program that does not start"
+    install_package old.deb
+    echo "bind = \"$address:7001\"" >>$settings
+    must systemctl --quiet enable --now blixard
+    run as_ada host init root@$address
+    run blixard image import --name guest guest.raw
+    create_guest web
+    hypervisor=$(hypervisors) old=$(blixard --version)
+    must_not as_ada cluster upgrade --apply --release broken --yes >output 2>&1
+    said 'the old one runs again'
+    said 'this program is broken'
+    must [ "$(blixard --version)" = "$old" ]
+
+    step "an upgrade over ssh keeps the guest"
+    run as_ada cluster upgrade --apply --release release --yes
+    must [ "$(blixard --version)" = "$(as_ada --version)" ]
+    guest_is_unharmed
+    run blixard vm delete web --yes
+    eventually no_hypervisor_runs
+    run dpkg --purge blixard
+
+    step "a host without the package gets the program, and runs guests with limits"
+    mkdir /etc/blixard
+    echo "bind = \"$address:7001\"" >$settings
+    run as_ada host init root@$address --name second
+    must [ "$(readlink "/proc/$(unit MainPID)/exe")" = /usr/local/bin/blixard ]
+    eventually unit_is enabled active
+    hash -r
+    run blixard image import --name guest guest.raw
+    create_guest web
+    must guest_has_limits
+}
+
 if [ ! -e rebooted ]; then
     step "$(systemctl --version | head -n 1)"
     must mountpoint --quiet $data
@@ -244,6 +295,7 @@ else
     start_before_the_address
     keep_the_choice_of_the_admin
     purge
+    manage_over_ssh
 
     step "passed"
     systemctl --no-block poweroff

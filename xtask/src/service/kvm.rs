@@ -3,10 +3,10 @@
 //! QEMU emulates AMD's virtualisation, so a Debian kernel under emulation has a real and slow `/dev/kvm`.
 //! No guest has UEFI: QEMU 10.0 and 11.1 abort in `cpu_interrupt` when the emulated host runs one.
 
-use super::{Host, add_package};
+use super::Host;
 use crate::cluster::{self, Profile};
 use crate::qemus::Qemu;
-use crate::{guest, workspace_root};
+use crate::{dist, guest, workspace_root};
 use anyhow::Result;
 use std::fs;
 
@@ -41,7 +41,7 @@ pub(crate) fn run() -> Result<()> {
         fs::copy(guest::initrd_with_agent()?, files.join("initrd"))?;
         fs::copy(guest::folder().join(guest::KERNEL), files.join("vmlinuz"))?;
         fs::write(files.join("cmdline"), blixard_lab::QUICK_BOOT)?;
-        add_package(
+        dist::package::write_test_deb(
             &workspace_root(),
             &cluster::blixard(Profile::Dev)?,
             &files.join("new.deb"),

@@ -40,14 +40,16 @@ pub fn run(release: &str) -> Result<()> {
         kernel_arguments: "",
     };
     host.run(|files| {
-        let old = upgrade::build_release(LAST_RELEASE)?;
-        add_package(&old.source, &old.program, &files.join("old.deb"))?;
-        add_package(
-            &workspace_root(),
-            &cluster::blixard(Profile::Dev)?,
-            &files.join("new.deb"),
-        )
+        let program = cluster::blixard(Profile::Dev)?;
+        write_old_deb(files)?;
+        dist::write_test_releases(&program, files)
     })
+}
+
+/// Writes the package of the last release into a folder, as `old.deb`.
+pub(crate) fn write_old_deb(folder: &Path) -> Result<()> {
+    let old = upgrade::build_release(LAST_RELEASE)?;
+    dist::package::write_test_deb(&old.source, &old.program, &folder.join("old.deb"))
 }
 
 /// An emulated Debian host that runs a script at each boot.
@@ -103,13 +105,6 @@ impl Host<'_> {
         println!("service: the guest took {} s", started.elapsed().as_secs());
         Ok(())
     }
-}
-
-/// Builds the package of a program as this file.
-fn add_package(source: &Path, program: &Path, file: &Path) -> Result<()> {
-    let scratch = tempfile::tempdir_in(workspace_root().join("target"))?;
-    let package = dist::package::build(source, program, scratch.path(), dist::UNCOMPRESSED)?;
-    Ok(fs::rename(package, file)?)
 }
 
 /// Returns a disk whose boot sector writes a line to the serial port and halts. Linux would take minutes to boot under

@@ -11,7 +11,7 @@ use super::dns;
 use super::host;
 use super::recover::{self, Recover};
 use super::status;
-use super::upgrade;
+use super::upgrade::Upgrade;
 use super::vm::ssh::rotation;
 use super::voters;
 use super::what_if::WhatIf;
@@ -45,17 +45,16 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Plan an upgrade. Shows the order of the hosts, what each restart interrupts, and what holds the feature level
-    /// back. Changes nothing.
+    /// Plan an upgrade, or carry it out. The plan has the order of the hosts, what each restart interrupts, and what
+    /// holds the feature level back. Changes nothing without --apply.
     #[command(after_help = "Examples:
   blixard cluster upgrade
   blixard cluster upgrade -o name       the numbers of the nodes to upgrade, in order
+  blixard cluster upgrade --apply
+  blixard cluster upgrade --apply --release ./dist --ssh root@rack ada@attic
 
 Run it with the new version of Blixard. The plan leads to the newest version among the nodes and this program.")]
-    Upgrade {
-        #[command(flatten)]
-        output: Output,
-    },
+    Upgrade(Upgrade),
     /// Change settings of the whole cluster.
     #[command(after_help = "Examples:
   blixard cluster set --copies 3        keep each image on three nodes")]
@@ -246,7 +245,7 @@ pub(super) enum TokenVerb {
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     node.ask(async |client| match verb {
         Verb::Status { stale, all, output } => status::run(client, stale, all, output).await,
-        Verb::Upgrade { output } => upgrade::run(client, output).await,
+        Verb::Upgrade(upgrade) => upgrade.run(client).await,
         Verb::Set(set) => {
             let settings = client.cluster_without_digest(false).await?.settings;
             let view = client

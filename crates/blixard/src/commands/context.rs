@@ -1,6 +1,6 @@
 //! `blixard context`: names for the clusters of a user.
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use blixard_api::Target;
 use blixard_node::transport::Ticket;
 use blixard_node::without_tickets;
@@ -96,8 +96,7 @@ struct Shown {
 
 /// Runs `blixard context`.
 pub(super) fn run(node: &NodeAddress, verb: Verb) -> anyhow::Result<()> {
-    let file =
-        || ContextFile::locate().context("no folder for contexts: set BLIXARD_CONFIG_DIR or HOME");
+    let file = ContextFile::require;
     match verb {
         Verb::Show { name: None, output } => show(node.choose()?, output),
         Verb::Show {

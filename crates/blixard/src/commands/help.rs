@@ -111,7 +111,8 @@ Usage: blixard <COMMAND>
   blixard run debian               create a VM, and open a shell in it
   blixard vm list                  list the VMs
   blixard vm ssh NAME              open a shell in a VM
-  blixard cluster token create     print a ticket with which another host joins
+  blixard host init USER@HOST      create a cluster on another host, over ssh
+  blixard host add USER@HOST       add a host to the cluster, over ssh
   blixard ui                       open the dashboard
 
 `blixard --help` lists all commands.";

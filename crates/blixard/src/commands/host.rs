@@ -1,4 +1,4 @@
-//! `blixard host`: lists, labels, drains and removes the hosts of the cluster.
+//! `blixard host`: adds, lists, labels, drains and removes the hosts of the cluster.
 
 use blixard_api::{
     Client, ClientError, ClusterView, CordonView, FaultKind, LabelFilter, NodeState, NodeView,
@@ -9,6 +9,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
 
 use super::drain::{Drain, OfNode};
+use super::provision::{Addition, Creation};
 use super::{status, vm};
 use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
@@ -20,6 +21,27 @@ use crate::support::{hosts, listing};
 /// Commands of `blixard host`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
+    /// Create a cluster on a host, over ssh. Installs Blixard and QEMU there, and makes you the cluster's admin.
+    #[command(after_help = "Examples:
+  blixard host init root@rack
+  blixard host init ada@attic --name home --release ./dist
+
+After a failure, repeat the command: it continues with what is left.")]
+    Init(Creation),
+    /// Add hosts to the cluster, over ssh. Installs Blixard and QEMU there.
+    #[command(after_help = "Examples:
+  blixard host add ada@attic root@cloud
+  blixard host add ssh://root@rack:2222 --release ./dist
+
+After a failure, repeat the command: it continues with what is left.")]
+    Add(Addition),
+    #[command(flatten)]
+    OfMembers(MemberVerb),
+}
+
+/// Commands for the hosts that the cluster has.
+#[derive(Debug, Subcommand)]
+pub(super) enum MemberVerb {
     /// List the hosts, with their state and their load. This works without a leader, too.
     #[command(after_help = "Examples:
   blixard host list
@@ -105,22 +127,31 @@ struct Host {
 }
 
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
-    node.ask(async |client| match verb {
-        Verb::List { filters, output } => {
-            let mut all = load(client).await?;
-            all.retain(|host| LabelFilter::all_match(&filters, &host.node.labels));
-            all.sort_by(|a, b| listing::natural_order(&a.name(), &b.name()));
-            let names = |all: &Vec<Host>| all.iter().map(Host::name).collect();
-            output.show(&all, |all| table(all).render(), names)
+    match verb {
+        Verb::Init(creation) => creation.run().await,
+        Verb::Add(addition) => addition.run(&node).await,
+        Verb::OfMembers(verb) => node.ask(async |client| verb.run(client).await).await,
+    }
+}
+
+impl MemberVerb {
+    async fn run(self, client: &Client) -> anyhow::Result<()> {
+        match self {
+            Self::List { filters, output } => {
+                let mut all = load(client).await?;
+                all.retain(|host| LabelFilter::all_match(&filters, &host.node.labels));
+                all.sort_by(|a, b| listing::natural_order(&a.name(), &b.name()));
+                let names = |all: &Vec<Host>| all.iter().map(Host::name).collect();
+                output.show(&all, |all| table(all).render(), names)
+            }
+            Self::Show(of) => show(client, of).await,
+            Self::Drain(drain) => drain.run(client).await,
+            Self::Cordon(of) => of.cordon(client).await,
+            Self::Uncordon(of) => of.uncordon(client).await,
+            Self::Label(labelling) => labelling.run(client).await,
+            Self::Remove(removal) => removal.run(client).await,
         }
-        Verb::Show(of) => show(client, of).await,
-        Verb::Drain(drain) => drain.run(client).await,
-        Verb::Cordon(of) => of.cordon(client).await,
-        Verb::Uncordon(of) => of.uncordon(client).await,
-        Verb::Label(labelling) => labelling.run(client).await,
-        Verb::Remove(removal) => removal.run(client).await,
-    })
-    .await
+    }
 }
 
 /// Returns the cluster. Without a leader, it is the last state that the answering node knows.

@@ -32,6 +32,7 @@ mod node;
 mod notify;
 mod operation;
 mod peer;
+mod provision;
 mod recover;
 mod reference;
 mod relay;
@@ -106,10 +107,10 @@ enum Verb {
     /// Save names for clusters, and select the current one.
     #[command(subcommand)]
     Context(context::Verb),
-    /// Show the quorum, add hosts, change settings, and plan upgrades.
+    /// Show the quorum, admit nodes, change settings, and upgrade.
     #[command(subcommand)]
     Cluster(ClusterVerb),
-    /// List, label, drain and remove hosts.
+    /// Add, list, label, drain and remove hosts.
     #[command(subcommand)]
     Host(host::Verb),
     /// Show your key, and give other keys access to the cluster.
@@ -287,6 +288,7 @@ impl Verb {
         match self {
             Self::Context(verb) => !matches!(verb, context::Verb::Show { .. }),
             Self::Client(verb) => matches!(verb, client::Verb::Id { .. }),
+            Self::Host(verb) => matches!(verb, host::Verb::Init(_)),
             Self::Node(_) | Self::Config(_) | Self::Fetch(_) => true,
             Self::Completions(_)
             | Self::Man(_)
@@ -310,7 +312,6 @@ impl Verb {
             | Self::Peer(_)
             | Self::Transfer(_) => false,
             Self::Vm(_)
-            | Self::Host(_)
             | Self::Operation(_)
             | Self::Trash(_)
             | Self::Events(_)

@@ -65,6 +65,15 @@ pub(crate) struct Choice {
 }
 
 impl NodeAddress {
+    /// Selects a node, in a form that `--addr` takes.
+    pub(crate) fn of_node(address: String) -> Self {
+        Self {
+            address: Some(address),
+            context: None,
+            prints_hosts: false,
+        }
+    }
+
     /// Selects the nodes to ask.
     ///
     /// # Errors
@@ -189,7 +198,9 @@ impl NodeAddress {
         act: impl AsyncFnOnce(&Client) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         let choice = self.choose()?;
+        let mut has_client = false;
         let with_names = async |client: &Client| {
+            has_client = true;
             if self.prints_hosts {
                 match hosts::load(client).await {
                     // The command's own request tells more about a node that refuses this one.
@@ -203,12 +214,15 @@ impl NodeAddress {
         let Some(name) = choice.context else {
             return result;
         };
-        // The user did not type the address, so the error names the context.
-        result.map_err(|error| match exit_of(&error) {
-            Exit::Unreachable | Exit::Refused => {
-                error.context(format!("ask the nodes of context {name}"))
+        // The user did not type the address, so an error about the nodes names the context.
+        result.map_err(|error| {
+            let is_about_nodes = !has_client || error.chain().any(|it| it.is::<ClientError>());
+            match exit_of(&error) {
+                Exit::Unreachable | Exit::Refused if is_about_nodes => {
+                    error.context(format!("ask the nodes of context {name}"))
+                }
+                _ => error,
             }
-            _ => error,
         })
     }
 }

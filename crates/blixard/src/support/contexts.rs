@@ -120,6 +120,11 @@ impl ContextFile {
         Self::locate_by(|name| std::env::var_os(name))
     }
 
+    /// Like [`Self::locate`], for a command that cannot work without the file.
+    pub(crate) fn require() -> anyhow::Result<Self> {
+        Self::locate().context("no folder for contexts: set BLIXARD_CONFIG_DIR or HOME")
+    }
+
     fn locate_by(variable: impl Fn(&str) -> Option<OsString>) -> Option<Self> {
         let path = |name: &str| {
             variable(name)

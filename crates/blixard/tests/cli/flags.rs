@@ -63,7 +63,8 @@ fn every_command_shows_examples() {
                     cluster voters|cluster what-if|completions|config show|context add|context delete|\
                     context list|context show|context use|doc create|doc delete|doc export|doc get|doc join|\
                     doc leave|doc list|doc set|doc share|doc show|doc watch|doctor|events|export|fetch|\
-                    host cordon|host drain|host label|host list|host remove|host show|host uncordon|\
+                    host add|host cordon|host drain|host init|host label|host list|host remove|host show|\
+                    host uncordon|\
                     image cache|image delete|image explain|image export|image fetch|image gc|image import|\
                     image list|image pin|image search|image show|image unpin|image verify|inventory|\
                     logs export|net check|net connect|net create|net delete|net explain|net list|net restart|\

@@ -30,6 +30,7 @@ mod pasted;
 #[path = "../program/mod.rs"]
 #[allow(dead_code, reason = "each test program uses its own part of it")]
 mod program;
+mod provision;
 mod proxy;
 mod reach;
 mod scripted;

@@ -2,21 +2,55 @@
 //!
 //! The command makes the plan itself, from requests that all releases answer: before an upgrade, no node is new.
 
+mod rollout;
+
 use std::collections::BTreeMap;
 
 use anyhow::Context;
 use blixard_api::{Client, ClusterView, ImageView, NodeState, NodeView, Role, VmView};
 use blixard_core::{NodeId, Release, VmName, VmPhase};
+use clap::Args;
 use futures::StreamExt;
 use serde::Serialize;
 
 use super::level::LevelStatus;
+use super::provision::{Destination, ReleaseFlag};
 use super::status;
+use crate::support::confirmation::Confirmation;
 use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
 
 /// Nodes whose drains are planned at once.
 const DRAINS_AT_ONCE: usize = 8;
+
+/// Arguments of `blixard cluster upgrade`.
+#[derive(Debug, Args)]
+#[command(mut_arg("release", |flag| flag.requires("apply")))]
+pub(super) struct Upgrade {
+    /// Upgrade the hosts over ssh, one at a time. Guests keep running. A host whose new program does not start returns to
+    /// the old one, and the upgrade ends there.
+    #[arg(long)]
+    apply: bool,
+    /// Log in to these hosts, named as for ssh. Default: as an earlier `host init`, `host add` or upgrade of yours did.
+    #[arg(long, value_name = "[USER@]HOST", num_args = 1.., requires = "apply")]
+    ssh: Vec<Destination>,
+    #[command(flatten)]
+    release: ReleaseFlag,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    output: Output,
+}
+
+impl Upgrade {
+    pub(super) async fn run(self, client: &Client) -> anyhow::Result<()> {
+        if self.apply {
+            rollout::run(client, self).await
+        } else {
+            show_plan(client, self.output).await
+        }
+    }
+}
 
 #[derive(Debug, Serialize)]
 struct Plan {
@@ -41,8 +75,7 @@ struct Step {
     stays_in_drain: Option<Vec<String>>,
 }
 
-/// Prints the plan.
-pub(super) async fn run(client: &Client, output: Output) -> anyhow::Result<()> {
+async fn show_plan(client: &Client, output: Output) -> anyhow::Result<()> {
     let (cluster, level) = tokio::try_join!(
         client.cluster_without_digest(false),
         client.feature_level(false)
@@ -166,7 +199,8 @@ fn text(plan: &Plan) -> String {
         parts.push(table(steps));
         parts.push(format!(
             "On each host in this order, install Blixard {version} and restart its node.\n\
-             Go on to the next host when this command no longer lists the node.\n"
+             Go on to the next host when this command no longer lists the node.\n\
+             With --apply, this command does that over ssh.\n"
         ));
         let vms = if steps.iter().all(|step| step.stalls_vms.is_empty()) {
             "No vm stops: guests run on while the process of their node is replaced.\n"

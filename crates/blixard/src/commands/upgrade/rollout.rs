@@ -1,0 +1,189 @@
+//! `blixard cluster upgrade --apply`: upgrades one host at a time, in the order of the plan.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use blixard_api::{Client, NodeState, NodeView};
+use blixard_core::{NodeId, Release};
+use serde::Serialize;
+
+use super::{Step, Upgrade, dependent_vms, steps};
+use crate::commands::provision::{Destination, Destinations, Machine, Software};
+use crate::failure::{Exit, Failure, exit_of};
+use crate::support::{hosts, output};
+
+/// Time for the cluster to answer again after the restart of a node, and to list that node as ready.
+const RETURN_TIME_MAX: Duration = Duration::from_secs(120);
+const RETURN_POLL: Duration = Duration::from_secs(1);
+
+#[derive(Serialize)]
+struct Upgraded {
+    version: String,
+    /// The nodes that this command has upgraded, in order.
+    upgraded: Vec<NodeId>,
+}
+
+pub(super) async fn run(client: &Client, upgrade: Upgrade) -> anyhow::Result<()> {
+    let software = upgrade.release.software()?;
+    let cluster = client.cluster_without_digest(false).await?;
+    let outdated = outdated_nodes(cluster.nodes, &software)?;
+    let mut machines = connect(&outdated, &upgrade.ssh).await?;
+    for machine in machines.values() {
+        machine.check_upgrade(&software)?;
+    }
+
+    let mut upgraded = Vec::new();
+    // The leader and the margin of the quorum may change with each restart.
+    while let Some(step) = next_step(client, &software).await? {
+        let Some(machine) = machines.remove(&step.node) else {
+            let message = format!("node {} has changed meanwhile", step.node);
+            bail!(Failure::new(Exit::Conflict, message).next_step("repeat this command"));
+        };
+        if let Some(question) = question_about(&step) {
+            upgrade.confirmation.require(&question).await?;
+        }
+
+        let destination = machine.destination();
+        let done = machine.upgrade(&software).await;
+        done.with_context(|| format!("upgrade {destination}"))?;
+        await_return(client, step.node, software.release()).await?;
+        machine.note(&format!("runs {}", software.version));
+        upgraded.push(step.node);
+    }
+
+    let result = Upgraded {
+        version: software.version,
+        upgraded,
+    };
+    let text = |result: &Upgraded| format!("all hosts run Blixard {}\n", result.version);
+    upgrade.output.show(&result, text, |it| it.upgraded.clone())
+}
+
+/// Returns the nodes that are older than the software. Fails if another node is newer.
+fn outdated_nodes(mut nodes: Vec<NodeView>, software: &Software) -> Result<Vec<NodeView>, Failure> {
+    let release = Some(software.release());
+    if let Some(newer) = nodes.iter().find(|it| Release::of(&it.version) > release) {
+        let message = format!(
+            "node {} runs {}, which is newer than {}",
+            newer.id,
+            output::clean(&newer.version),
+            software.version
+        );
+        return Err(Failure::new(Exit::Conflict, message).next_step("use that release"));
+    }
+    nodes.retain(|node| Release::of(&node.version) < release);
+    Ok(nodes)
+}
+
+/// Logs in to the host of each node: by one of the given destinations, or else by the remembered one.
+async fn connect(
+    nodes: &[NodeView],
+    given: &[Destination],
+) -> anyhow::Result<BTreeMap<NodeId, Machine>> {
+    let remembered = Destinations::locate()?;
+    // A name may lead to another host than before, so the key of the host's node decides.
+    let node_of = |machine: &Machine| {
+        let key = machine.node.as_ref()?.endpoint_id;
+        nodes.iter().find(|node| node.endpoint_id == key)
+    };
+
+    let mut machines = BTreeMap::new();
+    for destination in given {
+        let machine = Machine::connect(destination.clone()).await?;
+        if let Some(registry) = &machine.node {
+            remembered.save(registry.endpoint_id, destination)?;
+        }
+        match node_of(&machine) {
+            Some(node) => drop(machines.insert(node.id, machine)),
+            None => machine.note("has no node of this cluster that needs the upgrade"),
+        }
+    }
+    for node in nodes {
+        if machines.contains_key(&node.id) {
+            continue;
+        }
+        let Some(destination) = remembered.get(node.endpoint_id)? else {
+            continue;
+        };
+        let machine = Machine::connect(destination).await?;
+        if node_of(&machine).is_some_and(|found| found.id == node.id) {
+            machines.insert(node.id, machine);
+        }
+    }
+
+    let ids = nodes.iter().map(|node| &node.id);
+    let missing = Vec::from_iter(ids.filter(|id| !machines.contains_key(id)));
+    if !missing.is_empty() {
+        let message = format!("no login is known for {}", hosts::names(missing));
+        bail!(Failure::usage(message).next_step(
+            "name these hosts as for ssh, as in `--ssh root@rack ada@attic`; nothing was changed"
+        ));
+    }
+    Ok(machines)
+}
+
+async fn next_step(client: &Client, software: &Software) -> anyhow::Result<Option<Step>> {
+    let (cluster, vms, images) = tokio::try_join!(
+        client.cluster_without_digest(false),
+        client.vms(false),
+        client.images()
+    )?;
+    let steps = steps(&cluster, software.release(), dependent_vms(&vms, &images));
+    Ok(steps.into_iter().next())
+}
+
+/// Returns the question to ask before a step that interrupts anything.
+fn question_about(step: &Step) -> Option<String> {
+    let mut effects = Vec::new();
+    if step.pauses_writes {
+        effects.push(
+            "the cluster has no majority, so writes wait and guests with HA may pause".to_owned(),
+        );
+    }
+    if !step.stalls_vms.is_empty() {
+        let vms = output::list(&step.stalls_vms);
+        effects.push(format!("these VMs wait for their disks: {vms}"));
+    }
+    if effects.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "While node {} restarts, {}. Upgrade it now?",
+        step.node,
+        effects.join("; and ")
+    ))
+}
+
+/// Waits until the leader lists a node as ready, with the new release.
+async fn await_return(client: &Client, id: NodeId, release: Release) -> anyhow::Result<()> {
+    let is_back = |node: &NodeView| {
+        node.id == id
+            && node.state == NodeState::Ready
+            && Release::of(&node.version) == Some(release)
+    };
+    let wait = async {
+        loop {
+            match client.cluster_without_digest(false).await {
+                Ok(cluster) if cluster.nodes.iter().any(is_back) => return Ok(()),
+                Ok(_) => {}
+                Err(error) => {
+                    let error = anyhow::Error::from(error);
+                    // The restart may have taken the leader, or the node that answers.
+                    if !matches!(exit_of(&error), Exit::NoLeader | Exit::Unreachable) {
+                        return Err(error);
+                    }
+                }
+            }
+            tokio::time::sleep(RETURN_POLL).await;
+        }
+    };
+    let Ok(result) = tokio::time::timeout(RETURN_TIME_MAX, wait).await else {
+        let message =
+            format!("node {id} runs, but the cluster does not list it as ready with {release}");
+        bail!(Failure::new(Exit::WaitFailed, message).next_step(
+            "run `blixard doctor` on its host, then repeat this command; no further host was changed"
+        ));
+    };
+    result
+}
