@@ -57,8 +57,8 @@ fingerprint() {
 }
 
 erase() {
-    on "$1" "systemctl stop blixard; rm -rf /run/blixard.enabled /var/lib/blixard /etc/blixard /root/.local \
-        /usr/local/bin/blixard /usr/local/lib/systemd/system/blixard.service"
+    on "$1" "systemctl disable --now blixard; dpkg --purge blixard >/dev/null 2>&1; rm -rf /var/lib/blixard /etc/blixard \
+        /root/.local /usr/local/bin/blixard /usr/local/lib/systemd/system/blixard.service"
 }
 
 version_on() {
@@ -148,6 +148,15 @@ must on host2 "test ! -e /usr/bin/blixard && systemctl is-active blixard"
 must [ "$(on host2 cat /run/blixard.pid)" != "$before" ]
 eventually has_quorum '3 of 3'
 
+step "a removed host joins again once it is empty, also if its service is still enabled"
+ends_with 0 host remove host3
+ends_with 6 host add root@host3
+said 'was removed from this cluster'
+erase host3
+on host3 systemctl enable blixard
+ends_with 0 host add root@host3 --release /mnt/release --no-test
+eventually has_quorum '3 of 3'
+
 step "the context outlasts the first host"
 on host1 systemctl stop blixard
 eventually has_quorum '2 of 3'
@@ -200,6 +209,14 @@ ends_with 2 cluster upgrade --apply --ssh root@host1
 said 'no login is known'
 ends_with 6 cluster upgrade --apply --ssh ada@host2 root@host3
 said '--release'
+
+step "without a spare voter, an upgrade needs a confirmation"
+on host3 systemctl stop blixard
+eventually has_quorum '2 of 3'
+ends_with 2 cluster upgrade --apply --release /mnt/release
+said 'writes wait.*Upgrade now'
+on host3 systemctl start blixard
+eventually has_quorum '3 of 3'
 
 step "a changed package is refused, and restarts nothing"
 cp -r /mnt/broken changed

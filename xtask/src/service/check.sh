@@ -261,15 +261,15 @@ manage_over_ssh() {
     step "an upgrade over ssh keeps the guest"
     run as_ada cluster upgrade --apply --release release --yes
     must [ "$(blixard --version)" = "$(as_ada --version)" ]
-    guest_is_unharmed
+    must guest_is_alone
     run blixard vm delete web --yes
     eventually no_hypervisor_runs
     run dpkg --purge blixard
 
     step "a host without the package gets the program, and runs guests with limits"
-    mkdir /etc/blixard
+    mkdir -p /etc/blixard
     echo "bind = \"$address:7001\"" >$settings
-    run as_ada host init root@$address --name second
+    run as_ada host init root@$address --name second --no-test
     must [ "$(readlink "/proc/$(unit MainPID)/exe")" = /usr/local/bin/blixard ]
     eventually unit_is enabled active
     hash -r

@@ -55,6 +55,7 @@ daemon-reload) ;;
 'show --value --property '*) show "$4" ;;
 'enable blixard') touch /run/blixard.enabled ;;
 'enable --now blixard') touch /run/blixard.enabled && start ;;
+'disable --now blixard') rm -f /run/blixard.enabled && stop ;;
 'is-enabled blixard') if [ -e /run/blixard.enabled ]; then echo enabled; else echo disabled && false; fi ;;
 'is-active blixard') is_ready ;;
 'start blixard') start ;;

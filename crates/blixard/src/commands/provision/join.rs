@@ -335,7 +335,7 @@ fn check_member(node: &Registry, cluster: &ClusterView) -> Result<(), Failure> {
     } else {
         return Ok(());
     };
-    let next_step = "if you need none of its VMs, stop its service and its guests, and empty its data directory";
+    let next_step = "if you need none of its VMs, run `systemctl disable --now blixard` there, end its guests, and empty its data directory";
     Err(Failure::new(Exit::Conflict, problem).next_step(next_step))
 }
 

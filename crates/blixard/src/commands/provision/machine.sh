@@ -55,7 +55,8 @@ describe_service() {
     if [ "$(unit ActiveState)" = activating ] && [ -n "$(unit StatusText)" ]; then
         unit StatusText
     else
-        journalctl --unit blixard --lines 8 --output cat --no-pager
+        # The unit's log has many lines of systemd for each failed start. The name in brackets reports a failed exec.
+        journalctl --identifier blixard --identifier '(blixard)' --lines 8 --output cat --no-pager | uniq
     fi
 }
 
@@ -97,10 +98,12 @@ run_installer() {
     sh "$staging/$installer" >"$staging/log" 2>&1
 }
 
-# Runs the script $installer in $staging.
+# Runs the script $installer in $staging, on a host without a node.
 install_software() {
     lock
     trap 'rm -rf "$staging"' EXIT
+    # A package starts a service that is still enabled. Without a ticket, its node would create a cluster.
+    systemctl --quiet disable --now blixard 2>/dev/null || true
     run_installer || fail "$(tail -n 15 "$staging/log")"
 }
 
@@ -129,17 +132,21 @@ start_node() {
 
 # Makes the key $client an admin with the name $name.
 grant() {
-    "$program" client grant "$client" --role admin --name="$name" --addr "$(registry)" >/dev/null
+    # Each release has the command under this name.
+    "$program" cluster grant "$client" --role admin --name="$name" --addr "$(registry)" >/dev/null
 }
 
-# Succeeds if the service becomes active, and then keeps its process.
-is_stable() {
+becomes_active() {
     deadline=$(($(date +%s) + upgrade_seconds_max))
     until [ "$(unit ActiveState)" = active ]; do
         [ "$(unit ActiveState)" != failed ] && [ "$(date +%s)" -lt "$deadline" ] || return 1
         sleep 1
     done
+}
 
+# Succeeds if the service becomes active, and then keeps its process.
+is_stable() {
+    becomes_active || return 1
     process=$(unit MainPID)
     deadline=$(($(date +%s) + stable_seconds))
     while [ "$(date +%s)" -lt "$deadline" ]; do
@@ -153,13 +160,18 @@ save_as() {
     cp -p "$unit_file" "$staging/$1-unit"
 }
 
+# Runs a saved program. Ends with 124, as timeout does, if that is still starting.
 return_to() {
     # Guests' processes keep the file that they run.
     cp -p "$staging/$1-program" "$program.new"
     mv "$program.new" "$program"
     cp -p "$staging/$1-unit" "$unit_file"
     systemctl daemon-reload
-    timeout "$start_seconds_max" systemctl restart blixard 2>/dev/null
+    timeout "$start_seconds_max" systemctl restart blixard 2>/dev/null || case $? in
+    124) return 124 ;;
+    # systemd repeats a start that has failed.
+    *) becomes_active ;;
+    esac
 }
 
 # Runs the script $installer in $staging, and restarts the node. Returns to the old program if the new one does not start.

@@ -33,16 +33,28 @@ pub(super) async fn run(client: &Client, upgrade: Upgrade) -> anyhow::Result<()>
         machine.check_upgrade(&software)?;
     }
 
+    let plan = remaining_steps(client, &software).await?;
+    let accepted = Vec::from_iter(plan.iter().filter_map(interruption_by));
+    if !accepted.is_empty() {
+        let question = format!("{}. Upgrade now?", accepted.join(". "));
+        upgrade.confirmation.require(&question).await?;
+    }
+
     let mut upgraded = Vec::new();
     // The leader and the margin of the quorum may change with each restart.
-    while let Some(step) = next_step(client, &software).await? {
-        let Some(machine) = machines.remove(&step.node) else {
-            let message = format!("node {} has changed meanwhile", step.node);
-            bail!(Failure::new(Exit::Conflict, message).next_step("repeat this command"));
+    while let Some(step) = remaining_steps(client, &software).await?.first() {
+        let changed = |message| {
+            let next_step = "check `blixard cluster status`, then repeat this command";
+            Failure::new(Exit::Conflict, message).next_step(next_step)
         };
-        if let Some(question) = question_about(&step) {
-            upgrade.confirmation.require(&question).await?;
+        if let Some(text) = interruption_by(step).filter(|it| !accepted.contains(it)) {
+            bail!(changed(format!(
+                "the cluster has changed meanwhile. {text}"
+            )));
         }
+        let Some(machine) = machines.remove(&step.node) else {
+            bail!(changed(format!("node {} has changed meanwhile", step.node)));
+        };
 
         let destination = machine.destination();
         let done = machine.upgrade(&software).await;
@@ -123,18 +135,18 @@ async fn connect(
     Ok(machines)
 }
 
-async fn next_step(client: &Client, software: &Software) -> anyhow::Result<Option<Step>> {
+async fn remaining_steps(client: &Client, software: &Software) -> anyhow::Result<Vec<Step>> {
     let (cluster, vms, images) = tokio::try_join!(
         client.cluster_without_digest(false),
         client.vms(false),
         client.images()
     )?;
-    let steps = steps(&cluster, software.release(), dependent_vms(&vms, &images));
-    Ok(steps.into_iter().next())
+    let dependent = dependent_vms(&vms, &images);
+    Ok(steps(&cluster, software.release(), dependent))
 }
 
-/// Returns the question to ask before a step that interrupts anything.
-fn question_about(step: &Step) -> Option<String> {
+/// Describes what a step interrupts, if it interrupts anything.
+fn interruption_by(step: &Step) -> Option<String> {
     let mut effects = Vec::new();
     if step.pauses_writes {
         effects.push(
@@ -149,7 +161,7 @@ fn question_about(step: &Step) -> Option<String> {
         return None;
     }
     Some(format!(
-        "While node {} restarts, {}. Upgrade it now?",
+        "While node {} restarts, {}",
         step.node,
         effects.join("; and ")
     ))
