@@ -11,7 +11,7 @@ jobs:
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
-    # The program needs the C library of this system, or a newer one. The checks of the RPM make a namespace.
+    # The checks of the release boot a guest, and make namespaces.
     container:
       image: rust:1.95-bookworm
       options: --privileged --init

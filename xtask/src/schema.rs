@@ -53,37 +53,8 @@ pub fn run() -> Result<()> {
 
 /// Installs schemathesis in a virtual environment below target/, with pinned versions, and returns its path.
 fn schemathesis() -> Result<PathBuf> {
-    let dir = workspace_root().join("target/schemathesis");
-    let requirements = workspace_root().join("xtask/schema/requirements.txt");
-    let installed = dir.join("installed.txt");
-    let program = dir.join("bin/schemathesis");
-    let text = fs::read_to_string(&requirements)
-        .with_context(|| format!("read {}", requirements.display()))?;
-    if fs::read_to_string(&installed).is_ok_and(|installed| installed == text) {
-        return Ok(program);
-    }
-    println!("schema: installing schemathesis into {}", dir.display());
-    process::check(
-        Command::new("python3")
-            .args(["-m", "venv", "--clear"])
-            .arg(&dir),
-    )
-    .context("create an environment for schemathesis")?;
-    let mut pip = Command::new(dir.join("bin/python"));
-    pip.args([
-        "-m",
-        "pip",
-        "install",
-        "--quiet",
-        "--disable-pip-version-check",
-        "--requirement",
-    ])
-    .arg(&requirements);
-    process::check(&mut pip)
-        .context("install schemathesis: this needs a package index that pip can reach")?;
-    // This file is written last, so an incomplete installation is repeated.
-    fs::write(&installed, text).context("record the installed versions")?;
-    Ok(program)
+    let requirements = include_str!("../schema/requirements.txt");
+    Ok(setup::from_pypi("schemathesis", requirements)?.join("schemathesis"))
 }
 
 fn check_api(cluster: &mut Cluster, nodes: u64, program: &Path, filter: &str) -> Result<()> {

@@ -7,6 +7,7 @@
 use crate::distribution::{self, Distribution};
 use crate::{backports, process, workspace_root};
 use anyhow::{Context, Result};
+use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -61,7 +62,7 @@ pub enum Tool {
     SystemdAnalyze,
     /// `lintian`: checks the package against Debian's rules.
     Lintian,
-    /// `python3`, with the module for virtual environments: runs schemathesis.
+    /// `python3`, with the module for virtual environments: runs schemathesis and Zig.
     Python,
     /// UEFI firmware for guests. It is a file and no program.
     Ovmf,
@@ -466,6 +467,37 @@ pub(crate) fn from_conda_forge(package: &str, program: &str) -> Result<PathBuf> 
     println!("running: {}", process::shown(&install));
     process::output(&mut install)?;
     Ok(program)
+}
+
+/// Returns the folder of programs of a virtual environment in `target`, into which pip installs these requirements if
+/// necessary.
+pub(crate) fn from_pypi(name: &str, requirements: &str) -> Result<PathBuf> {
+    let dir = workspace_root().join("target").join(name);
+    let installed = dir.join("installed.txt");
+    if fs::read_to_string(&installed).is_ok_and(|text| text == requirements) {
+        return Ok(dir.join("bin"));
+    }
+
+    println!("setup: installing {name} into {}", dir.display());
+    let mut create = Command::new("python3");
+    process::check(create.args(["-m", "venv", "--clear"]).arg(&dir))
+        .with_context(|| format!("create an environment for {name}"))?;
+    let wanted = dir.join("requirements.txt");
+    fs::write(&wanted, requirements).context("write the requirements")?;
+    let mut pip = Command::new(dir.join("bin/python"));
+    pip.args([
+        "-m",
+        "pip",
+        "install",
+        "--quiet",
+        "--disable-pip-version-check",
+    ]);
+    process::check(pip.arg("--requirement").arg(&wanted)).with_context(|| {
+        format!("install {name}: this needs a package index that pip can reach")
+    })?;
+    // This file appears last, so an incomplete installation is repeated.
+    fs::rename(wanted, installed).context("record the installed versions")?;
+    Ok(dir.join("bin"))
 }
 
 #[cfg(test)]

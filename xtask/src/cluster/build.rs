@@ -13,8 +13,6 @@ pub(crate) enum Profile {
     Dev,
     /// Release build, as `cargo install` makes it.
     Release,
-    /// Release build for packages.
-    Packaged,
 }
 
 impl Profile {
@@ -23,7 +21,6 @@ impl Profile {
         match self {
             Self::Dev => "dev",
             Self::Release => "release",
-            Self::Packaged => "packaged",
         }
     }
 }

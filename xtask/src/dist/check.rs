@@ -56,6 +56,23 @@ const EXPOSURE_TENTHS_MAX: u32 = 46;
 const NEW_SETTINGS: [&str; 3] = ["DelegateSubgroup=", "RestartSteps=", "RestartMaxDelaySec="];
 const NEW_SETTINGS_SINCE: u32 = 254;
 
+/// Checks that the program boots a guest.
+pub(super) fn guest(program: &Path, scratch: &Path) -> Result<()> {
+    let mut doctor = Command::new(program);
+    doctor.args(["doctor", "--test", "--config=/dev/null", "--data-dir"]);
+    let output = doctor.arg(scratch.join("data")).output();
+    let output = output.context("start the program")?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    // Exit code 1 also stands for warnings, such as that of a machine without KVM.
+    ensure!(
+        matches!(output.status.code(), Some(0 | 1)) && !text.is_empty(),
+        "`blixard doctor --test` has failed:\n{text}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    println!("dist: the program boots a guest");
+    Ok(())
+}
+
 /// Checks the list of files.
 pub(super) fn contents(package: &Path) -> Result<()> {
     let listed = process::text(Command::new("dpkg-deb").arg("--contents").arg(package))?;

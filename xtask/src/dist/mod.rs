@@ -7,6 +7,7 @@
 mod check;
 mod components;
 pub(crate) mod package;
+mod portable;
 mod release;
 mod rpm;
 mod tarball;
@@ -21,15 +22,14 @@ use std::path::Path;
 use std::process::Command;
 
 /// Builds the release in `target/dist` and checks it. With `is_dev` it contains the build that tests use, which saves
-/// minutes of build time.
+/// minutes of build time, and needs the C library of this machine.
 pub fn run(is_dev: bool) -> Result<()> {
     let publication = Publication::read()?;
-    setup::install_missing(setup::PACKAGE)?;
-    let (profile, packing) = match is_dev {
-        true => (Profile::Dev, Packing::Quick),
-        false => (Profile::Packaged, Packing::Small),
+    setup::install_missing(&[setup::PACKAGE, setup::BOOT].concat())?;
+    let (binary, packing) = match is_dev {
+        true => (cluster::blixard(Profile::Dev)?, Packing::Quick),
+        false => (portable::build()?, Packing::Small),
     };
-    let binary = cluster::blixard(profile)?;
     let folder = workspace_root().join("target/dist");
     empty(&folder)?;
 
@@ -42,6 +42,7 @@ pub fn run(is_dev: bool) -> Result<()> {
     publication.complete(&folder, &package.version)?;
     println!("dist: {} has the release", folder.display());
 
+    check::guest(&package.program(), scratch.path())?;
     check::contents(&deb)?;
     check::scripts(&workspace_root())?;
     check::lifecycle(&deb, &scratch.path().join("dpkg"))?;

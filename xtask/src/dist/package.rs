@@ -331,7 +331,7 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Returns the oldest C library that the program runs with: the newest version among its required symbols.
-fn libc_version(program: &Path) -> Result<String> {
+pub(super) fn libc_version(program: &Path) -> Result<String> {
     let symbols = process::text(Command::new("objdump").arg("-T").arg(program))?;
     newest_libc(&symbols).context("the program uses no symbol of the C library")
 }
