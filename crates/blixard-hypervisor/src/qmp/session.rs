@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::os::fd::BorrowedFd;
 use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::agent::GuestSyncDelimited;
@@ -13,6 +14,9 @@ use super::message::{AGENT_MARK, Command, Message, QemuEvent, Reply, Request};
 
 /// Maximum size of all answers of a session. The largest ones list the interfaces of a guest with many containers.
 const ANSWERS_BYTES_MAX: usize = 1 << 20;
+
+/// Number of sessions that this process has begun with monitors.
+static MONITOR_SESSIONS: AtomicU64 = AtomicU64::new(0);
 
 /// Connection that carries one command at a time. It waits for the events of jobs, and skips all others.
 pub(crate) struct Session {
@@ -37,8 +41,19 @@ impl Session {
         let mut session = Session::new(stream, limit)?;
         // An answer or event for the previous client can precede the greeting.
         while !matches!(session.message()?, Message::Greeting) {}
-        session.execute(&QmpCapabilities {})?;
-        Ok(session)
+
+        // It can also follow the greeting, if that client has left during a command. The id tells the answers apart.
+        let number = MONITOR_SESSIONS.fetch_add(1, Ordering::Relaxed);
+        let id = format!("{}-{number}", std::process::id());
+        let request = Request::new(&QmpCapabilities {}).with_id(&id);
+        session.client.send(&request)?;
+        loop {
+            let reply = session.reply()?;
+            if reply.id.as_ref() == Some(&id) {
+                reply.answer::<QmpCapabilities>()?;
+                return Ok(session);
+            }
+        }
     }
 
     /// Begins a session with a guest agent. The channel may still hold parts of an earlier session, in both directions;
@@ -143,8 +158,32 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::super::agent::GuestFileOpen;
     use super::*;
+    use std::io::BufRead;
 
     const LIMIT: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn a_late_answer_for_the_previous_client_of_a_monitor_is_skipped() {
+        for late in [r#"{"error": {"desc": "in use"}}"#, r#"{"return": "late"}"#] {
+            let (ours, mut theirs) = UnixStream::pair().unwrap();
+            let qemu = std::thread::spawn(move || {
+                writeln!(theirs, "{{\"QMP\": {{}}}}\n{late}").unwrap();
+                let mut requests = io::BufReader::new(&theirs).lines();
+                for answer in [serde_json::json!({}), "own".into()] {
+                    let line = requests.next().unwrap().unwrap();
+                    let request: serde_json::Value = serde_json::from_str(&line).unwrap();
+                    let mut reply = serde_json::json!({ "return": answer });
+                    if let Some(id) = request.get("id") {
+                        reply["id"] = id.clone();
+                    }
+                    writeln!(&theirs, "{reply}").unwrap();
+                }
+            });
+            let mut session = Session::monitor(ours, LIMIT).unwrap();
+            assert_eq!(session.execute_text("info").unwrap(), "own");
+            qemu.join().unwrap();
+        }
+    }
 
     #[test]
     fn output_of_an_earlier_session_of_the_agent_is_skipped() {

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
@@ -232,13 +232,18 @@ fn names_with_options_are_not_recorded() {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         let dimm =
             format!(r#"{{"data": {{"memdev": "{memdev}", "slot": 0, "addr": 0, "size": 1}}}}"#);
-        writeln!(
-            theirs,
-            "{{\"QMP\": {{}}}}\n{{\"return\": {{}}}}\n{{\"return\": [{dimm}]}}"
-        )
-        .unwrap();
+        let qemu = std::thread::spawn(move || {
+            writeln!(theirs, r#"{{"QMP": {{}}}}"#).unwrap();
+            let first = BufReader::new(&theirs).lines().next().unwrap().unwrap();
+            let id = &serde_json::from_str::<serde_json::Value>(&first).unwrap()["id"];
+            writeln!(theirs, r#"{{"return": {{}}, "id": {id}}}"#).unwrap();
+            writeln!(theirs, r#"{{"return": [{dimm}]}}"#).unwrap();
+            theirs
+        });
+        let mut monitor = Session::monitor(ours, TIMEOUT).unwrap();
+        let _open = qemu.join().unwrap();
         let machine = Machine::new(&sample(), &host(Accelerator::Tcg));
-        with_plugged_hardware(machine, &mut Session::monitor(ours, TIMEOUT).unwrap())
+        with_plugged_hardware(machine, &mut monitor)
     };
     assert_eq!(
         record("/objects/memory2048").unwrap().dimms[0].backend,
