@@ -162,10 +162,11 @@ save_as() {
 
 # Runs a saved program. Ends with 124, as timeout does, if that is still starting.
 return_to() {
-    # Guests' processes keep the file that they run.
-    cp -p "$staging/$1-program" "$program.new"
-    mv "$program.new" "$program"
-    cp -p "$staging/$1-unit" "$unit_file"
+    # Guests' processes keep the file that they run. The callers test the result, which turns `set -e` off here.
+    cp -p "$staging/$1-program" "$program.new" || return 1
+    cp -p "$staging/$1-unit" "$unit_file.new" || return 1
+    mv "$program.new" "$program" || return 1
+    mv "$unit_file.new" "$unit_file" || return 1
     systemctl daemon-reload
     timeout "$start_seconds_max" systemctl restart blixard 2>/dev/null || case $? in
     124) return 124 ;;
