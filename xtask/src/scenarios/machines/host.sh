@@ -17,7 +17,7 @@ overlay /var/lib/dpkg var/lib/dpkg
 mkdir -p var/lib/apt/lists/partial var/cache/apt/archives/partial var/log/apt run/systemd/system run/sshd
 mkdir -p home/ada/.ssh home/eve/.ssh root/.ssh mnt
 mkdir -m 1777 var/tmp tmp
-mount --bind ../shared mnt
+mount --bind ../files mnt
 
 cp -a --no-clobber ../packages/usr/. /usr
 cp -a ../packages/etc/pam.d/. /etc/pam.d

@@ -45,9 +45,9 @@ impl Machines {
         setup::install_missing(setup::MACHINES)?;
         let folder = tempfile::Builder::new().prefix("blixard-").tempdir();
         let folder = folder.context("make a temporary folder")?;
-        let shared = folder.path().join("shared");
-        dist::write_test_releases(program, &shared)?;
-        add_files(&shared)?;
+        let files = folder.path().join("files");
+        dist::write_test_releases(program, &files)?;
+        add_files(&files)?;
 
         let mut lab = Lab::new()?;
         let internet = lab.segment(Family::V4)?;
