@@ -1337,7 +1337,7 @@ pub(crate) fn disks() -> Examples {
 pub(crate) fn foreign_vms() -> Vec<(String, Vec<u8>)> {
     macro_rules! example {
         ($($file:literal),*) => {
-            [$(($file, include_bytes!(concat!("../../crates/blixard-hypervisor/testdata/foreign/", $file)).to_vec())),*]
+            [$(($file, include_bytes!(concat!("../../crates/blixard-disks/testdata/foreign/", $file)).to_vec())),*]
         };
     }
     named(example!(

@@ -31,6 +31,15 @@ use tokio::time::timeout;
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Content for which the node sends one byte.
 const PROGRESS_BYTES: usize = 1 << 20;
+#[cfg(target_os = "linux")]
+const SEND_FLAGS: SendFlags = SendFlags::NOSIGNAL;
+#[cfg(target_os = "linux")]
+const RECEIVE_FLAGS: RecvFlags = RecvFlags::CMSG_CLOEXEC;
+// Other systems have no abstract sockets, so their clients make no offer.
+#[cfg(not(target_os = "linux"))]
+const SEND_FLAGS: SendFlags = SendFlags::empty();
+#[cfg(not(target_os = "linux"))]
+const RECEIVE_FLAGS: RecvFlags = RecvFlags::empty();
 
 /// Offer of an open file on the host of the node.
 #[derive(Debug, Clone, Copy, JsonSchema, Serialize, Deserialize)]
@@ -89,7 +98,7 @@ impl FileOffer {
                 &stream,
                 &[IoSlice::new(&[0])],
                 &mut control,
-                SendFlags::NOSIGNAL,
+                SEND_FLAGS,
             )?)
         };
         stream.async_io(Interest::WRITABLE, send).await?;
@@ -112,7 +121,7 @@ impl FileOffer {
                     &stream,
                     &mut [IoSliceMut::new(&mut byte)],
                     &mut control,
-                    RecvFlags::CMSG_CLOEXEC,
+                    RECEIVE_FLAGS,
                 )?;
                 Ok(control.drain().find_map(|message| match message {
                     RecvAncillaryMessage::ScmRights(mut rights) => rights.next().map(File::from),

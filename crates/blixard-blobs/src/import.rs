@@ -186,7 +186,7 @@ fn reflink(file: &File, copy: &Temp) -> io::Result<File> {
         .write(true)
         .create_new(true)
         .open(copy.path())?;
-    rustix::fs::ioctl_ficlone(&copy, file)?;
+    crate::file_calls::share_blocks(&copy, file)?;
     Ok(copy)
 }
 

@@ -3,13 +3,10 @@
 
 use std::fs::OpenOptions;
 use std::io;
-use std::os::fd::AsFd;
 use std::path::Path;
 
 use blixard_core::chunks::{CHUNKS_MAX, ChunkIndex, Chunker, Rule};
 use blixard_core::{BlobHash, Part};
-use nix::errno::Errno;
-use nix::fcntl::{FallocateFlags, fallocate};
 
 use super::local::{Local, Lookup};
 use super::{BlobError, Images};
@@ -113,15 +110,10 @@ pub(super) fn free(path: &Path, zeros: impl IntoIterator<Item = (u64, u64)>) -> 
         return Ok(());
     }
     let file = OpenOptions::new().write(true).open(path)?;
-    let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
     for (start, bytes) in zeros {
-        let (Ok(start), Ok(bytes)) = (i64::try_from(start), i64::try_from(bytes)) else {
-            continue;
-        };
-        match fallocate(file.as_fd(), flags, start, bytes) {
-            Ok(()) => {}
-            Err(Errno::EOPNOTSUPP) => return Ok(()),
-            Err(errno) => return Err(errno.into()),
+        match crate::file_calls::punch_hole(&file, start, bytes) {
+            Err(error) if error.raw_os_error() == Some(nix::libc::EOPNOTSUPP) => return Ok(()),
+            punched => punched?,
         }
     }
     Ok(())

@@ -23,6 +23,7 @@ mod demand;
 mod export;
 mod fetch;
 mod fetch_error;
+mod file_calls;
 mod gather;
 mod holders;
 mod import;

@@ -3,42 +3,14 @@
 //! Each function returns an error message when it rejects the input. Otherwise it returns the decoded value encoded
 //! again, so that a test can decode it a second time; the result is empty for formats without an encoder.
 
-use std::io::{self, Cursor, Read, Write};
+use std::io::{self, Read, Write};
 
+pub use blixard_disks::decoders::{disk, foreign_vm, kernel};
 use serde_json::Value;
 
-use crate::disk::qcow2::Flaw;
-use crate::disk::{boot, inspect, kernel};
 use crate::guard;
 use crate::nbd::{Context, Export};
 use crate::qmp;
-
-fn message(flaw: Flaw) -> String {
-    match flaw {
-        Flaw::Refused(reason) => reason,
-        Flaw::Read(error) => error.to_string(),
-    }
-}
-
-/// Decodes a disk image, qcow2 or raw.
-pub fn disk(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    boot::decode(bytes);
-    inspect::inspect_content(&mut Cursor::new(bytes), bytes.len() as u64)
-        .map(|_| vec![])
-        .map_err(message)
-}
-
-/// Decodes the description of another hypervisor's VM.
-pub fn foreign_vm(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    crate::ForeignVm::parse(&String::from_utf8_lossy(bytes)).map(|_| vec![])
-}
-
-/// Decodes a kernel, bzImage or ELF.
-pub fn kernel(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    kernel::inspect(&mut Cursor::new(bytes))
-        .map(|_| vec![])
-        .map_err(message)
-}
 
 /// Decodes monitor messages of a hypervisor, which a guest may have taken over.
 pub fn monitor(bytes: &[u8]) -> Result<Vec<u8>, String> {

@@ -7,6 +7,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+pub(crate) use blixard_disks::{TPM_FILE, VARIABLES_FILE};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr};
 use serde::de::DeserializeOwned;
@@ -33,8 +34,6 @@ pub(crate) const CONTROL_SOCKET: &str = "control.sock";
 pub(crate) const CONSOLE_SOCKET: &str = "console.sock";
 pub(crate) const MONITOR_SOCKET: &str = "monitor.sock";
 pub(crate) const AGENT_SOCKET: &str = "agent.sock";
-pub(crate) const VARIABLES_FILE: &str = "uefi-vars.fd";
-pub(crate) const TPM_FILE: &str = "tpm-state";
 pub(crate) const MACHINE_FILE: &str = "machine.json";
 /// Empty file that exists while the guest's file systems may be frozen.
 pub(crate) const FROZEN_FILE: &str = "frozen";

@@ -93,7 +93,6 @@ mod confinement;
 pub mod decoders;
 #[doc(hidden)]
 pub mod devices;
-mod disk;
 mod driver;
 mod exit;
 mod fake;
@@ -126,7 +125,7 @@ mod sessions;
 mod spec;
 mod tpm;
 
-pub use disk::{
+pub use blixard_disks::{
     BootNeeds, DiskFacts, ForeignCard, ForeignDisk, ForeignFiles, ForeignVm, InspectError,
     KernelFormat, flatten, inspect_boot, inspect_disk, inspect_kernel, raw_image, unpack_disk,
 };

@@ -207,7 +207,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = committed(dir.path());
         let volume = dir.path().join("volumes/b").join(DISK_FILE);
-        crate::disk::overlay::create(&volume, 1 << 30, None).unwrap();
+        blixard_disks::overlay::create(&volume, 1 << 30, None).unwrap();
 
         root.finish_restore("a").unwrap();
 

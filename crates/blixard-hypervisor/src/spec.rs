@@ -1,8 +1,8 @@
 //! Parts of a [`Launch`](crate::Launch) that records on disk also contain, and the limits of a launch.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
 
+pub use blixard_disks::{BaseDisk, DISK_BYTES_MAX, DiskFormat, LAZY_SOCKET, LazyBase};
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of a vm id, which is also a folder name. A UUID has 36 characters.
@@ -24,60 +24,9 @@ pub const SSH_KEYS_BYTES_MAX: usize = 128 * 1024;
 /// Maximum total size of the extra files, paths and base64 content together. It is enough for some configuration files,
 /// which share the seed disk with everything else.
 pub const SEED_FILES_BYTES_MAX: usize = 256 * 1024;
-/// Maximum disk size: 64 TiB. The level-one table of such a qcow2 image takes 1 MiB with clusters of 64 KiB.
-pub const DISK_BYTES_MAX: u64 = 64 << 40;
 /// Most memory in which QEMU keeps the tables of one qcow2 file. It covers a disk of 4 TiB. QEMU takes only as much as the
 /// tables in use need, and frees those that were unused for ten minutes.
 pub(crate) const L2_CACHE_BYTES: u64 = 1 << 30;
-
-/// Disk image that is only read. The vm writes to an overlay on top of it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BaseDisk {
-    /// Absolute path of the image.
-    pub path: PathBuf,
-    /// Format of the image. The driver never guesses it, because a guest can write any header into a raw disk.
-    pub format: DiskFormat,
-    /// Server to read the image from while the file at `path` is incomplete; absent when it is complete.
-    #[serde(default)]
-    pub lazy: Option<LazyBase>,
-}
-
-/// Image that is still being transferred to this host. The guest reads it from a server until
-/// [`settle`](crate::control::RunControl::settle).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LazyBase {
-    /// Absolute path of a folder with a socket named [`LAZY_SOCKET`], on which an NBD server serves the content of the
-    /// image file. The guest's user owns no file, so other users need permission to enter the folder and to write to
-    /// the socket. The permissions of the parent folder keep other users of the host out.
-    pub server: PathBuf,
-    /// Size of the disk in the image, in bytes. The incomplete file does not show it yet.
-    pub virtual_bytes: u64,
-    /// Time in seconds that a read waits for a server that is gone, before the guest gets an I/O error.
-    pub patience_s: u32,
-}
-
-/// Name of the socket in the folder of a [`LazyBase`].
-pub const LAZY_SOCKET: &str = "disk.sock";
-
-/// Format of a disk image.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum DiskFormat {
-    /// Plain bytes of the disk.
-    Raw,
-    /// QEMU's copy-on-write format, version 2 or 3.
-    Qcow2,
-}
-
-impl DiskFormat {
-    /// Returns QEMU's name of the format.
-    pub fn qemu_name(self) -> &'static str {
-        match self {
-            DiskFormat::Raw => "raw",
-            DiskFormat::Qcow2 => "qcow2",
-        }
-    }
-}
 
 /// First-boot configuration, in the terms of cloud-init's NoCloud source.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

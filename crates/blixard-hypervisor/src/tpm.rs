@@ -40,7 +40,7 @@ const MESSAGES_POLL: Duration = Duration::from_millis(1);
 
 /// Returns the path of `swtpm`, if it is installed.
 pub(crate) fn program() -> Option<PathBuf> {
-    crate::disk::search_path("swtpm".as_ref())
+    blixard_disks::tool::search_path("swtpm".as_ref())
 }
 
 /// Starts `swtpm` below a folder, and has it create a TPM. The inner error is the reason why it cannot.

@@ -25,10 +25,6 @@ pub use blixard_runtime::secret::without_tickets;
 pub use blixard_runtime::text::decode_text;
 pub use blixard_runtime::trace;
 pub use blixard_telemetry::logs::StoredLog;
-#[doc(hidden)]
-pub use blixard_telemetry::notify::{HttpRecipient, WebhookFormat};
-#[doc(hidden)]
-pub use blixard_telemetry::outbound;
 pub use blixard_transport as transport;
 pub use node::{
     Asked, Ended, Finding, JoinPlan, Node, StartError, choose_node_id, examine_host, explain_join,

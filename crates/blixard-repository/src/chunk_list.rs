@@ -11,7 +11,7 @@ use std::fmt::Write;
 use std::io;
 
 use blake3::Hash;
-use blixard_hypervisor::CHUNK_BYTES;
+use blixard_disks::CHUNK_BYTES;
 
 use crate::damaged;
 

@@ -5,7 +5,7 @@ use std::io;
 
 use blake3::Hash;
 use blixard_core::{BlobHash, PointId};
-use blixard_hypervisor::CHUNK_BYTES;
+use blixard_disks::CHUNK_BYTES;
 use serde::{Deserialize, Serialize};
 
 use crate::chunk_list::LIST_BYTES_MAX;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use blixard_hypervisor::{CHUNK_BYTES, Piece};
+use blixard_disks::{CHUNK_BYTES, Piece};
 
 /// Interval at which a wait checks whether the work has to end.
 const CHECK_EVERY: Duration = Duration::from_millis(100);

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::io;
 
 use blake3::Hash;
-use blixard_hypervisor::{CHUNK_BYTES, Piece};
+use blixard_disks::{CHUNK_BYTES, Piece};
 
 use crate::chunk_list::disk_name;
 use crate::workers::in_order;
@@ -24,7 +24,7 @@ impl VmStore {
     ) -> io::Result<impl Iterator<Item = io::Result<Piece>> + use<>> {
         let mut list = self.chunk_list(manifest)?;
         let mut firmware = Vec::new();
-        for file in blixard_hypervisor::FirmwareFile::ALL
+        for file in blixard_disks::FirmwareFile::ALL
             .iter()
             .filter(|_| is_wanted(None))
         {

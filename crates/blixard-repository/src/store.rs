@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use blake3::Hash;
 use blixard_core::{PointId, UnixMs};
-use blixard_hypervisor::CHUNK_BYTES;
+use blixard_disks::CHUNK_BYTES;
 use serde::Deserialize;
 
 use crate::chunk_list::{ChunkList, LIST_BYTES_MAX};

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use blixard_hypervisor::{CHUNK_BYTES, FirmwareFile, Piece};
+use blixard_disks::{CHUNK_BYTES, FirmwareFile, Piece};
 
 use crate::compression::{compress, decompress};
 use crate::damaged;

@@ -10,7 +10,7 @@ use std::io;
 use std::path::PathBuf;
 
 use blixard_core::{Backup, BackupTarget, ClusterId, Consistency, Point, PointId, UnixMs, VmId};
-use blixard_hypervisor::Piece;
+use blixard_disks::Piece;
 use serde_json::json;
 
 use crate::{
@@ -91,7 +91,7 @@ impl Bench {
                 .filter(|(mark, _)| since.get(&None) == Some(&mark.to_string()))
                 .map(|(_, changed)| changed);
             sink(Piece::Firmware(
-                blixard_hypervisor::FirmwareFile::Tpm,
+                blixard_disks::FirmwareFile::Tpm,
                 vec![number; 100],
             ))?;
             sink(Piece::Disk {
@@ -135,7 +135,7 @@ impl Bench {
                 .pieces(&self.store.manifest(id(number))?, &|_| true, &unlimited())?
         {
             match piece? {
-                Piece::Firmware(blixard_hypervisor::FirmwareFile::Tpm, content) => {
+                Piece::Firmware(blixard_disks::FirmwareFile::Tpm, content) => {
                     assert_eq!(content, [number; 100])
                 }
                 Piece::Disk { bytes, .. } => disk = vec![0; bytes as usize],

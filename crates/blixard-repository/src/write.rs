@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use blake3::Hash;
 use blixard_core::{BlobHash, Mebibytes, PointVolume, UnixMs};
-use blixard_hypervisor::{CHUNK_BYTES, Piece};
+use blixard_disks::{CHUNK_BYTES, Piece};
 use blixard_runtime::clock;
 
 use crate::chunk_list::{CHUNKS_MAX, ChunkList, DISK, ListedFile, disk_name};

@@ -4,10 +4,12 @@
 pub mod backoff;
 pub mod clock;
 pub mod damage;
+pub mod flush;
 pub mod kept;
 pub mod metrics;
 pub mod private_file;
 pub mod secret;
 pub mod tasks;
 pub mod text;
+pub mod toml_syntax;
 pub mod trace;

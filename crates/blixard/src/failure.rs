@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use blixard_api::user::UserState;
 use blixard_api::{ClientError, ErrorCode, FaultKind, next_step_for};
 use blixard_images::ImageError;
-use blixard_node::Damage;
-use blixard_node::transport::TicketError;
+use blixard_runtime::damage::Damage;
+use blixard_transport::TicketError;
 use serde::Serialize;
 
 /// Exit codes and their meanings. The program's help prints this table, and scripts may rely on it.

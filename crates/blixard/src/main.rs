@@ -1,6 +1,11 @@
 //! `blixard`: turns Linux hosts in any location into one VM cluster.
 //!
 //! `main` picks the exit code. The commands are in [`commands`], and the parts that they share in [`support`].
+//!
+//! Without the feature `node`, the program is a client, which also builds for macOS.
+
+// The whole program uses what a client does not, such as the parsers of a node's flags.
+#![cfg_attr(not(feature = "node"), allow(dead_code))]
 
 mod commands;
 mod failure;

@@ -10,8 +10,13 @@ const CRATES: &[(&str, &[&str])] = &[
     // Only openraft uses it.
     ("base2histogram", &[]),
     ("blixard-core", &[]),
-    ("blixard-hypervisor", &["blixard-core", "blixard-lab"]),
+    ("blixard-disks", &["blixard-core"]),
+    (
+        "blixard-hypervisor",
+        &["blixard-core", "blixard-disks", "blixard-lab"],
+    ),
     ("blixard-runtime", &["blixard-core"]),
+    ("blixard-outbound", &["blixard-core", "blixard-runtime"]),
     ("blixard-transport", &["blixard-core", "blixard-runtime"]),
     (
         "blixard-consensus",
@@ -27,7 +32,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ),
     (
         "blixard-repository",
-        &["blixard-core", "blixard-hypervisor", "blixard-runtime"],
+        &["blixard-core", "blixard-disks", "blixard-runtime"],
     ),
     ("blixard-router", &["blixard-core", "blixard-hypervisor"]),
     (
@@ -47,6 +52,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-consensus",
             "blixard-core",
             "blixard-hypervisor",
+            "blixard-outbound",
             "blixard-runtime",
             "blixard-transport",
         ],
@@ -112,7 +118,12 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-core",
             "blixard-hypervisor",
             "blixard-api",
+            "blixard-disks",
             "blixard-node",
+            "blixard-outbound",
+            "blixard-runtime",
+            "blixard-sharing",
+            "blixard-transport",
             "blixard-repository",
             "blixard-router",
             "blixard-ui",

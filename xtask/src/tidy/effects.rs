@@ -106,6 +106,7 @@ const EFFECTS: &[Effect] = &[
         // The lab is not part of the product. It creates networks for tests with the system's own tools.
         allowed_folders: &[
             HYPERVISOR,
+            "crates/blixard-disks/src/tool",
             "crates/blixard-lab/src/",
             "crates/blixard-router/src/",
             "crates/blixard-telemetry/src/logs/journal.rs",
@@ -114,7 +115,7 @@ const EFFECTS: &[Effect] = &[
             "crates/blixard/src/commands/top/child.rs",
             "crates/blixard/src/commands/ui.rs",
         ],
-        advice: "only hypervisor and router start other programs, a node journalctl, and the command line ssh and a browser",
+        advice: "only hypervisor, router and the tools for disks start other programs, a node journalctl, and the command line ssh and a browser",
     },
 ];
 

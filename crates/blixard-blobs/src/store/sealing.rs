@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use blixard_core::{BlobHash, Part};
 use iroh_blobs::protocol::{ChunkRanges, ChunkRangesExt};
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use tokio::sync::watch;
 
 use super::ranges::{NO_BOOT, Verified};
@@ -111,8 +110,7 @@ impl Store {
             .iter()
             .filter_map(|path| File::open(path).ok())
         {
-            if let Err(error) = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)
-            {
+            if let Err(error) = crate::file_calls::drop_cached_pages(&file) {
                 tracing::debug!(blob = %hash, %error, "failed to drop a file from the page cache");
             }
         }

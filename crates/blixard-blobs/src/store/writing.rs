@@ -2,7 +2,6 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice, Write};
-use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
 use bao_tree::BaoTree;
@@ -10,7 +9,6 @@ use bao_tree::io::BaoContentItem;
 use blixard_core::Part;
 use iroh_blobs::protocol::ChunkRanges;
 use nix::errno::Errno;
-use nix::libc;
 use nix::sys::uio::pwritev;
 use tokio::sync::watch;
 
@@ -221,14 +219,10 @@ fn write_all_at(file: &File, mut pieces: Vec<(u64, &[u8])>) -> io::Result<()> {
 
 /// Tells the kernel to start flushing a file to disk while the rest is still arriving. On its own, it starts when a
 /// tenth of the memory is dirty, or after half a minute, and sealing the file would wait for all of that.
-#[allow(unsafe_code)]
 pub(crate) fn begin_write_out(file: &File) {
-    // SAFETY: the call takes only numbers, and the file is open.
-    let result =
-        unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
-    if result != 0 {
+    if let Err(error) = crate::file_calls::start_writeback(file) {
         // Ignore the error: sealing the file finds out whether its content reaches the disk.
-        tracing::debug!(error = %io::Error::last_os_error(), "failed to start writing a file to disk early");
+        tracing::debug!(%error, "failed to start writing a file to disk early");
     }
 }
 

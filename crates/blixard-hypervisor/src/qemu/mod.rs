@@ -33,7 +33,6 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{WaitId, WaitIdOptions};
 
-use crate::disk::search_path;
 use crate::driver::{
     Capabilities, ConsoleError, DiskControl, GuestControl, GuestError, LaunchError, ListError,
     LogError, RemoveError, RunControl, SettleError, StopError, VmDriver,
@@ -50,6 +49,7 @@ use crate::permit::LeaseTerms;
 use crate::point::{GuestActivity, StoredDisk, Tracking};
 use crate::root::Root;
 use crate::spec::{BaseDisk, PortForward};
+use blixard_disks::tool::search_path;
 use features::Features;
 use known::KnownGuests;
 use point::{Pieces, Sink};

@@ -10,8 +10,6 @@ use super::machine::{Device, Host, Machine, Q35, Room};
 use super::point::stopped::grow_to;
 use super::{AcceleratorChoice, QemuDriver, uefi};
 use crate::GuestDescription;
-use crate::disk::overlay;
-use crate::disk::qcow2::{Flaw, Header};
 use crate::driver::LaunchError;
 use crate::folder::{AGENT_SOCKET, DISK_FILE, Folder, MONITOR_SOCKET, Origin, Plan, SEED_FILE};
 use crate::host::{self, cgroup};
@@ -20,6 +18,8 @@ use crate::observed::Accelerator;
 use crate::point::Place;
 use crate::seed;
 use crate::spec::{BaseDisk, DiskFormat};
+use blixard_disks::overlay;
+use blixard_disks::qcow2::{Flaw, Header};
 
 /// Unit to which QEMU rounds up the size of a raw disk.
 const SECTOR_BYTES: u64 = 512;

@@ -13,7 +13,6 @@ use super::live::resize;
 use super::machine::{Device, Machine, PluggedVolume, first_lun};
 use super::point::running;
 use super::point::stopped::create_if_missing;
-use crate::disk::overlay;
 use crate::driver::GuestError;
 use crate::folder::{DISK_FILE, FIRST_FILE_FD, Folder};
 use crate::launch::{VOLUMES_MAX, Volume};
@@ -24,6 +23,7 @@ use crate::qmp::commands::{
 };
 use crate::sessions::{agent, monitor};
 use crate::spec::BaseDisk;
+use blixard_disks::overlay;
 
 /// Descriptor set of the first volume that a running guest gets. Those of points are below it.
 const FIRST_SET: u32 = 2000;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use blixard_core::{BackupTarget, ClusterId, Consistency, Point, UnixMs};
-use blixard_hypervisor::{CHUNK_BYTES, Piece};
+use blixard_disks::{CHUNK_BYTES, Piece};
 use blixard_runtime::clock;
 
 use super::server::Server;

@@ -19,7 +19,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use blixard_core::BlobHash;
-use nix::fcntl::{AT_FDCWD, Flock, FlockArg, RenameFlags, renameat2};
+use nix::fcntl::{Flock, FlockArg};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
 
 use super::listing::{Kind, Listing};
 use blixard_blobs::PIECE_BYTES;
@@ -223,12 +225,10 @@ impl Staging {
 
     fn check_space(&self) -> Result<(), StagingError> {
         let folder = self.root.parent().unwrap_or(&self.root);
-        let Ok(space) = nix::sys::statvfs::statvfs(folder) else {
+        let Ok(space) = rustix::fs::statvfs(folder) else {
             return Ok(());
         };
-        let free_bytes = space
-            .blocks_available()
-            .saturating_mul(space.fragment_size());
+        let free_bytes = space.f_bavail.saturating_mul(space.f_frsize);
         let needed_bytes = self.listing.bytes() - self.done_bytes;
         if needed_bytes > 0 && free_bytes.saturating_sub(RESERVE_BYTES) < needed_bytes {
             return Err(StagingError::NoSpace {
@@ -284,10 +284,7 @@ impl Staging {
             return Err(StagingError::Damaged(self.root));
         }
         self.apply_metadata()?;
-        let sync = || -> io::Result<()> {
-            nix::unistd::syncfs(File::open(&self.root)?)?;
-            Ok(())
-        };
+        let sync = || blixard_runtime::flush::flush_file_system(&File::open(&self.root)?);
         // A root without read permission cannot be opened. The kernel writes its content to the disk later.
         match sync() {
             Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
@@ -473,8 +470,8 @@ fn reopen(path: &Path) -> Result<File, StagingError> {
 
 /// Renames a path to a free one. Not every file system refuses to replace a path, so the caller has checked it too.
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    match renameat2(AT_FDCWD, from, AT_FDCWD, to, RenameFlags::RENAME_NOREPLACE) {
-        Err(nix::errno::Errno::EINVAL) => fs::rename(from, to),
+    match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+        Err(Errno::INVAL | Errno::NOTSUP) => fs::rename(from, to),
         renamed => Ok(renamed?),
     }
 }
@@ -491,15 +488,7 @@ fn move_to_free_target(root: &Path, target: &Path) -> Result<(), StagingError> {
 fn replace(root: &Path, target: &Path, old: &Path) -> Result<(), StagingError> {
     // Renamed before the exchange. Otherwise, after a kill, the next fetch would continue with the replaced folder.
     rename(root, old).map_err(disk(root))?;
-    if renameat2(
-        AT_FDCWD,
-        old,
-        AT_FDCWD,
-        target,
-        RenameFlags::RENAME_EXCHANGE,
-    )
-    .is_ok()
-    {
+    if renameat_with(CWD, old, CWD, target, RenameFlags::EXCHANGE).is_ok() {
         return Ok(());
     }
     // Not every file system supports the exchange. Without it, there is no target for a moment. After a kill in that

@@ -12,7 +12,7 @@ use tokio::net::{TcpStream, UdpSocket};
 
 use super::formats;
 use crate::logs::config::{Collector, LogsConfig};
-use crate::outbound::{self, Client, Rejected, with_path};
+use blixard_outbound::{self as outbound, Client, Rejected, with_path};
 
 /// Longest syslog message in a datagram. Servers should accept this size.
 const DATAGRAM_BYTES_MAX: usize = 2048;

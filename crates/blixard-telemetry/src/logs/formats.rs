@@ -6,7 +6,7 @@ use blixard_api::{LogLevel, LogLine};
 use blixard_core::NodeId;
 use serde_json::{Value, json};
 
-use crate::outbound::rfc3339;
+use blixard_outbound::rfc3339;
 
 /// The facility `daemon` of syslog.
 const FACILITY: u8 = 3;

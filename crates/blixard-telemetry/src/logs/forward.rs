@@ -13,7 +13,7 @@ use reqwest::StatusCode;
 use super::collector::Sender;
 use super::{Filter, Logs};
 use crate::logs::config::LogsConfig;
-use crate::outbound::Rejected;
+use blixard_outbound::Rejected;
 
 const POSITION_FILE: &str = "forwarded";
 /// Pause when all lines are sent, so that the next request has several.

@@ -3,8 +3,8 @@
 use blixard_core::{Recipient, RecipientKind};
 
 use super::email::Email;
-use super::http::HttpRecipient;
-use super::message::{Message, Retry, SendError};
+use blixard_outbound::HttpRecipient;
+use blixard_outbound::{Message, Retry, SendError};
 
 /// Parsed URL of a recipient. An email recipient may have several addresses; the others have one.
 #[derive(Clone)]

@@ -4,9 +4,9 @@ use anyhow::{Context, bail};
 use lettre::message::{Mailbox, SinglePart};
 use reqwest::Url;
 
-use super::message::{Message, Retry, SendError};
 use super::smtp::{Encryption, Server};
-use crate::outbound::{percent_decoded, unquoted};
+use blixard_outbound::{Message, Retry, SendError};
+use blixard_outbound::{percent_decoded, unquoted};
 
 const EXAMPLE: &str = "smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS";
 

@@ -6,9 +6,6 @@
 mod destination;
 mod disk;
 mod email;
-mod format;
-mod http;
-mod message;
 mod progress;
 mod smtp;
 mod test_runs;
@@ -20,6 +17,7 @@ use std::time::Duration;
 use anyhow::Context;
 use blixard_consensus::Raft;
 use blixard_core::{Actor, Change, Command, NodeId, Notification, Recipient, RecipientName};
+use blixard_outbound::{Message, Retry, SendError};
 use blixard_runtime::clock;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -27,9 +25,6 @@ use tokio::time::Instant;
 
 pub use destination::Destination;
 pub use disk::watch_disk;
-pub use format::WebhookFormat;
-pub use http::HttpRecipient;
-use message::{Message, Retry, SendError};
 use progress::{Progress, Report};
 pub use test_runs::TestOutcome;
 use test_runs::TestRuns;

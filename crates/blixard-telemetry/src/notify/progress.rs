@@ -8,7 +8,7 @@ use std::time::Duration;
 use blixard_runtime::backoff;
 use tokio::time::Instant;
 
-use super::message::{Retry, SendError};
+use blixard_outbound::{Retry, SendError};
 
 /// Waits after failures.
 const RETRY_WAIT_MIN: Duration = Duration::from_secs(2);

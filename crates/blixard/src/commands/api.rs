@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use blixard_node::api::{Client, Proxy, openapi};
+use blixard_api::{Client, Proxy};
 use clap::{Args, Subcommand};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 
@@ -65,8 +65,9 @@ pub(super) fn loopback(text: &str) -> Result<SocketAddr, String> {
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::Openapi => {
-            let text =
-                serde_json::to_string_pretty(&openapi()).context("encode the document")? + "\n";
+            let text = serde_json::to_string_pretty(&super::local::openapi()?)
+                .context("encode the document")?
+                + "\n";
             output::print(text.as_bytes())
         }
         Verb::Proxy(ProxyArgs {

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use blixard_core::{DocumentName, ImageName, ShareId};
-use blixard_node::api::{
-    CatalogView, Client, CreateDocumentShare, DocumentTicket, PublishImage, PublishedView,
-    PullImage, PullView,
+use blixard_api::{
+    CatalogView, Client, CreateDocumentShare, PublishImage, PublishedView, PullImage, PullView,
 };
+use blixard_core::{DocumentName, ImageName, ShareId};
+use blixard_sharing::documents::DocumentTicket;
 use clap::Subcommand;
 
 use super::fetch::ticket_argument;

@@ -2,7 +2,7 @@
 
 use blixard_api::{Client, CreateToken, TokenView};
 use blixard_core::{NodeId, Settings, TokenId};
-use blixard_node::transport::Domain;
+use blixard_transport::Domain;
 use clap::{Args, Subcommand};
 
 use super::audit;

@@ -2,8 +2,8 @@
 
 use anyhow::bail;
 use blixard_api::Target;
-use blixard_node::transport::Ticket;
-use blixard_node::without_tickets;
+use blixard_runtime::secret::without_tickets;
+use blixard_transport::Ticket;
 use clap::Subcommand;
 use serde::Serialize;
 
@@ -274,7 +274,7 @@ fn short_form(node: &str) -> String {
 #[cfg(test)]
 mod tests {
     use blixard_core::{ClusterId, TokenId};
-    use blixard_node::transport::TicketSecret;
+    use blixard_transport::TicketSecret;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use blixard_api::{Client, ImageView, VmView};
 use blixard_core::{DiskFormat, SnapshotName, VmName, VolumeName};
-use blixard_hypervisor::{self as hypervisor, FirmwareFiles, Piece};
+use blixard_disks::{FirmwareFiles, Piece};
 use blixard_repository::{Progress, stream};
 use clap::Args;
 use tempfile::NamedTempFile;
@@ -149,7 +149,7 @@ pub(super) async fn export(
         };
         let mut pieces = std::iter::from_fn(|| stream::decode(&mut read_exact).transpose())
             .map(|piece| piece.and_then(count));
-        hypervisor::flatten(base.as_ref(), &mut pieces, &output)
+        blixard_disks::flatten(base.as_ref(), &mut pieces, &output)
     };
     let firmware = tokio::task::spawn_blocking(write)
         .await?
@@ -181,7 +181,7 @@ async fn raw_image(
     let file = File::open(path)?;
     let folder = folder.to_owned();
     drop(downloads);
-    let convert = move || hypervisor::raw_image(file, format_of(disk.format), &folder);
+    let convert = move || blixard_disks::raw_image(file, format_of(disk.format), &folder);
     Ok(Some(
         tokio::task::spawn_blocking(convert)
             .await?
@@ -189,9 +189,9 @@ async fn raw_image(
     ))
 }
 
-pub(super) fn format_of(format: DiskFormat) -> hypervisor::DiskFormat {
+pub(super) fn format_of(format: DiskFormat) -> blixard_disks::DiskFormat {
     match format {
-        DiskFormat::Raw => hypervisor::DiskFormat::Raw,
-        DiskFormat::Qcow2 => hypervisor::DiskFormat::Qcow2,
+        DiskFormat::Raw => blixard_disks::DiskFormat::Raw,
+        DiskFormat::Qcow2 => blixard_disks::DiskFormat::Qcow2,
     }
 }

@@ -3,7 +3,7 @@
 use anyhow::bail;
 use blixard_api::{Client, Role};
 use blixard_core::NodeId;
-use blixard_node::transport::{Domain, PeerAddress, dns_record};
+use blixard_transport::{Domain, PeerAddress, dns_record};
 use serde::Serialize;
 
 use crate::support::output::{self, Output};

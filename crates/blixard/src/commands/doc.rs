@@ -7,11 +7,10 @@ use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use blixard_api::{Client, CreateDocumentShare, DocumentShareView, DocumentView, EntryView};
 use blixard_core::limits::DOCUMENT_VALUE_BYTES_MAX;
 use blixard_core::{DocumentKey, DocumentName, ShareId};
-use blixard_node::api::{
-    Client, CreateDocumentShare, DocumentShareView, DocumentTicket, DocumentView, EntryView,
-};
+use blixard_sharing::documents::DocumentTicket;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures::{StreamExt, pin_mut};

@@ -4,20 +4,16 @@ mod bundle;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::Context;
 use blixard_api::user::UserState;
+use blixard_api::{Checkup, Finding, Severity};
 use blixard_api::{Client, ClientError, FaultKind};
 use blixard_core::NodeId;
-use blixard_node::doctor::{Checkup, Finding, Severity};
-use blixard_node::examine_host;
 use clap::Args;
 use futures::future::join_all;
 
-use super::config;
-use crate::failure::{Exit, Failure, exit_of};
+use super::local;
+use crate::failure::{Exit, exit_of};
 use crate::support::connect::NodeAddress;
 use crate::support::hosts;
 use crate::support::output::{self, Output};
@@ -53,7 +49,8 @@ pub(super) struct Doctor {
 /// Runs `blixard doctor`. The exit code states the severity of the findings.
 pub(super) async fn run(node: NodeAddress, doctor: Doctor) -> anyhow::Result<ExitCode> {
     if doctor.test {
-        return show(&[test_this_host(&doctor).await?], doctor.output);
+        let checkup = local::test_host(doctor.config, doctor.data_dir).await?;
+        return show(&[checkup], doctor.output);
     }
     // No node is named, and this user has started none.
     let has_no_target = node.choose()?.nodes.is_empty() && UserState::locate()?.nodes().is_empty();
@@ -69,12 +66,13 @@ pub(super) async fn run(node: NodeAddress, doctor: Doctor) -> anyhow::Result<Exi
     let (checkups, state) = match checked.await {
         Ok(found) => found,
         Err(error) if has_no_target || exit_of(&error) == Exit::Unreachable => {
-            (vec![check_this_host(&doctor, &error).await?], Vec::new())
+            let checked = local::check_host(doctor.config.clone(), doctor.data_dir.clone(), error);
+            (vec![checked.await?], Vec::new())
         }
         Err(error) => return Err(error),
     };
     if let Some(file) = &doctor.bundle {
-        let settings = config::as_json(doctor.config.clone(), doctor.data_dir.clone());
+        let settings = local::settings(doctor.config.clone(), doctor.data_dir.clone());
         bundle::write(file, &checkups, settings, state)?;
         output::note(&format!(
             "wrote {}; review it before you share it",
@@ -106,58 +104,6 @@ async fn check(client: &Client, doctor: &Doctor) -> anyhow::Result<Vec<Checkup>>
         result => Ok(result?),
     };
     checked.into_iter().map(checkup).collect()
-}
-
-/// Runs a guest on this host. Ctrl-C ends the test early, and still removes the guest.
-async fn test_this_host(doctor: &Doctor) -> anyhow::Result<Checkup> {
-    let settings = config::of_this_host(doctor.config.clone(), doctor.data_dir.clone())?;
-    let interrupted = crate::support::interrupt::listen()?;
-    let is_interrupted = Arc::new(AtomicBool::new(false));
-    let flag = is_interrupted.clone();
-    let mut test = tokio::task::spawn_blocking(move || examine_host(&settings, Some(&flag)));
-    tokio::select! {
-        biased;
-        () = interrupted => {
-            is_interrupted.store(true, Ordering::Relaxed);
-            test.await??;
-            Err(Failure::new(Exit::Interrupted, "interrupted").into())
-        }
-        findings = &mut test => Ok(Checkup { node: None, findings: findings?? }),
-    }
-}
-
-/// Checks this host without a node.
-async fn check_this_host(doctor: &Doctor, error: &anyhow::Error) -> anyhow::Result<Checkup> {
-    let mut settings = config::of_this_host(doctor.config.clone(), doctor.data_dir.clone())?;
-    if !settings.data_dir.exists() && doctor.data_dir.is_none() {
-        // A node that a user started by hand may have its data in another folder.
-        let known = UserState::locate()
-            .map(|user| user.nodes())
-            .unwrap_or_default();
-        let used = known
-            .into_iter()
-            .filter_map(|(registry, _)| registry.parent().map(PathBuf::from));
-        settings.data_dir = used
-            .into_iter()
-            .find(|dir| dir.exists())
-            .unwrap_or(settings.data_dir);
-    }
-    let advice =
-        "`systemctl start blixard` starts it, or `blixard node`; its log says why it ended";
-    let mut findings = vec![Finding::failure(
-        "node",
-        format!("no node answers: {error:#}"),
-        advice,
-    )];
-    findings.extend(
-        tokio::task::spawn_blocking(move || examine_host(&settings, None))
-            .await
-            .context("check this host")??,
-    );
-    Ok(Checkup {
-        node: None,
-        findings,
-    })
 }
 
 /// Prints the findings, and returns the exit code for their severity.

@@ -144,7 +144,7 @@ fn numbers(events: &[EventView]) -> Vec<u64> {
 
 /// Formats the time of an event so that it sorts as text.
 fn time(event: &EventView) -> String {
-    humantime::format_rfc3339_seconds(blixard_node::system_time(event.at)).to_string()
+    humantime::format_rfc3339_seconds(blixard_runtime::clock::system_time(event.at)).to_string()
 }
 
 /// Formats the event, and names its cause if that is a client.

@@ -6,8 +6,10 @@ use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use blixard_node::shares::{self, FetchError, FetchProgress, Fetched, ShareTicket, StagingError};
-use blixard_node::transport::TicketError;
+use blixard_sharing::shares::{
+    self, FetchError, FetchProgress, Fetched, ShareTicket, StagingError,
+};
+use blixard_transport::TicketError;
 use clap::Args;
 use tokio::sync::watch;
 
@@ -94,7 +96,7 @@ pub(super) fn ticket_argument<T: FromStr<Err = TicketError>>(given: &str) -> any
             .take(TICKET_BYTES_MAX)
             .read_to_end(&mut bytes)
             .context("read the ticket from standard input")?;
-        text = blixard_node::decode_text(&bytes)
+        text = blixard_runtime::text::decode_text(&bytes)
             .ok_or_else(|| Failure::usage("standard input is not text"))?;
     }
     Ok(text.parse().map_err(Failure::usage)?)

@@ -11,7 +11,6 @@ mod backup;
 mod catalog;
 mod client;
 mod cluster;
-mod config;
 mod context;
 mod discover;
 mod disk_export;
@@ -26,9 +25,10 @@ mod host;
 mod image;
 mod inventory;
 mod level;
+#[cfg_attr(not(feature = "node"), path = "local/refusals.rs")]
+mod local;
 mod logs;
 mod net;
-mod node;
 mod notify;
 mod operation;
 mod peer;
@@ -100,10 +100,10 @@ enum Verb {
   blixard node --bind 127.0.0.1:7002 --data-dir ./data2 --peers 127.0.0.1:7001      join a cluster
   blixard node --id 3 --join $(blixard cluster token create --addr 127.0.0.1:7001)
   blixard node --config /etc/blixard/blixard.toml --log-format json")]
-    Node(node::NodeArgs),
+    Node(local::NodeArgs),
     /// Show the configuration that a node would start with.
     #[command(subcommand)]
-    Config(config::Verb),
+    Config(local::ConfigVerb),
     /// Save names for clusters, and select the current one.
     #[command(subcommand)]
     Context(context::Verb),
@@ -398,15 +398,15 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     } = with_host_numbers(cli)?;
     let done = match verb {
         // The hypervisor dies with the thread that started it. So the guard runs on this thread, and starts no other.
-        Verb::Guard { arguments } => return Ok(blixard_hypervisor::guard::run(arguments)),
-        Verb::Router { arguments } => return Ok(blixard_router::run(&arguments)),
+        Verb::Guard { arguments } => return local::guard(arguments),
+        Verb::Router { arguments } => return local::router(&arguments),
         // These commands report the severity of their findings by the exit code.
         Verb::Net(verb) => return ask(&full_name, net::run(node, verb)),
         Verb::Doctor(doctor) => return ask(&full_name, doctor::run(node, doctor)),
         Verb::Top => return ask(&full_name, top::run(node)),
-        Verb::Node(arguments) => block_on(node::run(arguments)),
+        Verb::Node(arguments) => block_on(local::run_node(arguments)),
         Verb::Relay(arguments) => block_on(relay::run(node, arguments)),
-        Verb::Config(verb) => config::run(verb),
+        Verb::Config(verb) => local::show_config(verb),
         Verb::Client(verb) => ask(&full_name, client::run(node, verb)),
         Verb::Host(verb) => ask(&full_name, host::run(node, verb)),
         Verb::Context(verb) => context::run(&node, verb),
@@ -455,8 +455,7 @@ fn ask<T>(full_name: &str, verb: impl Future<Output = anyhow::Result<T>>) -> any
         log::start("off", log::LogFormat::Pretty, traces.as_ref())?;
     }
     // This span is the parent of all spans that the command causes, on any node.
-    let span =
-        tracing::info_span!(target: blixard_node::trace::TARGET, "command", otel.name = full_name);
+    let span = tracing::info_span!(target: blixard_runtime::trace::TARGET, "command", otel.name = full_name);
     block_on(verb.instrument(span))
 }
 

@@ -1,6 +1,5 @@
 //! `blixard net`: checks the network connection of a node's host, and manages the networks of guests.
 
-mod connect;
 mod lans;
 
 use std::net::Ipv4Addr;
@@ -210,7 +209,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<ExitCod
             Ok(ExitCode::SUCCESS)
         }
         Verb::Connect => node
-            .ask(async |client| connect::run(client).await)
+            .ask(async |client| super::local::connect(client).await)
             .await
             .map(|()| ExitCode::SUCCESS),
         Verb::Restart { node: host, output } => {

@@ -8,7 +8,7 @@ use anyhow::{Context, bail};
 use blixard_api::{Client, ClientError, FaultKind, RecipientView};
 use blixard_core::limits::RECIPIENT_URL_BYTES_MAX;
 use blixard_core::{Recipient, RecipientKind, RecipientName, Topic};
-use blixard_node::{HttpRecipient, WebhookFormat, outbound};
+use blixard_outbound::{self as outbound, HttpRecipient, WebhookFormat};
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde_json::json;
@@ -120,7 +120,7 @@ fn read_url(url: String) -> anyhow::Result<String> {
     input
         .read_to_end(&mut bytes)
         .context("read the URL from standard input")?;
-    let text = blixard_node::decode_text(&bytes)
+    let text = blixard_runtime::text::decode_text(&bytes)
         .ok_or_else(|| Failure::usage("standard input is not text"))?;
     Ok(text.trim().to_owned())
 }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use blixard_core::EndpointId;
-use blixard_node::transport::AccessList;
-use blixard_node::transport::relay::{self, Certificate, RelayPort};
+use blixard_transport::AccessList;
+use blixard_transport::relay::{self, Certificate, RelayPort};
 use clap::Args;
 
-use super::node::StopSignals;
 use crate::support::connect::{self, NodeAddress};
+use crate::support::interrupt::StopSignals;
 use crate::support::log::{self, LogFormat};
 use crate::support::values;
 

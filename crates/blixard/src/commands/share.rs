@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use blixard_api::{Client, CreateShare, NodeSharesView, ShareState};
 use blixard_core::{Part, ShareId};
-use blixard_node::shares::{PackError, Packed};
+use blixard_sharing::shares::{PackError, Packed};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures::StreamExt;

@@ -8,7 +8,7 @@ use anyhow::Context;
 use blixard_api::user::UserState;
 use blixard_api::{Client, ClientError, Target, bootstrap};
 use blixard_core::NodeId;
-use blixard_node::transport::{PeerAddress, Registry};
+use blixard_transport::{PeerAddress, Registry};
 use clap::Args;
 use futures::StreamExt;
 use futures::future::join_all;

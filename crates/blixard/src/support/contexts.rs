@@ -13,7 +13,7 @@ use std::str::FromStr;
 
 use anyhow::{Context, bail, ensure};
 use blixard_api::Target;
-use blixard_node::transport::{Ticket, write_private};
+use blixard_transport::{Ticket, write_private};
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
@@ -181,8 +181,11 @@ impl ContextFile {
             "it is larger than {} MiB",
             FILE_BYTES_MAX >> 20
         );
-        let invalid =
-            |error| anyhow::anyhow!(blixard_node::config::describe_syntax_error(&text, &error));
+        let invalid = |error| {
+            anyhow::anyhow!(blixard_runtime::toml_syntax::describe_syntax_error(
+                &text, &error
+            ))
+        };
         let contexts: Contexts = toml::from_str(&text).map_err(invalid)?;
         for (name, entry) in &contexts.contexts {
             ensure!(!entry.nodes.is_empty(), "context {name} names no node");
@@ -257,7 +260,7 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use blixard_core::{ClusterId, TokenId};
-    use blixard_node::transport::TicketSecret;
+    use blixard_transport::TicketSecret;
 
     use super::*;
 

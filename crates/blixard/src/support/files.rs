@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, bail};
-use blixard_hypervisor::{InspectError, unpack_disk};
+use blixard_disks::{InspectError, unpack_disk};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use tokio::fs::File;

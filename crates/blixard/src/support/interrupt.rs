@@ -1,7 +1,7 @@
 //! Ctrl-C for commands that end in an orderly way.
 
 use anyhow::Context;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Returns a future that completes at Ctrl-C. Unlike `tokio::signal::ctrl_c`, this listens at once, not at the first
 /// poll. Call it before the command shows or creates anything.
@@ -20,5 +20,28 @@ pub(crate) async fn until_interrupted(
     tokio::select! {
         served = serving => served,
         () = interrupted => Ok(()),
+    }
+}
+
+/// Signals that stop a node or a relay.
+pub(crate) struct StopSignals {
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl StopSignals {
+    pub(crate) fn listen() -> anyhow::Result<Self> {
+        let listen = |kind| signal(kind).context("listen for signals");
+        Ok(Self {
+            interrupt: listen(SignalKind::interrupt())?,
+            terminate: listen(SignalKind::terminate())?,
+        })
+    }
+
+    pub(crate) async fn received(&mut self) -> &'static str {
+        tokio::select! {
+            _ = self.interrupt.recv() => "SIGINT",
+            _ = self.terminate.recv() => "SIGTERM",
+        }
     }
 }

@@ -2,8 +2,8 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use blixard_node::trace::TARGET;
-use blixard_node::{StoredLog, without_tickets};
+use blixard_runtime::secret::without_tickets;
+use blixard_runtime::trace::TARGET;
 use clap::ValueEnum;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::Layer;
@@ -95,7 +95,9 @@ pub(crate) fn start(
         }
     };
     // Without a node in this process, the layer keeps only the first few lines.
-    let log = tracing_subscriber::registry().with(layer.and_then(StoredLog).with_filter(filter));
+    #[cfg(feature = "node")]
+    let layer = layer.and_then(blixard_node::StoredLog);
+    let log = tracing_subscriber::registry().with(layer.with_filter(filter));
     match traces {
         Some(traces) => log.with(traces.layer()).init(),
         // A layer of `None` would still create all spans that the log filters out.

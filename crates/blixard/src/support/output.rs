@@ -13,7 +13,7 @@ use anstream::stream::RawStream;
 use anstream::{AutoStream, ColorChoice};
 use anstyle::{AnsiColor, Style};
 use anyhow::Context;
-use blixard_node::without_tickets;
+use blixard_runtime::secret::without_tickets;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 

@@ -7,9 +7,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use blixard_node::config::TracingConfig;
-use blixard_node::outbound::{self, Client, Rejected};
-use blixard_node::trace::TARGET;
+use blixard_outbound::{self as outbound, Client, Rejected};
+use blixard_runtime::trace::TARGET;
 use bytes::Bytes;
 use http::header::RETRY_AFTER;
 use http::{Request, Response, StatusCode};
@@ -45,7 +44,11 @@ impl Traces {
     ///
     /// # Errors
     /// Fails when the endpoint is not a usable URL.
-    pub(crate) fn of_node(config: &TracingConfig, name: String) -> anyhow::Result<Option<Self>> {
+    #[cfg(feature = "node")]
+    pub(crate) fn of_node(
+        config: &blixard_node::config::TracingConfig,
+        name: String,
+    ) -> anyhow::Result<Option<Self>> {
         let Some(endpoint) = &config.otlp_endpoint else {
             return Ok(None);
         };

@@ -1,6 +1,6 @@
 //! Errors about the command line: better suggestions than clap's, and no tickets.
 
-use blixard_node::without_tickets;
+use blixard_runtime::secret::without_tickets;
 
 use super::output;
 

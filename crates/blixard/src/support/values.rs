@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use blixard_api::Target;
 use blixard_core::limits::REPLICAS_MAX;
 use blixard_core::{Mebibytes, NodeId, RestartPolicy};
-use blixard_node::transport::{Domain, Ticket};
+use blixard_transport::{Domain, Ticket};
 
 use super::times;
 

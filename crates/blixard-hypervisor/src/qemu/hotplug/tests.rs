@@ -12,7 +12,6 @@ use std::time::Duration;
 use rustix::io::fcntl_dupfd_cloexec;
 
 use super::*;
-use crate::disk::{overlay, search_path};
 use crate::folder::{DISK_FILE, FIRST_FILE_FD, FileAccess, read_record, write_record};
 use crate::launch::tests::{image, sample};
 use crate::launch::{Disk, Launch};
@@ -24,6 +23,7 @@ use crate::qemu::machine::Host;
 use crate::qemu::machine::tests::host;
 use crate::qemu::{QemuOptions, find_qemu};
 use crate::qmp::commands::CpuAddress;
+use blixard_disks::{overlay, tool::search_path};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Lowest descriptor of the files for QEMU in this process, above those of all other tests.

@@ -9,13 +9,13 @@ use super::super::QemuDriver;
 use super::stopped::{OpenDisk, create_if_missing, grow_to};
 use super::{Pieces, base_of};
 use crate::Migrator;
-use crate::disk::overlay;
 use crate::folder::{DISK_FILE, Folder};
 use crate::launch::Launch;
 use crate::migration::{SavedGuest, has_arrived};
 use crate::point::{FirmwareFile, FirmwareFiles, Piece, Place, StoredDisk};
 use crate::restore::RESTORED_FILE;
 use crate::root::write_as_stopped;
+use blixard_disks::overlay;
 
 /// Time between two flushes. A killed QEMU loses what it has not flushed, which a first copy would have to send again.
 const REPLICA_FLUSH_EVERY: Duration = Duration::from_secs(1);

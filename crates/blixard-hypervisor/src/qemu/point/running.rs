@@ -13,7 +13,6 @@ use super::super::argv::{IO_THREAD, VARIABLES_NODE};
 use super::super::drives::disk_node;
 use super::super::machine::{Machine, PluggedVolume};
 use super::{Sink, Source, bitmaps, export, firmware_in_file, firmware_piece};
-use crate::disk::overlay;
 use crate::driver::GuestError;
 use crate::folder::{FROZEN_FILE, Folder, MEMORY_FILE, POINT_FILE, POINT_SOCKET};
 use crate::nbd::Export;
@@ -30,6 +29,7 @@ use crate::qmp::commands::{
 use crate::qmp::migration::QueryVersion;
 use crate::sessions::{agent, monitor};
 use crate::spec::DiskFormat;
+use blixard_disks::overlay;
 
 /// Name of a scratch file until it is open.
 const SCRATCH_FILE: &str = "scratch.qcow2";

@@ -11,8 +11,6 @@ use super::super::QemuDriver;
 use super::super::argv::SANDBOX;
 use super::super::drives::{Drives, disk_node};
 use super::{Pieces, Sink, Source, bitmaps, export};
-use crate::disk::overlay;
-use crate::disk::qcow2::Header;
 use crate::folder::{DISK_FILE, FIRST_FILE_FD, FileAccess, Folder, POINT_SOCKET};
 use crate::nbd::Export;
 use crate::point::{Piece, Tracking};
@@ -20,6 +18,8 @@ use crate::process::Converter;
 use crate::qmp::Session;
 use crate::qmp::commands::{AddFd, BlockdevAdd, Quit, Transaction};
 use crate::spec::BaseDisk;
+use blixard_disks::overlay;
+use blixard_disks::qcow2::Header;
 
 /// Time limit for QEMU to start and to open the disk, which includes a check after a crash.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(120);

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::disk::qcow2::Header;
 use crate::folder::read_record;
 use crate::point::CHUNK_BYTES;
 use crate::process;
 use crate::spec::{BaseDisk, DiskFormat};
+use blixard_disks::qcow2::Header;
 
 /// Folders of descriptors. A file in a later one replaces that of the same name in an earlier one.
 const DESCRIPTOR_FOLDERS: [&str; 2] = ["/usr/share/qemu/firmware", "/etc/qemu/firmware"];

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 use blixard_core::limits::{LABEL_VALUE_CHARS_MAX, TEXT_PATTERN};
 use blixard_core::{ImageId, ImageName, LanDefinition, VmDefinition, VolumeDefinition};
-use blixard_node::decode_text;
+use blixard_runtime::text::decode_text;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_saphyr::{Location, Spanned};

@@ -118,7 +118,7 @@ pub(super) fn table(found: &[Listed], is_verified: bool, own_cluster: Option<&st
     table.may_drop(&["GUEST", "ADDED", "KIND", "DATA"]);
     for Listed { target, backup } in found {
         let time = backup.point.as_ref().map(|point| {
-            humantime::format_rfc3339_seconds(blixard_node::system_time(point.created_at))
+            humantime::format_rfc3339_seconds(blixard_runtime::clock::system_time(point.created_at))
         });
         let kind = backup.point.as_ref().map(|_| {
             if backup.is_scheduled {

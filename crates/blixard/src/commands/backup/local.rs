@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use blixard_api::{BackupFilter, ProgressView};
 use blixard_core::{Backup, BackupTarget, PointId};
-use blixard_hypervisor as hypervisor;
 use blixard_repository::{Pacing, Progress, Repository, Selection};
 
 use super::super::disk_export::{format_of, until_interrupted};
@@ -142,7 +141,7 @@ fn write_files(
             .try_for_each(|chunk| output.write_all(&chunk?))?;
         match under_disk {
             Some(disk) => {
-                base = Some(hypervisor::raw_image(
+                base = Some(blixard_disks::raw_image(
                     output,
                     format_of(disk.format),
                     folder,
@@ -152,7 +151,7 @@ fn write_files(
         }
     }
 
-    let firmware = hypervisor::flatten(
+    let firmware = blixard_disks::flatten(
         base.as_ref(),
         &mut store.pieces(&manifest, &|it| it.is_none(), progress)?,
         &disk,
@@ -164,7 +163,7 @@ fn write_files(
         .map(|volume| volume.serial.as_str())
     {
         let mut pieces = store.pieces(&manifest, &|it| it == Some(serial), progress)?;
-        hypervisor::flatten(
+        blixard_disks::flatten(
             None,
             &mut pieces,
             &create(&format!("volume-{serial}.qcow2"))?,

@@ -131,7 +131,7 @@ fn read_text(path: &Path) -> anyhow::Result<String> {
     let read = std::fs::File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
     read.with_context(|| format!("read {}", path.display()))?;
-    Ok(blixard_node::decode_text(&bytes).unwrap_or_default())
+    Ok(blixard_runtime::text::decode_text(&bytes).unwrap_or_default())
 }
 
 /// Reads the certificates of a PEM file. The file of a server may have its private key too, which must stay here.

@@ -52,7 +52,7 @@ pub(super) fn commit(replacements: &[Replacement]) -> anyhow::Result<()> {
             [only] => File::open(&only.temporary)?.sync_all(),
             // One flush of the file system takes less time than one for each of thousands of files.
             [first, ..] => {
-                nix::unistd::syncfs(File::open(&first.temporary)?).map_err(io::Error::from)
+                blixard_runtime::flush::flush_file_system(&File::open(&first.temporary)?)
             }
         }
     };

@@ -5,8 +5,8 @@ use std::io::Write;
 use std::path::Path;
 
 use anyhow::Context;
+use blixard_api::Checkup;
 use blixard_api::{Client, ClientError, EventFilter};
-use blixard_node::doctor::Checkup;
 use serde::Serialize;
 use serde_json::Value;
 

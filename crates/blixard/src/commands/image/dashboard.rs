@@ -6,7 +6,7 @@ use std::io::Seek;
 use std::path::Path;
 
 use anyhow::{Context, anyhow, ensure};
-use blixard_hypervisor::{InspectError, unpack_disk};
+use blixard_disks::{InspectError, unpack_disk};
 use blixard_images::{Downloader, Event, FREE_BYTES_MIN};
 use blixard_ui::{ImageOrigin, ImageTools, ImportProgress};
 use futures::{FutureExt, TryStreamExt};
@@ -28,6 +28,7 @@ pub(in crate::commands) fn tools_of_user() -> ImageTools {
 }
 
 /// Returns the tools for the dashboard of a node, which reaches servers that its users must not.
+#[cfg(feature = "node")]
 pub(in crate::commands) fn tools_of_node() -> ImageTools {
     ImageTools::new(
         || catalog().boxed(),

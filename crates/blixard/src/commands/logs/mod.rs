@@ -121,7 +121,8 @@ fn text(text: &str) -> Result<String, String> {
 impl Selection {
     async fn open<'a>(&'a self, client: &'a Client, follows: bool) -> anyhow::Result<Merge<'a>> {
         if self.since > unix_ms(SystemTime::now()) {
-            let since = humantime::format_rfc3339_seconds(blixard_node::system_time(self.since));
+            let since =
+                humantime::format_rfc3339_seconds(blixard_runtime::clock::system_time(self.since));
             output::note(&format!(
                 "note: --since is {since}, which is in the future; add Z to a time in UTC"
             ));
@@ -228,7 +229,7 @@ async fn export(mut merge: Merge<'_>, folder: &Path, output: Output) -> anyhow::
 fn line_text(NodeLine { node, line, .. }: &NodeLine) -> String {
     let mut text = format!(
         "{}  {}  ",
-        humantime::format_rfc3339_millis(blixard_node::system_time(line.at)),
+        humantime::format_rfc3339_millis(blixard_runtime::clock::system_time(line.at)),
         hosts::in_text(&format!("node {node}"))
     );
     let _ = match &line.guest {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use blixard_api::{ClusterView, Role, Target};
 use blixard_core::ClusterId;
-use blixard_node::transport::{PeerAddress, Registry, Ticket};
+use blixard_transport::{PeerAddress, Registry, Ticket};
 
 use super::machine::Machine;
 use crate::support::connect::NodeAddress;

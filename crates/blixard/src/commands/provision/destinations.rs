@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow};
 use blixard_core::EndpointId;
-use blixard_node::transport::write_private;
+use blixard_transport::write_private;
 
 use super::ssh::Destination;
 use crate::support::contexts::ContextFile;

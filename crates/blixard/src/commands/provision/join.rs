@@ -3,9 +3,9 @@
 use anyhow::{Context, bail};
 use blixard_api::user::UserState;
 use blixard_api::{Client, ClusterView, CreateToken, PathKind};
+use blixard_api::{Finding, Severity};
 use blixard_core::NodeId;
-use blixard_node::doctor::{Finding, Severity};
-use blixard_node::transport::{PeerAddress, Registry, Ticket};
+use blixard_transport::{PeerAddress, Registry, Ticket};
 use clap::Args;
 use futures::StreamExt;
 use serde::Serialize;

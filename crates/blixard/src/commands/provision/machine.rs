@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use anyhow::{Context, bail};
+use blixard_api::{Checkup, Finding};
 use blixard_core::EndpointId;
-use blixard_node::doctor::{Checkup, Finding};
-use blixard_node::transport::{Registry, Ticket};
+use blixard_transport::{Registry, Ticket};
 use tokio::io::AsyncRead;
 
 use super::software::{Payload, Software};
@@ -120,6 +120,8 @@ impl Machine {
         }
         let problem = if self.installation.as_ref().is_some_and(|it| it.is_package) {
             "it has the package of Blixard, which only a package can replace".to_owned()
+        } else if !cfg!(feature = "node") {
+            "this program is a client, which has no node to send".to_owned()
         } else if self.architecture != std::env::consts::ARCH {
             let architecture = output::clean(&self.architecture);
             format!("this program does not run on its architecture, {architecture}")

@@ -2,7 +2,7 @@
 
 use blixard_api::{ClusterView, EventView, HistoryView, NodeTransfersView, VmView};
 use blixard_core::{Desired, Power, VmId, VmName};
-use blixard_node::without_tickets;
+use blixard_runtime::secret::without_tickets;
 
 use super::super::vm::text;
 use super::super::vm::wait::{Goal, WaitOutcome, evaluate};

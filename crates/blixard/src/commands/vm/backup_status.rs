@@ -35,7 +35,7 @@ pub(super) fn rows(options: &VmOptionsView) -> Vec<(&'static str, String)> {
 }
 
 fn time_or_due(at: UnixMs) -> String {
-    let time = blixard_node::system_time(at);
+    let time = blixard_runtime::clock::system_time(at);
     if time <= std::time::SystemTime::now() {
         return "due now".to_owned();
     }

@@ -6,11 +6,11 @@ use anyhow::Context;
 use blixard_api::{
     Client, ClientError, DefaultsQuery, DefinedView, PutDefinition, VmBatch, VmStep, VmView,
 };
+use blixard_core::limits::NEW_VCPUS_MAX;
 use blixard_core::{
     CdDrive, ImageName, ImageNeeds, Manifest, Mebibytes, Publication, RestartPolicy, VmDefinition,
     VmName,
 };
-use blixard_hypervisor::VCPUS_MAX;
 use blixard_images::Entry;
 use clap::{ArgGroup, Args, ValueEnum};
 use tokio_util::io::StreamReader;
@@ -61,8 +61,8 @@ enum System {
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("sized").args(["disk", "os"]).multiple(true)))]
 pub(super) struct Settings {
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(VCPUS_MAX)))]
-    #[arg(help = format!("Set the number of virtual processors: 1 to {VCPUS_MAX}. Default: 1"))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(NEW_VCPUS_MAX)))]
+    #[arg(help = format!("Set the number of virtual processors: 1 to {NEW_VCPUS_MAX}. Default: 1"))]
     vcpus: Option<u32>,
     /// Choose the hardware that this operating system needs. Other flags override single properties.
     #[arg(long, value_name = "SYSTEM", value_enum)]

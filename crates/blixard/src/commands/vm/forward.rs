@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use blixard_api::Client;
 use blixard_core::{Protocol, PublishedPort, VmName};
-use blixard_node::transport::tunnel::{Broken, Cut, Progress, Socket, Stream, carry};
+use blixard_transport::tunnel::{Broken, Cut, Progress, Socket, Stream, carry};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use blixard_api::{AddImage, Client, ImageSource, PutDefinition, VmView, VolumeState};
 use blixard_core::{ImageName, Manifest, Mebibytes, VmDefinition, VmName, VolumeName};
-use blixard_hypervisor::{ForeignDisk, ForeignFiles, ForeignVm, InspectError};
+use blixard_disks::{ForeignDisk, ForeignFiles, ForeignVm, InspectError};
 use clap::Args;
 use serde::Serialize;
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use blixard_core::limits::SEED_BYTES_MAX;
-use blixard_node::decode_text;
+use blixard_runtime::text::decode_text;
 
 /// Maximum length before decoding. UTF-16 of base64 takes less than three times the bytes of its content.
 const ENCODED_BYTES_MAX: u64 = 3 * SEED_BYTES_MAX as u64;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use blixard_api::{Client, ClientError, FaultKind};
 use blixard_core::{VmName, VmPhase};
-use blixard_node::transport::tunnel::Stream;
+use blixard_transport::tunnel::Stream;
 use des::Des;
 use des::cipher::{BlockEncrypt, KeyInit};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::bail;
 use blixard_api::{Client, ClientError, ErrorCode, FaultKind, LogStart};
 use blixard_core::{VmName, VmPhase};
-use blixard_node::transport::tunnel::Stream;
+use blixard_transport::tunnel::Stream;
 use futures::{StreamExt, TryStreamExt};
 use tokio::io::AsyncReadExt;
 use tokio::sync::Notify;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use blixard_api::ssh;
-use blixard_node::transport::write_private;
+use blixard_transport::write_private;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 use super::arguments::DOMAIN;
@@ -148,9 +148,22 @@ fn lasting_path() -> std::io::Result<PathBuf> {
     found.map_or(Ok(real), std::path::absolute)
 }
 
+fn path_of_output() -> Option<PathBuf> {
+    #[cfg(target_os = "linux")]
+    return std::fs::read_link("/proc/self/fd/1").ok();
+    #[cfg(not(target_os = "linux"))]
+    Some(
+        rustix::fs::getpath(std::io::stdout())
+            .ok()?
+            .into_string()
+            .ok()?
+            .into(),
+    )
+}
+
 /// Returns the file to which standard output appends, with its path and content, if it has settings.
 fn appended_file() -> Option<(File, PathBuf, String)> {
-    let output = Path::new("/proc/self/fd/1");
+    let output = &path_of_output()?;
     let flags = OFlag::from_bits_truncate(fcntl(std::io::stdout(), FcntlArg::F_GETFL).ok()?);
     if !flags.contains(OFlag::O_APPEND) || !output.is_file() {
         return None;
@@ -161,7 +174,7 @@ fn appended_file() -> Option<(File, PathBuf, String)> {
     // Bytes that are no UTF-8 could not be written back.
     Some((
         File::options().write(true).open(output).ok()?,
-        output.read_link().ok()?,
+        output.clone(),
         String::from_utf8(content).ok()?,
     ))
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 use blixard_api::user::UserState;
 use blixard_api::{Client, LogIn, ssh};
 use blixard_core::{VmName, VmPhase};
-use blixard_node::transport::write_private;
+use blixard_transport::write_private;
 
 use super::arguments::{Access, DOMAIN, Destination};
 use crate::failure::{Exit, Failure};

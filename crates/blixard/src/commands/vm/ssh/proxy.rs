@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 use blixard_api::Client;
 use blixard_core::VmName;
-use blixard_node::transport::tunnel::{Broken, Progress, carry};
+use blixard_transport::tunnel::{Broken, Progress, carry};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixListener;

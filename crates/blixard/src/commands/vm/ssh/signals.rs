@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use futures::StreamExt;
 use futures::stream::{BoxStream, SelectAll};
+use nix::libc;
 use nix::sys::signal::{Signal, killpg};
-use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
+use rustix::process::{WaitId, WaitIdOptions, waitid};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Time in which a signal counts only once. `timeout` sends each to the process and to its group.
@@ -61,21 +62,24 @@ impl Signals {
     }
 }
 
-/// Returns true if this process ignores hangups, which is the lowest bit of the mask.
+/// Returns true if this process ignores hangups.
+#[allow(unsafe_code)]
 fn runs_under_nohup() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status
-        .lines()
-        .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & 1 == 1)
+    // SAFETY: zeros are a valid action. Without a new action, the call only writes the present one into it.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(libc::SIGHUP, std::ptr::null(), &raw mut action) == 0
+            && action.sa_sigaction == libc::SIG_IGN
+    }
 }
 
 /// Stops this command whenever ssh stops itself, as it does for `~` and Ctrl-Z. Only then does the user's shell return.
 pub(super) async fn follow_stops() -> Infallible {
     if let Ok(mut changes) = signal(SignalKind::child()) {
         while changes.recv().await.is_some() {
-            if let Ok(WaitStatus::Stopped(_, Signal::SIGTSTP)) =
-                waitid(Id::All, WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG)
+            if let Ok(Some(status)) =
+                waitid(WaitId::All, WaitIdOptions::STOPPED | WaitIdOptions::NOHANG)
+                && status.stopping_signal() == Some(libc::SIGTSTP)
             {
                 let _ = killpg(nix::unistd::getpgrp(), Signal::SIGTSTP);
             }

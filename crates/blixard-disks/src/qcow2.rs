@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::io::{self, Read, Seek, SeekFrom};
 
-use crate::spec::DISK_BYTES_MAX;
+use crate::DISK_BYTES_MAX;
 
 /// Signature of a qcow2 file: `QFI` and 0xfb.
 pub(crate) const MAGIC: u32 = 0x5146_49fb;
@@ -25,9 +25,11 @@ pub(super) const FEATURE_EXTENDED_L2: u64 = 1 << 4;
 
 /// Reason why an image or kernel is rejected.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Flaw {
+pub enum Flaw {
+    /// The file cannot be used, for this reason.
     #[error("{0}")]
     Refused(String),
+    /// The file cannot be read.
     #[error("it cannot be read")]
     Read(#[from] io::Error),
 }
@@ -38,9 +40,11 @@ fn refuse<T>(detail: impl Into<String>) -> Result<T, Flaw> {
 
 /// Header of an image, with each field validated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Header {
-    pub(crate) virtual_bytes: u64,
-    pub(crate) backing_name: Option<String>,
+pub struct Header {
+    /// Size of the disk that a guest sees.
+    pub virtual_bytes: u64,
+    /// Path of its base.
+    pub backing_name: Option<String>,
     cluster_bits: u32,
     l1_entries: u64,
     l1_offset: u64,
@@ -51,7 +55,7 @@ pub(crate) struct Header {
 
 impl Header {
     /// Reads the header. A backing file is reported instead of rejected, because this crate's overlays have one.
-    pub(crate) fn read(file: &mut (impl Read + Seek)) -> Result<Header, Flaw> {
+    pub fn read(file: &mut (impl Read + Seek)) -> Result<Header, Flaw> {
         let mut bytes = [0; HEADER_V3_BYTES];
         file.seek(SeekFrom::Start(0))?;
         let got = read_up_to(file, &mut bytes)?;
@@ -297,8 +301,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::disk::overlay;
-    use crate::spec::{BaseDisk, DiskFormat};
+    use crate::overlay;
+    use crate::{BaseDisk, DiskFormat};
 
     const CLUSTER: usize = 1 << 16;
 

@@ -6,7 +6,7 @@ use reqwest::Url;
 use serde_json::{Value, json};
 
 use super::message::Message;
-use crate::outbound::shortened;
+use crate::shortened;
 
 /// Longest text in a message to a chat. Discord takes 2,000 characters with the title, and ntfy 4,096 bytes.
 pub(super) const TEXT_BYTES_MAX: usize = 1800;

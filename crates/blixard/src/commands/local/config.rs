@@ -7,8 +7,8 @@ use anyhow::Context;
 use blixard_api::Target;
 use blixard_core::NodeId;
 use blixard_node::config::{HypervisorKind, Layers, NodeConfig, Redacted};
-use blixard_node::transport::Ticket;
-use blixard_node::without_tickets;
+use blixard_runtime::secret::without_tickets;
+use blixard_transport::Ticket;
 use clap::builder::PossibleValue;
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
@@ -24,7 +24,7 @@ const SECRET_SETTING: &str = "join";
 
 /// Commands of `blixard config`.
 #[derive(Debug, Subcommand)]
-pub(super) enum Verb {
+pub(in crate::commands) enum Verb {
     /// Show the settings that a node would start with, and the origin of each value.
     ///
     /// Flags take precedence over environment variables, these over the configuration file, and that over the defaults.
@@ -65,7 +65,7 @@ impl ValueEnum for Hypervisor {
 
 /// Settings of a node that have flags.
 #[derive(Debug, Default, Args)]
-pub(super) struct NodeSettings {
+pub(in crate::commands) struct NodeSettings {
     /// Set the node's number, unique in the cluster. Default: that of the data directory, or the next free one.
     #[arg(long, value_name = "N", value_parser = values::node_id)]
     id: Option<NodeId>,
@@ -260,7 +260,7 @@ pub(super) fn of_this_host(
 }
 
 /// Returns all settings of a node on this host, without tickets.
-pub(super) fn as_json(
+pub(in crate::commands) fn as_json(
     config: Option<PathBuf>,
     data_dir: Option<PathBuf>,
 ) -> anyhow::Result<serde_json::Value> {
@@ -276,7 +276,7 @@ struct Setting {
 }
 
 /// Runs `blixard config`.
-pub(super) fn run(verb: Verb) -> anyhow::Result<()> {
+pub(in crate::commands) fn run(verb: Verb) -> anyhow::Result<()> {
     let Verb::Show { settings, output } = verb;
     let layers = settings.layers()?;
     let shown = shown(&layers)?;
@@ -321,7 +321,7 @@ fn describe_ticket(value: &serde_json::Value) -> serde_json::Value {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use blixard_core::ClusterId;
-    use blixard_node::transport::TicketSecret;
+    use blixard_transport::TicketSecret;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Describes the syntax errors of TOML files that people edit.
 
-use blixard_runtime::secret::without_tickets;
+use crate::secret::without_tickets;
 
 /// Returns the line and the cause of an error, in one line. The text of that line is left out, because it may contain a
 /// ticket.

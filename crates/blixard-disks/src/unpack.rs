@@ -11,7 +11,7 @@ use super::kind::{Kind, read_head};
 use super::qcow2::{self, Flaw};
 use super::scratch::{Scratch, UNPACKING, damaged};
 use super::{convert, select};
-use crate::process::Converter;
+use crate::tool::Converter;
 
 /// Maximum number of archives and compressions around a disk.
 const LAYERS_MAX: usize = 4;

@@ -40,7 +40,7 @@ fn parse_headers(text: &str) -> anyhow::Result<HeaderMap> {
 }
 
 /// Reads a file with the value of the header `Authorization`.
-pub(crate) fn read_authorization(path: &Path) -> anyhow::Result<HeaderValue> {
+pub fn read_authorization(path: &Path) -> anyhow::Result<HeaderValue> {
     let parse = |text: String| {
         let named = text
             .split_once(':')

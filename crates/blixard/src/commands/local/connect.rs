@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use blixard_api::{Client, ClientError, JoinNetwork, JoinedNetworkView};
-use blixard_node::transport::tunnel::Stream;
 use blixard_router::{DOMAIN, devices, frames, laptop};
+use blixard_transport::tunnel::Stream;
 
 use crate::failure::{Exit, Failure};
 use crate::support::{interrupt, output};
@@ -19,7 +19,7 @@ const RETRY_WAIT_MAX: Duration = Duration::from_secs(5);
 const REFUSALS_MAX: u32 = 5;
 
 /// Runs until Ctrl-C, or until the cluster refuses this client.
-pub(super) async fn run(client: &Client) -> anyhow::Result<()> {
+pub(in crate::commands) async fn run(client: &Client) -> anyhow::Result<()> {
     let mut client = client.with_members().await?;
     let session =
         getrandom::u32().map_err(|error| anyhow::anyhow!("get a random number: {error}"))?;

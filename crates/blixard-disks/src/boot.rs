@@ -3,16 +3,14 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::fd::AsRawFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use super::inspect::InspectError;
 use super::kind::{HEAD_BYTES, Kind};
 use super::qcow2::Flaw;
-use super::search_path;
-use crate::process;
-use crate::spec::DiskFormat;
+use crate::DiskFormat;
+use crate::tool::{self, search_path};
 
 /// Size of a sector of a CD, and the unit in which images are read.
 const BLOCK_BYTES: usize = 2048;
@@ -45,13 +43,15 @@ pub fn inspect_boot(
     format: DiskFormat,
     qemu_img: &Path,
 ) -> Result<BootNeeds, InspectError> {
-    let found = match (format, search_path(qemu_img)) {
-        (DiskFormat::Raw, _) => needs(&|first, count| read_raw(path, first, count)),
-        (DiskFormat::Qcow2, Some(tool)) => {
-            needs(&|first, count| read_qcow2(&tool, path, first, count))
+    let found = File::open(path).map_err(Flaw::from).and_then(|disk| {
+        match (format, search_path(qemu_img)) {
+            (DiskFormat::Raw, _) => needs(&|first, count| read_blocks(&disk, first, count)),
+            (DiskFormat::Qcow2, Some(tool)) => {
+                needs(&|first, count| read_qcow2(&tool, &disk, first, count))
+            }
+            (DiskFormat::Qcow2, None) => Ok(BootNeeds::default()),
         }
-        (DiskFormat::Qcow2, None) => Ok(BootNeeds::default()),
-    };
+    });
     found.map_err(|flaw| InspectError::new(path, flaw))
 }
 
@@ -119,17 +119,15 @@ pub(super) enum BootSigns {
 
 /// Reads the boot records of a raw disk or a checked qcow2 image.
 pub(super) fn boot_signs(disk: &File) -> io::Result<BootSigns> {
-    // The file may have no name.
-    let path = PathBuf::from(format!(
-        "/proc/{}/fd/{}",
-        std::process::id(),
-        disk.as_raw_fd()
-    ));
-    let mut head = read_raw(&path, 0, HEAD_BLOCKS)?;
+    // The caller keeps its position in the file.
+    let mut disk = disk;
+    let position = disk.stream_position()?;
+    let mut head = read_blocks(disk, 0, HEAD_BLOCKS)?;
+    disk.seek(SeekFrom::Start(position))?;
     if Kind::of(&head) == Some(Kind::Qcow2) {
         let tool = search_path("qemu-img".as_ref());
         let tool = tool.ok_or_else(|| io::Error::other("qemu-img is not installed"))?;
-        head = read_qcow2(&tool, &path, 0, HEAD_BLOCKS)?;
+        head = read_qcow2(&tool, disk, 0, HEAD_BLOCKS)?;
     }
 
     if !head[510..].starts_with(&[0x55, 0xaa]) {
@@ -158,10 +156,6 @@ pub(crate) fn decode(disk: &[u8]) {
     let _ = needs(&|first, count| read_blocks(io::Cursor::new(disk), first, count));
 }
 
-fn read_raw(path: &Path, first: u64, count: u64) -> io::Result<Vec<u8>> {
-    read_blocks(File::open(path)?, first, count)
-}
-
 fn read_blocks(mut file: impl Read + Seek, first: u64, count: u64) -> io::Result<Vec<u8>> {
     file.seek(SeekFrom::Start(first * BLOCK_BYTES as u64))?;
     let mut bytes = vec![];
@@ -173,10 +167,10 @@ fn read_blocks(mut file: impl Read + Seek, first: u64, count: u64) -> io::Result
 
 /// Reads the first bytes of the disk in a qcow2 image.
 pub(super) fn qcow2_head(tool: &Path, path: &Path) -> io::Result<Vec<u8>> {
-    read_qcow2(tool, path, 0, HEAD_BYTES / BLOCK_BYTES as u64)
+    read_qcow2(tool, &File::open(path)?, 0, HEAD_BYTES / BLOCK_BYTES as u64)
 }
 
-fn read_qcow2(tool: &Path, path: &Path, first: u64, count: u64) -> io::Result<Vec<u8>> {
+fn read_qcow2(tool: &Path, disk: &File, first: u64, count: u64) -> io::Result<Vec<u8>> {
     let part = tempfile::NamedTempFile::new()?;
     let operand = |name: &str, path: &Path| {
         [name.as_ref(), path.as_os_str()]
@@ -195,12 +189,12 @@ fn read_qcow2(tool: &Path, path: &Path, first: u64, count: u64) -> io::Result<Ve
         .map(Into::into),
     );
     command.extend([
-        operand("if=", &std::path::absolute(path)?),
+        operand("if=", tool::INPUT.as_ref()),
         operand("of=", part.path()),
     ]);
-    let ran = process::run_tool(&command, &[], READ_TIMEOUT)?;
+    let ran = tool::run_tool_on(&command, disk, READ_TIMEOUT)?;
     if ran.status.success() {
-        read_raw(part.path(), 0, count)
+        read_blocks(File::open(part.path())?, 0, count)
     } else {
         Err(io::Error::other(ran.stderr))
     }

@@ -8,7 +8,7 @@ use reqwest::Url;
 const DELIMITERS: &AsciiSet = &CONTROLS.add(b'/').add(b'\\').add(b'?').add(b'#');
 
 /// Removes the white space, quotes or angle brackets around a pasted value.
-pub(crate) fn unquoted(text: &str) -> &str {
+pub fn unquoted(text: &str) -> &str {
     let text = text.trim();
     let pairs = [
         ('"', '"'),
@@ -24,7 +24,7 @@ pub(crate) fn unquoted(text: &str) -> &str {
 
 /// Decodes the escapes of a part of a URL. A `%` that begins no escape stays, and so does a part that is no text when
 /// decoded.
-pub(crate) fn percent_decoded(part: &str) -> String {
+pub fn percent_decoded(part: &str) -> String {
     percent_decode_str(part)
         .decode_utf8()
         .map_or_else(|_| part.to_owned(), String::from)

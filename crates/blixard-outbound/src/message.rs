@@ -5,24 +5,26 @@ use std::time::Duration;
 use blixard_core::{ClusterId, NodeId, Notification, UnixMs, VmName};
 use serde::Serialize;
 
-use crate::outbound;
-
 /// Content of a notification or a test. A webhook of the format `json` gets it as it is.
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct Message {
+pub struct Message {
     /// Equal in each repetition of a notification.
-    pub(super) id: String,
+    pub id: String,
     cluster: ClusterId,
-    pub(super) at: String,
+    /// Time of the event, as RFC 3339 has it.
+    pub at: String,
     topic: &'static str,
-    pub(super) resolved: bool,
+    /// True if a problem has ended.
+    pub resolved: bool,
     node: Option<NodeId>,
     vm: Option<VmName>,
-    pub(super) text: String,
+    /// The event, for people.
+    pub text: String,
 }
 
 impl Message {
-    pub(super) fn of(cluster: ClusterId, notification: Notification) -> Self {
+    /// Describes a notification of a cluster.
+    pub fn of(cluster: ClusterId, notification: Notification) -> Self {
         let Notification {
             number,
             at,
@@ -33,7 +35,7 @@ impl Message {
             text,
         } = notification;
         let id = format!("{}-{number}", cluster.short());
-        let at = outbound::rfc3339(at);
+        let at = crate::rfc3339(at);
         Self {
             id,
             cluster,
@@ -46,10 +48,11 @@ impl Message {
         }
     }
 
-    pub(super) fn test(cluster: ClusterId, leader: NodeId, at: UnixMs) -> Self {
+    /// Returns the message that tests a recipient.
+    pub fn test(cluster: ClusterId, leader: NodeId, at: UnixMs) -> Self {
         let id = format!("{}-test-{}", cluster.short(), at.0);
         let text = format!("this is a test from node {leader}");
-        let at = outbound::rfc3339(at);
+        let at = crate::rfc3339(at);
         Self {
             id,
             cluster,
@@ -63,7 +66,7 @@ impl Message {
     }
 
     /// Returns a title that names the cluster. It has no text of users, so it is safe in a header.
-    pub(super) fn title(&self) -> String {
+    pub fn title(&self) -> String {
         format!(
             "Blixard {}: {}{}",
             self.cluster.short(),
@@ -75,17 +78,18 @@ impl Message {
 
 /// Failure to deliver a message to one address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct SendError {
+pub struct SendError {
     /// The cause, without secrets.
-    pub(super) reason: String,
-    pub(super) retry: Retry,
+    pub reason: String,
+    /// Whether another attempt can succeed.
+    pub retry: Retry,
     /// Wait that the service asks for.
-    pub(super) retry_after: Option<Duration>,
+    pub retry_after: Option<Duration>,
 }
 
 /// Tells whether another attempt can succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Retry {
+pub enum Retry {
     /// The service is unreachable or busy.
     Always,
     /// The address or its secret seems wrong. But proxies answer the same while the service behind them restarts.
@@ -95,7 +99,8 @@ pub(super) enum Retry {
 }
 
 impl SendError {
-    pub(super) fn new(reason: String, retry: Retry) -> Self {
+    /// Describes a failure after which the service asks for no wait.
+    pub fn new(reason: String, retry: Retry) -> Self {
         Self {
             reason,
             retry,

@@ -2,18 +2,19 @@
 
 mod backoff;
 
-use anyhow::{Context, anyhow};
+use anyhow::anyhow;
 use blixard_api::user::UserState;
 use blixard_core::{NodeId, Rejection};
 use blixard_node::config::NodeConfig;
-use blixard_node::transport::{Registry, endpoint_panic};
 use blixard_node::{Ended, JoinRefusal, Node, StartError, choose_node_id, restore_limits};
+use blixard_transport::{Registry, endpoint_panic};
 use clap::Args;
 use futures::FutureExt;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::config::{self, NodeSettings};
+use crate::commands::image::dashboard::tools_of_node;
 use crate::failure::{Exit, Failure, exit_of};
+use crate::support::interrupt::StopSignals;
 use crate::support::log::{self, LogFormat};
 use crate::support::output;
 use crate::support::traces::Traces;
@@ -21,7 +22,7 @@ use backoff::StartBackoff;
 
 /// Arguments of `blixard node`.
 #[derive(Debug, Args)]
-pub(super) struct NodeArgs {
+pub(in crate::commands) struct NodeArgs {
     #[command(flatten)]
     settings: NodeSettings,
     /// Select the format of the log on standard error. BLIXARD_LOG selects what is logged, as in BLIXARD_LOG=debug.
@@ -29,31 +30,8 @@ pub(super) struct NodeArgs {
     log_format: LogFormat,
 }
 
-/// Signals that stop a node.
-pub(super) struct StopSignals {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl StopSignals {
-    pub(super) fn listen() -> anyhow::Result<Self> {
-        let listen = |kind| signal(kind).context("listen for signals");
-        Ok(Self {
-            interrupt: listen(SignalKind::interrupt())?,
-            terminate: listen(SignalKind::terminate())?,
-        })
-    }
-
-    pub(super) async fn received(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.interrupt.recv() => "SIGINT",
-            _ = self.terminate.recv() => "SIGTERM",
-        }
-    }
-}
-
 /// Runs the node.
-pub(super) async fn run(args: NodeArgs) -> anyhow::Result<()> {
+pub(in crate::commands) async fn run(args: NodeArgs) -> anyhow::Result<()> {
     let backoff = StartBackoff::of_this_service();
     let result = run_until_ended(args, &backoff).await;
 
@@ -159,27 +137,23 @@ async fn start(
         config.id = choose_node_id(&config, &user).await?;
     }
     loop {
-        config.id = match Node::start_with_tools(
-            config.clone(),
-            user.clone(),
-            Some(super::image::dashboard::tools_of_node()),
-        )
-        .await
-        {
-            // Another node has taken the number meanwhile.
-            Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeIdTaken(_))))
-                if !has_id =>
+        config.id =
+            match Node::start_with_tools(config.clone(), user.clone(), Some(tools_of_node())).await
             {
-                choose_node_id(&config, &user).await?
-            }
-            // An earlier process was admitted, and ended before it had recorded that.
-            Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeKnownAs(id))))
-                if !has_id =>
-            {
-                id
-            }
-            started => return Ok((started?, config.id)),
-        };
+                // Another node has taken the number meanwhile.
+                Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeIdTaken(_))))
+                    if !has_id =>
+                {
+                    choose_node_id(&config, &user).await?
+                }
+                // An earlier process was admitted, and ended before it had recorded that.
+                Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeKnownAs(id))))
+                    if !has_id =>
+                {
+                    id
+                }
+                started => return Ok((started?, config.id)),
+            };
     }
 }
 

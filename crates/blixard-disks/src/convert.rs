@@ -13,8 +13,8 @@ use super::extents;
 use super::kind::{Kind, SECTOR_BYTES, VHD_MARK};
 use super::qcow2::Flaw;
 use super::scratch::{Scratch, damaged};
-use crate::process::Converter;
-use crate::spec::DISK_BYTES_MAX;
+use crate::DISK_BYTES_MAX;
+use crate::tool::{Converter, INPUT, OUTPUT};
 
 /// Time between two checks of the progress.
 const POLL: Duration = Duration::from_millis(20);
@@ -38,7 +38,7 @@ pub(super) fn options(
     let holes_bytes = bytes.saturating_sub(file.metadata()?.blocks() * SECTOR_BYTES);
     // A node can use a sparse disk as it is, so the tool is not required for it.
     let is_sparse = holes_bytes >= HOLES_BYTES_MIN.max(bytes / 2)
-        && super::search_path("qemu-img".as_ref()).is_some();
+        && crate::tool::search_path("qemu-img".as_ref()).is_some();
     let Some(before_last) = bytes.checked_sub(SECTOR_BYTES) else {
         return Ok(None);
     };
@@ -107,14 +107,7 @@ pub(super) fn to_qcow2(disk: File, options: Value, scratch: &Scratch) -> Result<
     }
     input.run(
         CONVERTING,
-        &[
-            "convert",
-            "-q",
-            "-O",
-            "qcow2",
-            &input.source,
-            "/proc/self/fd/1",
-        ],
+        &["convert", "-q", "-O", "qcow2", &input.source, OUTPUT],
         scratch,
     )
 }
@@ -124,14 +117,7 @@ pub(super) fn to_raw(disk: File, scratch: &Scratch) -> Result<File, Flaw> {
     let input = Input::new(disk, json!({ "driver": "qcow2", "backing": null }), scratch)?;
     input.run(
         "reading the image",
-        &[
-            "convert",
-            "-q",
-            "-O",
-            "raw",
-            &input.source,
-            "/proc/self/fd/1",
-        ],
+        &["convert", "-q", "-O", "raw", &input.source, OUTPUT],
         scratch,
     )
 }
@@ -139,7 +125,7 @@ pub(super) fn to_raw(disk: File, scratch: &Scratch) -> Result<File, Flaw> {
 /// Decompresses all clusters of a checked qcow2 image, if the tool is installed. Damage that `qemu-img check` misses
 /// would otherwise show as read errors in a guest.
 pub(super) fn read_clusters(disk: &File, scratch: &Scratch) -> Result<(), Flaw> {
-    if super::search_path("qemu-img".as_ref()).is_none() {
+    if crate::tool::search_path("qemu-img".as_ref()).is_none() {
         return Ok(());
     }
 
@@ -175,7 +161,7 @@ impl Input {
             // The tool opens its input again, and its user may not read this file.
             disk = scratch.copy("copying", disk)?;
         }
-        options["file"] = json!({ "driver": "file", "filename": "/proc/self/fd/0" });
+        options["file"] = json!({ "driver": "file", "filename": INPUT });
         Ok(Self {
             disk,
             source: format!("json:{options}"),

@@ -10,7 +10,7 @@ use super::convert::needs_other_files;
 use super::kind::SECTOR_BYTES;
 use super::qcow2::Flaw;
 use super::scratch::{Scratch, UNPACKING, damaged};
-use crate::spec::DISK_BYTES_MAX;
+use crate::DISK_BYTES_MAX;
 
 /// Flag of a sparse extent with compressed grains, which only a VMDK of one file has.
 const COMPRESSED: u64 = 1 << 16;

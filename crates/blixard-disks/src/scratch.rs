@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::qcow2::Flaw;
-use crate::spec::DISK_BYTES_MAX;
+use crate::DISK_BYTES_MAX;
 
 /// Disk space that temporary files leave free.
 const FREE_BYTES_MIN: u64 = 256 << 20;

@@ -9,7 +9,8 @@ use reqwest::{StatusCode, Url};
 
 use super::format::{TEXT_BYTES_MAX, WebhookFormat};
 use super::message::{Message, Retry, SendError};
-use crate::outbound::{self, Client, Rejected};
+use crate::headers::parse_header;
+use crate::{Client, Rejected, http_url};
 
 /// Webhook, or topic of ntfy.
 #[derive(Clone)]
@@ -33,7 +34,7 @@ impl HttpRecipient {
     /// # Errors
     /// When the URL is not valid. The error does not repeat it.
     pub fn webhook(text: &str) -> anyhow::Result<Self> {
-        let mut url = outbound::http_url(text)?;
+        let mut url = http_url(text)?;
         let mut options = url.clone();
         options.set_query(url.fragment());
         url.set_fragment(None);
@@ -51,7 +52,7 @@ impl HttpRecipient {
                         named.with_context(|| format!("the format must be one of {}", words()))?,
                     );
                 }
-                "header" => headers.push(outbound::parse_header(&value)?),
+                "header" => headers.push(parse_header(&value)?),
                 // A later release may have further options.
                 _ => {}
             }
@@ -135,12 +136,12 @@ impl HttpRecipient {
     }
 
     /// Returns the part of the URL that is no secret.
-    pub(super) fn origin(&self) -> String {
+    pub fn origin(&self) -> String {
         self.url.origin().ascii_serialization()
     }
 
     /// Sends a message, and returns when the server has accepted it.
-    pub(super) async fn send(self, message: &Message) -> Result<(), SendError> {
+    pub async fn send(self, message: &Message) -> Result<(), SendError> {
         self.post(message).await.map_err(|error| {
             let rejected = error.downcast_ref::<Rejected>();
             let retry = rejected.map_or(Retry::Always, |rejected| retry_of(rejected.status));
@@ -165,15 +166,13 @@ impl HttpRecipient {
                 "priority",
                 HeaderValue::from_static(if message.resolved { "default" } else { "high" }),
             );
-            outbound::shortened(&message.text, TEXT_BYTES_MAX).into_bytes()
+            crate::shortened(&message.text, TEXT_BYTES_MAX).into_bytes()
         };
 
         // A user without a password is an access token of ntfy.
         if format.is_none() && !url.username().is_empty() && url.password().is_none() {
-            let token = outbound::percent_decoded(url.username());
-            headers.extend([outbound::parse_header(&format!(
-                "{AUTHORIZATION}: Bearer {token}"
-            ))?]);
+            let token = crate::percent_decoded(url.username());
+            headers.extend([parse_header(&format!("{AUTHORIZATION}: Bearer {token}"))?]);
         }
         // Without this, Discord reports success before it has saved the message.
         if format == Some(WebhookFormat::Discord)

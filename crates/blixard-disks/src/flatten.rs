@@ -9,8 +9,8 @@ use super::convert;
 use super::overlay::{CLUSTER_BYTES, L1_ENTRY_BYTES, Layout};
 use super::qcow2::{self, Flaw};
 use super::scratch::Scratch;
-use crate::point::{CHUNK_BYTES, FirmwareFile, FirmwareFiles, Piece, is_zeros};
-use crate::spec::{DISK_BYTES_MAX, DiskFormat};
+use crate::{CHUNK_BYTES, FirmwareFile, FirmwareFiles, Piece, is_zeros};
+use crate::{DISK_BYTES_MAX, DiskFormat};
 
 /// Flag of a table's entry whose cluster has one reference.
 const IS_ONLY_REFERENCE: u64 = 1 << 63;
@@ -223,7 +223,7 @@ mod tests {
             "--output=json".as_ref(),
             file.path().as_os_str(),
         ];
-        let ran = crate::process::run_tool(
+        let ran = crate::tool::run_tool(
             &command.map(std::ffi::OsStr::to_owned),
             &[],
             std::time::Duration::from_secs(60),

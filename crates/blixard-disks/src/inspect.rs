@@ -12,9 +12,10 @@ use serde_json::Value;
 
 use super::kind::{Kind, SECTOR_BYTES, read_head};
 use super::qcow2::{self, Flaw};
-use super::{boot, length, search_path};
-use crate::process;
-use crate::spec::DiskFormat;
+use super::{boot, length};
+use crate::DiskFormat;
+use crate::tool;
+use crate::tool::search_path;
 
 /// Time limit of a `qemu-img` call. `qemu-img check` reads all metadata, which takes some seconds for a terabyte on a
 /// slow disk.
@@ -157,7 +158,7 @@ fn confirm(path: &Path, tool: &Path, facts: &DiskFacts) -> Result<(), Flaw> {
             [verb, "-U", "-f", facts.format.qemu_name(), "--output=json"].map(OsString::from),
         );
         command.push(path.clone().into());
-        process::run_tool(&command, &[], QEMU_IMG_TIMEOUT)
+        tool::run_tool(&command, &[], QEMU_IMG_TIMEOUT)
     };
     let refused =
         |what: &str, detail: &str| Err(Flaw::Refused(format!("qemu-img {what}: {detail}")));

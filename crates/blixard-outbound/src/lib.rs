@@ -2,8 +2,13 @@
 //!
 //! Notifications, the forwarded log and traces share this client. It reports why a service refused a request and when
 //! to retry; the caller decides whether to retry.
+//!
+//! This crate is a part of `blixard-node` and of the program `blixard`. Its items may change in any release.
 
+mod format;
 mod headers;
+mod message;
+mod recipient;
 mod url;
 
 use std::fmt;
@@ -14,15 +19,16 @@ use bytes::Bytes;
 use reqwest::header::{HeaderMap, RETRY_AFTER};
 use reqwest::{Response, StatusCode, Url, redirect};
 
-pub use headers::read_headers;
-pub(crate) use headers::{parse_header, read_authorization};
-pub use url::{http_url, with_path};
-pub(crate) use url::{percent_decoded, unquoted};
+pub use format::WebhookFormat;
+pub use headers::{read_authorization, read_headers};
+pub use message::{Message, Retry, SendError};
+pub use recipient::HttpRecipient;
+pub use url::{http_url, percent_decoded, unquoted, with_path};
 
 /// Time limit for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time limit of a request. It is long, because a request that is given up is repeated, and may then arrive twice.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes of an answer that are read.
 const ANSWER_BYTES_MAX: usize = 4096;
 /// Bytes of a service's reason that are shown.
@@ -193,7 +199,7 @@ fn secrets(url: &Url, headers: &HeaderMap) -> Vec<String> {
 }
 
 /// Returns the beginning of a service's text as one line, without control characters and without these secrets.
-pub(crate) fn excerpt(text: &str, secrets: &[String]) -> String {
+pub fn excerpt(text: &str, secrets: &[String]) -> String {
     let secrets = secrets.iter().filter(|secret| !secret.is_empty());
     let text = secrets.fold(text.to_owned(), |text, secret| text.replace(secret, "***"));
 
@@ -216,7 +222,7 @@ pub(crate) fn shortened(text: &str, bytes_max: usize) -> String {
 }
 
 /// Formats a time as RFC 3339, in UTC.
-pub(crate) fn rfc3339(at: blixard_core::UnixMs) -> String {
+pub fn rfc3339(at: blixard_core::UnixMs) -> String {
     humantime::format_rfc3339_millis(blixard_runtime::clock::system_time(at)).to_string()
 }
 
@@ -252,7 +258,9 @@ mod tests {
             .parse()
             .unwrap();
         let headers =
-            HeaderMap::from_iter([parse_header("Authorization: Bearer tk_abcdefgh").unwrap()]);
+            HeaderMap::from_iter([
+                headers::parse_header("Authorization: Bearer tk_abcdefgh").unwrap()
+            ]);
         let text = "Cannot POST /hooks/abc?token=0123456789\r\n\x1b[2J for p/w, tk_abcdefgh";
         assert_eq!(
             excerpt(text, &secrets(&url, &headers)),

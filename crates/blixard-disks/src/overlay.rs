@@ -8,8 +8,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::qcow2::{BACKING_NAME_BYTES_MAX, FEATURE_EXTENDED_L2, MAGIC};
-use crate::process;
-use crate::spec::BaseDisk;
+use crate::BaseDisk;
+use crate::tool::{self, INPUT, OUTPUT};
 
 const CLUSTER_BITS: u32 = 16;
 pub(super) const CLUSTER_BYTES: u64 = 1 << CLUSTER_BITS;
@@ -24,7 +24,7 @@ const SECTOR_BYTES: u64 = 512;
 const GROW_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Grows an image that is not in use. Its base is not opened, because the file may be incomplete.
-pub(crate) fn grow(path: &Path, disk_bytes: u64) -> io::Result<()> {
+pub fn grow(path: &Path, disk_bytes: u64) -> io::Result<()> {
     let file = serde_json::json!({ "driver": "file", "filename": path.to_string_lossy() });
     let image = format!(
         "json:{}",
@@ -58,8 +58,8 @@ pub(crate) fn grow(path: &Path, disk_bytes: u64) -> io::Result<()> {
 }
 
 /// Copies the content of an image into an empty one that is at least as large, and flushes it.
-pub(crate) fn fill(path: &Path, image: &BaseDisk) -> io::Result<()> {
-    let file = serde_json::json!({ "driver": "file", "filename": "/proc/self/fd/0" });
+pub fn fill(path: &Path, image: &BaseDisk) -> io::Result<()> {
+    let file = serde_json::json!({ "driver": "file", "filename": INPUT });
     let mut source = serde_json::json!({ "driver": image.format.qemu_name(), "file": file });
     if image.format == crate::DiskFormat::Qcow2 {
         source["backing"] = serde_json::Value::Null;
@@ -73,13 +73,13 @@ pub(crate) fn fill(path: &Path, image: &BaseDisk) -> io::Result<()> {
         "-O",
         "qcow2",
         &source,
-        "/proc/self/fd/1",
+        OUTPUT,
     ];
 
     // The tool has another user, and opens the file again. The folder keeps all other users out.
     let output = OpenOptions::new().read(true).write(true).open(path)?;
     output.set_permissions(Permissions::from_mode(0o666))?;
-    let tool = process::Converter::start(
+    let tool = tool::Converter::start(
         "qemu-img",
         &arguments,
         File::open(&image.path)?,
@@ -96,7 +96,7 @@ fn qemu_img(arguments: &[&str]) -> io::Result<Vec<u8>> {
         .chain(arguments)
         .map(Into::into)
         .collect();
-    let ran = process::run_tool(&command, &[], GROW_TIMEOUT);
+    let ran = tool::run_tool(&command, &[], GROW_TIMEOUT);
     let ran =
         ran.map_err(|error| io::Error::new(error.kind(), format!("run qemu-img: {error}")))?;
     if ran.status.success() {
@@ -169,7 +169,7 @@ impl Layout {
 
 /// Creates an empty qcow2 image of `disk_bytes` (rounded up to whole sectors) at `path`, backed by `base` if there is
 /// one. The file appears complete or not at all.
-pub(crate) fn create(path: &Path, disk_bytes: u64, base: Option<&BaseDisk>) -> io::Result<()> {
+pub fn create(path: &Path, disk_bytes: u64, base: Option<&BaseDisk>) -> io::Result<()> {
     let invalid = |detail: String| io::Error::new(io::ErrorKind::InvalidInput, detail);
     let layout = Layout::empty(disk_bytes, true)?;
     let l1_clusters = (u64::from(layout.l1_entries) * 8)
