@@ -172,8 +172,8 @@ impl Images {
         let [data, temp] = self.inner.store.folders().map(Path::to_owned);
         let max = self.inner.max;
         let computed = tokio::task::spawn_blocking(move || {
-            let disk_bytes = nix::sys::statvfs::statvfs(&data)
-                .map(|disk| disk.blocks().saturating_mul(disk.fragment_size()));
+            let disk_bytes =
+                rustix::fs::statvfs(&data).map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize));
             let max_bytes = match max {
                 CacheMax::Unlimited => None,
                 CacheMax::Bytes(bytes) => Some(bytes),
@@ -249,14 +249,12 @@ impl Images {
     pub(super) async fn check_space(&self, needed_bytes: u64) -> Result<(), NoSpace> {
         let dir = self.inner.store.folders()[0].to_owned();
         let dir_name = dir.display().to_string();
-        let stats = tokio::task::spawn_blocking(move || nix::sys::statvfs::statvfs(&dir)).await;
+        let stats = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&dir)).await;
         let Ok(Ok(space)) = stats else {
             tracing::warn!(dir = dir_name, "failed to read the free space of the disk");
             return Ok(());
         };
-        let free_bytes = space
-            .blocks_available()
-            .saturating_mul(space.fragment_size());
+        let free_bytes = space.f_bavail.saturating_mul(space.f_frsize);
         if free_bytes.saturating_sub(RESERVE_BYTES) < needed_bytes {
             return Err(NoSpace {
                 dir: dir_name,

@@ -178,6 +178,7 @@ fn joined<T>(interfaces: Vec<T>, join: impl Fn(&T) -> io::Result<()>) -> io::Res
 fn open_v4(interfaces: Vec<Ipv4Addr>) -> io::Result<(UdpSocket, Vec<Ipv4Addr>)> {
     let socket = open_socket(Domain::IPV4)?;
     socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT)).into())?;
+    #[cfg(target_os = "linux")]
     socket.set_multicast_all_v4(false)?;
     socket.set_multicast_ttl_v4(HOPS)?;
     let interfaces = joined(interfaces, |interface| {
@@ -190,6 +191,7 @@ fn open_v6(interfaces: Vec<u32>) -> io::Result<(UdpSocket, Vec<u32>)> {
     let socket = open_socket(Domain::IPV6)?;
     socket.set_only_v6(true)?;
     socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT)).into())?;
+    #[cfg(target_os = "linux")]
     socket.set_multicast_all_v6(false)?;
     socket.set_multicast_hops_v6(HOPS)?;
     let interfaces = joined(interfaces, |interface| {

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 
 use crate::failure::Failure;
 
-const ON_A_HOST: &str = "run the command on a Linux host with the whole program";
+const HOST_ADVICE: &str = "run the command on a Linux host with the whole program";
 
 /// Arguments of a command that only a host has.
 #[derive(Debug, Args)]
@@ -48,18 +48,18 @@ pub(super) async fn join(_: JoinArgs) -> anyhow::Result<()> {
 }
 
 pub(super) fn show_config(_: ConfigVerb) -> anyhow::Result<()> {
-    refuse("settings of a node", ON_A_HOST)
+    refuse("settings of a node", HOST_ADVICE)
 }
 
 pub(super) fn settings(
     _: Option<PathBuf>,
     _: Option<PathBuf>,
 ) -> anyhow::Result<serde_json::Value> {
-    refuse("settings of a node", ON_A_HOST)
+    refuse("settings of a node", HOST_ADVICE)
 }
 
 pub(super) async fn test_host(_: Option<PathBuf>, _: Option<PathBuf>) -> anyhow::Result<Checkup> {
-    refuse("hypervisor", ON_A_HOST)
+    refuse("hypervisor", HOST_ADVICE)
 }
 
 /// Returns the error with which no node has answered, because a client is no host.
@@ -79,13 +79,13 @@ pub(super) async fn connect(_: &Client) -> anyhow::Result<()> {
 }
 
 pub(super) fn guard(_: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    refuse("hypervisor", ON_A_HOST)
+    refuse("hypervisor", HOST_ADVICE)
 }
 
 pub(super) fn router(_: &[OsString]) -> anyhow::Result<ExitCode> {
-    refuse("router", ON_A_HOST)
+    refuse("router", HOST_ADVICE)
 }
 
 pub(super) fn openapi() -> anyhow::Result<serde_json::Value> {
-    refuse("server of the API", ON_A_HOST)
+    refuse("server of the API", HOST_ADVICE)
 }

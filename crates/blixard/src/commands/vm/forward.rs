@@ -14,7 +14,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use nix::sys::socket::{setsockopt, sockopt};
+use rustix::net::sockopt::set_tcp_keepidle;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 
@@ -27,7 +27,7 @@ const CONNECTIONS_MAX: usize = 1024;
 /// Tunnels that are being opened at once. The time limit of a further one would run while it waits at the node.
 const OPENING_MAX: usize = 16;
 /// Idle time after which the kernel checks that the other host of a connection still exists.
-const KEEP_ALIVE_S: u32 = 60;
+const KEEP_ALIVE: Duration = Duration::from_secs(60);
 /// Wait after a failure to accept, as when no descriptor is left.
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 
@@ -112,7 +112,7 @@ pub(super) fn listen(first: SocketAddr, ports: usize) -> anyhow::Result<TcpListe
         // Accepted connections inherit these options.
         socket.set_nodelay(true)?;
         socket.set_keepalive(true)?;
-        setsockopt(&socket, sockopt::TcpKeepIdle, &KEEP_ALIVE_S)?;
+        set_tcp_keepidle(&socket, KEEP_ALIVE)?;
         socket.bind(address)?;
         socket.listen(CONNECTIONS_MAX as u32)
     };

@@ -8,7 +8,6 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, Per
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use nix::libc::{S_IFDIR, S_IFLNK, S_IFMT, S_IFREG};
 use nix::sys::stat::{UtimensatFlags, futimens, utimensat};
 use nix::sys::time::TimeSpec;
 
@@ -20,6 +19,11 @@ use super::sftp::{
 const ENTRIES_MAX: usize = 4_000_000;
 /// Longest name of a file on Linux.
 const NAME_BYTES_MAX: usize = 255;
+/// Bits of a mode with the type of its file, and their values. SFTP and all Unix systems agree on them.
+const S_IFMT: u32 = 0o170_000;
+const S_IFDIR: u32 = 0o040_000;
+const S_IFREG: u32 = 0o100_000;
+const S_IFLNK: u32 = 0o120_000;
 /// Modes of new files and folders, until they are complete.
 const PRIVATE_FILE: u32 = 0o600;
 pub(super) const PRIVATE_FOLDER: u32 = 0o700;

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 
 use futures::future::LocalBoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt};
-use nix::libc::{S_ISGID, S_ISUID};
 
 use super::files::{Attributes, File, Files, Kind, Open, PRIVATE_FOLDER};
 use crate::support::output;
 use crate::support::progress::ByteBar;
 
+const SETUID_AND_SETGID: u32 = 0o6000;
 /// Size of a read or write. Every SFTP server accepts it.
 const CHUNK_BYTES: usize = 32 << 10;
 /// Chunks of one file that are on their way at once: as much as the window of ssh holds.
@@ -219,9 +219,9 @@ impl Copier<'_> {
         target: &Path,
         existing: Option<Attributes>,
     ) -> io::Result<()> {
-        if matches!(self.to.files, Files::Local) && attributes.mode & (S_ISUID | S_ISGID) != 0 {
+        if matches!(self.to.files, Files::Local) && attributes.mode & SETUID_AND_SETGID != 0 {
             // A guest must not plant programs that run with the rights of this user.
-            attributes.mode &= !(S_ISUID | S_ISGID);
+            attributes.mode &= !SETUID_AND_SETGID;
             output::note(&format!(
                 "{} does not keep its setuid and setgid bits",
                 output::clean(&target.to_string_lossy())
