@@ -11,7 +11,7 @@ use std::fs;
 use std::process::Command;
 
 /// All packages of QEMU that the tasks install.
-const QEMU: [&str; 2] = ["qemu-system-x86", "qemu-utils"];
+const QEMU: [&str; 3] = ["qemu-system-arm", "qemu-system-x86", "qemu-utils"];
 /// Text in the version of every backported package.
 const BACKPORT_MARK: &str = "~bpo";
 

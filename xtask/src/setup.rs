@@ -106,6 +106,16 @@ pub enum Tool {
     Fio,
     /// `npm`, with `node`: runs the checks of the dashboard's pages.
     Npm,
+    /// `qemu-system-aarch64`, and the UEFI firmware for its guests.
+    ArmQemu,
+    /// See [`Tool::ArmQemu`].
+    ArmFirmware,
+    /// `aarch64-linux-gnu-strip`: removes the debug symbols of the program for ARM64.
+    ArmBinutils,
+    /// `depmod`, with `modprobe`: lists the modules that a kernel needs.
+    Kmod,
+    /// `xorriso`: makes a bootable CD.
+    Xorriso,
 }
 
 /// Tools for the task `guest`.
@@ -134,6 +144,8 @@ pub const TESTS: &[Tool] = &[
     Tool::Faketime,
     Tool::Prometheus,
     Tool::Ovmf,
+    Tool::ArmQemu,
+    Tool::ArmFirmware,
     Tool::Swtpm,
     Tool::Npm,
     Tool::Chromium,
@@ -148,6 +160,7 @@ pub const PACKAGE: &[Tool] = &[
     Tool::Fakeroot,
     Tool::Shellcheck,
     Tool::Binutils,
+    Tool::ArmBinutils,
     Tool::SystemdAnalyze,
     Tool::Lintian,
 ];
@@ -222,6 +235,17 @@ pub const MACHINES: &[Tool] = &[
     Tool::Dpkg,
     Tool::Binutils,
 ];
+/// Further tools for the task `arm`.
+pub const ARM: &[Tool] = &[
+    Tool::ArmQemu,
+    Tool::ArmFirmware,
+    Tool::ArmBinutils,
+    Tool::Kmod,
+    Tool::Xorriso,
+    Tool::Mtools,
+    Tool::Sfdisk,
+    Tool::Swtpm,
+];
 /// Tools for all tasks.
 pub const ALL_TOOLS: &[&[Tool]] = &[
     TESTS,
@@ -236,6 +260,7 @@ pub const ALL_TOOLS: &[&[Tool]] = &[
     BUCKETS,
     POWER,
     MACHINES,
+    ARM,
 ];
 
 impl Tool {
@@ -288,14 +313,25 @@ impl Tool {
             Self::VirtInstall => "virt-install",
             Self::Fio => "fio",
             Self::Npm => "npm",
+            Self::ArmQemu => "qemu-system-aarch64",
+            Self::ArmFirmware => "AAVMF",
+            Self::ArmBinutils => "aarch64-linux-gnu-strip",
+            Self::Kmod => "depmod",
+            Self::Xorriso => "xorriso",
         }
     }
 
     fn is_installed(self) -> bool {
-        if self == Self::Ovmf {
-            return ["/usr/share/OVMF", "/usr/share/edk2"]
+        let has_any = |folders: &[&str]| {
+            folders
                 .iter()
-                .any(|folder| std::path::Path::new(folder).is_dir());
+                .any(|folder| std::path::Path::new(folder).is_dir())
+        };
+        if self == Self::Ovmf {
+            return has_any(&["/usr/share/OVMF", "/usr/share/edk2"]);
+        }
+        if self == Self::ArmFirmware {
+            return has_any(&["/usr/share/AAVMF", "/usr/share/edk2/aarch64"]);
         }
         // Fedora and Ubuntu have another name for the program.
         if self == Self::Chromium && process::find("chromium-browser").is_some() {
@@ -393,6 +429,17 @@ impl Tool {
             (Self::Chromedriver, Ubuntu | Alpine) => "chromium-chromedriver",
             (Self::Chromedriver, Fedora) => "chromedriver",
             (Self::Ansible, _) => "ansible-core",
+            (Self::ArmQemu, Debian | Ubuntu) => "qemu-system-arm",
+            (Self::ArmQemu, _) => "qemu-system-aarch64",
+            (Self::ArmFirmware, Debian | Ubuntu) => "qemu-efi-aarch64",
+            (Self::ArmFirmware, Fedora | Arch) => "edk2-aarch64",
+            (Self::ArmFirmware, Alpine) => "aavmf",
+            (Self::ArmBinutils, Arch) => "aarch64-linux-gnu-binutils",
+            (Self::ArmBinutils, Alpine) => return None,
+            (Self::ArmBinutils, _) => "binutils-aarch64-linux-gnu",
+            (Self::Kmod, _) => "kmod",
+            (Self::Xorriso, Arch) => "libisoburn",
+            (Self::Xorriso, _) => "xorriso",
         })
     }
 }
@@ -453,10 +500,17 @@ fn install(distribution: Distribution, packages: &[&str]) -> Result<()> {
 
 /// Returns a program of a package of conda-forge, which is installed into `target` if necessary.
 pub(crate) fn from_conda_forge(package: &str, program: &str) -> Result<PathBuf> {
-    let prefix = workspace_root().join("target").join(package);
-    let program = prefix.join("bin").join(program);
-    if program.exists() {
-        return Ok(program);
+    file_of_conda_forge(package, &format!("bin/{program}"))
+}
+
+/// Returns any path of such a package, whose name may end with `=VERSION`.
+pub(crate) fn file_of_conda_forge(package: &str, path: &str) -> Result<PathBuf> {
+    let prefix = workspace_root()
+        .join("target")
+        .join(package.split('=').next().unwrap_or(package));
+    let file = prefix.join(path);
+    if file.exists() {
+        return Ok(file);
     }
 
     let installer = process::find("micromamba")
@@ -466,7 +520,7 @@ pub(crate) fn from_conda_forge(package: &str, program: &str) -> Result<PathBuf> 
     install.arg("--prefix").arg(&prefix);
     println!("running: {}", process::shown(&install));
     process::output(&mut install)?;
-    Ok(program)
+    Ok(file)
 }
 
 /// Returns the folder of programs of a virtual environment in `target`, into which pip installs these requirements if

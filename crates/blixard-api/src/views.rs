@@ -102,6 +102,9 @@ pub struct ClusterView {
     pub settings: Settings,
     /// Nodes of the cluster.
     pub nodes: Vec<NodeView>,
+    /// Architecture for which the names of the library are downloaded: `arm64` if all hosts with guests have it, or `amd64`.
+    #[serde(default = "default_architecture")]
+    pub architecture: String,
     /// Zones of the cluster, from the label `zone` of its nodes.
     pub zones: Vec<ZoneView>,
     /// Number of vms.
@@ -197,6 +200,13 @@ pub struct HypervisorView {
     pub qemu: String,
     /// Features that the host lacks, for people.
     pub lacking: Vec<String>,
+    /// Architecture of its guests: `amd64` or `arm64`.
+    #[serde(default = "default_architecture")]
+    pub architecture: String,
+}
+
+fn default_architecture() -> String {
+    blixard_core::Architecture::default().to_string()
 }
 
 impl From<&blixard_core::Hypervisor> for HypervisorView {
@@ -208,6 +218,7 @@ impl From<&blixard_core::Hypervisor> for HypervisorView {
         Self {
             accelerator: hypervisor.accelerator.clone(),
             qemu: hypervisor.version.clone(),
+            architecture: hypervisor.architecture.to_string(),
             lacking: lacking
                 .map(|feature| feature.absence().to_owned())
                 .collect(),
@@ -341,6 +352,9 @@ pub struct ImageView {
     /// Way in which the image boots, unless it is a kernel.
     #[serde(default)]
     pub boot_mode: BootMode,
+    /// Architecture that the image is built for: `amd64` or `arm64`.
+    #[serde(default = "default_architecture")]
+    pub architecture: String,
 }
 
 /// Part of an image's disk that a boot reads. It is fetched first when another lazy vm boots from the image.

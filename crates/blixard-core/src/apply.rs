@@ -203,6 +203,11 @@ impl State {
                 }
                 Ok(answer)
             }
+            Change::AddImageFor {
+                image,
+                mode,
+                architecture,
+            } => self.add_image_for(image, *mode, *architecture, at),
             Change::ChangeVm { id, change } => self.change_vm(*id, change),
             Change::ReportGuest {
                 id,

@@ -122,6 +122,7 @@ impl State {
         let are_of_images = self
             .boot_modes
             .keys()
+            .chain(self.architectures.keys())
             .all(|id| self.images.contains_key(id));
         ensure(are_of_vms && are_of_images, || {
             "there are details of an unknown vm or image".into()

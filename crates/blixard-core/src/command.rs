@@ -446,6 +446,15 @@ pub enum Change {
     Operation(crate::OperationId, crate::OperationChange),
     /// Assigns labels to a node, or removes some.
     LabelNode(NodeId, crate::LabelChange),
+    /// Adds an image like [`Change::AddImageWithMode`], and records its architecture.
+    AddImageFor {
+        /// The image.
+        image: Image,
+        /// Its boot mode.
+        mode: BootMode,
+        /// Its architecture.
+        architecture: crate::Architecture,
+    },
 }
 
 impl Change {

@@ -146,6 +146,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.node_labels),
         decode: |state, json| from_json(json).map(|value| state.node_labels = value),
     },
+    Section {
+        name: "architectures",
+        encode: |state| unless_default(&state.architectures),
+        decode: |state, json| from_json(json).map(|value| state.architectures = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

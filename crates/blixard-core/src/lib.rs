@@ -35,6 +35,7 @@ mod vm;
 pub use apply::DefinitionPlan;
 pub use cluster::abilities::{HostAbilities, HostFeature, Lack, RunReport, Runs};
 pub use cluster::access::{Actor, Client, ClientRole, ParseRoleError, Token};
+pub use cluster::architecture::Architecture;
 pub use cluster::audit::{AUDIT_MAX, Audit, AuditEntry, AuditOperation, DataAccess};
 pub use cluster::consensus_error::ConsensusError;
 pub use cluster::document::{

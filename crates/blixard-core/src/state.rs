@@ -112,6 +112,9 @@ pub struct State {
     /// Sources of the labels of those nodes to which an admin has assigned some.
     #[serde(skip)]
     pub node_labels: BTreeMap<NodeId, crate::NodeLabels>,
+    /// Architectures of the images that are not for x86-64.
+    #[serde(skip)]
+    pub architectures: BTreeMap<ImageId, crate::Architecture>,
     /// See [`State::build_index`]. No snapshot has it.
     #[serde(skip)]
     #[doc(hidden)]

@@ -6,7 +6,10 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 use std::time::Duration;
 
-use super::inspect::InspectError;
+use blixard_core::Architecture;
+
+use super::InspectError;
+use super::efi::{self, number};
 use super::kind::{HEAD_BYTES, Kind};
 use super::qcow2::Flaw;
 use crate::DiskFormat;
@@ -22,6 +25,10 @@ const CODE_BYTES: usize = 440;
 const EFI_PARTITION: &[u8; 16] =
     b"\x28\x73\x2a\xc1\x1f\xf8\xd2\x11\xba\x4b\x00\xa0\xc9\x3e\xc9\x3b";
 const BIOS_PARTITION: &[u8; 16] = b"Hah!IdontNeedEFI";
+/// Type of the root partition of a system for ARM64.
+const ARM_ROOT_PARTITION: &[u8; 16] =
+    b"\x45\xb0\x21\xb9\xf0\x1d\xc3\x41\xaf\x44\x4c\x6f\x28\x0d\x3f\xae";
+const SECTOR_BYTES: u64 = 512;
 /// Type of the EFI system partition in an MBR, and the platform of a CD for UEFI.
 const EFI: u8 = 0xef;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,6 +41,8 @@ pub struct BootNeeds {
     pub uefi: bool,
     /// True when it boots only as a CD.
     pub cdrom: bool,
+    /// Architecture of its boot loaders.
+    pub architecture: Architecture,
 }
 
 /// Returns the needs of an image that [`inspect_disk`](crate::inspect_disk) has accepted, and refuses one that cannot
@@ -55,9 +64,64 @@ pub fn inspect_boot(
     found.map_err(|flaw| InspectError::new(path, flaw))
 }
 
-/// Decides with a function that reads a number of blocks from a first one on, and fills up with zeros.
-fn needs(read: &dyn Fn(u64, u64) -> io::Result<Vec<u8>>) -> Result<BootNeeds, Flaw> {
+/// Reads a number of blocks from a first one on, and fills up with zeros.
+type ReadBlocks<'a> = &'a dyn Fn(u64, u64) -> io::Result<Vec<u8>>;
+
+fn needs(read: ReadBlocks<'_>) -> Result<BootNeeds, Flaw> {
     let head = read(0, HEAD_BLOCKS)?;
+    let mut needs = firmware_needs(read, &head)?;
+    // Only x86-64 has a BIOS.
+    if needs.uefi {
+        needs.architecture = architecture(read, &head, needs.cdrom)?;
+    }
+    Ok(needs)
+}
+
+/// Returns the catalog of a CD with a boot record.
+fn catalog(read: ReadBlocks<'_>, head: &[u8]) -> io::Result<Vec<u8>> {
+    read(number(&head[17 * BLOCK_BYTES + 71..][..4]), 1)
+}
+
+fn gpt_entries(head: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let table = head[512..]
+        .starts_with(b"EFI PART")
+        .then(|| &head[1024..1024 + 128 * 128]);
+    table.unwrap_or_default().chunks(128)
+}
+
+/// Finds the architecture of a disk or CD for UEFI.
+fn architecture(read: ReadBlocks<'_>, head: &[u8], is_cd: bool) -> io::Result<Architecture> {
+    let start = if is_cd {
+        number(&catalog(read, head)?[40..44]) * BLOCK_BYTES as u64
+    } else {
+        let in_gpt = gpt_entries(head).find(|entry| entry.starts_with(EFI_PARTITION));
+        let in_mbr = head[446..510].chunks(16).find(|entry| entry[4] == EFI);
+        // No disk needs more than 40 bits for the number of a sector.
+        let sector = in_gpt
+            .map(|entry| &entry[32..37])
+            .or(in_mbr.map(|entry| &entry[8..12]));
+        sector.map_or(0, number) * SECTOR_BYTES
+    };
+    let read_at = |at: u64, bytes: usize| {
+        if at > crate::DISK_BYTES_MAX {
+            return Ok(vec![0; bytes]);
+        }
+        let skipped = at as usize % BLOCK_BYTES;
+        let blocks = read(
+            at / BLOCK_BYTES as u64,
+            (skipped + bytes).div_ceil(BLOCK_BYTES) as u64,
+        )?;
+        Ok(blocks[skipped..][..bytes].to_vec())
+    };
+
+    let has_arm_root = gpt_entries(head).any(|entry| entry.starts_with(ARM_ROOT_PARTITION));
+    let by_loaders = efi::architecture(&read_at, start)?;
+    Ok(by_loaders
+        .or(has_arm_root.then_some(Architecture::Arm64))
+        .unwrap_or_default())
+}
+
+fn firmware_needs(read: ReadBlocks<'_>, head: &[u8]) -> Result<BootNeeds, Flaw> {
     let has = |at: usize, mark: &[u8]| head[at..].starts_with(mark);
     let has_table = has(510, &[0x55, 0xaa]);
     let has_code = has_table && head[..CODE_BYTES].iter().any(|&byte| byte != 0);
@@ -74,21 +138,21 @@ fn needs(read: &dyn Fn(u64, u64) -> io::Result<Vec<u8>>) -> Result<BootNeeds, Fl
                 "`blixard image import --data` adds it for a CD drive",
             );
         }
-        let catalog = std::array::from_fn(|at| head[17 * BLOCK_BYTES + 71 + at]);
         return Ok(BootNeeds {
-            uefi: read(u32::from_le_bytes(catalog).into(), 1)?[1] == EFI,
+            uefi: catalog(read, head)?[1] == EFI,
             cdrom: true,
+            ..BootNeeds::default()
         });
     }
     if has(512, b"EFI PART") {
-        let partitions = || head[1024..1024 + 128 * 128].chunks(128);
+        let partitions = || gpt_entries(head);
         // Partitioning tools write boot code whether or not it has anything to start.
         let is_for_bios =
             |entry: &[u8]| entry.starts_with(BIOS_PARTITION) || entry[48] & 0b100 != 0;
         return match partitions().any(|entry| entry.starts_with(EFI_PARTITION)) {
             true => Ok(BootNeeds {
                 uefi: !(has_code && partitions().any(is_for_bios)),
-                cdrom: false,
+                ..BootNeeds::default()
             }),
             false if has_code => Ok(BootNeeds::default()),
             false => refused(
@@ -103,7 +167,7 @@ fn needs(read: &dyn Fn(u64, u64) -> io::Result<Vec<u8>>) -> Result<BootNeeds, Fl
     }
     Ok(BootNeeds {
         uefi: !has_code && (0..4).any(|entry| head[450 + 16 * entry] == EFI),
-        cdrom: false,
+        ..BootNeeds::default()
     })
 }
 
@@ -138,9 +202,8 @@ pub(super) fn boot_signs(disk: &File) -> io::Result<BootSigns> {
     let has_loader = code.windows(4).any(|word| word == b"GRUB");
     let partitions = || head[446..510].chunks(16);
     let has_active = partitions().any(|entry| entry[0] == 0x80);
-    let mut of_gpt = head[1024..1024 + 128 * 128].chunks(128);
     let has_efi = partitions().any(|entry| entry[4] == EFI)
-        || (head[512..].starts_with(b"EFI PART") && of_gpt.any(|it| it.starts_with(EFI_PARTITION)));
+        || gpt_entries(&head).any(|it| it.starts_with(EFI_PARTITION));
     if has_loader || has_efi || (has_code && has_active) {
         return Ok(BootSigns::System);
     }
@@ -256,6 +319,68 @@ mod tests {
             inspect(&[&[(1080, &[0x53, 0xef])]])
                 .unwrap_err()
                 .contains("no boot sector")
+        );
+    }
+
+    /// Returns a file system of this size with these empty files.
+    fn file_system(mib: usize, kind: fatfs::FatType, files: &[&str]) -> Vec<u8> {
+        let mut content = io::Cursor::new(vec![0; mib << 20]);
+        let options = fatfs::FormatVolumeOptions::new()
+            .fat_type(kind)
+            .bytes_per_cluster(512);
+        fatfs::format_volume(&mut content, options).unwrap();
+        let system = fatfs::FileSystem::new(&mut content, fatfs::FsOptions::new()).unwrap();
+        assert_eq!(system.fat_type(), kind);
+        for path in files {
+            let (folder, name) = path.split_once('/').unwrap();
+            let efi = system.root_dir().create_dir("efi").unwrap();
+            efi.create_dir(folder).unwrap().create_file(name).unwrap();
+        }
+        system.unmount().unwrap();
+        content.into_inner()
+    }
+
+    #[test]
+    fn the_boot_loaders_tell_the_architecture() {
+        use Architecture::{Amd64, Arm64};
+        use fatfs::FatType::{Fat12, Fat16, Fat32};
+        let architecture = |parts: &[&[(usize, &[u8])]], system: &[u8]| {
+            let mut disk = [&[0; 201 * BLOCK_BYTES], system].concat();
+            for (at, bytes) in parts.concat() {
+                disk[at..at + bytes.len()].copy_from_slice(bytes);
+            }
+            let read = |first, count| read_blocks(io::Cursor::new(&disk), first, count);
+            needs(&read).unwrap().architecture
+        };
+        let sector = &804_u32.to_le_bytes()[..];
+        let gpt: &[(usize, &[u8])] = &[(512, b"EFI PART"), (1152, EFI_PARTITION), (1184, sector)];
+        let mbr: &[(usize, &[u8])] = &[(466, &[EFI]), (470, sector)];
+        let cd: &[(usize, &[u8])] = &[
+            (32_769, b"CD001"),
+            (34_816, b"\0CD001\x01EL TORITO"),
+            (34_887, &[200]),
+            (200 * BLOCK_BYTES, &[1, EFI]),
+            (200 * BLOCK_BYTES + 40, &[201]),
+        ];
+        for (mib, kind, files, expected) in [
+            (1, Fat12, &["BOOT/BOOTAA64.EFI"][..], Arm64),
+            (8, Fat16, &["debian/grub.cfg", "debian/shimaa64.efi"], Arm64),
+            (40, Fat32, &["tools/shell.efi", "boot/bootaa64.efi"], Arm64),
+            (40, Fat32, &["boot/bootaa64.efi", "boot/bootx64.efi"], Amd64),
+            (1, Fat12, &["BOOT/AA64.TXT"], Amd64),
+        ] {
+            let system = file_system(mib, kind, files);
+            for table in [gpt, mbr, cd] {
+                assert_eq!(
+                    architecture(&[TABLE, table], &system),
+                    expected,
+                    "{files:?}"
+                );
+            }
+        }
+        assert_eq!(
+            architecture(&[TABLE, gpt, &[(1024, ARM_ROOT_PARTITION)]], &[]),
+            Arm64
         );
     }
 

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::extents;
 use super::kind::{Kind, SECTOR_BYTES, VHD_MARK};
 use super::qcow2::Flaw;
-use super::scratch::{Scratch, damaged};
+use super::scratch::{Scratch, damaged, needs_other_files};
 use crate::DISK_BYTES_MAX;
 use crate::tool::{Converter, INPUT, OUTPUT};
 
@@ -83,14 +83,6 @@ pub(super) fn options(
         }
         _ => return Ok(None),
     }))
-}
-
-/// Returns the refusal of a disk that is not whole without other files.
-pub(super) fn needs_other_files() -> Flaw {
-    let advice = "make one file of them with `qemu-img convert -O qcow2`";
-    Flaw::Refused(format!(
-        "it is a snapshot or a part of a disk, and needs other files; {advice}"
-    ))
 }
 
 /// Converts a disk that `qemu-img` reads with these options.

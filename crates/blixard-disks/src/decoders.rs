@@ -25,9 +25,9 @@ pub fn foreign_vm(bytes: &[u8]) -> Result<Vec<u8>, String> {
     crate::ForeignVm::parse(&String::from_utf8_lossy(bytes)).map(|_| vec![])
 }
 
-/// Decodes a kernel, bzImage or ELF.
+/// Decodes a kernel, for any architecture.
 pub fn kernel(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    kernel::inspect(&mut Cursor::new(bytes))
+    kernel::architecture(&mut Cursor::new(bytes))
         .map(|_| vec![])
         .map_err(message)
 }

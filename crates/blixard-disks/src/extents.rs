@@ -6,9 +6,9 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 
 use super::archive::{Archive, Entry};
-use super::convert::needs_other_files;
 use super::kind::SECTOR_BYTES;
 use super::qcow2::Flaw;
+use super::scratch::needs_other_files;
 use super::scratch::{Scratch, UNPACKING, damaged};
 use crate::DISK_BYTES_MAX;
 

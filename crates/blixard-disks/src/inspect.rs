@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -13,9 +13,9 @@ use serde_json::Value;
 use super::kind::{Kind, SECTOR_BYTES, read_head};
 use super::qcow2::{self, Flaw};
 use super::{boot, length};
-use crate::DiskFormat;
 use crate::tool;
 use crate::tool::search_path;
+use crate::{DiskFormat, InspectError};
 
 /// Time limit of a `qemu-img` call. `qemu-img check` reads all metadata, which takes some seconds for a terabyte on a
 /// slow disk.
@@ -32,38 +32,6 @@ pub struct DiskFacts {
     pub file_bytes: u64,
     /// True when `qemu-img` confirmed the image. Always false for raw images, which have no metadata to check.
     pub is_confirmed: bool,
-}
-
-/// Reason why a disk image or kernel is rejected.
-#[derive(Debug, thiserror::Error)]
-pub enum InspectError {
-    /// The file is not a usable image or kernel.
-    #[error("{} cannot be used: {reason}", path.display())]
-    Refused {
-        /// Path of the file.
-        path: PathBuf,
-        /// Problem with the file, and what to do about it.
-        reason: String,
-    },
-    /// The file could not be read.
-    #[error("read {}", path.display())]
-    Read {
-        /// Path of the file.
-        path: PathBuf,
-        /// Cause of the failure.
-        #[source]
-        source: io::Error,
-    },
-}
-
-impl InspectError {
-    pub(super) fn new(path: &Path, flaw: Flaw) -> InspectError {
-        let path = path.to_owned();
-        match flaw {
-            Flaw::Refused(reason) => InspectError::Refused { path, reason },
-            Flaw::Read(source) => InspectError::Read { path, source },
-        }
-    }
 }
 
 /// Inspects a disk image. `qemu_img` is the tool that confirms the result; it is searched in `PATH` when it has no

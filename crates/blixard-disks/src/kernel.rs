@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
 
+use blixard_core::Architecture;
 use serde::{Deserialize, Serialize};
 
-use super::inspect::InspectError;
+use super::InspectError;
 use super::qcow2::Flaw;
 
 /// Bytes read of a file: enough for the setup header of a bzImage and for an ELF header.
@@ -16,6 +17,9 @@ const PROGRAM_HEADERS_MAX: u64 = 64;
 /// Maximum size of an ELF note segment that is read. A kernel's notes take some hundred bytes.
 const NOTES_BYTES_MAX: u64 = 64 * 1024;
 const ELF_MACHINE_X86_64: u64 = 62;
+/// Mark in the header of an `Image` for ARM64, and its position.
+const ARM_MARK: &[u8] = b"ARM\x64";
+const ARM_MARK_AT: usize = 56;
 const PT_NOTE: u64 = 4;
 /// Type of the ELF note that holds the entry point for hypervisors (PVH).
 const XEN_ELFNOTE_PHYS32_ENTRY: u64 = 18;
@@ -30,7 +34,7 @@ pub enum KernelFormat {
     Elf,
 }
 
-/// Checks that the file is a supported kernel, and returns its format.
+/// Checks that the file is a supported kernel for x86-64, and returns its format.
 pub fn inspect_kernel(path: &Path) -> Result<KernelFormat, InspectError> {
     File::open(path)
         .map_err(Flaw::from)
@@ -38,7 +42,23 @@ pub fn inspect_kernel(path: &Path) -> Result<KernelFormat, InspectError> {
         .map_err(|flaw| InspectError::new(path, flaw))
 }
 
-pub(crate) fn inspect(file: &mut (impl Read + Seek)) -> Result<KernelFormat, Flaw> {
+/// Checks that the file is a supported kernel, and returns its architecture.
+pub fn kernel_architecture(path: &Path) -> Result<Architecture, InspectError> {
+    File::open(path)
+        .map_err(Flaw::from)
+        .and_then(|mut file| architecture(&mut file))
+        .map_err(|flaw| InspectError::new(path, flaw))
+}
+
+pub(crate) fn architecture(file: &mut (impl Read + Seek)) -> Result<Architecture, Flaw> {
+    if read_at(file, ARM_MARK_AT as u64, ARM_MARK.len() as u64)? == ARM_MARK {
+        return Ok(Architecture::Arm64);
+    }
+    file.rewind()?;
+    inspect(file).map(|_| Architecture::Amd64)
+}
+
+fn inspect(file: &mut (impl Read + Seek)) -> Result<KernelFormat, Flaw> {
     let refused = |reason: &str| Err(Flaw::Refused(reason.to_owned()));
     let mut head = vec![];
     file.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
@@ -55,7 +75,7 @@ pub(crate) fn inspect(file: &mut (impl Read + Seek)) -> Result<KernelFormat, Fla
     }
     if has(0, b"\x7fELF") {
         if !has(4, &[2, 1]) || little(&head, 18, 2) != Some(ELF_MACHINE_X86_64) {
-            return refused("it is not built for x86-64");
+            return refused("it is not built for x86-64; for ARM64, use the file Image");
         }
         return if has_entry_note(file, &head)? {
             Ok(KernelFormat::Elf)
@@ -65,13 +85,18 @@ pub(crate) fn inspect(file: &mut (impl Read + Seek)) -> Result<KernelFormat, Fla
             )
         };
     }
-    if has(56, b"ARM\x64") {
-        return refused("it is a kernel for ARM; guests here are x86-64");
+    if has(ARM_MARK_AT, ARM_MARK) {
+        return refused("it is a kernel for ARM64");
+    }
+    if has(0, b"MZ\0\0zimg") {
+        return refused(
+            "it is compressed into an EFI program (zboot); use the file Image, or a disk with a boot loader",
+        );
     }
     if has(0, &[0x1f, 0x8b]) {
         return refused("it is compressed with gzip; decompress it first");
     }
-    refused("it is not a Linux kernel (neither bzImage nor ELF)")
+    refused("it is not a Linux kernel (no bzImage, ELF or Image)")
 }
 
 fn has_entry_note(file: &mut (impl Read + Seek), head: &[u8]) -> Result<bool, Flaw> {
@@ -198,6 +223,11 @@ mod tests {
         assert!(reason(b"#!/bin/sh".to_vec()).contains("not a Linux kernel"));
         assert!(reason(vec![0x1f, 0x8b, 8]).contains("gzip"));
         assert!(reason(vec![]).contains("not a Linux kernel"));
+        assert!(reason(b"MZ\0\0zimg".to_vec()).contains("zboot"));
+
+        let arm = [&[0; 56][..], b"ARMd"].concat();
+        let found = [arm, elf()].map(|image| architecture(&mut Cursor::new(image)).unwrap());
+        assert_eq!(found, [Architecture::Arm64, Architecture::Amd64]);
     }
 
     proptest! {

@@ -9,6 +9,8 @@ mod base;
 mod boot;
 mod convert;
 pub mod decoders;
+mod efi;
+mod error;
 mod extents;
 mod flatten;
 mod foreign;
@@ -27,10 +29,11 @@ mod unpack;
 
 pub use base::{BaseDisk, DISK_BYTES_MAX, DiskFormat, LAZY_SOCKET, LazyBase};
 pub use boot::{BootNeeds, inspect_boot};
+pub use error::InspectError;
 pub use flatten::{flatten, raw_image};
 pub use foreign::{ForeignCard, ForeignDisk, ForeignFiles, ForeignVm};
-pub use inspect::{DiskFacts, InspectError, inspect_disk};
-pub use kernel::{KernelFormat, inspect_kernel};
+pub use inspect::{DiskFacts, inspect_disk};
+pub use kernel::{KernelFormat, inspect_kernel, kernel_architecture};
 pub use piece::{
     CHUNK_BYTES, FirmwareFile, FirmwareFiles, Piece, TPM_FILE, VARIABLES_FILE, is_zeros,
 };

@@ -117,3 +117,11 @@ pub(super) fn damaged(reason: impl std::fmt::Display) -> Flaw {
         "it is damaged or incomplete ({reason}); download or export it again"
     ))
 }
+
+/// Returns the refusal of a disk that is not whole without other files.
+pub(super) fn needs_other_files() -> Flaw {
+    let advice = "make one file of them with `qemu-img convert -O qcow2`";
+    Flaw::Refused(format!(
+        "it is a snapshot or a part of a disk, and needs other files; {advice}"
+    ))
+}

@@ -5,8 +5,9 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::Path;
 
+use super::InspectError;
 use super::archive::Archive;
-use super::inspect::{InspectError, inspect_content};
+use super::inspect::inspect_content;
 use super::kind::{Kind, read_head};
 use super::qcow2::{self, Flaw};
 use super::scratch::{Scratch, UNPACKING, damaged};
@@ -37,15 +38,15 @@ pub(super) fn check_unused(file: &File) -> Result<(), Flaw> {
     /// Byte that QEMU locks while it has the right to write.
     const WRITER_AT: i64 = 101;
     let mut lock = nix::libc::flock {
-        l_type: nix::libc::F_WRLCK as i16,
-        l_whence: nix::libc::SEEK_SET as i16,
+        l_type: nix::libc::F_WRLCK as _,
+        l_whence: nix::libc::SEEK_SET as _,
         l_start: WRITER_AT,
         l_len: 1,
         l_pid: 0,
     };
     // A file system without locks has no writer to report.
-    let is_answered = nix::fcntl::fcntl(file, nix::fcntl::F_OFD_GETLK(&mut lock)).is_ok();
-    if is_answered && i32::from(lock.l_type) != nix::libc::F_UNLCK {
+    let is_answered = nix::fcntl::fcntl(file, nix::fcntl::F_GETLK(&mut lock)).is_ok();
+    if is_answered && i64::from(lock.l_type) != i64::from(nix::libc::F_UNLCK) {
         let text = "a running guest writes to it; shut that guest down first";
         return Err(Flaw::Refused(text.to_owned()));
     }

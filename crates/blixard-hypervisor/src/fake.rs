@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use blixard_core::Architecture;
 use serde::{Deserialize, Serialize};
 
 use crate::driver::{
@@ -60,6 +61,7 @@ pub struct FakeScript {
 /// Driver that executes no guests.
 pub struct FakeDriver {
     shared: Arc<Shared>,
+    architecture: Architecture,
 }
 
 struct Shared {
@@ -123,7 +125,17 @@ impl FakeDriver {
         });
         Ok(FakeDriver {
             shared: Arc::new(Shared { root, guests }),
+            architecture: Architecture::default(),
         })
+    }
+
+    /// Claims to run the guests of this architecture.
+    #[must_use]
+    pub fn with_architecture(self, architecture: Architecture) -> Self {
+        Self {
+            architecture,
+            ..self
+        }
     }
 
     /// Replaces the script of failures.

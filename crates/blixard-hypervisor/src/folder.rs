@@ -7,6 +7,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use blixard_disks::CHUNK_BYTES;
 pub(crate) use blixard_disks::{TPM_FILE, VARIABLES_FILE};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr};
@@ -197,7 +198,36 @@ pub(crate) struct Folder {
     path: PathBuf,
 }
 
+/// Size of each of the two flash chips of ARM's machine. The UEFI variables lie in the first [`CHUNK_BYTES`] of theirs.
+pub(crate) const FLASH_BYTES: u64 = 64 << 20;
+
+/// Returns the length of the part of a firmware file that has content, or more than a point can take.
+pub(crate) fn used_bytes(file_bytes: u64) -> u64 {
+    match file_bytes {
+        FLASH_BYTES => CHUNK_BYTES,
+        bytes => bytes.min(CHUNK_BYTES + 1),
+    }
+}
+
+/// Reads that part of a firmware file.
+pub(crate) fn read_firmware_file(path: &Path) -> io::Result<Vec<u8>> {
+    let file = File::open(path)?;
+    let bytes = used_bytes(file.metadata()?.len());
+    let mut content = Vec::new();
+    io::Read::read_to_end(&mut io::Read::take(file, bytes), &mut content)?;
+    Ok(content)
+}
+
 impl Folder {
+    /// Adds the flash chips of an ARM guest to the memory of a launch, because QEMU keeps a copy of them.
+    pub(crate) fn with_flash(&self, mut launch: Launch) -> Launch {
+        let variables = std::fs::metadata(self.path().join(VARIABLES_FILE));
+        if variables.is_ok_and(|file| file.len() == FLASH_BYTES) {
+            launch.memory_mib += 2 * (FLASH_BYTES >> 20);
+        }
+        launch
+    }
+
     pub(crate) fn new(path: PathBuf) -> Folder {
         Folder { path }
     }

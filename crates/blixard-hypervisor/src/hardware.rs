@@ -1,6 +1,6 @@
 //! Optional hardware of a [`Launch`](crate::Launch).
 
-use blixard_core::{BootDevice, DiskBus, Hardware};
+use blixard_core::{Architecture, BootDevice, DiskBus, Hardware};
 
 use crate::spec::BaseDisk;
 
@@ -8,6 +8,8 @@ use crate::spec::BaseDisk;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct LaunchHardware {
+    /// Architecture that the guest needs. A driver for another one refuses the launch.
+    pub architecture: Option<Architecture>,
     /// Bus of the disks and volumes. The seed disk is always a virtio disk.
     pub disk_bus: DiskBus,
     /// CD drives, each with its complete image if it has one. They replace the drive of [`cdrom`](crate::Launch::cdrom).

@@ -67,7 +67,7 @@ pub struct Launch {
     pub lease: Option<LeaseTerms>,
     /// One of QEMU's CPU models, in place of the host's processor.
     pub cpu_model: Option<String>,
-    /// Version of the standard PC, in place of the newest one.
+    /// Version of the standard PC or of ARM's machine `virt`, in place of the newest one.
     pub machine_type: Option<String>,
     /// True to suspend the guest when the host shuts down. The next launch of its run continues it.
     pub suspends_with_host: bool,
@@ -83,7 +83,7 @@ pub struct Launch {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Kernel {
-    /// Absolute path of the kernel (see [`inspect_kernel`](crate::inspect_kernel)).
+    /// Absolute path of the kernel (see [`kernel_architecture`](crate::kernel_architecture)).
     pub path: PathBuf,
     /// Absolute path of the initial ramdisk, when the kernel needs one.
     pub initrd: Option<PathBuf>,

@@ -79,9 +79,12 @@
 //! The root folder itself holds two caches: `host.json` with the probed accelerator and clock of the host, and
 //! `qemu.json` with the features of its QEMU.
 
-#[cfg(not(all(target_os = "linux", target_arch = "x86_64")))]
+#[cfg(not(all(
+    target_os = "linux",
+    any(target_arch = "x86_64", target_arch = "aarch64")
+)))]
 compile_error!(
-    "blixard-hypervisor runs QEMU for x86-64 guests on x86-64 Linux; other hosts are not supported yet"
+    "a node needs Linux on x86-64 or ARM64; `--no-default-features` builds Blixard as a client"
 );
 
 #[doc(hidden)]
@@ -127,7 +130,8 @@ mod tpm;
 
 pub use blixard_disks::{
     BootNeeds, DiskFacts, ForeignCard, ForeignDisk, ForeignFiles, ForeignVm, InspectError,
-    KernelFormat, flatten, inspect_boot, inspect_disk, inspect_kernel, raw_image, unpack_disk,
+    KernelFormat, flatten, inspect_boot, inspect_disk, inspect_kernel, kernel_architecture,
+    raw_image, unpack_disk,
 };
 pub use driver::migrator::Migrator;
 pub use driver::{

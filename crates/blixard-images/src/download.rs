@@ -29,6 +29,8 @@ pub struct Remote {
     pub address: Address,
     /// Hash that it must have.
     pub checksum: Option<Hashes>,
+    /// Architecture of the image, if a list or a user has named one.
+    pub architecture: Option<blixard_core::Architecture>,
     /// Advice for the case that the server does not have the file.
     pub(crate) if_missing: String,
 }
@@ -42,6 +44,7 @@ impl Remote {
         Ok(Self {
             address: Address::parse(url)?,
             checksum: None,
+            architecture: None,
             if_missing: "check the URL".to_owned(),
         })
     }
@@ -310,9 +313,8 @@ impl Download {
             None => drop(fs::remove_file(self.version_path())),
         }
 
-        let free = nix::sys::statvfs::fstatvfs(&self.file)?;
-        let mut room =
-            (free.blocks_available() * free.fragment_size()).saturating_sub(FREE_BYTES_MIN);
+        let free = rustix::fs::fstatvfs(&self.file)?;
+        let mut room = (free.f_bavail * free.f_frsize).saturating_sub(FREE_BYTES_MIN);
         let full = || self.full_disk();
         ensure!(
             bytes_total.is_none_or(|total| total.saturating_sub(start) <= room),

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use blixard_core::{ImageName, decode_text};
+use blixard_core::{Architecture, ImageName, decode_text};
 use serde::Serialize;
 
 use crate::address::Address;
@@ -41,6 +41,15 @@ fn built_in() -> BTreeMap<ImageName, Entry> {
 /// Returns an entry of the list that each node and each command line has.
 pub fn built_in_entry(name: &ImageName) -> Option<Entry> {
     built_in().remove(name)
+}
+
+impl Entry {
+    /// Returns the entry that a name with this one stands for on an architecture. The entries of a user stay as they are.
+    pub fn for_architecture(self, name: &ImageName, architecture: Architecture) -> Self {
+        let other = format!("{name}-{architecture}").parse().ok();
+        let other = other.filter(|_| self.is_built_in);
+        other.and_then(|name| built_in_entry(&name)).unwrap_or(self)
+    }
 }
 
 /// The names that one user or node knows.
@@ -155,17 +164,24 @@ impl Library {
         Ok(images.into_iter().map(Found::new).collect())
     }
 
-    /// Returns the download for a URL or a name, with the checksum that a user has given.
+    /// Returns the download for a URL or a name, with the checksum that a user has given. The architecture chooses among
+    /// the entries of a name.
     ///
     /// # Errors
     /// When the source is neither, or the checksum is none.
-    pub async fn locate(&self, source: &str, checksum: Option<&str>) -> anyhow::Result<Remote> {
+    pub async fn locate(
+        &self,
+        source: &str,
+        checksum: Option<&str>,
+        architecture: Architecture,
+    ) -> anyhow::Result<Remote> {
         if source.contains("://") {
             return Ok(Remote::at(source)?.with_checksum(checksum)?);
         }
         let unknown = || ImageError::invalid("this is no URL, and no name in the catalog");
         let name = source.parse().map_err(|_| unknown())?;
         let entry = self.find(&name).await?.ok_or_else(unknown)?;
+        let entry = entry.for_architecture(&name, architecture);
         Ok(self.remote(&name, &entry).await?.with_checksum(checksum)?)
     }
 
@@ -177,7 +193,9 @@ impl Library {
         let if_missing = self.advice_if_missing(name, entry);
         if let Some(publisher) = entry.follow {
             let current = async {
-                let release = publisher.current(&self.downloader).await?;
+                let release = publisher
+                    .current(&self.downloader, entry.architecture.unwrap_or_default())
+                    .await?;
                 anyhow::Ok(Remote::at(&release.url)?.with_checksum(Some(&release.checksum))?)
             };
             match current.await {
@@ -187,6 +205,7 @@ impl Library {
                         .note(&format!("the current release of {name} is {file}"));
                     return Ok(Remote {
                         if_missing,
+                        architecture: entry.architecture,
                         ..remote
                     });
                 }
@@ -207,6 +226,7 @@ impl Library {
         Ok(Remote {
             address,
             checksum,
+            architecture: entry.architecture,
             if_missing,
         })
     }
@@ -292,6 +312,27 @@ mod tests {
                 entry.memory_mib >= Some(512) && entry.disk_mib >= Some(4096),
                 "{name}"
             );
+            let is_for_arm = name.as_str().ends_with("-arm64");
+            assert_eq!(
+                entry.architecture,
+                is_for_arm.then_some(Architecture::Arm64),
+                "{name}"
+            );
         }
+    }
+
+    #[test]
+    fn only_built_in_names_follow_the_architecture() {
+        let name: ImageName = "debian".parse().unwrap();
+        let url = |is_built_in, architecture| {
+            let entry = Entry {
+                is_built_in,
+                ..built_in_entry(&name).unwrap()
+            };
+            entry.for_architecture(&name, architecture).url.value
+        };
+        assert!(url(true, Architecture::Arm64).ends_with("-arm64.qcow2"));
+        assert!(url(true, Architecture::Amd64).ends_with("-amd64.qcow2"));
+        assert!(url(false, Architecture::Arm64).ends_with("-amd64.qcow2"));
     }
 }

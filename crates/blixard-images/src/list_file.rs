@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::{ImageName, Mebibytes};
+use blixard_core::{Architecture, ImageName, Mebibytes};
 use serde::Deserialize;
 use toml::Spanned;
 
@@ -25,6 +25,7 @@ struct RawEntry {
     url: Spanned<String>,
     checksum: Option<Spanned<String>>,
     follow: Option<Publisher>,
+    architecture: Option<Architecture>,
     memory: Option<Spanned<String>>,
     disk: Option<Spanned<String>>,
     cloud_init: Option<bool>,
@@ -44,6 +45,8 @@ pub struct Entry {
     /// Hash of the file, or URL of a list of hashes.
     pub(crate) checksum: Option<Located>,
     pub(crate) follow: Option<Publisher>,
+    /// Without a value, the image's boot loader decides.
+    pub(crate) architecture: Option<Architecture>,
     /// Memory that the system needs.
     pub memory_mib: Option<u64>,
     /// Disk that the system needs.
@@ -103,6 +106,7 @@ pub(crate) fn parse(text: &str, origin: &str) -> Result<List, ImageError> {
             url: located(raw.url),
             checksum: raw.checksum.map(located),
             follow: raw.follow,
+            architecture: raw.architecture,
             memory_mib: size(raw.memory)?,
             disk_mib: size(raw.disk)?,
             has_cloud_init: raw.cloud_init.unwrap_or(true),

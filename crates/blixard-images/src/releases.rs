@@ -1,6 +1,7 @@
 //! Finds the current image of publishers whose addresses change with each release, in their own indexes.
 
 use anyhow::Context;
+use blixard_core::Architecture;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -27,8 +28,12 @@ pub(crate) struct Release {
 }
 
 impl Publisher {
-    pub(crate) async fn current(self, downloader: &Downloader) -> anyhow::Result<Release> {
-        let (index, read): (_, fn(&str) -> Option<Release>) = match self {
+    pub(crate) async fn current(
+        self,
+        downloader: &Downloader,
+        architecture: Architecture,
+    ) -> anyhow::Result<Release> {
+        let (index, read): (_, fn(&str, Architecture) -> Option<Release>) = match self {
             Self::Alpine => (ALPINE_FOLDER, alpine),
             Self::Fedora => ("https://fedoraproject.org/releases.json", fedora),
             Self::Opensuse => (
@@ -38,7 +43,8 @@ impl Publisher {
             Self::Ubuntu => ("https://changelogs.ubuntu.com/meta-release-lts", ubuntu),
         };
         let text = http::optional_text(downloader, &Address::parse(index)?, true).await?;
-        read(&text).with_context(|| format!("{index} lists no image of the known form"))
+        read(&text, architecture)
+            .with_context(|| format!("{index} lists no image of the known form"))
     }
 }
 
@@ -51,16 +57,22 @@ fn numbers(version: &str) -> Option<Vec<u32>> {
 }
 
 /// Reads the listing of a folder. Until 3.24.1 the names had a prefix and a firmware.
-fn alpine(listing: &str) -> Option<Release> {
+fn alpine(listing: &str, architecture: Architecture) -> Option<Release> {
+    let middle = format!("-{}-", architecture.linux_name());
+    let firmware = if architecture.is_arm() {
+        "uefi-"
+    } else {
+        "bios-"
+    };
     let version = |file: &str| {
         let name = file
             .strip_prefix("generic_")
             .unwrap_or(file)
             .strip_prefix("alpine-")?
             .strip_suffix(".qcow2")?;
-        let (release, kind) = name.split_once("-x86_64-")?;
+        let (release, kind) = name.split_once(&middle)?;
         let build = kind
-            .strip_prefix("bios-")
+            .strip_prefix(firmware)
             .unwrap_or(kind)
             .strip_prefix("cloudinit-r")?;
         numbers(&format!("{release}.{build}"))
@@ -76,14 +88,14 @@ fn alpine(listing: &str) -> Option<Release> {
 }
 
 /// Reads a JSON array with an object for each file of each edition.
-fn fedora(index: &str) -> Option<Release> {
+fn fedora(index: &str, architecture: Architecture) -> Option<Release> {
     let files: Vec<Value> = serde_json::from_str(index).ok()?;
+    let ending = format!(".{}.qcow2", architecture.linux_name());
     let images = files.iter().filter_map(|file| {
         let url = file["link"]
             .as_str()
             .filter(|url| url.starts_with("https://"))?;
-        let is_image =
-            url.contains("/Fedora-Cloud-Base-Generic-") && url.ends_with(".x86_64.qcow2");
+        let is_image = url.contains("/Fedora-Cloud-Base-Generic-") && url.ends_with(&ending);
         is_image.then_some((
             numbers(file["version"].as_str()?)?,
             url,
@@ -97,7 +109,7 @@ fn fedora(index: &str) -> Option<Release> {
 }
 
 /// Reads a JSON object with the versions of each distribution, and their states.
-fn opensuse(index: &str) -> Option<Release> {
+fn opensuse(index: &str, architecture: Architecture) -> Option<Release> {
     let index: Value = serde_json::from_str(index).ok()?;
     let stable = index["Leap"]
         .as_array()?
@@ -109,7 +121,8 @@ fn opensuse(index: &str) -> Option<Release> {
         .max()?;
 
     let folder = format!("https://download.opensuse.org/distribution/leap/{version}/appliances");
-    let url = format!("{folder}/Leap-{version}-Minimal-VM.x86_64-Cloud.qcow2");
+    let machine = architecture.linux_name();
+    let url = format!("{folder}/Leap-{version}-Minimal-VM.{machine}-Cloud.qcow2");
     Some(Release {
         checksum: format!("{url}.sha256"),
         url,
@@ -117,7 +130,7 @@ fn opensuse(index: &str) -> Option<Release> {
 }
 
 /// Reads a paragraph of fields for each release with long-term support.
-fn ubuntu(index: &str) -> Option<Release> {
+fn ubuntu(index: &str, architecture: Architecture) -> Option<Release> {
     let index = index.replace('\r', "");
     let supported = index.split("\n\n").filter_map(|paragraph| {
         let field = |name: &str| {
@@ -133,7 +146,7 @@ fn ubuntu(index: &str) -> Option<Release> {
     let (year, month, code_name) = supported.max()?;
 
     let folder = format!("https://cloud-images.ubuntu.com/releases/{code_name}/release");
-    let url = format!("{folder}/ubuntu-{year}.{month:02}-server-cloudimg-amd64.img");
+    let url = format!("{folder}/ubuntu-{year}.{month:02}-server-cloudimg-{architecture}.img");
     Some(Release {
         url,
         checksum: format!("{folder}/SHA256SUMS"),

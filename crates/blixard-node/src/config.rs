@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use blixard_core::{NodeId, Settings};
+use blixard_core::{Architecture, NodeId, Settings};
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
@@ -26,7 +26,8 @@ pub use blixard_consensus::RaftConfig;
 use blixard_runtime::damage::read_bounded;
 pub use blixard_runtime::secret::Redacted;
 use blixard_runtime::text::decode_text;
-use blixard_runtime::toml_syntax::describe_syntax_error;
+#[doc(hidden)]
+pub use blixard_runtime::toml_syntax::describe_syntax_error;
 pub use blixard_telemetry::logs::LogsConfig;
 pub use cache::{CacheConfig, CacheMax};
 pub use downloads::DownloadsConfig;
@@ -150,7 +151,10 @@ pub struct NodeConfig {
     pub witness: bool,
     /// Driver that runs the guests.
     pub hypervisor: HypervisorKind,
-    /// Path of the QEMU to run. Without one, it is `qemu-system-x86_64` in `PATH`, or `/usr/libexec/qemu-kvm`.
+    /// Architecture of the guests. Without one, that of the host; guests of another one are emulated.
+    #[serde(default)]
+    pub architecture: Option<Architecture>,
+    /// Path of the QEMU to run. Without one, it is that for the architecture in `PATH`, or `/usr/libexec/qemu-kvm`.
     #[serde(default)]
     pub qemu: Option<PathBuf>,
     /// Way in which QEMU executes guests.
@@ -243,6 +247,7 @@ const SETTINGS: &[(&str, Kind, &str)] = &[
     ("labels", Kind::Map, "{}"),
     ("witness", Kind::Switch, "false"),
     ("hypervisor", Kind::Text, "'qemu'"),
+    ("architecture", Kind::Text, ""),
     ("qemu", Kind::Text, ""),
     ("accelerator", Kind::Text, "'auto'"),
     ("firmware_dir", Kind::Text, ""),
@@ -454,6 +459,10 @@ impl Layers {
 }
 
 impl NodeConfig {
+    pub(crate) fn guest_architecture(&self) -> Architecture {
+        self.architecture.unwrap_or(Architecture::NATIVE)
+    }
+
     fn check(&self) -> anyhow::Result<()> {
         let raft = &self.raft;
         if self.id.0 == 0 {

@@ -19,6 +19,8 @@ pub mod shares;
 
 pub use api::join::JoinRefusal;
 pub use blixard_api::{Role, user};
+#[doc(hidden)]
+pub use blixard_outbound::{self as outbound, HttpRecipient, WebhookFormat};
 pub use blixard_runtime::clock::system_time;
 pub use blixard_runtime::damage::Damage;
 pub use blixard_runtime::secret::without_tickets;

@@ -49,7 +49,7 @@ pub use explain::{Asked, Finding, JoinPlan, explain_join};
 use guests::kill_guests;
 pub use hypervisor::examine_host;
 pub use number::choose_node_id;
-use record::record;
+use record::{offered_in, record};
 use services::Services;
 use signals::Signals;
 use tasks::Tasks;
@@ -296,6 +296,7 @@ async fn enter_cluster(
         ..
     } = services;
     let record = record(config, data, transport)?;
+    let architecture = config.guest_architecture();
     let is_new = data.membership()?.is_none();
     let context = JoinContext {
         config,
@@ -303,7 +304,7 @@ async fn enter_cluster(
         user,
         transport,
         raft,
-        record: record.clone(),
+        record: raft.read(|state| offered_in(state, architecture, record.clone())),
         signals,
     };
     let cluster = context.enter(ticket).await?;
@@ -314,6 +315,7 @@ async fn enter_cluster(
     }
     Ok(ThisNode {
         record,
+        architecture,
         cluster,
         transport: transport.clone(),
         raft: raft.clone(),

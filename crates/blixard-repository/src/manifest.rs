@@ -3,8 +3,8 @@
 use std::io;
 
 use blixard_core::{
-    BlobHash, BootMode, ConfigFile, DiskFormat, Manifest, Part, Point, PointId, PointLogin, State,
-    UnixMs, Vm, VmDefinition, VmId, VmName,
+    Architecture, BlobHash, BootMode, ConfigFile, DiskFormat, Manifest, Part, Point, PointId,
+    PointLogin, State, UnixMs, Vm, VmDefinition, VmId, VmName,
 };
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +47,9 @@ pub struct Subject {
     pub image: Manifest,
     /// Way in which it boots.
     pub boot_mode: BootMode,
+    /// Architecture of its image.
+    #[serde(default, skip_serializing_if = "Architecture::is_default")]
+    pub architecture: Architecture,
     /// Authority for logins that its guest trusts.
     pub login: Option<PointLogin>,
 }
@@ -86,6 +89,7 @@ impl Subject {
             files: vm.config_files().to_vec(),
             image: state.images.get(&vm.image())?.manifest.clone(),
             boot_mode: state.boot_mode(vm),
+            architecture: state.architecture_of_image(vm.image()),
             login: None,
         })
     }

@@ -94,6 +94,7 @@ const CRATES: &[(&str, &[&str])] = &[
         "blixard-node",
         &[
             "blixard-images",
+            "blixard-outbound",
             "blixard-storage",
             "blixard-agent",
             "blixard-core",

@@ -5,10 +5,11 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use blixard_core::{
-    BootMode, ConfigFile, DiskId, DiskPart, Firmware, Manifest, Part, Protocol, State, Vm,
-    VmDefinition, VmId, Volume,
+    Architecture, BootMode, ConfigFile, DiskId, DiskPart, Firmware, Manifest, Part, Protocol,
+    State, Vm, VmDefinition, VmId, Volume,
 };
 use blixard_hypervisor as hypervisor;
+use blixard_runtime::tasks::blocking;
 use data_encoding::BASE64;
 use hypervisor::{
     BaseDisk, Disk, InspectError, Kernel, Lan, Launch, LazyBase, NetworkCard, PortForward,
@@ -131,6 +132,7 @@ pub(super) fn describe(
         launch.network_cards[index].model = card.model;
     }
     launch.volumes = listed_volumes(state, id);
+    launch.hardware.architecture = Some(state.architecture_of_image(vm.image()));
     launch.uefi = mode.firmware == Firmware::Uefi;
     launch.screen = mode.cdrom || definition.screen;
     launch.login_authority =
@@ -250,30 +252,34 @@ pub(super) fn disk_bytes(definition: &VmDefinition) -> Option<u64> {
     definition.disks.first().map(|disk| disk.size.0 << 20)
 }
 
-/// Finds out how a complete and inspected image boots.
+/// Finds out how a complete and inspected image boots, and on which architecture.
 ///
 /// # Errors
 /// The inner error is the refusal of an image that cannot boot.
 pub async fn boot_mode_of(
     images: &Images,
     manifest: &Manifest,
-) -> anyhow::Result<Result<BootMode, InspectError>> {
-    let Manifest::Disk(disk) = manifest else {
-        return Ok(Ok(BootMode::default()));
+) -> anyhow::Result<Result<(BootMode, Architecture), InspectError>> {
+    let disk = match manifest {
+        Manifest::Disk(disk) => disk,
+        Manifest::Kernel { kernel, .. } => {
+            let path = images.path(kernel.hash).await?;
+            let found = blocking(move || hypervisor::kernel_architecture(&path)).await?;
+            return Ok(found.map(|architecture| (BootMode::default(), architecture)));
+        }
     };
     let path = images.path(disk.part.hash).await?;
     let format = disk_format(disk);
-    let needs = blixard_runtime::tasks::blocking(move || {
-        hypervisor::inspect_boot(&path, format, "qemu-img".as_ref())
-    })
-    .await?;
-    Ok(needs.map(|needs| BootMode {
-        firmware: if needs.uefi {
+    let needs =
+        blocking(move || hypervisor::inspect_boot(&path, format, "qemu-img".as_ref())).await?;
+    Ok(needs.map(|needs| {
+        let firmware = if needs.uefi {
             Firmware::Uefi
         } else {
             Firmware::Bios
-        },
-        cdrom: needs.cdrom,
+        };
+        let cdrom = needs.cdrom;
+        (BootMode { firmware, cdrom }, needs.architecture)
     }))
 }
 

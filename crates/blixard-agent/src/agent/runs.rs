@@ -57,7 +57,7 @@ impl Agent {
                 .moves
                 .hypervisors
                 .get(&inner.me)
-                .and(state.shared_machine_type())
+                .and(state.shared_machine_type_for(state.architecture_of_image(image)))
                 .cloned();
             launch.suspends_with_host = definition.on_host_shutdown == OnHostShutdown::Suspend;
             launch.resumes_run = state.moves.suspended.get(&vm).copied();

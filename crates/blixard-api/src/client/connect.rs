@@ -378,6 +378,7 @@ mod tests {
             version: String::new(),
         };
         ClusterView {
+            architecture: "amd64".into(),
             cluster_id: ClusterId([1; 32]),
             seen_by: NodeId(1),
             leader: None,

@@ -43,6 +43,16 @@ impl Client {
             .await
     }
 
+    /// Creates an image for an architecture from an uploaded disk, whatever its boot loader shows.
+    pub async fn add_image_for(
+        &self,
+        request: &crate::AddImage,
+        architecture: blixard_core::Architecture,
+    ) -> Result<crate::ImageView, ClientError> {
+        let path = format!("/v1/images?architecture={architecture}");
+        self.call(Method::POST, &path, Some(request)).await
+    }
+
     /// Deletes a volume that no VM has, with its replicas.
     pub async fn delete_volume(&self, name: &VolumeName) -> Result<(), ClientError> {
         self.call(Method::DELETE, &format!("/v1/volumes/{name}"), None::<&()>)

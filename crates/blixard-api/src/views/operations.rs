@@ -41,6 +41,9 @@ pub struct BeginDownload {
     /// True for a CD or disk that need not boot.
     #[serde(default)]
     pub data: bool,
+    /// Architecture of the image. Without a value, that of its entry in the library, or of its boot loader.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub architecture: Option<blixard_core::Architecture>,
 }
 
 impl BeginDownload {
@@ -51,6 +54,7 @@ impl BeginDownload {
             source: source.to_string(),
             checksum: None,
             data: false,
+            architecture: None,
         }
     }
 }

@@ -115,7 +115,9 @@ impl State {
                     .unwrap_or_default();
                 (AuditOperation::RevokeClient, format!("{key}{name}"))
             }
-            Change::AddImage(image) | Change::AddImageWithMode { image, .. } => (
+            Change::AddImage(image)
+            | Change::AddImageWithMode { image, .. }
+            | Change::AddImageFor { image, .. } => (
                 AuditOperation::AddImage,
                 format!("{} id={}", image.name, image.id),
             ),

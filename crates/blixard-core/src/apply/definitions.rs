@@ -405,6 +405,15 @@ impl State {
         };
         let image = image.ok_or(Rejection::UnknownImage)?;
 
+        if definition.firmware == Some(crate::Firmware::Bios)
+            && self.architecture_of_image(image.id).is_arm()
+        {
+            return Err(Rejection::Impossible(format!(
+                "image {} is for arm64, which has no BIOS: leave --firmware out",
+                image.name
+            )));
+        }
+
         let is_cd = definition.cdrom || self.boot_mode_of_image(image.id).cdrom;
         let base_mib = image
             .manifest

@@ -68,7 +68,9 @@ impl State {
                 })
                 .into_iter()
                 .collect(),
-            Change::AddImage(image) | Change::AddImageWithMode { image, .. } => {
+            Change::AddImage(image)
+            | Change::AddImageWithMode { image, .. }
+            | Change::AddImageFor { image, .. } => {
                 let known = self.images.get(&image.id);
                 let is_new =
                     |node: &&NodeId| known.is_none_or(|known| !known.holders.contains(node));

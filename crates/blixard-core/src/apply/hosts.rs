@@ -27,6 +27,7 @@ impl State {
             lacks_tpm: _,
             lacks_secure_boot: _,
             abilities,
+            architecture: _,
         } = hypervisor;
         limits::at_most(
             "machine types and CPU models",

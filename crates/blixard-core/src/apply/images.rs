@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use crate::image::boot;
 use crate::limits::{self, IMAGES_MAX, check_limit, listed};
 use crate::{
-    Answer, BootRecord, Image, ImageId, NodeId, Outcome, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX,
-    Prefetch, PrefetchReason, Rejection, State, UnixMs,
+    Answer, Architecture, BootMode, BootRecord, Change, Image, ImageId, NodeId, Outcome,
+    PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX, Prefetch, PrefetchReason, Rejection, State, UnixMs,
 };
 
 impl State {
@@ -52,6 +52,66 @@ impl State {
         Ok(Answer::Image(image.id))
     }
 
+    pub(super) fn add_image_for(
+        &mut self,
+        image: &Image,
+        mode: BootMode,
+        architecture: Architecture,
+        at: UnixMs,
+    ) -> Outcome {
+        let is_used = self.vms_using(image.id).next().is_some();
+        let known = self.architecture_of_image(image.id);
+        if is_used && known != architecture {
+            return Err(Rejection::Impossible(format!(
+                "the cluster has this image for {known}, and VMs use it: delete them first"
+            )));
+        }
+        let answer = self.add_image(image, at)?;
+        if is_used {
+            return Ok(answer);
+        }
+
+        self.boot_modes.remove(&image.id);
+        self.architectures.remove(&image.id);
+        if mode != BootMode::default() {
+            self.boot_modes.insert(image.id, mode);
+        }
+        if !architecture.is_default() {
+            self.architectures.insert(image.id, architecture);
+        }
+        Ok(answer)
+    }
+
+    /// Returns the change that adds an image, with the lowest feature level that can express it. `chosen` is the
+    /// architecture that a user has named, and `found` the one that the files show. A known image keeps its own, unless
+    /// the user has named one.
+    pub fn plan_image(
+        &self,
+        image: Image,
+        mut mode: BootMode,
+        chosen: Option<Architecture>,
+        found: Architecture,
+    ) -> Change {
+        let known = self.architecture_of_image(image.id);
+        let unchosen = if self.images.contains_key(&image.id) {
+            known
+        } else {
+            found
+        };
+        let architecture = chosen.unwrap_or(unchosen);
+        if architecture.is_default() && known.is_default() {
+            return Change::add_image(image, mode);
+        }
+        if architecture.is_arm() && image.manifest.kind() == crate::ImageKind::Disk {
+            mode.firmware = crate::Firmware::Uefi;
+        }
+        Change::AddImageFor {
+            image,
+            mode,
+            architecture,
+        }
+    }
+
     pub(super) fn delete_image(&mut self, id: ImageId) -> Outcome {
         let image = self.images.get(&id).ok_or(Rejection::UnknownImage)?;
         if self.vms_using(id).next().is_some() {
@@ -77,6 +137,7 @@ impl State {
         self.images.remove(&id);
         self.boots.remove(&id);
         self.boot_modes.remove(&id);
+        self.architectures.remove(&id);
         self.prefetches.remove(&id);
         self.starts.remove(&id);
     }

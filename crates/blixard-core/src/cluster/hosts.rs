@@ -4,11 +4,13 @@
 //! and moves all decide by `State::check_host`.
 //!
 //! ```text
-//! check.rs     says whether a VM can run on a host, and how well
-//! shared.rs    chooses the machine type and the CPU that all hosts have
-//! live.rs      adds what a running guest needs to continue on a host
+//! architectures.rs   finds the architectures of images and nodes
+//! check.rs           says whether a VM can run on a host, and how well
+//! shared.rs          chooses the machine type and the CPU that all hosts have
+//! live.rs            adds what a running guest needs to continue on a host
 //! ```
 
+mod architectures;
 mod check;
 mod live;
 mod shared;

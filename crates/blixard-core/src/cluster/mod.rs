@@ -2,6 +2,7 @@
 
 pub(crate) mod abilities;
 pub(crate) mod access;
+pub(crate) mod architecture;
 pub(crate) mod audit;
 pub(crate) mod consensus_error;
 pub(crate) mod document;

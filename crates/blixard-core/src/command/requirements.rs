@@ -47,6 +47,7 @@ impl Change {
             | Self::ReportDelivery { .. }
             | Self::ReportDisk { .. } => FeatureLevel::SECOND,
             Self::ReportHalt { .. }
+            | Self::AddImageFor { .. }
             | Self::ReportRun { .. }
             | Self::Trash(_)
             | Self::SetSubnet(_)
@@ -70,7 +71,7 @@ impl Change {
                 ..
             } => FeatureLevel::FOURTH,
             Self::Move(MoveChange::ReportHypervisor(_, hypervisor))
-                if hypervisor.abilities.is_some() =>
+                if hypervisor.abilities.is_some() || !hypervisor.architecture.is_default() =>
             {
                 FeatureLevel::FOURTH
             }
@@ -146,6 +147,7 @@ impl Change {
             | Self::StopVm { .. }
             | Self::RestartVm { .. }
             | Self::AddImageWithMode { .. }
+            | Self::AddImageFor { .. }
             | Self::ChangeVm { .. }
             | Self::DefineVm(_)
             | Self::DeleteVmAt { .. }

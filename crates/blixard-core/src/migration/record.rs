@@ -128,7 +128,7 @@ pub struct Hypervisor {
     pub version: String,
     /// Name of the host's processor, with its family, model and stepping.
     pub processor: String,
-    /// QEMU's machine types for guests, the newest PC first.
+    /// QEMU's machine types for guests, the newest first.
     pub machine_types: Vec<String>,
     /// Named CPU models that guests can have.
     pub cpu_models: BTreeSet<String>,
@@ -141,6 +141,9 @@ pub struct Hypervisor {
     /// All else that the host can do, from feature level 4 on. A node without real guests reports nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub abilities: Option<Box<crate::HostAbilities>>,
+    /// Architecture of its guests.
+    #[serde(default, skip_serializing_if = "crate::Architecture::is_default")]
+    pub architecture: crate::Architecture,
 }
 
 /// Request, decision or report about moves.

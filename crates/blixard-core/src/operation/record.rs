@@ -99,6 +99,9 @@ pub struct ImageDownload {
     pub node: NodeId,
     /// True if a URL has secrets. They do not belong in the log, so only the memory of that node has them.
     pub has_secret: bool,
+    /// Architecture of the image, if its request has named one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub architecture: Option<crate::Architecture>,
 }
 
 impl ImageDownload {
@@ -111,6 +114,7 @@ impl ImageDownload {
             is_data: false,
             node,
             has_secret: false,
+            architecture: None,
         }
     }
 }

@@ -338,6 +338,11 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
         Change::SetSubnet("10.77.0.0/16".parse().unwrap()),
         crate::operations::restore(id, true),
         crate::labels::change(member, &[("name", "attic")], &["zone"]),
+        Change::AddImageFor {
+            image: wanted([member].into()),
+            mode: BootMode::default(),
+            architecture: blixard_core::Architecture::Arm64,
+        },
     ];
     all.into_iter()
         .map(|change| (file_of(&change), change))
@@ -423,6 +428,7 @@ fn file_of(change: &Change) -> &'static str {
         Change::SetSubnet(_) => "set_subnet",
         Change::Operation(..) => "operation",
         Change::LabelNode(..) => "label_node",
+        Change::AddImageFor { .. } => "add_image_for",
     }
 }
 

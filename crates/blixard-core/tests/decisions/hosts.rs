@@ -1,8 +1,8 @@
 //! Hosts that differ in what they can run.
 
 use blixard_core::{
-    Change, DefineVm, DiskBus, FeatureLevel, Firmware, HostAbilities, HostFeature, MoveChange,
-    NodeId, RunReport, VmDefinition, VmId,
+    Architecture, BootMode, Change, DefineVm, DiskBus, FeatureLevel, Firmware, HostAbilities,
+    HostFeature, Hypervisor, MoveChange, NodeId, RunReport, VmDefinition, VmId,
 };
 
 use crate::disks::raise_to;
@@ -127,6 +127,109 @@ fn no_vm_replica_failover_or_move_goes_to_a_host_that_cannot_run_it() {
         // The useless replica stays until its successor is whole.
         let replicas = state.plan_replicas(&world.present(), &world.present());
         assert_eq!(replicas, [(DB, [2, 4].map(NodeId).into())]);
+    }
+}
+
+fn arm_host(accelerator: &str, processor: &str) -> Hypervisor {
+    let mut host = hypervisor(accelerator, "10.0", processor);
+    host.architecture = Architecture::Arm64;
+    host.machine_types = vec!["virt-10.0".to_owned()];
+    host.cpu_models = ["host".to_owned()].into();
+    host.abilities = Some(Box::default());
+    host
+}
+
+#[test]
+fn a_vm_and_its_replicas_stay_on_hosts_of_its_architecture() {
+    let mut world = World::with_replicated_disk().protect();
+    let machine_type = world.state.shared_machine_type().cloned();
+    for node in [2, 3] {
+        world.has_hypervisor(node, arm_host("kvm", "A76"));
+    }
+
+    let state = &world.state;
+    let gap = state.protection_gaps(|_| true)[&vm_id(1)].clone();
+    for refusal in [gap.unwrap().reason, world.obstacle(true)] {
+        let expected = "runs arm64 guests, and the VM's image is for amd64";
+        assert!(refusal.contains(expected), "{refusal}");
+    }
+    let replicas = state.plan_replicas(&world.present(), &world.present());
+    assert_eq!(replicas, [(DB, [2, 4].map(NodeId).into())]);
+
+    assert!(machine_type.is_some());
+    assert_eq!(state.shared_machine_type().cloned(), machine_type);
+    assert_eq!(
+        state.shared_machine_type_for(Architecture::Arm64).unwrap(),
+        "virt-10.0"
+    );
+    assert_eq!(state.usual_architecture(), Architecture::Amd64);
+}
+
+#[test]
+fn an_arm_guest_moves_live_only_to_a_host_with_its_registers() {
+    let mut world = World::with_replicated_disk();
+    let image = world.state.vms[&vm_id(1)].image();
+    world.state.architectures.insert(image, Architecture::Arm64);
+    assert!(world.obstacle(true).contains("runs amd64 guests"));
+
+    for node in 1..=4 {
+        world.has_hypervisor(node, arm_host("kvm", "A76"));
+    }
+    assert_eq!(world.state.usual_architecture(), Architecture::Arm64);
+    assert_eq!([world.obstacle(false), world.cpu_features(1)], ["", ""]);
+    world.has_hypervisor(2, arm_host("kvm", "N1"));
+    assert!(world.obstacle(false).contains("another processor (N1)"));
+    assert_eq!(world.obstacle(true), "");
+
+    for (node, version) in [(1, "7.2"), (2, "10.0")] {
+        let mut host = arm_host("tcg", "A76");
+        host.version = version.to_owned();
+        world.has_hypervisor(node, host);
+    }
+    assert!(world.obstacle(false).contains("ARM guest of QEMU 7.2"));
+}
+
+#[test]
+fn an_image_changes_its_architecture_only_by_choice_and_while_it_is_unused() {
+    use Architecture::{Amd64, Arm64};
+    let mut world = World::with_replicated_disk();
+    let image = world.state.images[&world.state.vms[&vm_id(1)].image()].clone();
+    let import = |world: &mut World, chosen, found| {
+        let change = world
+            .state
+            .plan_image(image.clone(), BootMode::default(), chosen, found);
+        world
+            .ask(change)
+            .map(|_| world.state.architecture_of_image(image.id))
+    };
+    assert_eq!(import(&mut world, None, Arm64), Ok(Amd64));
+    assert!(
+        import(&mut world, Some(Arm64), Amd64)
+            .unwrap_err()
+            .to_string()
+            .contains("VMs use it")
+    );
+
+    let mut world = World::of("1:\n2:").with_kvm();
+    world.state.images.clear();
+    let mut image = image.clone();
+    image.holders = [NodeId(1)].into();
+    for (chosen, found, expected) in [
+        (None, Arm64, Arm64),
+        (None, Amd64, Arm64),
+        (Some(Amd64), Arm64, Amd64),
+    ] {
+        let change = world
+            .state
+            .plan_image(image.clone(), BootMode::default(), chosen, found);
+        assert_eq!(change.level(), FeatureLevel::FOURTH);
+        world.ask(change).unwrap();
+        let stored = blixard_core::State::decode(&world.state.encode()).unwrap();
+        assert_eq!(stored.architecture_of_image(image.id), expected);
+        assert_eq!(
+            stored.boot_mode_of_image(image.id).firmware == Firmware::Uefi,
+            expected == Arm64
+        );
     }
 }
 

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
+use super::super::InspectError;
 use super::super::archive::{self, Archive, Entry, TEXT_BYTES_MAX};
 use super::super::boot::{BootSigns, boot_signs};
-use super::super::inspect::InspectError;
 use super::super::kind::{Kind, Role};
 use super::super::qcow2::{Flaw, Header};
 use super::super::scratch::{Scratch, UNPACKING, damaged};

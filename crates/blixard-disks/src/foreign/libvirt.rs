@@ -28,7 +28,7 @@ pub(super) fn read(domain: &Element) -> Result<ForeignVm, String> {
     let architecture = domain.attribute_at("os/type", "arch").unwrap_or("x86_64");
     if !["x86_64", "i686"].contains(&architecture) {
         return Err(format!(
-            "its guest is for {:?}, and only x86 guests run",
+            "its guest is for {:?}, and only x86 guests are imported from a description; `blixard image import` takes its disk",
             shortened(architecture)
         ));
     }

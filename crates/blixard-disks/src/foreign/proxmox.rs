@@ -75,7 +75,7 @@ pub(super) fn read(text: &str) -> Result<ForeignVm, String> {
         return Err("it describes a container, which has no kernel and no boot loader".to_owned());
     }
     if get("arch").is_some_and(|architecture| architecture != "x86_64") {
-        return Err("its guest is not for x86, and only such guests run".to_owned());
+        return Err("its guest is not for x86, and only x86 guests are imported from a description; `blixard image import` takes its disk".to_owned());
     }
 
     let mut vm = ForeignVm {

@@ -71,7 +71,7 @@ pub(super) fn read(text: &str) -> Result<ForeignVm, String> {
     let settings = settings(text);
     let system = settings.get("guestos").unwrap_or_default().to_lowercase();
     if system.starts_with("arm-") {
-        return Err("its guest is for ARM, and only x86 guests run".to_owned());
+        return Err("its guest is for ARM, and only x86 guests are imported from a description; `blixard image import` takes its disk".to_owned());
     }
     if settings.get("encryption.data").is_some() && settings.get("memsize").is_none() {
         return Err("it is encrypted; decrypt it in VMware".to_owned());

@@ -26,6 +26,7 @@ impl FakeDriver {
 impl Migrator for FakeDriver {
     fn hypervisor(&self) -> io::Result<Hypervisor> {
         let mut hypervisor = Hypervisor::default();
+        hypervisor.architecture = self.architecture;
         hypervisor.accelerator = Accelerator::Fake.to_string();
         Ok(hypervisor)
     }

@@ -1,7 +1,11 @@
 //! Tests whether /dev/kvm can run guests. Some hosts offer a paravirtual KVM that interprets instructions: its device
-//! opens, answers and creates machines, but is too slow or incomplete. So the test runs two guests of a few
+//! opens, answers and creates machines, but is too slow or incomplete. So the test runs guests of a few
 //! instructions. Each has a process of its own with a limit of CPU time, because a virtual processor in an endless loop ends
 //! only with its process.
+
+#[cfg_attr(target_arch = "aarch64", path = "kvm/arm.rs")]
+#[cfg_attr(target_arch = "x86_64", path = "kvm/x86.rs")]
+mod processor;
 
 use std::alloc::{Layout, alloc_zeroed};
 use std::ffi::{OsStr, OsString};
@@ -11,8 +15,8 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use kvm_bindings::{KVM_MAX_CPUID_ENTRIES, kvm_regs, kvm_segment, kvm_userspace_memory_region};
-use kvm_ioctls::{Cap, Kvm, VcpuExit, VcpuFd};
+use kvm_bindings::kvm_userspace_memory_region;
+use kvm_ioctls::{Kvm, VcpuExit, VcpuFd};
 use nix::sys::signal::{SigEvent, SigevNotify, Signal};
 use nix::sys::timer::{Expiration, Timer, TimerSetTimeFlags};
 use nix::time::ClockId;
@@ -20,6 +24,7 @@ use nix::unistd::{Gid, Group};
 use serde::{Deserialize, Serialize};
 
 use crate::process;
+use processor::STAGES;
 
 /// First argument of the guard command that runs a test guest instead of a guard. The name of the guest follows.
 pub(crate) const PROBE_ARGUMENT: &str = "--probe-kvm";
@@ -34,6 +39,7 @@ const ATTEMPTS: usize = 2;
 /// Wall time after which a test ends without a result.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(30);
 const MEMORY_BYTES: usize = 2 << 20;
+const PAGE_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of exits of a test guest. It has some twenty instructions, so more exits mean that it does not run
 /// properly.
 const EXITS_MAX: usize = 64;
@@ -41,33 +47,9 @@ const EXITS_MAX: usize = 64;
 const OUTPUT_PORT: u16 = 0xe9;
 /// Port to which a guest writes when it has finished.
 const DONE_PORT: u16 = 0xea;
-
-/// Test guests: name, code, and expected letters.
-const STAGES: [(&str, &[u8], &[u8]); 2] = [
-    ("instructions", INSTRUCTIONS, b"pcd"),
-    ("speed", SPEED, b"ab"),
-];
-
-/// Instructions that hardware executes and an interpreter in the kernel does not: SSE2, popcnt, cmpxchg16b.
-const INSTRUCTIONS: &[u8] = &[
-    0x66, 0x0f, 0xef, 0xc0, // pxor xmm0, xmm0
-    0x66, 0x0f, 0xfe, 0xc0, // paddd xmm0, xmm0
-    0xf3, 0x0f, 0xb8, 0xc1, // popcnt eax, ecx
-    0xb0, b'p', 0xe6, 0xe9, // write p
-    0x31, 0xc0, 0x31, 0xd2, 0x31, 0xdb, 0x31, 0xc9, // clear eax, edx, ebx, ecx
-    0xf0, 0x48, 0x0f, 0xc7, 0x0c, 0x25, 0, 0x90, 0, 0, // lock cmpxchg16b [0x9000]
-    0xb0, b'c', 0xe6, 0xe9, // write c
-    0x48, 0xd1, 0xe0, 0x48, 0x0f, 0xaf, 0xc0, // shl rax, 1; imul rax, rax
-    0xb0, b'd', 0xe6, 0xe9, 0xe6, 0xea, // write d; finish
-];
-
-/// Loop of 32 Mi iterations: 10 to 40 ms on hardware, seconds to minutes when each instruction is interpreted.
-const SPEED: &[u8] = &[
-    0xb0, b'a', 0xe6, 0xe9, // write a
-    0xb9, 0, 0, 0, 2, // mov ecx, 0x2000000
-    0xff, 0xc9, 0x75, 0xfc, // dec ecx; jnz back
-    0xb0, b'b', 0xe6, 0xe9, 0xe6, 0xea, // write b; finish
-];
+/// The same two for a processor without ports.
+const OUTPUT_ADDRESS: u64 = 0x1000_0000;
+const DONE_ADDRESS: u64 = OUTPUT_ADDRESS + 1;
 
 /// Identity of the device file. It changes when the kernel module is loaded again or the permissions change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,7 +88,7 @@ fn closed(errno: i32, error: &str, group: Option<u32>) -> String {
     }
 }
 
-/// Runs both guests. The inner result is the reason why KVM is unusable, if it is; the outer error means that the
+/// Runs all test guests. The inner result is the reason why KVM is unusable, if it is; the outer error means that the
 /// guests could not be tested.
 pub(crate) fn probe(guard_command: &[OsString]) -> io::Result<Result<(), String>> {
     for (name, ..) in STAGES {
@@ -137,8 +119,7 @@ fn probe_stage(command: &[OsString]) -> io::Result<Result<(), String>> {
 /// Returns the next step on a host where KVM does not work.
 pub(crate) fn advice() -> &'static str {
     if !std::path::Path::new(DEVICE).exists() {
-        "turn on virtualisation (VT-x or AMD-V) in the host's firmware or, where the host is a VM itself, nested \
-         virtualisation"
+        processor::ADVICE
     } else if open().is_err() {
         "give the node permission to open /dev/kvm"
     } else {
@@ -180,22 +161,16 @@ pub(crate) fn run_stage(stage: Option<&OsStr>) -> ExitCode {
     }
 }
 
+fn context(doing: &'static str) -> impl Fn(kvm_ioctls::Error) -> String {
+    move |error| format!("{doing}: {error}")
+}
+
 /// Runs `code` in 64-bit mode until it has finished, and compares the letters that it wrote.
 fn run_guest(code: &[u8], expected: &[u8]) -> Result<(), String> {
-    let context = |doing: &'static str| move |error: kvm_ioctls::Error| format!("{doing}: {error}");
     let kvm = Kvm::new().map_err(context("open /dev/kvm"))?;
-    for capability in [
-        Cap::UserMemory,
-        Cap::Irqchip,
-        Cap::ExtCpuid,
-        Cap::SetTssAddr,
-    ] {
-        if !kvm.check_extension(capability) {
-            return Err(format!("KVM lacks {capability:?}"));
-        }
-    }
     let vm = kvm.create_vm().map_err(context("create a machine"))?;
-    let memory = guest_memory(code)?;
+    let memory = guest_memory()?;
+    processor::load(memory, code);
     let region = kvm_userspace_memory_region {
         slot: 0,
         guest_phys_addr: 0,
@@ -204,17 +179,7 @@ fn run_guest(code: &[u8], expected: &[u8]) -> Result<(), String> {
         flags: 0,
     };
     set_memory(&vm, region).map_err(context("set its memory"))?;
-    vm.set_tss_address(0xfffb_d000)
-        .map_err(context("set the task state address"))?;
-    vm.create_irq_chip()
-        .map_err(context("create an interrupt controller"))?;
-    let mut vcpu = vm.create_vcpu(0).map_err(context("create a processor"))?;
-    let cpuid = kvm
-        .get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)
-        .map_err(context("ask for processor features"))?;
-    vcpu.set_cpuid2(&cpuid)
-        .map_err(context("set processor features"))?;
-    enter_long_mode(&vcpu).map_err(context("set registers"))?;
+    let mut vcpu = processor::create(&kvm, &vm)?;
     let _timer = limit_cpu_time().map_err(|error| format!("set a timer: {error}"))?;
     let output = run_to_end(&mut vcpu)?;
     if output == expected {
@@ -237,11 +202,10 @@ fn set_memory(
     unsafe { vm.set_user_memory_region(region) }
 }
 
-/// Creates the guest's memory: page tables that map the first 2 MiB to themselves, a descriptor table, and the code at
-/// 0x7000.
 #[allow(unsafe_code)]
-fn guest_memory(code: &[u8]) -> Result<&'static mut [u8], String> {
-    let layout = Layout::from_size_align(MEMORY_BYTES, 4096).map_err(|error| error.to_string())?;
+fn guest_memory() -> Result<&'static mut [u8], String> {
+    let layout =
+        Layout::from_size_align(MEMORY_BYTES, PAGE_BYTES_MAX).map_err(|error| error.to_string())?;
     // SAFETY: the size of the layout is above zero. The pointer is checked before use, covers MEMORY_BYTES zeroed
     // bytes, is never freed, and no other reference to it exists.
     let memory = unsafe {
@@ -251,66 +215,19 @@ fn guest_memory(code: &[u8]) -> Result<&'static mut [u8], String> {
         }
         std::slice::from_raw_parts_mut(start, MEMORY_BYTES)
     };
-    let mut put = |at: usize, value: u64| memory[at..at + 8].copy_from_slice(&value.to_le_bytes());
-    put(0x2000, 0x3007);
-    put(0x3000, 0x4007);
-    put(0x4000, 0x87);
-    put(0x5008, 0x00af_9b00_0000_ffff);
-    put(0x5010, 0x00cf_9300_0000_ffff);
-    memory[0x7000..0x7000 + code.len()].copy_from_slice(code);
     Ok(memory)
-}
-
-fn enter_long_mode(vcpu: &VcpuFd) -> Result<(), kvm_ioctls::Error> {
-    let code = kvm_segment {
-        limit: 0xffff_ffff,
-        selector: 8,
-        type_: 11,
-        present: 1,
-        s: 1,
-        l: 1,
-        g: 1,
-        ..Default::default()
-    };
-    let data = kvm_segment {
-        selector: 16,
-        type_: 3,
-        db: 1,
-        l: 0,
-        ..code
-    };
-    let mut registers = vcpu.get_sregs()?;
-    registers.cs = code;
-    for segment in [
-        &mut registers.ds,
-        &mut registers.es,
-        &mut registers.fs,
-        &mut registers.gs,
-        &mut registers.ss,
-    ] {
-        *segment = data;
-    }
-    registers.gdt.base = 0x5000;
-    registers.gdt.limit = 0x17;
-    registers.cr3 = 0x2000;
-    registers.cr4 = 0x620; // PAE, and SSE for the operating system
-    registers.cr0 = 0x8005_0033; // paging, protection, native floating point
-    registers.efer = 0x500; // long mode, enabled and active
-    vcpu.set_sregs(&registers)?;
-    vcpu.set_regs(&kvm_regs {
-        rip: 0x7000,
-        rsp: 0x8ff0,
-        rflags: 2,
-        ..Default::default()
-    })
 }
 
 fn run_to_end(vcpu: &mut VcpuFd) -> Result<Vec<u8>, String> {
     let mut output = vec![];
     for _ in 0..EXITS_MAX {
         match vcpu.run() {
-            Ok(VcpuExit::IoOut(OUTPUT_PORT, bytes)) => output.extend_from_slice(bytes),
-            Ok(VcpuExit::IoOut(DONE_PORT, _)) => return Ok(output),
+            Ok(
+                VcpuExit::IoOut(OUTPUT_PORT, bytes) | VcpuExit::MmioWrite(OUTPUT_ADDRESS, bytes),
+            ) => output.extend_from_slice(bytes),
+            Ok(VcpuExit::IoOut(DONE_PORT, _) | VcpuExit::MmioWrite(DONE_ADDRESS, _)) => {
+                return Ok(output);
+            }
             Ok(other) => return Err(format!("unexpected exit of the guest: {other:?}")),
             Err(error)
                 if error.errno() == nix::libc::EINTR || error.errno() == nix::libc::EAGAIN => {}

@@ -2,6 +2,7 @@
 
 pub(crate) mod cgroup;
 pub(crate) mod kvm;
+#[cfg(target_arch = "x86_64")]
 mod tsc;
 pub(crate) mod watchdog;
 
@@ -99,8 +100,12 @@ pub fn restore_limits(root: &Path) -> Result<(), String> {
         .flatten()
         .flatten()
         .map(|entry| Folder::new(entry.path()));
-    let limited = folders
-        .filter_map(|folder| Some((folder.plan().ok()??.group.ok()?, folder.launch().ok()??)));
+    let limited = folders.filter_map(|folder| {
+        Some((
+            folder.plan().ok()??.group.ok()?,
+            folder.with_flash(folder.launch().ok()??),
+        ))
+    });
 
     let mut restored = Ok(());
     for (group, launch) in limited {
@@ -118,6 +123,14 @@ fn memory_mib(meminfo: &str) -> Option<u64> {
     Some(kib("MemTotal:")?.saturating_sub(kib("Hugetlb:").unwrap_or(0)) / 1024)
 }
 
+/// Measures the time stamp counter, which only x86-64 has.
+fn measure_tsc_khz() -> Option<u64> {
+    #[cfg(target_arch = "x86_64")]
+    return tsc::measure_khz();
+    #[cfg(not(target_arch = "x86_64"))]
+    None
+}
+
 /// Probes the accelerator and the clock. Results from `known`, or from the file `cache` if it was written since the
 /// host started, are reused. Access to the KVM device is always checked again, because modules and permissions change
 /// while a host runs. `asked` is the time at which the caller began to wait for the result.
@@ -133,7 +146,7 @@ pub(crate) fn probe_accelerator(
     let known = known.filter(|known| known.boot_id == boot_id);
     let tsc_khz = known
         .as_ref()
-        .map_or_else(tsc::measure_khz, |known| known.tsc_khz);
+        .map_or_else(measure_tsc_khz, |known| known.tsc_khz);
     let found = match kvm::open() {
         Err(why) => Probed {
             boot_id,

@@ -125,6 +125,11 @@ impl Builder<'_> {
         self.argv.extend([format!("-{name}"), value.into()]);
     }
 
+    /// Chooses between the value for a PC and that for ARM's machine.
+    fn pc_or_arm(&self, pc: &'static str, arm: &'static str) -> &'static str {
+        if self.machine.is_arm() { arm } else { pc }
+    }
+
     fn blockdev(&mut self, node: &BlockNode) {
         self.option("blockdev", node.argument());
     }
@@ -151,7 +156,7 @@ impl Builder<'_> {
             ""
         };
         // This makes the BIOS copy its text, and that of boot loaders, to the serial console. The screen still shows it.
-        let mirror = if machine.kernel_arguments.is_none() {
+        let mirror = if machine.kernel_arguments.is_none() && !machine.is_arm() {
             ",graphics=off"
         } else {
             ""
@@ -171,6 +176,18 @@ impl Builder<'_> {
             "machine",
             format!("{}{flash}{smm}{mirror}{memory}{rtc}", machine.machine_type),
         );
+        if machine.is_arm() {
+            // KVM offers only the interrupt controller of its host. QEMU's default takes at most 8 CPUs.
+            let has_kvm = machine.accelerator == Accelerator::Kvm;
+            self.option(
+                "machine",
+                if has_kvm {
+                    "gic-version=host"
+                } else {
+                    "gic-version=3"
+                },
+            );
+        }
         // These two types have tables of 64 bits, which Windows does not find with a BIOS. It would lose its UUID.
         if !machine.has_uefi
             && ["pc-q35-8.1", "pc-q35-8.2"].contains(&machine.machine_type.as_str())
@@ -194,7 +211,10 @@ impl Builder<'_> {
             );
         }
         if machine.has_local_time {
-            self.option("rtc", "base=localtime,driftfix=slew");
+            self.option(
+                "rtc",
+                self.pc_or_arm("base=localtime,driftfix=slew", "base=localtime"),
+            );
         }
         if let Some(uuid) = machine.uuid {
             self.option("uuid", SystemUuid(uuid).to_string());
@@ -280,23 +300,27 @@ impl Builder<'_> {
             }
             Device::Cdrom { index } => self.cd_drive(index),
             Device::VideoCard { has_vnc } => {
-                self.option("device", "VGA");
+                self.option("device", self.pc_or_arm("VGA", "virtio-gpu-pci"));
                 if has_vnc {
                     // QEMU listens nowhere for viewers, and gets their connections through the monitor.
                     self.option("vnc", "none");
                 }
             }
-            Device::Tablet => ["qemu-xhci", "usb-tablet"]
-                .into_iter()
-                .for_each(|name| self.option("device", name)),
-            Device::Panic => self.option("device", "pvpanic"),
+            Device::Tablet => {
+                let keyboard = self.machine.is_arm().then_some("usb-kbd");
+                for name in ["qemu-xhci", "usb-tablet"].into_iter().chain(keyboard) {
+                    self.option("device", name);
+                }
+            }
+            Device::Panic => self.option("device", self.pc_or_arm("pvpanic", "pvpanic-pci")),
             Device::ScsiController => self.scsi_controller(),
             Device::Volumes => self.volumes(),
             Device::Balloon => self.virtio("balloon", ",free-page-reporting=on"),
             Device::Tpm => {
                 self.option("chardev", format!("socket,id=swtpm0,fd={TPM_FD}"));
                 self.option("tpmdev", "emulator,id=tpm0,chardev=swtpm0");
-                self.option("device", "tpm-tis,tpmdev=tpm0");
+                let model = self.pc_or_arm("tpm-tis", "tpm-tis-device");
+                self.option("device", format!("{model},tpmdev=tpm0"));
             }
         }
     }
@@ -544,6 +568,15 @@ mod tests {
             ..installer
         });
         check("cdrom-uefi-kvm.txt", &installer, kvm, true);
+
+        let arm = |host: &Host| Host {
+            architecture: blixard_core::Architecture::Arm64,
+            pc_type: "virt-7.2".into(),
+            tsc_khz: None,
+            ..host.clone()
+        };
+        check("arm-kernel-tcg.txt", &everything(sample()), &arm(tcg), true);
+        check("arm-cdrom-kvm.txt", &installer, &arm(kvm), true);
 
         let hardware = &mut installer.hardware;
         hardware.disk_bus = blixard_core::DiskBus::Sata;

@@ -10,6 +10,8 @@ pub(super) const HOST: &str = "host";
 /// features that this level adds. On a model of Intel, Linux would isolate its page tables, which doubles the time of an
 /// emulated boot. `check=off` silences the warnings about features that QEMU cannot emulate.
 const EMULATED_CPU: &str = "EPYC-v1,svm=off,check=off";
+/// Emulated CPU of ARM guests. Newer models sign pointers, which is slow to emulate.
+const EMULATED_ARM_CPU: &str = "cortex-a72";
 
 /// Features by which KVM presents itself to Windows as Hyper-V. All of them can move to another host.
 const HYPERV: &str = ",hv-relaxed=on,hv-vapic=on,hv-spinlocks=0x1fff,hv-vpindex=on,hv-runtime=on,hv-time=on,hv-synic=on,\
@@ -53,6 +55,16 @@ pub(super) fn argument(
     argument
 }
 
+/// Returns the value of `-cpu` for an ARM guest.
+pub(super) fn argument_for_arm(launch: &Launch, accelerator: Accelerator) -> String {
+    let default = if accelerator == Accelerator::Kvm {
+        HOST
+    } else {
+        EMULATED_ARM_CPU
+    };
+    launch.cpu_model.as_deref().unwrap_or(default).to_owned()
+}
+
 /// Returns the model in a value of `-cpu`.
 pub(super) fn model_in(argument: &str) -> &str {
     argument.split(',').next().unwrap_or(argument)
@@ -79,8 +91,14 @@ fn field<'a>(cpuinfo: &'a str, name: &str) -> &'a str {
         .map_or("", |(_, value)| value.trim())
 }
 
-/// Returns the name of the host's processor, with its family, model and stepping.
+/// Returns the name of the host's processor, with its family, model and stepping. ARM has only numbers for them.
 pub(super) fn processor(cpuinfo: &str) -> String {
+    let [maker, part, variant, revision] =
+        ["CPU implementer", "CPU part", "CPU variant", "CPU revision"]
+            .map(|name| field(cpuinfo, name));
+    if !maker.is_empty() {
+        return format!("ARM64 {maker:.8}/{part:.8}/{variant:.8}/{revision:.8}");
+    }
     let [name, family, model, stepping] =
         ["model name", "cpu family", "model", "stepping"].map(|name| field(cpuinfo, name));
     format!("{name:.64} {family:.8}/{model:.8}/{stepping:.8}")

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::machine::{MICROVM, Q35};
+use super::machine::{MICROVM, Q35, VIRT};
 use crate::process;
 use crate::qmp::commands::{
     DeviceListProperties, QmpCapabilities, QueryMachines, QueryQmpSchema, Quit,
@@ -39,7 +39,7 @@ const KERNEL_DEPENDENT: [&str; 8] = [
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Features {
     program: Program,
-    /// Newest version of the standard PC, such as `pc-q35-10.0`.
+    /// Newest version of the standard machine, such as `pc-q35-10.0` or `virt-10.0`.
     pub(super) pc_type: String,
     /// True when it has the `microvm` machine, which boots without firmware.
     pub(super) has_microvm: bool,
@@ -186,7 +186,7 @@ fn read(program: Program, output: &[u8]) -> Option<Features> {
     let schema = answer_in::<QueryQmpSchema>(output)?;
     let newest_pc = machines
         .iter()
-        .find(|machine| machine.alias.as_deref() == Some(Q35));
+        .find(|machine| matches!(machine.alias.as_deref(), Some(Q35 | VIRT)));
     let mut members = schema.iter().flat_map(|entry| &entry.members);
     let models = answer_in::<QueryCpuDefinitions>(output).unwrap_or_default();
     let properties = answer_in::<DeviceListProperties>(output).unwrap_or_default();

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use blixard_core::{BootDevice, CardModel, DiskBus};
+use blixard_core::{Architecture, BootDevice, CardModel, DiskBus};
 use serde::{Deserialize, Serialize};
 
 use super::cpu;
@@ -20,6 +20,8 @@ use crate::qmp::commands::{CpuAddress, ScsiDisk};
 pub(super) const MICROVM: &str = "microvm";
 /// QEMU's alias of the newest version of the standard PC.
 pub(super) const Q35: &str = "q35";
+/// The same for the machine of ARM guests, which begins the name of each of its versions.
+pub(super) const VIRT: &str = "virt";
 
 /// Least memory of a guest that gets room to grow. Linux sets 64 MiB aside when it may get memory above 4 GiB.
 const ROOM_FROM_MIB: u64 = 1024;
@@ -34,10 +36,12 @@ const MEMORY_SLOTS: u32 = 16;
 /// Facts about the host that the hardware depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Host {
+    /// Architecture of its guests.
+    pub(super) architecture: Architecture,
     pub(super) accelerator: Accelerator,
     /// Frequency of this host's time stamp counter, if it is known.
     pub(super) tsc_khz: Option<u64>,
-    /// Newest version of the standard PC, such as `pc-q35-10.0`.
+    /// Newest version of the standard machine, such as `pc-q35-10.0` or `virt-10.0`.
     pub(super) pc_type: String,
     pub(super) has_microvm: bool,
     /// True when QEMU can show a screen by VNC.
@@ -188,7 +192,7 @@ pub(super) enum Device {
     VideoCard {
         has_vnc: bool,
     },
-    /// USB controller with a tablet.
+    /// USB controller with a tablet, and on ARM with a keyboard.
     Tablet,
     /// Device through which the guest reports a panic. QEMU then ends.
     Panic,
@@ -222,9 +226,12 @@ impl Machine {
     /// Chooses the hardware for a launch on a host.
     pub(super) fn new(launch: &Launch, host: &Host) -> Self {
         let hardware = &launch.hardware;
-        let is_microvm = launch.kernel.is_some() && host.has_microvm && !needs_pc(launch);
+        let is_arm = host.architecture.is_arm();
+        let is_microvm =
+            !is_arm && launch.kernel.is_some() && host.has_microvm && !needs_pc(launch);
         let has_kvm = host.accelerator == Accelerator::Kvm;
-        let mut room = if !is_microvm && launch.memory_mib >= ROOM_FROM_MIB {
+        // ARM's machine cannot get more CPUs while it runs.
+        let mut room = if !is_microvm && !is_arm && launch.memory_mib >= ROOM_FROM_MIB {
             host.room
         } else {
             Room::default()
@@ -241,7 +248,11 @@ impl Machine {
             }
             .to_owned(),
             accelerator: host.accelerator,
-            cpu: cpu::argument(launch, host.accelerator, &host.cpu_aliases),
+            cpu: if is_arm {
+                cpu::argument_for_arm(launch, host.accelerator)
+            } else {
+                cpu::argument(launch, host.accelerator, &host.cpu_aliases)
+            },
             vcpus: launch.vcpus,
             // Without KVM, Linux 6.12 ignores the room for CPUs.
             vcpus_max: (room.vcpus > launch.vcpus && has_kvm).then_some(room.vcpus),
@@ -286,6 +297,10 @@ impl Machine {
         self.machine_type == MICROVM
     }
 
+    pub(super) fn is_arm(&self) -> bool {
+        self.machine_type.starts_with(VIRT)
+    }
+
     /// Reads the record of the last run. Returns none if a release without machine records has launched it.
     pub(super) fn read(folder: &Folder) -> io::Result<Option<Self>> {
         // Such a release leaves the record of an earlier run in the folder.
@@ -301,6 +316,20 @@ impl Machine {
 
     pub(super) fn write(&self, folder: &Folder) -> io::Result<()> {
         write_record(&folder.path().join(MACHINE_FILE), self)
+    }
+}
+
+/// Returns QEMU's alias of the newest standard machine of an architecture.
+pub(super) fn family(architecture: Architecture) -> &'static str {
+    if architecture.is_arm() { VIRT } else { Q35 }
+}
+
+/// Returns true if a name is that of a machine type which guests of an architecture get.
+pub(super) fn is_type_for(architecture: Architecture, name: &str) -> bool {
+    if architecture.is_arm() {
+        name.starts_with("virt-")
+    } else {
+        name == MICROVM || name.starts_with("pc-q35-")
     }
 }
 
@@ -332,8 +361,11 @@ fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
     let cards = launch.network_cards.iter().enumerate();
 
     let hardware = &launch.hardware;
-    let mut devices =
-        Vec::from_iter((hardware.disk_bus == DiskBus::Scsi).then_some(Device::ScsiController));
+    // ARM's machine has no controller for CD drives and no keyboard of its own.
+    let is_arm = host.architecture.is_arm();
+    let has_scsi_first = hardware.disk_bus == DiskBus::Scsi || is_arm;
+    let has_video = has_boot_loader || launch.screen;
+    let mut devices = Vec::from_iter(has_scsi_first.then_some(Device::ScsiController));
     devices.extend((0..launch.disks.len()).map(disk));
     devices.extend(launch.seed.is_some().then_some(Device::SeedDisk));
     devices.extend(cards.map(|(index, card)| Device::NetworkCard {
@@ -344,14 +376,14 @@ fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
     devices.extend([Device::RandomSource, Device::AgentChannel]);
     devices.extend((0..launch.cd_drives().len()).map(|index| Device::Cdrom { index }));
     // GRUB's graphical terminal hangs or resets the machine if there is no video card.
-    devices.extend(
-        (has_boot_loader || launch.screen).then_some(Device::VideoCard {
-            has_vnc: host.has_vnc,
-        }),
-    );
-    devices.extend(launch.screen.then_some(Device::Tablet));
+    devices.extend(has_video.then_some(Device::VideoCard {
+        has_vnc: host.has_vnc,
+    }));
+    devices.extend((launch.screen || is_arm && has_video).then_some(Device::Tablet));
     devices.extend((!is_microvm).then_some(Device::Panic));
-    devices.extend((hardware.disk_bus == DiskBus::Virtio).then_some(Device::ScsiController));
+    devices.extend(
+        (hardware.disk_bus == DiskBus::Virtio && !has_scsi_first).then_some(Device::ScsiController),
+    );
     devices.extend((hardware.balloon && !hardware.huge_pages).then_some(Device::Balloon));
     devices.extend((!hardware.disk_bus.is_virtio()).then_some(Device::Volumes));
     devices.extend(hardware.tpm.then_some(Device::Tpm));
@@ -368,12 +400,14 @@ fn kernel_arguments(cmdline: &str, host: &Host) -> String {
         .unwrap_or(arguments.len());
     let for_init = arguments.split_off(kernel_end);
 
+    let is_arm = host.architecture.is_arm();
+    let console = if is_arm { "ttyAMA0" } else { "ttyS0" };
     let mut wanted = vec![
-        ("console=", "console=ttyS0".to_owned()),
+        ("console=", format!("console={console}")),
         ("panic=", "panic=-1".into()),
     ];
-    // The machine has no reset line, so the kernel resets it with a triple fault.
-    wanted.push(("reboot=", "reboot=t".into()));
+    // A microvm has no reset line, so the kernel resets it with a triple fault.
+    wanted.extend((!is_arm).then(|| ("reboot=", "reboot=t".into())));
     if let (Accelerator::Tcg, Some(khz)) = (host.accelerator, host.tsc_khz) {
         // The machine has one slow timer. On a busy host, a kernel that calibrates the counter against it never
         // finishes. Without the second argument the guest distrusts the counter, and its clock falls behind.
@@ -397,6 +431,7 @@ pub(super) mod tests {
 
     pub(in crate::qemu) fn host(accelerator: Accelerator) -> Host {
         Host {
+            architecture: Architecture::Amd64,
             accelerator,
             tsc_khz: Some(2_596_134),
             pc_type: "pc-q35-7.2".into(),

@@ -118,7 +118,11 @@ pub(super) fn limit_disks(folder: &Folder, limits: DiskLimits) -> Result<(), Gue
         .and_then(|guard| guard.group)
     {
         // A group that has lost its limits needs no higher one.
-        let _ = cgroup::limit_memory(&group, recorded_launch(folder)?.memory_mib, sizes);
+        let _ = cgroup::limit_memory(
+            &group,
+            folder.with_flash(recorded_launch(folder)?).memory_mib,
+            sizes,
+        );
     }
     Ok(())
 }

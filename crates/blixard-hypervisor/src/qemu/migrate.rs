@@ -1,7 +1,7 @@
 //! Sends and receives running guests, by QEMU's migration over a socket pair.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::PoisonError;
@@ -124,10 +124,7 @@ impl QemuDriver {
             report.disabled_features = cpu::features_in(&machine.cpu, false);
         }
         if machine.has_uefi {
-            // The hypervisor can make the file as large as it likes.
-            let mut variables = Vec::new();
-            let file = File::open(folder.path().join(VARIABLES_FILE))?;
-            file.take(crate::CHUNK_BYTES).read_to_end(&mut variables)?;
+            let variables = crate::folder::read_firmware_file(&folder.path().join(VARIABLES_FILE))?;
             report.uefi_bytes = Some(variables.len() as u64);
             report.needs_large_uefi = uefi::needs_large_firmware(&variables);
         }

@@ -49,6 +49,7 @@ use crate::permit::LeaseTerms;
 use crate::point::{GuestActivity, StoredDisk, Tracking};
 use crate::root::Root;
 use crate::spec::{BaseDisk, PortForward};
+use blixard_core::Architecture;
 use blixard_disks::tool::search_path;
 use features::Features;
 use known::KnownGuests;
@@ -93,7 +94,7 @@ pub struct QemuOptions {
 impl Default for QemuOptions {
     fn default() -> QemuOptions {
         QemuOptions {
-            qemu: PathBuf::from("qemu-system-x86_64"),
+            qemu: QemuOptions::usual_name(Architecture::NATIVE),
             accelerator: AcceleratorChoice::default(),
             cgroup_parent: None,
         }
@@ -101,6 +102,11 @@ impl Default for QemuOptions {
 }
 
 impl QemuOptions {
+    /// Returns the name of the QEMU for the guests of an architecture.
+    pub fn usual_name(architecture: Architecture) -> PathBuf {
+        format!("qemu-system-{}", architecture.linux_name()).into()
+    }
+
     /// Returns the path of QEMU, or none if it is not installed.
     pub fn program(&self) -> Option<PathBuf> {
         find_qemu(&self.qemu, search_path)
@@ -112,6 +118,8 @@ pub struct QemuDriver {
     root: Root,
     guard_command: Vec<OsString>,
     options: QemuOptions,
+    /// Architecture of the guests.
+    architecture: Architecture,
     /// Folder with UEFI firmware, in place of the usual ones.
     firmware_folder: Option<PathBuf>,
     /// Last probe results of the host. A caller holds the lock while it probes, so that the others wait for its
@@ -143,6 +151,7 @@ impl QemuDriver {
             root: Root::open(root)?,
             guard_command,
             options,
+            architecture: Architecture::NATIVE,
             firmware_folder: None,
             probed: Mutex::new(None),
             features: Mutex::new(None),
@@ -153,6 +162,16 @@ impl QemuDriver {
             known: KnownGuests::new(),
             point_slots: point::Slots::default(),
         })
+    }
+
+    /// Runs the guests of this architecture, for which the options must name a QEMU. Unless it is that of the host, they
+    /// are emulated.
+    #[must_use]
+    pub fn with_architecture(self, architecture: Architecture) -> Self {
+        Self {
+            architecture,
+            ..self
+        }
     }
 
     /// Takes UEFI firmware only from this folder, if one is given. It has QEMU's descriptors, or the files of OVMF.
@@ -175,7 +194,12 @@ impl QemuDriver {
         let mut probed = self.probed.lock().unwrap_or_else(PoisonError::into_inner);
         let cache = self.root.path().join(PROBE_CACHE);
         let found = host::probe_accelerator(&self.guard_command, &cache, probed.take(), asked_at)?;
-        Ok(probed.insert(found).clone())
+        let mut found = probed.insert(found).clone();
+        if self.architecture != Architecture::NATIVE {
+            found.kvm = Err(format!("its processor is no {}", self.architecture));
+            found.tsc_khz = None;
+        }
+        Ok(found)
     }
 
     /// Returns the features of this host's QEMU.

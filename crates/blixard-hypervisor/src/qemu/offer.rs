@@ -5,10 +5,10 @@ use std::io;
 use std::path::Path;
 use std::sync::PoisonError;
 
-use blixard_core::{HostAbilities, HostFeature, Hypervisor};
+use blixard_core::{Architecture, HostAbilities, HostFeature, Hypervisor};
 
 use super::features::{Program, ask};
-use super::machine::MICROVM;
+use super::machine::is_type_for;
 use super::{AcceleratorChoice, QemuDriver, cpu, uefi};
 use crate::host::kvm;
 use crate::qmp::commands::{QomListTypes, QueryMachines};
@@ -17,11 +17,23 @@ use crate::qmp::{Request, answer_in};
 use crate::{Accelerator, apparmor, tpm};
 
 /// Devices that only some VMs need, and that a distribution may leave out. The RHEL family has no NVMe.
-const OPTIONAL_DEVICES: [(HostFeature, &str); 4] = [
-    (HostFeature::Nvme, "nvme"),
-    (HostFeature::Sata, "ich9-ahci"),
-    (HostFeature::E1000e, "e1000e"),
-    (HostFeature::Tpm, "tpm-tis"),
+const OPTIONAL_DEVICES: [(HostFeature, &[&str]); 4] = [
+    (HostFeature::Nvme, &["nvme"]),
+    (HostFeature::Sata, &["ich9-ahci"]),
+    (HostFeature::E1000e, &["e1000e"]),
+    (HostFeature::Tpm, &["tpm-tis", "tpm-tis-device"]),
+];
+/// What no ARM guest gets, each with the reason.
+const NOT_ON_ARM: [(HostFeature, &str); 3] = [
+    (
+        HostFeature::Sata,
+        "the firmware of ARM guests has no driver for it",
+    ),
+    (
+        HostFeature::SecureBoot,
+        "the firmware of ARM guests cannot protect its keys",
+    ),
+    (HostFeature::Nested, "ARM guests get none"),
 ];
 const QEMU_ADVICE: &str = "install QEMU, or correct the setting `qemu`";
 
@@ -36,6 +48,12 @@ fn without_guests(reason: &str, advice: &str) -> Hypervisor {
 impl QemuDriver {
     /// Fails only if the test of QEMU or KVM has ended without a result, as on a host that stalls.
     pub(super) fn query_hypervisor(&self) -> io::Result<Hypervisor> {
+        let mut hypervisor = self.try_host()?;
+        hypervisor.architecture = self.architecture;
+        Ok(hypervisor)
+    }
+
+    fn try_host(&self) -> io::Result<Hypervisor> {
         let Some(program) = self.options.program() else {
             let reason = format!("there is no {} on this host", self.options.qemu.display());
             return Ok(without_guests(&reason, QEMU_ADVICE));
@@ -56,6 +74,14 @@ impl QemuDriver {
             }
             answer => answer?,
         };
+        if hypervisor.machine_types.is_empty() {
+            let reason = format!(
+                "{} is no QEMU for {} guests",
+                program.display(),
+                self.architecture
+            );
+            return Ok(without_guests(&reason, QEMU_ADVICE));
+        }
 
         let host = hypervisor.abilities.get_or_insert_default();
         if self.options.accelerator == AcceleratorChoice::Tcg {
@@ -65,7 +91,13 @@ impl QemuDriver {
                 "remove that setting",
             );
         } else if let Err(reason) = &probed.kvm {
-            host.add_lack(HostFeature::Kvm, reason, kvm::advice());
+            let is_native = self.architecture == Architecture::NATIVE;
+            let advice = if is_native {
+                kvm::advice()
+            } else {
+                "remove the setting `architecture`"
+            };
+            host.add_lack(HostFeature::Kvm, reason, advice);
         }
         self.add_firmwares(&program, host);
         // Most VMs need no TPM, so its test must not hold back the report.
@@ -77,13 +109,19 @@ impl QemuDriver {
                 "wait for the next test, in a minute",
             );
         }
+        for (feature, reason) in NOT_ON_ARM
+            .into_iter()
+            .filter(|_| self.architecture.is_arm())
+        {
+            host.add_lack(feature, reason, "use an image for amd64");
+        }
         hypervisor.lacks_tpm = host.lacking.contains_key(&HostFeature::Tpm);
         hypervisor.lacks_secure_boot = host.secure_boot_sizes.is_empty();
         Ok(hypervisor)
     }
 
     fn add_firmwares(&self, program: &Path, host: &mut HostAbilities) {
-        for firmware in uefi::search(program, self.firmware_folder.as_deref()) {
+        for firmware in self.firmwares(program) {
             if firmware.is_secure {
                 host.secure_boot_sizes.insert(firmware.variables_bytes);
             } else {
@@ -91,7 +129,16 @@ impl QemuDriver {
             }
         }
         if host.uefi_sizes.is_empty() {
-            host.add_lack(HostFeature::Uefi, "ovmf was not found", uefi::ADVICE);
+            let name = if self.architecture.is_arm() {
+                "AAVMF"
+            } else {
+                "ovmf"
+            };
+            host.add_lack(
+                HostFeature::Uefi,
+                &format!("{name} was not found"),
+                uefi::ADVICE,
+            );
         }
         if host.secure_boot_sizes.is_empty() {
             host.add_lack(
@@ -161,9 +208,13 @@ impl QemuDriver {
                 model: ModelName { name: "max" },
             }),
         ];
-        let options = ["-accel".into(), OsString::from(accelerator.to_string())];
+        // QEMU for ARM answers the last request with an error. Without a machine, it may fail to open KVM.
+        let mut options = Vec::new();
+        if !self.architecture.is_arm() {
+            options.extend(["-accel".into(), OsString::from(accelerator.to_string())]);
+        }
         let mut hypervisor = ask(program, &options, &requests, |output| {
-            read(output, accelerator)
+            read(output, self.architecture, accelerator)
         })?;
         let cpuinfo = std::fs::read_to_string("/proc/cpuinfo")?;
         hypervisor.processor = cpu::processor(&cpuinfo);
@@ -172,7 +223,7 @@ impl QemuDriver {
     }
 }
 
-fn read(output: &[u8], accelerator: Accelerator) -> Option<Hypervisor> {
+fn read(output: &[u8], architecture: Architecture, accelerator: Accelerator) -> Option<Hypervisor> {
     let mut hypervisor = Hypervisor::default();
     hypervisor.version = answer_in::<QueryVersion>(output)?.series();
     hypervisor.accelerator = accelerator.to_string();
@@ -181,7 +232,7 @@ fn read(output: &[u8], accelerator: Accelerator) -> Option<Hypervisor> {
         .into_iter()
         .map(|machine| machine.name);
     hypervisor.machine_types = names
-        .filter(|name| name == MICROVM || name.starts_with("pc-q35-"))
+        .filter(|name| is_type_for(architecture, name))
         .collect();
     let numbers = |name: &String| {
         name.split(|c: char| !c.is_ascii_digit())
@@ -191,6 +242,20 @@ fn read(output: &[u8], accelerator: Accelerator) -> Option<Hypervisor> {
     hypervisor
         .machine_types
         .sort_by_key(|name| std::cmp::Reverse(numbers(name)));
+
+    if architecture.is_arm() {
+        let models = answer_in::<QueryCpuDefinitions>(output)?.into_iter();
+        hypervisor.cpu_models = match accelerator {
+            Accelerator::Kvm => [cpu::HOST.to_owned()].into(),
+            _ => models
+                .map(|model| model.name)
+                .filter(|name| name != cpu::HOST)
+                .collect(),
+        };
+        // An older QEMU has no device through which such a guest reports a panic.
+        hypervisor.abilities = Some(Box::new(read_devices(output, (6, 0))?));
+        return Some(hypervisor);
+    }
 
     // An emulated CPU leaves out the features that QEMU lacks.
     let models = answer_in::<QueryCpuDefinitions>(output)?
@@ -203,22 +268,34 @@ fn read(output: &[u8], accelerator: Accelerator) -> Option<Hypervisor> {
     Some(hypervisor)
 }
 
-/// Reads the devices of QEMU, and the processor that its accelerator offers.
-fn read_abilities(output: &[u8], accelerator: Accelerator) -> Option<HostAbilities> {
+/// Reads the devices of a QEMU, which must have at least this version.
+fn read_devices(output: &[u8], oldest: (u32, u32)) -> Option<HostAbilities> {
     let mut host = HostAbilities::default();
     let version = answer_in::<QueryVersion>(output)?;
-    if !version.is_supported() {
-        let reason = format!("its QEMU is {}, and guests need 5.2", version.series());
+    if !version.is_at_least(oldest) {
+        let (major, minor) = oldest;
+        let reason = format!(
+            "its QEMU is {}, and guests need {major}.{minor}",
+            version.series()
+        );
         host.add_lack(HostFeature::Guests, &reason, "upgrade QEMU");
     }
     let devices = answer_in::<QomListTypes>(output)?;
-    for (feature, name) in OPTIONAL_DEVICES {
-        if !devices.iter().any(|device| device.name == name) {
-            let reason = format!("its QEMU was built without the device {name}");
+    for (feature, names) in OPTIONAL_DEVICES {
+        if !devices
+            .iter()
+            .any(|device| names.contains(&device.name.as_str()))
+        {
+            let reason = format!("its QEMU was built without the device {}", names[0]);
             host.add_lack(feature, &reason, "install another build of QEMU");
         }
     }
+    Some(host)
+}
 
+/// Reads the devices of a QEMU for x86-64, and the processor that its accelerator offers.
+fn read_abilities(output: &[u8], accelerator: Accelerator) -> Option<HostAbilities> {
+    let mut host = read_devices(output, (5, 2))?;
     let properties = answer_in::<ExpandCpuModel>(output)?.model.props;
     // QEMU has some 80 names for the details of VMX, which only guests with VMs of their own see.
     host.cpu_features = properties

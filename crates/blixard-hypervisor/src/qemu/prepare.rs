@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::argv::{self, Backends};
 use super::features::Features;
-use super::machine::{Device, Host, Machine, Q35, Room};
+use super::machine::{Device, Host, Machine, Room, family};
 use super::point::stopped::grow_to;
 use super::{AcceleratorChoice, QemuDriver, uefi};
 use crate::GuestDescription;
@@ -37,6 +37,16 @@ impl QemuDriver {
         launch: &Launch,
         earlier: Option<(&GuestDescription, Place)>,
     ) -> Result<Plan, LaunchError> {
+        if let Some(needed) = launch
+            .hardware
+            .architecture
+            .filter(|it| *it != self.architecture)
+        {
+            return Err(unsuitable(format!(
+                "the VM's image is for {needed}, and this node runs {} guests: see its setting `architecture`",
+                self.architecture
+            )));
+        }
         let (origin, place) = match earlier {
             None => (Origin::Boot, Place::Volumes),
             Some((guest, Place::Replicas)) => (Origin::Host(guest.since_ms), Place::Replicas),
@@ -143,7 +153,10 @@ impl QemuDriver {
             sockets: [MONITOR_SOCKET, AGENT_SOCKET].map(str::to_owned).into(),
             settling: command_line.settling,
             accelerator: machine.accelerator,
-            group: cgroup::create(self.options.cgroup_parent.as_deref(), launch),
+            group: cgroup::create(
+                self.options.cgroup_parent.as_deref(),
+                &folder.with_flash(launch.clone()),
+            ),
             lowest_port: launch
                 .network_cards
                 .iter()
@@ -172,6 +185,10 @@ impl QemuDriver {
             .map_err(context("write plan.json"))
     }
 
+    pub(super) fn firmwares(&self, program: &Path) -> Vec<uefi::Firmware> {
+        uefi::search(self.architecture, program, self.firmware_folder.as_deref())
+    }
+
     /// Prepares the VM's UEFI variables, and returns the code of its firmware.
     fn prepare_firmware(
         &self,
@@ -183,7 +200,7 @@ impl QemuDriver {
         if !machine.has_uefi {
             return Ok(None);
         }
-        let firmwares = uefi::search(program, self.firmware_folder.as_deref());
+        let firmwares = self.firmwares(program);
         match uefi::prepare(folder.path(), &firmwares, machine.has_secure_boot, start) {
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                 Err(unsuitable(format!("prepare the UEFI firmware: {error}")))
@@ -216,10 +233,11 @@ impl QemuDriver {
         let room =
             sizes.map(|(sizes, cpuinfo)| Room::on_host(sizes.cores, sizes.memory_mib, &cpuinfo));
         Ok(Host {
+            architecture: self.architecture,
             accelerator,
             tsc_khz: probed.tsc_khz,
             pc_type: features
-                .map_or(Q35, |features| &features.pc_type)
+                .map_or(family(self.architecture), |features| &features.pc_type)
                 .to_owned(),
             has_microvm: features.is_none_or(|features| features.has_microvm),
             has_vnc: features.is_none_or(|features| features.has_vnc),

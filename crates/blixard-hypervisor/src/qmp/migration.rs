@@ -117,9 +117,9 @@ impl Version {
         format!("{}.{}", self.qemu.major, self.qemu.minor)
     }
 
-    /// Returns true from QEMU 5.2 on, which brings the exports that points need, and subclusters in qcow2.
-    pub(crate) fn is_supported(&self) -> bool {
-        (self.qemu.major, self.qemu.minor) >= (5, 2)
+    /// Returns true from this major and minor version on.
+    pub(crate) fn is_at_least(&self, version: (u32, u32)) -> bool {
+        (self.qemu.major, self.qemu.minor) >= version
     }
 
     /// Returns true from QEMU 11.0 on. With io_uring, 7.2 and 10.0 may never continue a request that was completed in

@@ -336,7 +336,7 @@ impl Catalogs {
         let me = raft
             .read(|state| state.node_of(&transport.id()).map(|node| node.id))
             .context("find this node")?;
-        let mode =
+        let (mode, architecture) =
             match blixard_agent::agent::boot_mode_of(&self.inner.services.images, &pull.manifest)
                 .await?
             {
@@ -347,7 +347,8 @@ impl Catalogs {
                     ));
                 }
             };
-        let command = command(id, pull, mode, me);
+        let plan = |image| raft.read(|state| state.plan_image(image, mode, None, architecture));
+        let command = command(id, pull, plan, me);
         match raft.propose(&command).await? {
             Ok(_) => Ok(PullProgress::Added),
             Err(rejection) => Ok(PullProgress::Failed(rejection.to_string())),
@@ -359,9 +360,10 @@ impl Catalogs {
         let images = &self.inner.services.images;
         if let Manifest::Kernel { kernel, .. } = manifest {
             let path = images.path(kernel.hash).await?;
-            let inspected =
-                blixard_runtime::tasks::blocking(move || blixard_hypervisor::inspect_kernel(&path))
-                    .await?;
+            let inspected = blixard_runtime::tasks::blocking(move || {
+                blixard_hypervisor::kernel_architecture(&path)
+            })
+            .await?;
             if let Some(refused) = refusal("kernel", inspected.map(drop))? {
                 return Ok(Some(refused));
             }
@@ -435,7 +437,7 @@ fn refusal(what: &str, inspected: Result<(), InspectError>) -> anyhow::Result<Op
 
 /// Returns the command that adds a pulled image. Its request key depends only on the pull, so the cluster applies it
 /// once, even if it is proposed several times.
-fn command(id: ImageId, pull: &Pull, mode: blixard_core::BootMode, me: NodeId) -> Command {
+fn command(id: ImageId, pull: &Pull, plan: impl FnOnce(Image) -> Change, me: NodeId) -> Command {
     let image = Image {
         id,
         name: pull.name.clone(),
@@ -444,7 +446,7 @@ fn command(id: ImageId, pull: &Pull, mode: blixard_core::BootMode, me: NodeId) -
         holders: [me].into(),
         wanted: Default::default(),
     };
-    let change = Change::add_image(image, mode);
+    let change = plan(image);
     let content = [
         &id.0[..],
         &pull.asked_at.0.to_le_bytes(),

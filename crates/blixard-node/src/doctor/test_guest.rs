@@ -1,7 +1,10 @@
 //! `blixard doctor --test`: runs a tiny guest through the steps that a user's data depends on.
 //!
-//! The guest is a boot sector. It counts in its memory and writes each count to its disk, so a point shows whether the
-//! guest executes, and whether it has kept its memory.
+//! The guest has a few instructions. It counts in its memory and writes each count to its disk, so a point shows whether
+//! the guest executes, and whether it has kept its memory.
+
+mod arm;
+mod pc;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -18,30 +21,12 @@ use super::abilities::{HostProbe, start_router};
 
 const DISK_BYTES: usize = 1 << 20;
 const SECTOR_BYTES: usize = 512;
-const MEMORY_MIB: u64 = 64;
-/// Time limit for each wait for the guest, which takes less than a second, and the interval at which it is checked.
+/// Time limit for each wait for the guest, whose firmware takes at most seconds, and the interval at which it is checked.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
-/// Control characters that the guest prints at its boot, and after each write. The BIOS prints neither.
+/// Control characters that the guest prints at its boot, and after each write. No firmware prints them.
 const BOOTED: u8 = 0x02;
 const WRITTEN: u8 = 0x06;
-/// Code of the guest. It ends after ten minutes, in case that this process is killed.
-const BOOT_CODE: &[&[u8]] = &[
-    &[0x31, 0xc0],                            // xor ax, ax
-    &[0x8e, 0xd8, 0x8e, 0xc0],                // mov ds, ax; mov es, ax
-    &[0x8e, 0xd0, 0xbc, 0x00, 0x7c],          // mov ss, ax; mov sp, 0x7c00
-    &[0xa3, 0x00, 0x7e],                      // mov [count], ax
-    &[0xba, 0xf8, 0x03, 0xb0, BOOTED, 0xee],  // print
-    &[0xff, 0x06, 0x00, 0x7e],                // next: inc word [count]
-    &[0xb8, 0x01, 0x03, 0xbb, 0x00, 0x7e],    // mov ax, write one sector; mov bx, count
-    &[0xb9, 0x02, 0x00, 0xba, 0x80, 0x00],    // mov cx, sector 1; mov dx, first disk
-    &[0xcd, 0x13],                            // int 0x13
-    &[0xba, 0xf8, 0x03, 0xb0, WRITTEN, 0xee], // print
-    &[0xfb, 0xf4, 0xf4],                      // sti; wait for two ticks
-    &[0x81, 0x3e, 0x00, 0x7e, 0x54, 0x15],    // cmp word [count], 5460
-    &[0x72, 0xdd],                            // jb next
-    &[0xb0, 0xfe, 0xe6, 0x64, 0xf4],          // reset the machine; hlt
-];
 
 /// A step returns what it has shown.
 type Step<'a> = fn(&mut TestGuest<'a>) -> anyhow::Result<&'static str>;
@@ -50,6 +35,8 @@ struct TestGuest<'a> {
     probe: &'a HostProbe,
     id: VmId,
     launch: Launch,
+    /// Position of the count on the disk.
+    count_at: usize,
     router: Option<Connection>,
     is_interrupted: &'a AtomicBool,
 }
@@ -58,7 +45,7 @@ struct TestGuest<'a> {
 pub(super) fn run(probe: &HostProbe, is_interrupted: &AtomicBool) -> Vec<Finding> {
     // The id names the guest's control group, so two tests must not share it.
     let id = VmId(u128::from(std::process::id()).to_be_bytes());
-    let mut launch = Launch::new(id.to_string(), "blixard-test", 1, MEMORY_MIB);
+    let mut launch = Launch::new(id.to_string(), "blixard-test", 1, pc::MEMORY_MIB);
     launch
         .network_cards
         .push(NetworkCard::new([0x52, 0x54, 0, 0, 0, 1]));
@@ -66,6 +53,7 @@ pub(super) fn run(probe: &HostProbe, is_interrupted: &AtomicBool) -> Vec<Finding
         probe,
         id,
         launch,
+        count_at: pc::COUNT_AT,
         router: None,
         is_interrupted,
     };
@@ -120,9 +108,21 @@ impl<'a> TestGuest<'a> {
     }
 
     fn boot(&mut self) -> anyhow::Result<&'static str> {
-        let mut image = BOOT_CODE.concat();
-        image.resize(DISK_BYTES, 0);
-        image[SECTOR_BYTES - 2..SECTOR_BYTES].copy_from_slice(&[0x55, 0xaa]);
+        let image = if self
+            .probe
+            .driver
+            .migrator()
+            .hypervisor()?
+            .architecture
+            .is_arm()
+        {
+            self.launch.uefi = true;
+            self.launch.memory_mib = arm::MEMORY_MIB;
+            self.count_at = arm::COUNT_AT;
+            arm::image().context("make the guest's image")?
+        } else {
+            pc::image()
+        };
         let path = self.probe.folder.join("image");
         std::fs::write(&path, image).context("write the guest's image")?;
         let base = BaseDisk {
@@ -208,7 +208,7 @@ impl<'a> TestGuest<'a> {
             .driver
             .read_point(&self.launch, None, &mut |piece| {
                 if let Piece::Data(0, content) = piece
-                    && let Some(&[low, high]) = content.get(SECTOR_BYTES..SECTOR_BYTES + 2)
+                    && let Some(&[low, high]) = content.get(self.count_at..self.count_at + 2)
                 {
                     count = usize::from(u16::from_le_bytes([low, high]));
                 }

@@ -43,16 +43,19 @@ pub(super) fn router_command(config: &NodeConfig) -> anyhow::Result<Option<Vec<O
 pub(super) fn driver(config: &NodeConfig, root: &Path) -> anyhow::Result<Arc<dyn VmDriver>> {
     match config.hypervisor {
         HypervisorKind::Qemu => Ok(Arc::new(qemu_driver(config, root).context("set up QEMU")?)),
-        HypervisorKind::Fake => Ok(Arc::new(FakeDriver::new(root)?)),
+        HypervisorKind::Fake => Ok(Arc::new(
+            FakeDriver::new(root)?.with_architecture(config.guest_architecture()),
+        )),
     }
 }
 
 fn qemu_driver(config: &NodeConfig, root: &Path) -> anyhow::Result<QemuDriver> {
-    let mut options = QemuOptions::default();
-    if let Some(qemu) = &config.qemu {
-        options.qemu.clone_from(qemu);
-    }
-    options.accelerator = match config.accelerator {
+    let architecture = config.guest_architecture();
+    let qemu = config
+        .qemu
+        .clone()
+        .unwrap_or_else(|| QemuOptions::usual_name(architecture));
+    let accelerator = match config.accelerator {
         AcceleratorSetting::Auto => AcceleratorChoice::Auto,
         AcceleratorSetting::Kvm => AcceleratorChoice::Kvm,
         AcceleratorSetting::Tcg => AcceleratorChoice::Tcg,
@@ -63,7 +66,15 @@ fn qemu_driver(config: &NodeConfig, root: &Path) -> anyhow::Result<QemuDriver> {
         .as_ref()
         .map(std::path::absolute)
         .transpose()?;
-    Ok(QemuDriver::new(root, own_command("guard")?, options)?.with_firmware_folder(firmware))
+    let options = QemuOptions {
+        qemu,
+        accelerator,
+        cgroup_parent: None,
+    };
+    let driver = QemuDriver::new(root, own_command("guard")?, options)?;
+    Ok(driver
+        .with_architecture(architecture)
+        .with_firmware_folder(firmware))
 }
 
 /// Checks this host for a node with these settings, whether or not it runs. With `test`, a guest runs too, until that
@@ -94,10 +105,17 @@ pub fn examine_host(
 
 /// Keeps the cluster's record of this host's abilities up to date. Never returns.
 pub(super) async fn report(raft: Raft, config: Arc<NodeConfig>, probe: HostProbe) {
-    // The record of the fake driver matters only for moves.
+    let is_arm = config.guest_architecture().is_arm();
+    let first_level = if is_arm {
+        FeatureLevel::FOURTH
+    } else {
+        FeatureLevel::THIRD
+    };
     let is_wanted = |state: &State| {
-        let has_use = config.hypervisor == HypervisorKind::Qemu || !state.images.is_empty();
-        state.level >= FeatureLevel::THIRD && state.nodes.contains_key(&config.id) && has_use
+        // For x86-64, the record of the fake driver matters only for moves.
+        let has_use =
+            config.hypervisor == HypervisorKind::Qemu || is_arm || !state.images.is_empty();
+        state.level >= first_level && state.nodes.contains_key(&config.id) && has_use
     };
     let mut failures = 0;
     loop {

@@ -113,6 +113,7 @@ mod tests {
         let raft = testing::single_leader(&node.dir.join("raft"), &transport).await;
         let agent = agent(&node, raft.clone());
         let me = ThisNode {
+            architecture: Default::default(),
             record: record(id, transport.id()),
             cluster,
             transport,

@@ -363,6 +363,7 @@ mod tests {
         let agent = agent(&node, raft.clone());
         signals.contact.send_replace(true);
         let me = ThisNode {
+            architecture: Default::default(),
             record: mine,
             cluster,
             transport,
@@ -403,6 +404,7 @@ mod tests {
         let cluster = ClusterId([1; 32]);
         let record = record(id, transport.id());
         let me = ThisNode {
+            architecture: Default::default(),
             record,
             cluster,
             transport: transport.clone(),

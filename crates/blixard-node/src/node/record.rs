@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context;
-use blixard_core::{Capacity, Node as NodeRecord, Resources, UnixMs};
+use blixard_core::{Architecture, Capacity, Node as NodeRecord, Resources, State, UnixMs};
 
 use super::data_dir::DataDir;
 use crate::config::NodeConfig;
@@ -76,4 +76,17 @@ pub(super) fn record(
         version: env!("CARGO_PKG_VERSION").to_owned(),
         joined_at: UnixMs(0),
     })
+}
+
+/// Takes the processors out of a record while the cluster assumes another architecture for the node's guests. No release
+/// then places a VM there.
+pub(super) fn offered_in(
+    state: &State,
+    architecture: Architecture,
+    mut record: NodeRecord,
+) -> NodeRecord {
+    if state.architecture_of_node(record.id) != architecture {
+        record.capacity.physical.vcpus = 0;
+    }
+    record
 }

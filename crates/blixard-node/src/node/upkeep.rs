@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::{ClusterId, EndpointId, Node as NodeRecord, NodeId, State};
+use blixard_core::{Architecture, ClusterId, EndpointId, Node as NodeRecord, NodeId, State};
 use tokio::sync::watch;
 
 use super::Ended;
@@ -31,6 +31,8 @@ const ANSWER_TIME: Duration = Duration::from_millis(300);
 #[derive(Clone)]
 pub(super) struct ThisNode {
     pub(super) record: NodeRecord,
+    /// Architecture of its guests.
+    pub(super) architecture: Architecture,
     pub(super) cluster: ClusterId,
     pub(super) transport: Transport,
     pub(super) raft: Raft,
@@ -40,11 +42,13 @@ impl ThisNode {
     /// Returns the node's record with its current addresses.
     pub(super) fn current(&self) -> NodeRecord {
         let own = self.transport.address();
-        NodeRecord {
+        let record = NodeRecord {
             addresses: own.addresses,
             relay_url: own.relay_url,
             ..self.record.clone()
-        }
+        };
+        self.raft
+            .read(|state| super::record::offered_in(state, self.architecture, record))
     }
 
     pub(super) fn bootstrap(&self) -> Bootstrap {
@@ -291,6 +295,7 @@ pub(super) mod tests {
         let transport = testing::transport().await;
         let (raft, _) = testing::panicking_leader(&dir.path().join("raft"), &transport).await;
         let me = ThisNode {
+            architecture: Default::default(),
             record: record(NodeId(4), transport.id()),
             cluster: ClusterId([1; 32]),
             transport,
@@ -315,6 +320,7 @@ pub(super) mod tests {
         let current = SecretKey::generate().id();
         let cluster = testing::create_cluster(&raft, record(NodeId(2), removed)).await;
         let me = ThisNode {
+            architecture: Default::default(),
             record: record(NodeId(4), transport.id()),
             cluster,
             transport,

@@ -343,6 +343,7 @@ export function hostPage(signal, part) {
             node.state === "unreachable" && node.last_contact_ms ? `${duration(node.last_contact_ms)} ago` : null,
           Version: node.version,
           QEMU: node.hypervisor?.qemu && `${node.hypervisor.qemu} (${node.hypervisor.accelerator})`,
+          Architecture: node.hypervisor?.architecture,
           Limitations: node.hypervisor?.lacking.join(", "),
           Labels: tags(labels(node.labels)),
           Addresses: joined(node.addresses),

@@ -14,6 +14,12 @@ import { card, header, hint, hostChoices, loaded, moment, nothingYet, progress, 
 /** @typedef {Api["ImageView"]} Image */
 
 /** @param {Image} image */
+function kindText({ boot_mode, kind, architecture }) {
+  const text = boot_mode?.cdrom ? "CD" : kind;
+  return architecture === "amd64" ? text : `${text} for ${architecture}`;
+}
+
+/** @param {Image} image */
 function copies({ holders, wanted, unreachable }) {
   /** @type {(node: number, tone: string, note: string) => Content} */
   const copy = (node, tone, note) => h("a.badge", { class: tone, href: `#/nodes/${node}` }, hostName(node) + note);
@@ -100,7 +106,7 @@ export function imagesPage(signal) {
       [
         "Name",
         (image) => image.name,
-        (image) => [h("span.name", image.name), hint(image.boot_mode?.cdrom ? "CD" : image.kind)],
+        (image) => [h("span.name", image.name), hint(kindText(image))],
       ],
       ["Size", (image) => image.bytes, (image) => h("span.whole", bytes(image.bytes))],
       ["Copies", (image) => image.holders.length, copies],

@@ -362,6 +362,20 @@ fn name_of(image: &ImageView) -> Vec<ImageName> {
     vec![image.name.clone()]
 }
 
+/// Names the kind of an image, and its architecture unless that is the default.
+fn kind_text(image: &ImageView) -> String {
+    with_architecture(kind_word(image.kind), &image.architecture)
+}
+
+/// Appends an architecture to a text, unless it is the default.
+pub(super) fn with_architecture(text: &str, architecture: &str) -> String {
+    if architecture == blixard_core::Architecture::default().to_string() {
+        text.to_owned()
+    } else {
+        format!("{text} for {}", output::clean(architecture))
+    }
+}
+
 pub(super) fn kind_word(kind: ImageKind) -> &'static str {
     match kind {
         ImageKind::Disk => "disk",
@@ -397,7 +411,7 @@ fn images_text(images: &[ImageView]) -> String {
         };
         table.row([
             &image.name,
-            &kind_word(image.kind),
+            &kind_text(image),
             &output::bytes(image.bytes),
             &image.id.short(),
             &output::list(holders(image)),
@@ -419,6 +433,7 @@ fn image_text(image: &ImageView) -> String {
     table.row([&"name", &image.name]);
     table.row([&"id", &image.id]);
     table.row([&"kind", &kind_word(image.kind)]);
+    table.row([&"architecture", &image.architecture]);
     table.row([&"size", &output::bytes(image.bytes)]);
     for (name, part) in parts(&image.manifest) {
         table.row([

@@ -217,17 +217,18 @@ pub(super) fn table(nodes: &[&NodeView]) -> Table {
     table
 }
 
-/// Names the QEMU of a node, and its accelerator.
+/// Names the QEMU of a node, with its accelerator and architecture.
 pub(super) fn qemu_text(node: &NodeView) -> String {
     let Some(hypervisor) = &node.hypervisor else {
         return String::new();
     };
-    match hypervisor.accelerator.as_str() {
+    let text = match hypervisor.accelerator.as_str() {
         "" => "unusable".to_owned(),
         "kvm" => format!("{}, KVM", hypervisor.qemu),
         "tcg" => format!("{}, emulated", hypervisor.qemu),
         other => other.to_owned(),
-    }
+    };
+    super::image::with_architecture(&text, &hypervisor.architecture)
 }
 
 /// Urgency of a node's problem, most urgent first.
@@ -402,6 +403,7 @@ pub(super) mod tests {
             node.last_contact_ms = Some(3 * 60_000);
         }
         ClusterView {
+            architecture: "amd64".into(),
             cluster_id: ClusterId([9; 32]),
             seen_by: NodeId(7),
             leader: Some(NodeId(7)),

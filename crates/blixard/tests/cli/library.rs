@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::program::eventually;
 use crate::test_node::TestEnv;
 use crate::web_server::{WebServer, response};
 
@@ -102,6 +103,7 @@ fn indexes(fedora_hash: &str) -> [(String, String); 4] {
         fedora("100", "UEFI-UKI-100-1.2.x86_64.qcow2"),
         fedora("100", "Generic-100-1.2.x86_64.qcow2"),
         fedora("100", "Generic-100-1.2.s390x.qcow2"),
+        fedora("100", "Generic-100-1.2.aarch64.qcow2"),
         fedora("99", "Generic-99-1.4.x86_64.qcow2"),
         { "version": "100", "link": "https://example.org/without-a-hash.iso" },
     ]);
@@ -110,6 +112,7 @@ fn indexes(fedora_hash: &str) -> [(String, String); 4] {
         "alpine-3.24.10-x86_64-cloudinit-r0.qcow2",
         "alpine-3.24.10-x86_64-cloudinit-r1.qcow2",
         "alpine-3.24.11-aarch64-cloudinit-r0.qcow2",
+        "generic_alpine-3.24.1-aarch64-uefi-cloudinit-r0.qcow2",
         "alpine-3.24.11-x86_64-tiny-r0.qcow2",
         "alpine-3.24.2-x86_64-cloudinit-r2.qcow2",
         "generic_alpine-3.24.1-x86_64-bios-cloudinit-r0.qcow2",
@@ -135,10 +138,24 @@ fn indexes(fedora_hash: &str) -> [(String, String); 4] {
     ]
 }
 
-fn publishers(env: &TestEnv) -> WebServer {
+/// Returns the name that a publisher gives to the same folder or file for ARM64.
+fn for_arm(text: &str) -> String {
+    text.replace(
+        "3.24.10-x86_64-cloudinit-r1",
+        "3.24.11-aarch64-cloudinit-r0",
+    )
+    .replace("qemu_image", "qemu_uefi_image")
+    .replace("x86_64", "aarch64")
+    .replace("amd64", "arm64")
+}
+
+/// Serves the images of [`PUBLISHED`], at the addresses that `rename` makes of theirs.
+fn publishers(env: &TestEnv, rename: fn(&str) -> String) -> WebServer {
     let mut files: HashMap<String, Vec<u8>> = HashMap::new();
     env.write("other", "other");
     for (name, folder, file, list, script) in PUBLISHED {
+        let [folder, file] = [folder, file].map(rename);
+        let file = file.as_str();
         let mut disk = vec![0; 4096];
         disk[..name.len()].copy_from_slice(name.as_bytes());
         disk[510..512].copy_from_slice(&[0x55, 0xaa]);
@@ -184,8 +201,9 @@ fn write_list(env: &TestEnv, text: &str) {
 fn every_built_in_name_leads_to_the_current_release() {
     let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
-    let server = publishers(&env);
-    let mut names = PUBLISHED.map(|(name, ..)| format!("{name}\n"));
+    let server = publishers(&env, str::to_owned);
+    let mut names = Vec::from(PUBLISHED.map(|(name, ..)| format!("{name}\n")));
+    names.extend(published_for_arm().map(|(name, _)| format!("{name}-arm64\n")));
     names.sort();
     assert_eq!(
         server.run(&env, "image search -o name").ends_with(0).stdout,
@@ -199,6 +217,36 @@ fn every_built_in_name_leads_to_the_current_release() {
             .ends_with(0);
         assert!(
             !imported.stderr.contains("warning") && !imported.stderr.contains("not verified"),
+            "{imported:?}"
+        );
+        env.run(&["image", "export", name, "-o", "copy"])
+            .ends_with(0);
+        env.shell(&format!("cmp copy {file}"));
+    }
+}
+
+/// Returns the names that have an image for ARM64, each with its file.
+fn published_for_arm() -> impl Iterator<Item = (&'static str, String)> {
+    let all = PUBLISHED.into_iter().filter(|(name, ..)| *name != "arch");
+    all.map(|(name, _, file, ..)| (name, for_arm(file)))
+}
+
+#[test]
+fn in_a_cluster_of_arm_hosts_each_name_leads_to_the_image_for_arm() {
+    let env = TestEnv::new().with_host_numbers();
+    let _node = env.node_with("data", &[("BLIXARD_ARCHITECTURE", "arm64")]);
+    let server = publishers(&env, for_arm);
+    eventually("the report of the node", || {
+        let status = env.run(&["cluster", "status", "-o", "json"]).json();
+        (status["architecture"] == "arm64").then_some(())
+    });
+
+    for (name, file) in published_for_arm() {
+        let imported = server
+            .run(&env, &format!("image import {name}"))
+            .ends_with(0);
+        assert!(
+            imported.stdout.contains("disk for arm64") && !imported.stderr.contains("warning"),
             "{imported:?}"
         );
         env.run(&["image", "export", name, "-o", "copy"])
@@ -236,7 +284,7 @@ fn a_moved_image_points_to_the_list_of_the_user() {
 fn run_refuses_a_system_without_cloud_init_before_the_download() {
     let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
-    let server = publishers(&env);
+    let server = publishers(&env, str::to_owned);
     let refused = server.run(&env, "run flatcar").ends_with(2).stderr;
     assert!(
         refused.contains("no cloud-init") && refused.contains("`blixard image import flatcar`"),
@@ -266,7 +314,7 @@ fn vms_get_the_sizes_that_their_system_needs() {
         ("BLIXARD_CAPACITY_DISK_MIB", "65536"),
     ];
     let _node = env.node_with("data", &capacity);
-    let server = publishers(&env);
+    let server = publishers(&env, str::to_owned);
     // Guests of the fake driver have no network, so ssh fails after the VM has started.
     for name in ["debian", "debian-2"] {
         let ran = server.run(&env, "run debian -- true").ends_with(255).stderr;
@@ -345,7 +393,10 @@ fn names_come_from_the_lists_of_the_user() {
     );
 
     let found = server.run(&env, "image search DEBIAN -o name").ends_with(0);
-    assert_eq!(found.stdout, "debian\ndebian-12\nown\n");
+    assert_eq!(
+        found.stdout,
+        "debian\ndebian-12\ndebian-12-arm64\ndebian-arm64\nown\n"
+    );
     assert!(
         found.stderr.starts_with("warning: ") && found.stderr.contains("images.toml, line 1"),
         "{found:?}"

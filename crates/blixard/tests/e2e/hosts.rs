@@ -81,6 +81,75 @@ fn a_host_gets_only_what_it_has_tried_and_an_emulated_vm_says_so() {
 }
 
 #[test]
+fn an_arm_node_offers_nothing_below_level_4_and_then_gets_only_arm_vms() {
+    let mut cluster = Cluster::planned(Plan::fake(2));
+    cluster.spawn_with(1, &["--label", "feature-level=3"], &[]);
+    cluster.spawn_with(2, &[], &[("BLIXARD_ARCHITECTURE", "aarch64")]);
+    cluster.wait_complete();
+    let vcpus = |cluster: &Cluster| cluster.status(1)?["nodes"][1]["capacity"]["vcpus"].as_u64();
+    assert_eq!(vcpus(&cluster), Some(0));
+
+    cluster.env.write("Image", [&[0; 56][..], b"ARMd"].concat());
+    let import = "image import --name arm --kernel Image";
+    let refused = cluster.line(import);
+    assert!(
+        refused.stderr.contains("needs feature level 4"),
+        "{refused:?}"
+    );
+
+    cluster.kill(&[1]);
+    cluster.spawn(1);
+    cluster.wait_complete();
+    eventually("the processors of node 2", || {
+        vcpus(&cluster).filter(|count| *count > 0)
+    });
+    let imported = cluster.line(import).ends_with(0);
+    assert!(imported.stdout.contains("kernel for arm64"), "{imported:?}");
+    cluster.env.write("disk.raw", installed_disk());
+    cluster.line("image import disk.raw").ends_with(0);
+    for (image, node, other) in [("arm", 2, 1), ("disk", 1, 2)] {
+        let created = cluster
+            .line(&format!("vm create {image} --image {image} --memory 64M"))
+            .ends_with(0);
+        assert_eq!(
+            created.stdout,
+            format!("VM {image} is running on node {node}\n")
+        );
+        let refused = cluster
+            .line(&format!("vm migrate {image} --to {other} --cold"))
+            .ends_with(6);
+        assert!(
+            refused.stderr.contains("the VM's image is for"),
+            "{refused:?}"
+        );
+    }
+}
+
+#[test]
+fn an_arm_guest_passes_the_test_of_a_host() {
+    let env = TestEnv::new();
+    let mut command = env.command(&["doctor", "--test", "--data-dir", "data", "-o", "json"]);
+    let result = CommandResult::of(
+        command
+            .env("BLIXARD_ARCHITECTURE", "arm64")
+            .output()
+            .unwrap(),
+    );
+    let findings = result.json()[0]["findings"].as_array().unwrap().clone();
+    let has = |about: &str, text: &str| {
+        let mut found = findings
+            .iter()
+            .filter(|it| it["about"] == about && it["severity"] == "ok");
+        found.any(|it| it["says"].as_str().unwrap().contains(text))
+    };
+    assert!(
+        has("hardware", "ARM guests") && has("resume", "continues"),
+        "{}",
+        result.stdout
+    );
+}
+
+#[test]
 fn the_test_of_a_host_names_the_step_that_fails_and_leaves_nothing() {
     let env = TestEnv::new();
     let steps_with = |qemu: &str| {

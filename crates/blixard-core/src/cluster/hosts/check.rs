@@ -87,6 +87,12 @@ impl State {
         vm: &Vm,
         definition: &VmDefinition,
     ) -> Vec<Unfit> {
+        let needed = self.architecture_of_image(vm.image());
+        let offered = self.architecture_of_node(node);
+        if needed != offered {
+            let text = format!("runs {offered} guests, and the VM's image is for {needed}");
+            return vec![Unfit::Feature(text)];
+        }
         let Some(hypervisor) = self.moves.hypervisors.get(&node) else {
             return Vec::new();
         };

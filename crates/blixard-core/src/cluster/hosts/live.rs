@@ -29,13 +29,14 @@ impl State {
             accelerator,
             version,
             machine_types,
+            architecture,
             ..
         } = self.moves.hypervisors.get(&node)?.clone();
         let is_kernel = self.images.get(&vm.image())?.manifest.kind() != ImageKind::Disk;
-        let machine_type = match is_kernel && !definition.needs_pc() {
+        let machine_type = match is_kernel && !definition.needs_pc() && !architecture.is_arm() {
             true => machine_types.into_iter().find(|name| name == MICROVM),
             false => self
-                .shared_machine_type()
+                .shared_machine_type_for(architecture)
                 .or(machine_types.first())
                 .cloned(),
         };
@@ -99,6 +100,10 @@ impl State {
             _ => {}
         }
 
+        if there.architecture.is_arm() {
+            check_arm_registers(run, here, there)?;
+        }
+
         match run.cpu_model.as_deref() {
             Some("host") | None if run.accelerator == KVM => {
                 check_processor(here, there).map_err(|reason| format!("{reason}; {set_cpu}"))?;
@@ -152,6 +157,25 @@ impl State {
         }
         Ok(())
     }
+}
+
+/// Checks that the registers of an ARM guest exist on another host. They are those of the core under KVM, and otherwise
+/// those that this version of QEMU emulates.
+fn check_arm_registers(
+    run: &RunHardware,
+    here: Option<&Hypervisor>,
+    there: &Hypervisor,
+) -> Result<(), String> {
+    if run.accelerator == KVM && here.is_none_or(|here| here.processor != there.processor) {
+        return Err(format!("has another processor ({})", there.processor));
+    }
+    if run.accelerator == TCG && run.version != there.version {
+        return Err(format!(
+            "has QEMU {}, and an emulated ARM guest of QEMU {} cannot continue there",
+            there.version, run.version
+        ));
+    }
+    Ok(())
 }
 
 /// Checks that a guest with the processor of one host can continue with that of another.

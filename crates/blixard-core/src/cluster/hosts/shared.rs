@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{KVM, LATE_EMULATED, MICROVM, TCG};
-use crate::{NodeId, State, Vm, VmDefinition};
+use crate::{Architecture, Hypervisor, NodeId, State, Vm, VmDefinition};
 
 /// QEMU's models for `cluster`, best first. Processors of either maker can run the last ones.
 const SHARED_MODELS: [&str; 18] = [
@@ -48,12 +48,20 @@ const NESTING: [&str; 2] = ["svm", "vmx"];
 const FAST_NESTING: [&str; 2] = ["npt", "nrip-save"];
 
 impl State {
-    /// Returns the newest version of the PC that all hypervisors have, if they share one.
+    fn hypervisors_for(&self, architecture: Architecture) -> impl Iterator<Item = &Hypervisor> {
+        let all = self.moves.hypervisors.values();
+        all.filter(move |it| it.architecture == architecture)
+    }
+
+    /// Returns the newest version of the PC that all hypervisors for x86-64 have, if they share one.
     pub fn shared_machine_type(&self) -> Option<&String> {
+        self.shared_machine_type_for(Architecture::Amd64)
+    }
+
+    /// Returns the newest machine type that all hypervisors for an architecture have, if they share one.
+    pub fn shared_machine_type_for(&self, architecture: Architecture) -> Option<&String> {
         let all = || {
-            self.moves
-                .hypervisors
-                .values()
+            self.hypervisors_for(architecture)
                 .filter(|it| !it.machine_types.is_empty())
         };
         let is_shared =
@@ -68,15 +76,13 @@ impl State {
             return model.name().map(str::to_owned);
         }
 
-        // All emulated guests have the same model.
+        // All emulated guests have the same model. On ARM, KVM offers only the host's processor.
         self.moves
             .hypervisors
             .get(&node)
-            .filter(|own| own.accelerator == KVM)?;
+            .filter(|own| own.accelerator == KVM && !own.architecture.is_arm())?;
         let with_kvm = || {
-            self.moves
-                .hypervisors
-                .values()
+            self.hypervisors_for(Architecture::Amd64)
                 .filter(|it| it.accelerator == KVM)
         };
         SHARED_MODELS
@@ -88,6 +94,7 @@ impl State {
     /// Returns the processor features that a VM's guest gets (true) or loses (false) on a node.
     pub fn cpu_features_on(&self, node: NodeId, vm: &Vm) -> BTreeMap<String, bool> {
         match self.moves.hypervisors.get(&node) {
+            Some(own) if own.architecture.is_arm() => BTreeMap::new(),
             Some(own) if own.accelerator == TCG => self.features_for_emulation(),
             _ => self.features_for_kvm(node, vm),
         }
@@ -96,7 +103,7 @@ impl State {
     /// Turns off what one of the hosts without KVM cannot emulate.
     fn features_for_emulation(&self) -> BTreeMap<String, bool> {
         let mut features = BTreeMap::new();
-        for other in self.moves.hypervisors.values() {
+        for other in self.hypervisors_for(Architecture::Amd64) {
             if let Some(host) = &other.abilities
                 && other.accelerator == TCG
             {
@@ -126,7 +133,7 @@ impl State {
             return features;
         };
         let mut added = Vec::from(DEFENCES);
-        for other in self.moves.hypervisors.values() {
+        for other in self.hypervisors_for(Architecture::Amd64) {
             if let Some(host) = &other.abilities
                 && host.cpu_vendor == own.cpu_vendor
                 && other.cpu_models.contains(&model)

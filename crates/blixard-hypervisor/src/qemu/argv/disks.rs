@@ -95,7 +95,9 @@ impl Builder<'_> {
 
     pub(super) fn scsi_controller(&mut self) {
         self.virtio("scsi", &self.parallel("num_queues"));
-        self.volumes();
+        if self.machine.disk_bus.is_virtio() {
+            self.volumes();
+        }
     }
 
     pub(super) fn volumes(&mut self) {
@@ -123,8 +125,11 @@ impl Builder<'_> {
             .flatten();
         self.cd_files
             .push(image.is_some().then_some(self.drives.files.len() as u32));
+        // The disks are on the first target of the SCSI controller.
+        let place = self.pc_or_arm("bus=ide.", "scsi-id=1,lun=");
         let mut device = format!(
-            "ide-cd,id={},bus=ide.{index},bootindex={}",
+            "{},id={},{place}{index},bootindex={}",
+            self.pc_or_arm("ide-cd", "scsi-cd"),
             cd_device(index),
             index + 1
         );

@@ -15,8 +15,7 @@ pub(super) mod running;
 pub(super) mod stopped;
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
 
@@ -260,13 +259,10 @@ fn base_of(launch: &Launch) -> io::Result<Option<&BaseDisk>> {
 
 /// Reads a firmware file, if the VM has it. A guard replaces that of the TPM as a whole, so its guest may run.
 fn firmware_in_file(folder: &Folder, file: FirmwareFile) -> io::Result<Option<Piece>> {
-    let opened = match File::open(folder.path().join(file.name())) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        opened => opened?,
-    };
-    let mut content = Vec::new();
-    opened.take(CHUNK_BYTES + 1).read_to_end(&mut content)?;
-    firmware_piece(file, content).map(Some)
+    match crate::folder::read_firmware_file(&folder.path().join(file.name())) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        content => firmware_piece(file, content?).map(Some),
+    }
 }
 
 fn firmware_piece(file: FirmwareFile, content: Vec<u8>) -> io::Result<Piece> {

@@ -16,7 +16,7 @@ use super::{Sink, Source, bitmaps, export, firmware_in_file, firmware_piece};
 use crate::driver::GuestError;
 use crate::folder::{FROZEN_FILE, Folder, MEMORY_FILE, POINT_FILE, POINT_SOCKET};
 use crate::nbd::Export;
-use crate::point::{CHUNK_BYTES, FirmwareFile, GuestActivity, Piece, Tracking};
+use crate::point::{FirmwareFile, GuestActivity, Piece, Tracking};
 use crate::qmp::Session;
 use crate::qmp::agent::{GuestFsfreezeFreeze, GuestFsfreezeThaw};
 use crate::qmp::block::{
@@ -277,7 +277,7 @@ impl TakenPoint {
         let variables = match &mut self.variables {
             Some(variables) => Some(firmware_piece(
                 FirmwareFile::Variables,
-                variables.read(0..variables.bytes.min(CHUNK_BYTES + 1))?,
+                variables.read(0..crate::folder::used_bytes(variables.bytes))?,
             )?),
             None if self.disks.iter().any(|(source, _)| source.volume.is_none()) => {
                 firmware_in_file(folder, FirmwareFile::Variables)?

@@ -7,15 +7,14 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use crate::folder::{VARIABLES_FILE, replace_file};
+use crate::folder::{VARIABLES_FILE, read_firmware_file, replace_file};
 use crate::spec::BaseDisk;
 pub(super) use search::{Firmware, search};
 pub(super) use variables::needs_large_firmware;
 use variables::values;
 
 /// Next step on a host that lacks a firmware.
-pub(super) const ADVICE: &str =
-    "install the package ovmf or edk2-ovmf, or name its folder in the setting `firmware_dir`";
+pub(super) const ADVICE: &str = "install the package ovmf or edk2-ovmf (for ARM, qemu-efi-aarch64 or edk2-aarch64), or name its folder in the setting `firmware_dir`";
 
 /// Way in which a run begins.
 #[derive(Clone, Copy)]
@@ -42,7 +41,7 @@ pub(super) fn prepare(
     };
     let path = folder.join(VARIABLES_FILE);
     let present = if path.try_exists()? {
-        Some(fs::read(&path)?)
+        Some(read_firmware_file(&path)?)
     } else {
         None
     };
@@ -82,12 +81,20 @@ pub(super) fn prepare(
     if present.as_ref() != Some(&file) {
         replace_file(&path, &file)?;
     }
+    if firmware.flash_bytes > firmware.variables_bytes {
+        fs::File::options()
+            .write(true)
+            .open(&path)?
+            .set_len(firmware.flash_bytes)?;
+    }
     Ok(firmware.code.clone())
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+
+    use blixard_core::Architecture;
 
     use super::*;
 
@@ -121,7 +128,7 @@ mod tests {
                 file_with(bytes, &[(0x3f, 900)]),
             )
             .unwrap();
-            let firmwares = search("".as_ref(), Some(dir.path()));
+            let firmwares = search(Architecture::Amd64, "".as_ref(), Some(dir.path()));
             prepare(dir.path(), &firmwares, false, start).is_ok()
         };
         let boot = Start::Boot { secure_boot: None };
@@ -147,10 +154,30 @@ mod tests {
     }
 
     #[test]
+    fn the_flash_of_an_arm_guest_is_restored_from_its_first_part() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(VARIABLES_FILE);
+        for name in ["AAVMF_CODE.fd", "AAVMF_VARS.fd"] {
+            let file = fs::File::create(dir.path().join(name)).unwrap();
+            file.set_len(64 << 20).unwrap();
+        }
+        assert!(search(Architecture::Amd64, "".as_ref(), Some(dir.path())).is_empty());
+        let firmwares = search(Architecture::Arm64, "".as_ref(), Some(dir.path()));
+
+        let of_point = vec![7; 1 << 20];
+        fs::write(&path, &of_point).unwrap();
+        for start in [Start::Resume, Start::Boot { secure_boot: None }] {
+            prepare(dir.path(), &firmwares, false, start).unwrap();
+            assert_eq!(fs::metadata(&path).unwrap().len(), 64 << 20);
+            assert!(read_firmware_file(&path).unwrap() == of_point);
+        }
+    }
+
+    #[test]
     fn secure_boot_gets_keys_once_and_is_then_only_switched() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(VARIABLES_FILE);
-        let firmwares = search("".as_ref(), None);
+        let firmwares = search(Architecture::Amd64, "".as_ref(), None);
         let state = |is_secure, secure_boot| {
             prepare(
                 dir.path(),

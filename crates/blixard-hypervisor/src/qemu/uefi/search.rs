@@ -8,18 +8,22 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use blixard_core::Architecture;
 use serde::Deserialize;
 
-use crate::folder::read_record;
+use crate::folder::{read_firmware_file, read_record, used_bytes};
 use crate::point::CHUNK_BYTES;
 use crate::process;
+use crate::qemu::machine::is_type_for;
 use crate::spec::{BaseDisk, DiskFormat};
 use blixard_disks::qcow2::Header;
 
 /// Folders of descriptors. A file in a later one replaces that of the same name in an earlier one.
 const DESCRIPTOR_FOLDERS: [&str; 2] = ["/usr/share/qemu/firmware", "/etc/qemu/firmware"];
 /// Folders of firmware in Debian, Fedora, Arch and openSUSE. Debian 12 has no descriptor for its smaller firmware.
-const FIRMWARE_FOLDERS: [&str; 4] = [
+const FIRMWARE_FOLDERS: [&str; 6] = [
+    "/usr/share/AAVMF",
+    "/usr/share/edk2/aarch64",
     "/usr/share/OVMF",
     "/usr/share/edk2/ovmf",
     "/usr/share/edk2/x64",
@@ -39,6 +43,11 @@ const SECURE_NAMES: [[&str; 2]; 4] = [
     ["OVMF_CODE.secboot.fd", "OVMF_VARS.secboot.fd"],
     ["ovmf-x86_64-smm-ms-code.bin", "ovmf-x86_64-smm-ms-vars.bin"],
 ];
+/// The same for ARM guests.
+const ARM_NAMES: [[&str; 2]; 2] = [
+    ["AAVMF_CODE.fd", "AAVMF_VARS.fd"],
+    ["QEMU_EFI-pflash.raw", "vars-template-pflash.raw"],
+];
 /// Time limit for the conversion of a template, which takes milliseconds.
 const CONVERT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -47,8 +56,9 @@ const CONVERT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(in crate::qemu) struct Firmware {
     pub(in crate::qemu) code: BaseDisk,
     template: BaseDisk,
-    /// Size of the variables, as the guest sees them.
+    /// Size of the variables, and of the flash chip that begins with them.
     pub(in crate::qemu) variables_bytes: u64,
+    pub(super) flash_bytes: u64,
     /// True if it enforces Secure Boot.
     pub(in crate::qemu) is_secure: bool,
 }
@@ -83,9 +93,17 @@ struct Target {
 }
 
 /// Returns the firmwares for a QEMU, the best first. A `folder` from the settings replaces all usual places.
-pub(in crate::qemu) fn search(qemu: &Path, folder: Option<&Path>) -> Vec<Firmware> {
+pub(in crate::qemu) fn search(
+    architecture: Architecture,
+    qemu: &Path,
+    folder: Option<&Path>,
+) -> Vec<Firmware> {
     let mut found = match folder {
-        Some(folder) => [described(&[folder.to_owned()]), named(folder)].concat(),
+        Some(folder) => [
+            described(architecture, &[folder.to_owned()]),
+            named(architecture, folder),
+        ]
+        .concat(),
         None => {
             // A QEMU outside of /usr brings its own descriptors, as in NixOS.
             let program = qemu.canonicalize().unwrap_or_default();
@@ -94,9 +112,9 @@ pub(in crate::qemu) fn search(qemu: &Path, folder: Option<&Path>) -> Vec<Firmwar
                 Vec::from_iter(prefix.map(|prefix| prefix.join("share/qemu/firmware")));
             folders.extend(DESCRIPTOR_FOLDERS.map(PathBuf::from));
 
-            let mut found = described(&folders);
+            let mut found = described(architecture, &folders);
             for folder in FIRMWARE_FOLDERS {
-                found.extend(named(folder.as_ref()));
+                found.extend(named(architecture, folder.as_ref()));
             }
             found
         }
@@ -107,7 +125,7 @@ pub(in crate::qemu) fn search(qemu: &Path, folder: Option<&Path>) -> Vec<Firmwar
 }
 
 /// Reads the descriptors in these folders, in the order of their names.
-fn described(folders: &[PathBuf]) -> Vec<Firmware> {
+fn described(architecture: Architecture, folders: &[PathBuf]) -> Vec<Firmware> {
     let mut files = BTreeMap::new();
     for folder in folders {
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
@@ -117,15 +135,24 @@ fn described(folders: &[PathBuf]) -> Vec<Firmware> {
     files
         .into_values()
         .filter(|path| path.extension().is_some_and(|end| end == "json"))
-        .filter_map(|path| read_record::<Descriptor>(&path).ok()??.firmware())
+        .filter_map(|path| {
+            read_record::<Descriptor>(&path)
+                .ok()??
+                .firmware(architecture)
+        })
         .collect()
 }
 
-fn named(folder: &Path) -> Vec<Firmware> {
+fn named(architecture: Architecture, folder: &Path) -> Vec<Firmware> {
     let raw = |name| image(folder.join(name), DiskFormat::Raw);
     let mut found = Vec::new();
-    for (names, is_secure) in [(PLAIN_NAMES, false), (SECURE_NAMES, true)] {
-        for [code, template] in names {
+    let kinds: &[(&[_], _)] = if architecture.is_arm() {
+        &[(&ARM_NAMES, false)]
+    } else {
+        &[(&PLAIN_NAMES, false), (&SECURE_NAMES, true)]
+    };
+    for &(names, is_secure) in kinds {
+        for &[code, template] in names {
             found.extend(Firmware::new(raw(code), raw(template), is_secure));
         }
     }
@@ -141,16 +168,16 @@ fn image(path: PathBuf, format: DiskFormat) -> BaseDisk {
 }
 
 impl Descriptor {
-    fn firmware(self) -> Option<Firmware> {
-        let is_for_pc = |target: &Target| {
-            target.architecture == "x86_64"
+    fn firmware(self, architecture: Architecture) -> Option<Firmware> {
+        let is_suitable = |target: &Target| {
+            target.architecture == architecture.linux_name()
                 && target
                     .machines
                     .iter()
-                    .any(|name| name.starts_with("pc-q35-"))
+                    .any(|name| is_type_for(architecture, name))
         };
         if !self.interface_types.iter().any(|name| name == "uefi")
-            || !self.targets.iter().any(is_for_pc)
+            || !self.targets.iter().any(is_suitable)
         {
             return None;
         }
@@ -184,16 +211,18 @@ impl Firmware {
     fn new(code: BaseDisk, template: BaseDisk, is_secure: bool) -> Option<Self> {
         File::open(&code.path).ok()?;
         let mut file = File::open(&template.path).ok()?;
-        let variables_bytes = match template.format {
+        let flash_bytes = match template.format {
             DiskFormat::Raw => file.metadata().ok()?.len(),
             DiskFormat::Qcow2 => Header::read(&mut file).ok()?.virtual_bytes,
         };
+        let variables_bytes = used_bytes(flash_bytes);
         (1..=CHUNK_BYTES)
             .contains(&variables_bytes)
             .then_some(Self {
                 code,
                 template,
                 variables_bytes,
+                flash_bytes,
                 is_secure,
             })
     }
@@ -201,7 +230,7 @@ impl Firmware {
     /// Returns the variables of a new VM. `scratch` is a folder for a temporary file.
     pub(super) fn read_template(&self, scratch: &Path) -> io::Result<Vec<u8>> {
         if self.template.format == DiskFormat::Raw {
-            return fs::read(&self.template.path);
+            return read_firmware_file(&self.template.path);
         }
         let raw = tempfile::NamedTempFile::new_in(scratch)?;
         let mut command =
@@ -211,6 +240,6 @@ impl Firmware {
         if !output.status.success() {
             return Err(io::Error::other(output.stderr));
         }
-        fs::read(raw)
+        read_firmware_file(raw.path())
     }
 }

@@ -260,6 +260,7 @@ async fn view(server: &Server, has_digest: bool) -> Result<EncodedJson, Fault> {
             margin: margin(group.voters.len(), reachable, group.changing),
             settings: state.settings,
             nodes,
+            architecture: state.usual_architecture().to_string(),
             zones: zones.collect(),
             vms: state.vms.len(),
             vms_unknown: (seen

@@ -11,7 +11,9 @@ use axum::extract::State;
 use blixard_api::{AddImage, BeginDownload, Fault, FaultKind, ImageSource};
 use blixard_core::limits::URL_BYTES_MAX;
 use blixard_core::steps::NodeTask;
-use blixard_core::{Change, ErrorCode, ImageDownload, Node, OperationChange, OperationId};
+use blixard_core::{
+    Architecture, Change, ErrorCode, ImageDownload, Node, OperationChange, OperationId,
+};
 use blixard_hypervisor::{InspectError, unpack_disk};
 use blixard_images::{
     Download, Downloader, Event, Hashes, ImageError, Library, Remote, built_in_entry,
@@ -104,6 +106,7 @@ async fn check(
         server.inner.me,
     );
     download.is_data = request.data;
+    download.architecture = request.architecture;
     let mut servers = Vec::new();
     if request.source.contains("://") {
         let remote = Remote::at(&request.source).map_err(|error| invalid("source", &error))?;
@@ -198,7 +201,7 @@ pub(super) async fn carry_out(
     let _turn = server.inner.downloads.turn().await;
 
     show(runner, id, "connecting", 0, None);
-    let file = fetch(server, id, download).await?;
+    let (file, listed) = fetch(server, id, download).await?;
     let disk = unpack(server, id, file).await?;
 
     show(runner, id, "storing the image", 0, None);
@@ -209,6 +212,7 @@ pub(super) async fn carry_out(
     };
     let purpose = Query(images::Purpose {
         data: download.is_data,
+        architecture: download.architecture.or(listed),
     });
     let added = images::add(State(server.clone()), purpose, Body(context, request));
     added.await.map(drop)
@@ -223,11 +227,12 @@ fn show(runner: &Runner, id: OperationId, step: &str, bytes_done: u64, bytes_tot
     runner.show(NodeTask::Import(id), |shown| *shown = Some(activity));
 }
 
+/// Returns the file of a download, and the architecture of its entry in the library.
 async fn fetch(
     server: &Server,
     id: OperationId,
     download: &ImageDownload,
-) -> Result<Download, Fault> {
+) -> Result<(Download, Option<Architecture>), Fault> {
     let mut source = download.source.clone();
     let mut checksum = download.checksum.clone();
     if download.has_secret {
@@ -249,10 +254,15 @@ async fn fetch(
         Event::Note(text) => tracing::info!(operation = %id, text, "a download has a note"),
         Event::Idle => {}
     });
+    let usual = server.inner.raft.read(|state| state.usual_architecture());
+    let architecture = download.architecture.unwrap_or(usual);
     let work = async move {
         let library = Library::new(downloader.clone(), None);
-        let remote = library.locate(&source, checksum.as_deref()).await?;
-        blixard_images::fetch(&downloader, &remote).await
+        let remote = library
+            .locate(&source, checksum.as_deref(), architecture)
+            .await?;
+        let file = blixard_images::fetch(&downloader, &remote).await?;
+        Ok((file, remote.architecture))
     };
 
     // The download writes to its file without a thread of its own, which must not delay consensus.

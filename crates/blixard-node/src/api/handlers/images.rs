@@ -7,8 +7,8 @@ use axum::body::Body as RawBody;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use blixard_core::{
-    Answer, BlobHash, Change, DiskFormat, DiskPart, Image, ImageName, Manifest, Node, NodeId, Part,
-    Prefetch,
+    Answer, Architecture, BlobHash, Change, DiskFormat, DiskPart, FeatureLevel, Image, ImageName,
+    Manifest, Node, NodeId, Part, Prefetch,
 };
 use blixard_hypervisor::InspectError;
 use bytes::Bytes;
@@ -184,6 +184,8 @@ pub(crate) struct Purpose {
     /// True for a CD or disk that need not boot.
     #[serde(default)]
     pub(crate) data: bool,
+    /// Architecture of a disk. Without a value, that of its boot loader.
+    pub(crate) architecture: Option<Architecture>,
 }
 
 pub(crate) async fn add(
@@ -225,11 +227,17 @@ pub(crate) async fn add(
                 .await
                 .map_err(anyhow::Error::from)?;
             let inspect =
-                tokio::task::spawn_blocking(move || blixard_hypervisor::inspect_kernel(&path));
-            inspect
+                tokio::task::spawn_blocking(move || blixard_hypervisor::kernel_architecture(&path));
+            let found = inspect
                 .await
                 .map_err(anyhow::Error::from)?
                 .map_err(|error| refused("kernel", error))?;
+            if purpose.architecture.is_some_and(|chosen| chosen != found) {
+                return Err(Fault::new(
+                    FaultKind::Conflict,
+                    format!("the kernel is for {found}"),
+                ));
+            }
             let (root, index) = match root {
                 Some(root) => disk_part(&server, root)
                     .await
@@ -248,10 +256,11 @@ pub(crate) async fn add(
             )
         }
     };
-    let mode = match blixard_agent::agent::boot_mode_of(&server.inner.images, &manifest).await? {
-        Err(InspectError::Refused { .. }) if purpose.data => blixard_core::BootMode::default(),
-        mode => mode.map_err(|error| refused("disk", error))?,
-    };
+    let (mode, mut found) =
+        match blixard_agent::agent::boot_mode_of(&server.inner.images, &manifest).await? {
+            Err(InspectError::Refused { .. }) if purpose.data => Default::default(),
+            mode => mode.map_err(|error| refused("disk", error))?,
+        };
     let id = manifest.id();
     let me = server.inner.me;
     let importing = server.inner.agent.import(id, &manifest).await?;
@@ -264,7 +273,14 @@ pub(crate) async fn add(
         holders: [me].into(),
         wanted: Default::default(),
     };
-    let added = server.change(context, Change::add_image(image, mode)).await;
+    let change = server.inner.raft.read(|state| {
+        // Data needs no architecture, so a cluster that cannot record one takes it too.
+        if purpose.data && state.level < FeatureLevel::FOURTH {
+            found = Architecture::default();
+        }
+        state.plan_image(image, mode, purpose.architecture, found)
+    });
+    let added = server.change(context, change).await;
     if added.is_err() {
         // The change may have been written anyway. Until this node has applied it, the agent would treat the image as
         // unwanted and remove it. If the change was not written after all, the agent removes the image once `importing`
@@ -394,6 +410,7 @@ fn view(state: &blixard_core::State, image: &Image, seen: Option<&GroupStatus>) 
             .collect(),
         added_at: image.added_at,
         boot_mode: state.boot_mode_of_image(image.id),
+        architecture: state.architecture_of_image(image.id).to_string(),
         boot: state.boots.get(&image.id).map(|record| BootView {
             bytes: record.bytes(),
             places: record.ranges.len(),

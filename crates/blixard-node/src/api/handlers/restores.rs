@@ -148,7 +148,10 @@ async fn import(
         source: source_of(&backup.manifest.vm.image),
     };
     // The image has served the VM before, so it need not prove that it boots.
-    let purpose = Query(images::Purpose { data: true });
+    let purpose = Query(images::Purpose {
+        data: true,
+        architecture: Some(backup.manifest.vm.architecture),
+    });
     let added = images::add(State(server.clone()), purpose, Body(context, request));
     added.await.map(drop)
 }
@@ -325,6 +328,14 @@ fn definition_for(
     }
     definition.name = name;
     definition.image = image.name.clone();
+
+    let known = state.architecture_of_image(image.id);
+    if known != subject.architecture {
+        return Err(conflict(format!(
+            "the backup is of a VM for {}, and the cluster has its image {} for {known}: delete that image first",
+            subject.architecture, image.name
+        )));
+    }
 
     // The image may boot in another way in this cluster.
     let mode = state.boot_mode_of_image(image.id);

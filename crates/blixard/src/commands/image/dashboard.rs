@@ -104,7 +104,7 @@ async fn disk_of(
         ImageOrigin::Download { source, checksum } => {
             // A user of the dashboard cannot name a file of its host.
             let remote = library_with(downloader.clone())
-                .locate(&source, checksum.as_deref())
+                .locate(&source, checksum.as_deref(), Default::default())
                 .await?;
             let download = blixard_images::fetch(&downloader, &remote).await?;
             let disk = unpacked(download.path(), progress).await;

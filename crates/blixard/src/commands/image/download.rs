@@ -4,6 +4,7 @@ use blixard_api::{BeginDownload, BeginOperation, Client, ErrorCode};
 use blixard_core::ImageName;
 use blixard_images::{Download, Remote};
 
+use super::Purpose;
 use super::library::downloader;
 use crate::commands::operation::follow::Follower;
 use crate::failure::{Exit, Failure, exit_of};
@@ -32,7 +33,7 @@ pub(super) async fn on_node(
     client: &Client,
     name: &ImageName,
     remote: &Remote,
-    is_data: bool,
+    purpose: Purpose,
     host: Host,
 ) -> anyhow::Result<bool> {
     // A password or a signed link stays on this host.
@@ -41,7 +42,11 @@ pub(super) async fn on_node(
     }
     let mut request = BeginDownload::new(name.clone(), remote.address.url().as_str());
     request.checksum = remote.checksum.as_ref().map(|it| it.text().to_owned());
-    request.data = is_data;
+    match purpose {
+        Purpose::Boot => {}
+        Purpose::BootOn(architecture) => request.architecture = Some(architecture),
+        Purpose::Data => request.data = true,
+    }
     let is_for_this_host = |code| {
         matches!(
             code,

@@ -199,6 +199,7 @@ mod tests {
         });
         let image = ImageView {
             boot_mode: Default::default(),
+            architecture: "amd64".into(),
             id: manifest.id(),
             name: "big".parse().expect("a name"),
             kind: ImageKind::Disk,

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use blixard_api::{AddImage, BlobView, Client, ClientError, ComparedView, ImageSource, ImageView};
-use blixard_core::{BlobHash, ImageName, Manifest, VmName};
+use blixard_core::{Architecture, BlobHash, ImageName, Manifest, VmName};
 use blixard_images::{Download, Entry, Remote, is_url, without_secrets};
 use clap::Args;
 use serde::Serialize;
 
 use super::super::disk_export;
 use super::download::{self, Host};
-use super::{download_part, kind_word, library, name_of};
+use super::{download_part, kind_text, library, name_of};
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
 use crate::support::files::{self, Source};
@@ -70,6 +70,10 @@ pub(in crate::commands) struct Import {
     /// Import a disk or CD that need not boot, for `blixard volume create --image` or `blixard vm cd insert`.
     #[arg(long, conflicts_with = "kernel")]
     data: bool,
+    /// Set the architecture of the disk: amd64 or arm64. Default: that of its boot loader. For a name that `blixard image
+    /// search` lists: arm64 if all hosts have that, otherwise amd64.
+    #[arg(long, alias = "arch", value_name = "NAME", conflicts_with_all = ["kernel", "from_vm", "data"])]
+    architecture: Option<Architecture>,
     /// Compare with this image: print how much of the new image a host would fetch that already has this one.
     #[arg(long, value_name = "NAME")]
     base: Option<ImageName>,
@@ -80,7 +84,9 @@ pub(in crate::commands) struct Import {
 /// What an image is imported for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::commands) enum Purpose {
+    /// A disk whose boot loader shows its architecture.
     Boot,
+    BootOn(Architecture),
     /// Content of a volume or a CD drive.
     Data,
 }
@@ -94,7 +100,26 @@ impl Purpose {
     ) -> Result<ImageView, ClientError> {
         match self {
             Self::Boot => client.add_image(request).await,
+            Self::BootOn(architecture) => client.add_image_for(request, architecture).await,
             Self::Data => client.add_data_image(request).await,
+        }
+    }
+
+    /// Adds the architecture of a disk that boots, if one is known.
+    fn on(self, architecture: Option<Architecture>) -> Self {
+        match (self, architecture) {
+            (Self::Boot, Some(architecture)) => Self::BootOn(architecture),
+            _ => self,
+        }
+    }
+}
+
+impl Import {
+    fn purpose(&self) -> Purpose {
+        if self.data {
+            Purpose::Data
+        } else {
+            Purpose::Boot.on(self.architecture)
         }
     }
 }
@@ -108,7 +133,7 @@ struct Imported {
     compared: Option<ComparedView>,
 }
 
-pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()> {
+pub(super) async fn run(node: NodeAddress, mut import: Import) -> anyhow::Result<()> {
     if let Some(vm) = import.from_vm.clone() {
         return disk_export::until_interrupted(from_vm(&node, &vm, import)).await;
     }
@@ -130,7 +155,11 @@ pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()>
     let remote = match &import.disk {
         // A folder, such as `debian` in the source of a package, does not hide a name of the library.
         Some(path) if !files::is_stdio(path) && (!path.exists() || path.is_dir()) => {
-            locate(&given).await?
+            let architecture = async || match import.architecture {
+                Some(chosen) => Ok(chosen),
+                None => node.ask(usual_architecture).await,
+            };
+            locate(&given, architecture).await?
         }
         _ => None,
     };
@@ -150,6 +179,7 @@ pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()>
         return add(&node, name, &import, None).await;
     };
     let remote = remote.with_checksum(import.checksum.as_deref())?;
+    import.architecture = import.architecture.or(remote.architecture);
     let host = if import.here { Host::Own } else { Host::Node };
 
     let on_node = async |client: &Client| {
@@ -158,7 +188,7 @@ pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()>
         if let Some(base) = &import.base {
             ensure_comparable(&client.image(base).await?)?;
         }
-        let is_imported = download::on_node(client, &name, &remote, import.data, host).await?;
+        let is_imported = download::on_node(client, &name, &remote, import.purpose(), host).await?;
         if is_imported {
             show(client, client.image(&name).await?, &import).await?;
         }
@@ -198,12 +228,14 @@ async fn from_vm(node: &NodeAddress, vm: &VmName, mut import: Import) -> anyhow:
         let vm = client.vm(vm).await?;
         let disk = folder.path().join("disk.qcow2");
         disk_export::export(client, &vm, (None, None), &disk).await?;
+        let image = client.image(&vm.image).await?;
+        import.architecture = image.architecture.parse().ok();
         let Manifest::Kernel {
             kernel,
             initrd,
             cmdline,
             ..
-        } = client.image(&vm.image).await?.manifest
+        } = image.manifest
         else {
             import.disk = Some(disk);
             return Ok(());
@@ -231,8 +263,17 @@ async fn from_vm(node: &NodeAddress, vm: &VmName, mut import: Import) -> anyhow:
     add(node, name, &import, None).await
 }
 
+/// Returns the architecture for which a cluster wants the images of the library.
+async fn usual_architecture(client: &Client) -> anyhow::Result<Architecture> {
+    let cluster = client.cluster_without_digest(true).await?;
+    Ok(cluster.architecture.parse().unwrap_or_default())
+}
+
 /// Returns the download for a URL or for a name of the library, and none for the path of a file.
-async fn locate(source: &str) -> anyhow::Result<Option<Remote>> {
+async fn locate(
+    source: &str,
+    architecture: impl AsyncFnOnce() -> anyhow::Result<Architecture>,
+) -> anyhow::Result<Option<Remote>> {
     if source.contains("://") {
         return Ok(Some(Remote::at(source)?));
     }
@@ -240,6 +281,7 @@ async fn locate(source: &str) -> anyhow::Result<Option<Remote>> {
     if let Ok(name) = source.parse()
         && let Some(entry) = library().find(&name).await?
     {
+        let entry = entry.for_architecture(&name, architecture().await?);
         return library().remote(&name, &entry).await.map(Some);
     }
     if let Err(error) = std::fs::metadata(source) {
@@ -316,12 +358,10 @@ async fn add(
 
         let line = StatusLine::start();
         line.set(&format!("the node is checking image {name}"));
-        let purpose = if import.data {
-            Purpose::Data
-        } else {
-            Purpose::Boot
-        };
-        let image = purpose.add(client, &AddImage { name, source }).await?;
+        let image = import
+            .purpose()
+            .add(client, &AddImage { name, source })
+            .await?;
         drop(line);
         show(client, image, import).await
     })
@@ -354,19 +394,16 @@ async fn show(client: &Client, image: ImageView, import: &Import) -> anyhow::Res
     })
 }
 
-/// Downloads the image of an entry of the library, and imports it.
+/// Downloads the image of a name of the library, and imports it.
 pub(in crate::commands) async fn import_entry(
     client: &Client,
     name: &ImageName,
-    entry: &Entry,
-) -> anyhow::Result<()> {
-    import_remote(
-        client,
-        name,
-        &library().remote(name, entry).await?,
-        Purpose::Boot,
-    )
-    .await
+    entry: Entry,
+) -> anyhow::Result<Entry> {
+    let entry = entry.for_architecture(name, usual_architecture(client).await?);
+    let remote = library().remote(name, &entry).await?;
+    import_remote(client, name, &remote, Purpose::Boot).await?;
+    Ok(entry)
 }
 
 /// Imports a disk from a URL, a name of the library, or a path that starts in `folder`.
@@ -382,7 +419,7 @@ pub(in crate::commands) async fn import_source(
     let remote = if file.is_file() {
         None
     } else {
-        locate(source).await?
+        locate(source, async || usual_architecture(client).await).await?
     };
     match (remote, checksum) {
         (None, None) => import_file(client, name, &file, purpose).await,
@@ -401,7 +438,8 @@ async fn import_remote(
     remote: &Remote,
     purpose: Purpose,
 ) -> anyhow::Result<()> {
-    if download::on_node(client, name, remote, purpose == Purpose::Data, Host::Node).await? {
+    let purpose = purpose.on(remote.architecture);
+    if download::on_node(client, name, remote, purpose, Host::Node).await? {
         return Ok(());
     }
     let import = async |download: &Download| {
@@ -496,7 +534,7 @@ fn ensure_comparable(image: &ImageView) -> anyhow::Result<()> {
 
 fn imported_text(imported: &Imported) -> String {
     let Imported { image, compared } = imported;
-    let kind = kind_word(image.kind);
+    let kind = kind_text(image);
     let size = output::bytes(image.bytes);
     let mut text = format!(
         "image {} is imported: {kind}, {size}, id {}\n",

@@ -53,7 +53,7 @@ async fn provide_image(
         image::library().find(name).await?
     };
 
-    match &entry {
+    match entry {
         Some(entry) if !entry.has_cloud_init => {
             let reason = format!(
                 "{name} has no cloud-init, so it cannot take the login that `blixard run` needs"
@@ -66,20 +66,19 @@ async fn provide_image(
             let next_step = format!(
                 "use {import}`blixard vm create NAME --image {name}` and `blixard vm console NAME`"
             );
-            return Err(Failure::usage(reason).next_step(next_step).into());
+            Err(Failure::usage(reason).next_step(next_step).into())
         }
-        _ if is_imported => {}
-        Some(entry) => image::import_entry(client, name, entry).await?,
+        entry if is_imported => Ok(entry),
+        Some(entry) => image::import_entry(client, name, entry).await.map(Some),
         None => {
             let next_step = "`blixard image list` shows the images of the cluster, `blixard image search` those to download";
-            return Err(
+            Err(
                 Failure::new(Exit::NotFound, format!("there is no image named {name}"))
                     .next_step(next_step)
                     .into(),
-            );
+            )
         }
     }
-    Ok(entry)
 }
 
 /// Runs the command. Returns only on failure.
