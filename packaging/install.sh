@@ -37,16 +37,23 @@
 
     # Prints the name of the file for this host. An installation keeps its kind.
     file_for_this_host() {
-        machine="$(uname -s) $(uname -m)"
-        [ "$machine" = "Linux x86_64" ] || fail "this release has no program for $machine"
+        system=$(uname -sm)
+        case $system in
+        "Linux x86_64") debian=amd64 ;;
+        "Linux aarch64") debian=arm64 ;;
+        *) fail "this release has no program for $system" ;;
+        esac
+        machine=${system#Linux }
+        # Raspberry Pi OS also has an edition with programs of 32 bits on a kernel of 64.
+        [ "$(getconf LONG_BIT 2>/dev/null)" != 32 ] || fail "this system has programs of 32 bits: install its edition for 64"
         if [ -e /usr/local/lib/systemd/system/blixard.service ]; then
-            echo "blixard-$version-x86_64.tar.gz"
+            echo "blixard-$version-$machine.tar.gz"
         elif has apt-get; then
-            echo "blixard_${version}_amd64.deb"
+            echo "blixard_${version}_$debian.deb"
         elif has dnf; then
-            echo "blixard-$version-1.x86_64.rpm"
+            echo "blixard-$version-1.$machine.rpm"
         else
-            echo "blixard-$version-x86_64.tar.gz"
+            echo "blixard-$version-$machine.tar.gz"
         fi
     }
 
@@ -92,7 +99,8 @@
 
     fetch_verified() {
         fetch "$1"
-        (cd "$work" && sha256sum "$1" | grep -qxFf - SHA256SUMS) ||
+        # macOS has only shasum, which prints the same.
+        (cd "$work" && { sha256sum "$1" 2>/dev/null || shasum -a 256 "$1"; } | grep -qxFf - SHA256SUMS) ||
             fail "$source/$1 does not match its signed checksum; nothing was installed"
     }
 

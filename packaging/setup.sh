@@ -25,18 +25,20 @@ apt_install() {
 }
 
 install_tools() {
-    if has ip && has nft && has qemu-img && { has qemu-system-x86_64 || [ -x /usr/libexec/qemu-kvm ]; }; then
+    if has ip && has nft && has qemu-img && { has "qemu-system-$(uname -m)" || [ -x /usr/libexec/qemu-kvm ]; }; then
         return
     fi
+    qemu=qemu-system-x86 firmware=ovmf edk2=edk2-ovmf
+    [ "$(uname -m)" != aarch64 ] || qemu=qemu-system-arm firmware=qemu-efi-aarch64 edk2=edk2-aarch64
     if has apt-get; then
         apt-get update || true
         # Older distributions lack some of these, and most guests need none.
-        for package in bzip2 ca-certificates ovmf swtpm xz-utils zstd; do
+        for package in bzip2 ca-certificates "$firmware" swtpm xz-utils zstd; do
             apt_install "$package" || true
         done
-        apt_install iproute2 nftables qemu-system-x86 qemu-utils
+        apt_install iproute2 nftables "$qemu" qemu-utils
     elif has dnf; then
-        dnf install --assumeyes iproute nftables qemu-kvm-core qemu-img edk2-ovmf swtpm bzip2 xz zstd
+        dnf install --assumeyes iproute nftables qemu-kvm-core qemu-img "$edk2" swtpm bzip2 xz zstd
     else
         echo "blixard: install QEMU, qemu-img, iproute2 and nftables with your package manager" >&2
     fi

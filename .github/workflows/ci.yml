@@ -28,6 +28,17 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
 
+  # No node runs on a Mac, so this job tries only commands that need no cluster.
+  client:
+    runs-on: macos-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo build --locked --package blixard --no-default-features
+      - run: target/debug/blixard client id
+      - run: target/debug/blixard image search debian
+      - run: target/debug/blixard node || test $? = 2
+
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 30

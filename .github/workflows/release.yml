@@ -10,7 +10,7 @@ permissions:
 jobs:
   build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 300
     # The checks of the release boot a guest, and make namespaces.
     container:
       image: rust:1.95-bookworm

@@ -5,7 +5,12 @@ Release: 1
 Summary: Virtual machines on a cluster of Linux hosts anywhere
 License: MIT OR Apache-2.0
 Requires: iproute, nftables, qemu-img, qemu-kvm-core
-Recommends: bzip2, ca-certificates, edk2-ovmf, openssh-clients, swtpm, xz, zstd
+Recommends: bzip2, ca-certificates, openssh-clients, swtpm, xz, zstd
+%ifarch aarch64
+Recommends: edk2-aarch64
+%else
+Recommends: edk2-ovmf
+%endif
 
 # The files are stripped and compressed already.
 %global debug_package %{nil}

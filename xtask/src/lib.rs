@@ -12,6 +12,7 @@ mod backports;
 pub mod bench;
 pub mod ci;
 mod cluster;
+mod cross;
 pub mod demo;
 pub mod dist;
 pub mod distribution;

@@ -118,6 +118,10 @@ enum Task {
     },
     /// Add and upgrade hosts over ssh, on hosts made of namespaces. Needs root and Debian.
     Provision,
+    /// Test ARM guests, and the package for ARM64 on an emulated host with KVM. Needs root and Debian.
+    Arm,
+    /// Lint the client for macOS, and use the same build on Linux. Needs root.
+    Client,
     /// Test the package under systemd in a Debian guest: installation, upgrade, reboot, removal and purge. Needs root.
     Service {
         /// Debian release of the guest.
@@ -172,6 +176,8 @@ fn main() -> ExitCode {
         Task::Power => scenarios::power(),
         Task::Tutorial { program } => scenarios::tutorial::run(program),
         Task::Provision => scenarios::provision(),
+        Task::Arm => scenarios::arm::run(),
+        Task::Client => scenarios::client::run(),
         Task::Service { release } => service::run(&release),
         Task::Upgrade => upgrade::run(),
         Task::Sim(arguments) => sim::run(&arguments),

@@ -1,8 +1,12 @@
-//! Finds Debian's package archives in the settings of this machine's apt.
+//! Finds Debian's package archives in the settings of this machine's apt, and unpacks packages from them.
 
+use crate::cross::Architecture;
 use crate::distribution::{self, Distribution};
 use crate::process;
 use anyhow::{Context, Result};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::Command;
 
 /// Keys of Debian's archives, from the package `debian-archive-keyring` of every Debian.
@@ -62,6 +66,63 @@ fn known_lists() -> Result<String> {
         "Created-By: Packages",
     ]);
     process::text(&mut command).context("list the archives of apt")
+}
+
+/// Unpacks packages of one of Debian's suites with their dependencies into `root`. apt downloads them with lists of its
+/// own, so the machine's packages stay as they are.
+pub(crate) fn unpack(
+    suite: &str,
+    architecture: Architecture,
+    packages: &[&str],
+    root: &Path,
+) -> Result<()> {
+    let scratch = tempfile::Builder::new()
+        .permissions(Permissions::from_mode(0o755))
+        .tempdir_in(root.parent().context("the folder has no parent")?)?;
+    let scratch = scratch.path();
+    for folder in ["lists/partial", "archives/partial", "sources.list.d"] {
+        fs::create_dir_all(scratch.join(folder))?;
+    }
+    fs::write(scratch.join("sources.list"), Archive::Main.source(suite)?)?;
+    // With an empty status, apt takes no package for installed.
+    fs::write(scratch.join("status"), "")?;
+
+    let paths = [
+        ("Etc::SourceList", "sources.list"),
+        ("Etc::SourceParts", "sources.list.d"),
+        ("State::Lists", "lists"),
+        ("State::Status", "status"),
+        ("Cache", "."),
+    ];
+    let mut options = Vec::from(
+        paths.map(|(name, path)| format!("--option=Dir::{name}={}", scratch.join(path).display())),
+    );
+    options.extend(
+        ["Architecture", "Architectures"]
+            .map(|name| format!("--option=APT::{name}={}", architecture.debian)),
+    );
+    let apt = |arguments: &[&str]| {
+        process::output(Command::new("apt-get").args(&options).args(arguments))
+    };
+    apt(&["update", "--error-on=any"])?;
+    apt(&[
+        &[
+            "install",
+            "--download-only",
+            "--yes",
+            "--no-install-recommends",
+        ],
+        packages,
+    ]
+    .concat())?;
+
+    for entry in fs::read_dir(scratch.join("archives"))? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|ending| ending == "deb") {
+            process::output(Command::new("dpkg").arg("-x").arg(path).arg(root))?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -65,18 +65,24 @@ pub fn text(command: &mut Command) -> Result<String> {
 /// Returns a cargo command for a separate build. It removes the variables that cargo set for this program. They would
 /// reach the build scripts of dependencies and rebuild some of them, with everything that depends on them.
 pub fn cargo() -> Command {
-    let mut command = Command::new("cargo");
-    for (name, _) in std::env::vars_os() {
-        let text = name.to_string_lossy();
-        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
-            command.env_remove(name);
-        }
-    }
+    let mut command = without_package_variables("cargo");
     if let Some(wrapper) = lint::wrapper() {
         // Without debug information, compiling takes an eighth less time. Panics still show their line.
         command
             .env("RUSTC_WORKSPACE_WRAPPER", wrapper)
             .env("CARGO_PROFILE_DEV_DEBUG", "0");
+    }
+    command
+}
+
+/// Returns a command without the variables that cargo has set for this program.
+pub(crate) fn without_package_variables(program: impl AsRef<std::ffi::OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(name);
+        }
     }
     command
 }

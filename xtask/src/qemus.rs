@@ -1,11 +1,10 @@
 //! Unpacks the QEMUs of Debian's releases, beside the QEMU that this machine has installed.
 //!
-//! apt downloads with lists of its own, so the machine's packages stay as they are. `target/qemu-VERSION` links to a
-//! folder with the program.
+//! `target/qemu-VERSION` links to a folder with the program.
 
+use crate::cross::Architecture;
 use crate::distribution::Distribution;
-use crate::mirror::Archive;
-use crate::{package_cache, process, workspace_root};
+use crate::{mirror, package_cache, process, workspace_root};
 use anyhow::{Context, Result, ensure};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -13,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-const PROGRAM: &str = "qemu-system-x86_64";
 /// Cache of root. The guests of root run as other users, which cannot enter its home folder.
 const SHARED_CACHE: &str = "/var/cache/blixard-xtask";
 /// Age from which the newest QEMU is downloaded again.
@@ -23,13 +21,15 @@ const LAUNCHER: &str = r#"#!/bin/sh
 root=$(dirname "$(readlink -f "$0")")/../root
 export QEMU_MODULE_DIR="$root/usr/lib/x86_64-linux-gnu/qemu"
 exec "$root/usr/bin/qemu-system-x86-loader" --library-path "$root/usr/lib/x86_64-linux-gnu:$root/lib/x86_64-linux-gnu" \
-    "$root/usr/bin/qemu-system-x86_64" -L "$root/usr/share/qemu" -L "$root/usr/share/seabios" "$@" "#;
+    "$root/usr/bin/${0##*/}" -L "$root/usr/share/qemu" -L "$root/usr/share/seabios" "$@" "#;
 
 /// A version of QEMU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Qemu {
     name: &'static str,
     suite: &'static str,
+    /// Architecture of its guests.
+    architecture: Architecture,
     /// Arguments that each of its processes gets.
     arguments: &'static str,
 }
@@ -46,10 +46,27 @@ impl Qemu {
         ..Self::new("qemu-newest", "sid")
     };
 
+    /// The oldest and the newest one for ARM guests.
+    pub(crate) const ARM_7_2: Self = Self {
+        name: "qemu-arm-7.2",
+        architecture: Architecture::ARM64,
+        ..Self::V7_2
+    };
+    pub(crate) const ARM_NEWEST: Self = Self {
+        name: "qemu-arm-newest",
+        architecture: Architecture::ARM64,
+        ..Self::NEWEST
+    };
+
+    fn program(self) -> String {
+        format!("qemu-system-{}", self.architecture.linux)
+    }
+
     const fn new(name: &'static str, suite: &'static str) -> Self {
         Self {
             name,
             suite,
+            architecture: Architecture::AMD64,
             arguments: "",
         }
     }
@@ -59,10 +76,10 @@ impl Qemu {
         let link = workspace_root().join("target").join(self.name);
         if Distribution::of_this_machine()? != Distribution::Debian {
             ensure!(
-                link.join(PROGRAM).is_file(),
+                link.join(self.program()).is_file(),
                 "only Debian can download {}: put that version at {}, then try again",
                 self.name,
-                link.join(PROGRAM).display()
+                link.join(self.program()).display()
             );
             return Ok(link.canonicalize()?);
         }
@@ -72,8 +89,8 @@ impl Qemu {
         } else {
             package_cache::user_folder()?
         };
-        let folder = cache.join(format!("qemu-{}", self.suite));
-        if self == Self::NEWEST
+        let folder = cache.join(format!("{}-{}", self.architecture.qemu, self.suite));
+        if self.suite == Self::NEWEST.suite
             && let Ok(facts) = folder.metadata()
             && facts.modified()?.elapsed().unwrap_or_default() > NEWEST_AGE_MAX
         {
@@ -104,9 +121,8 @@ impl Qemu {
         let fresh = scratch.path().join(self.name);
         let root = fresh.join("root");
         fs::create_dir_all(fresh.join("bin"))?;
-        for package in download(self.suite, scratch.path())? {
-            process::output(Command::new("dpkg").arg("-x").arg(package).arg(&root))?;
-        }
+        let packages = [self.architecture.qemu, self.architecture.firmware];
+        mirror::unpack(self.suite, Architecture::AMD64, &packages, &root)?;
 
         // The process gets the name of its loader.
         let loader = ["usr/lib", "lib"]
@@ -121,52 +137,10 @@ impl Qemu {
             root.join("usr/bin/qemu-system-x86-loader"),
         )?;
 
-        let launcher = fresh.join("bin").join(PROGRAM);
+        let launcher = fresh.join("bin").join(self.program());
         fs::write(&launcher, format!("{LAUNCHER}{}\n", self.arguments))?;
         fs::set_permissions(&launcher, Permissions::from_mode(0o755))?;
         process::output(Command::new(&launcher).arg("--version"))?;
         Ok(fs::rename(fresh, folder)?)
     }
-}
-
-/// Downloads QEMU with its dependencies and UEFI firmware, and returns the files.
-fn download(suite: &str, scratch: &Path) -> Result<Vec<PathBuf>> {
-    for folder in ["lists/partial", "archives/partial", "sources.list.d"] {
-        fs::create_dir_all(scratch.join(folder))?;
-    }
-    fs::write(scratch.join("sources.list"), Archive::Main.source(suite)?)?;
-    // With an empty status, apt takes no package for installed.
-    fs::write(scratch.join("status"), "")?;
-
-    let paths = [
-        ("Etc::SourceList", "sources.list"),
-        ("Etc::SourceParts", "sources.list.d"),
-        ("State::Lists", "lists"),
-        ("State::Status", "status"),
-        ("Cache", "."),
-    ];
-    let options =
-        paths.map(|(name, path)| format!("--option=Dir::{name}={}", scratch.join(path).display()));
-    let apt = |arguments: &[&str]| {
-        process::output(Command::new("apt-get").args(&options).args(arguments))
-    };
-    apt(&["update", "--error-on=any"])?;
-    apt(&[
-        "install",
-        "--download-only",
-        "--yes",
-        "--no-install-recommends",
-        "qemu-system-x86",
-        "ovmf",
-    ])?;
-
-    let mut packages = Vec::new();
-    for entry in fs::read_dir(scratch.join("archives"))? {
-        let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if name.ends_with(".deb") {
-            packages.push(entry.path());
-        }
-    }
-    Ok(packages)
 }

@@ -45,9 +45,11 @@ pub struct Arguments {
 impl Arguments {
     /// Selects the steps with other hosts than this machine.
     pub fn matrix_of_hosts() -> Self {
-        let names = step_names()
-            .into_iter()
-            .filter(|name| name.starts_with("qemu-") || ["crossings", "kvm"].contains(name));
+        let names = step_names().into_iter().filter(|name| {
+            name.starts_with("qemu-")
+                || name.starts_with("arm-")
+                || ["crossings", "kvm"].contains(name)
+        });
         Self {
             only: names.map(str::to_owned).collect(),
             ..Self::default()

@@ -193,6 +193,21 @@ pub(super) const DEEP: &[Step] = &[
         advice: "the output shows the check that fails; target/kvm has the console of the host",
     },
     Step {
+        name: "arm-guests",
+        run: |_| scenarios::arm::guests(),
+        advice: "the output shows the check that fails, the logs of the nodes and the last lines of each guest",
+    },
+    Step {
+        name: "arm-host",
+        run: |_| scenarios::arm::host(),
+        advice: "the output shows the check that fails, the console of the host and the logs of the nodes",
+    },
+    Step {
+        name: "client",
+        run: |_| scenarios::client::run(),
+        advice: "run `cargo xtask client`; it shows the finding for macOS, or the command that fails",
+    },
+    Step {
         name: "browser",
         run: |inputs| tests(inputs, Selection::deep("binary(browser)")),
         advice: "target/tmp has a screenshot of each page",

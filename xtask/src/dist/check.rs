@@ -1,6 +1,7 @@
 //! Checks of a package before its release.
 
 use super::package::CONFIGURATION;
+use crate::cross::Architecture;
 use crate::process;
 use anyhow::{Context, Result, bail, ensure};
 use std::ffi::OsStr;
@@ -74,7 +75,7 @@ pub(super) fn guest(program: &Path, scratch: &Path) -> Result<()> {
 }
 
 /// Checks the list of files.
-pub(super) fn contents(package: &Path) -> Result<()> {
+pub(super) fn contents(package: &Path, architecture: Architecture) -> Result<()> {
     let listed = process::text(Command::new("dpkg-deb").arg("--contents").arg(package))?;
     for (mode, path) in CONTENTS {
         let line = listed
@@ -90,9 +91,9 @@ pub(super) fn contents(package: &Path) -> Result<()> {
     let info = process::text(Command::new("dpkg-deb").arg("--info").arg(package))?;
     for field in [
         "Package: blixard",
-        "Architecture: amd64",
+        &format!("Architecture: {}", architecture.debian),
         "libc6 (>= ",
-        "qemu-system-x86",
+        architecture.qemu,
     ] {
         ensure!(
             info.contains(field),

@@ -12,6 +12,10 @@ pub(super) fn write(version: &str, folder: &Path) -> Result<()> {
     let mut tree = process::cargo();
     tree.args(["tree", "--locked", "--package=blixard", "--prefix=none"]);
     tree.args(["--edges=normal,no-proc-macro", "--format={p}|{l}|"]);
+    tree.args([
+        "--target=x86_64-unknown-linux-gnu",
+        "--target=aarch64-unknown-linux-gnu",
+    ]);
     let tree = process::text(tree.current_dir(workspace_root()))?;
 
     let list = json!({
@@ -28,7 +32,7 @@ pub(super) fn write(version: &str, folder: &Path) -> Result<()> {
 /// Reads lines such as `serde v1.0.1|MIT|`. The crates of the workspace have their path after the version.
 fn components(tree: &str) -> Result<Vec<Value>> {
     let mut packages = BTreeSet::new();
-    for line in tree.lines() {
+    for line in tree.lines().filter(|line| !line.is_empty()) {
         let mut fields = line.split('|');
         let package = fields.next().and_then(|it| it.split_once(" v"));
         let (name, version) = package.with_context(|| format!("read the line `{line}`"))?;

@@ -13,6 +13,7 @@ mod rpm;
 mod tarball;
 
 use crate::cluster::{self, Profile};
+use crate::cross::Architecture;
 use crate::{process, setup, workspace_root};
 use anyhow::{Context, Result};
 use package::{Package, Packing};
@@ -21,6 +22,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+/// Profile of cargo for a release.
+const PROFILE: &str = "packaged";
+
 /// Builds the release in `target/dist` and checks it. With `is_dev` it contains the build that tests use, which saves
 /// minutes of build time, and needs the C library of this machine.
 pub fn run(is_dev: bool) -> Result<()> {
@@ -28,13 +32,21 @@ pub fn run(is_dev: bool) -> Result<()> {
     setup::install_missing(&[setup::PACKAGE, setup::BOOT].concat())?;
     let (binary, packing) = match is_dev {
         true => (cluster::blixard(Profile::Dev)?, Packing::Quick),
-        false => (portable::build()?, Packing::Small),
+        false => (
+            portable::build(Architecture::AMD64, PROFILE)?,
+            Packing::Small,
+        ),
     };
+    let for_arm = portable::build(Architecture::ARM64, if is_dev { "dev" } else { PROFILE })?;
     let folder = workspace_root().join("target/dist");
     empty(&folder)?;
 
     let scratch = tempfile::tempdir_in(workspace_root().join("target"))?;
     let package = Package::write(&workspace_root(), &binary, scratch.path(), packing)?;
+    let arm = package.for_arm(&for_arm)?;
+    check::contents(&arm.build_deb(&folder)?, arm.architecture)?;
+    rpm::build(&arm, &folder)?;
+    tarball::build(&arm, &folder)?;
     let deb = package.build_deb(&folder)?;
     let rpm = rpm::build(&package, &folder)?;
     tarball::build(&package, &folder)?;
@@ -43,7 +55,7 @@ pub fn run(is_dev: bool) -> Result<()> {
     println!("dist: {} has the release", folder.display());
 
     check::guest(&package.program(), scratch.path())?;
-    check::contents(&deb)?;
+    check::contents(&deb, package.architecture)?;
     check::scripts(&workspace_root())?;
     check::lifecycle(&deb, &scratch.path().join("dpkg"))?;
     rpm::check(&rpm, &scratch.path().join("rpm"))?;
@@ -80,6 +92,15 @@ pub(crate) fn write_test_releases(program: &Path, folder: &Path) -> Result<()> {
     fs::write(package.program(), failure)?;
     package.build_deb(&broken)?;
     Publication::default().complete(&broken, &package.version)
+}
+
+/// Writes the Debian package for ARM64, of the build that tests use, into a folder. Returns its path.
+pub(crate) fn write_arm_deb(folder: &Path) -> Result<std::path::PathBuf> {
+    let for_arm = portable::build(Architecture::ARM64, "dev")?;
+    let scratch = tempfile::tempdir_in(workspace_root().join("target"))?;
+    let program = cluster::blixard(Profile::Dev)?;
+    let package = Package::write(&workspace_root(), &program, scratch.path(), Packing::None)?;
+    package.for_arm(&for_arm)?.build_deb(folder)
 }
 
 fn empty(folder: &Path) -> Result<()> {

@@ -1,5 +1,6 @@
 //! Content of the package: the files as they lie on the host, and the control files.
 
+use crate::cross::Architecture;
 use crate::{process, workspace_root};
 use anyhow::{Context, Result};
 use std::fs;
@@ -9,10 +10,6 @@ use std::process::Command;
 
 /// Maintainer of the package.
 const MAINTAINER: &str = "The Blixard developers <packages@blixard.invalid>";
-/// Packages that vms need. The rest of Blixard is a single program.
-const DEPENDS: &str = "iproute2, nftables, qemu-system-x86, qemu-utils";
-/// Architecture of every package: Blixard runs only on x86-64.
-const ARCHITECTURE: &str = "amd64";
 const DESCRIPTION: &str = "virtual machines on a cluster of Linux hosts anywhere
  Blixard makes one cluster for virtual machines out of Linux hosts anywhere: in
  a rack, at home behind a NAT, in several clouds. It is one program on each
@@ -58,6 +55,7 @@ impl Packing {
 /// The files of a program, ready to be packed.
 pub(crate) struct Package {
     pub(super) version: String,
+    pub(super) architecture: Architecture,
     /// Folder with the files as they lie on the host, and with Debian's control files.
     pub(super) tree: PathBuf,
     /// Time of all files, in seconds since 1970.
@@ -79,12 +77,31 @@ impl Package {
             root: scratch.join("tree"),
         };
         write_files(&tree, source, binary, &version, &commit_time)?;
-        write_control(&tree, source, &version)?;
+        write_control(&tree, source, &version, Architecture::AMD64)?;
         Ok(Self {
             version,
+            architecture: Architecture::AMD64,
             tree: tree.root,
             commit_time,
             packing,
+        })
+    }
+
+    /// Writes the same files with the program for ARM64, which cannot print its manual pages here.
+    pub(crate) fn for_arm(&self, binary: &Path) -> Result<Self> {
+        let tree = Tree {
+            root: self.tree.with_file_name("arm"),
+        };
+        process::check(Command::new("cp").arg("-a").args([&self.tree, &tree.root]))?;
+        fs::remove_dir_all(tree.root.join("DEBIAN"))?;
+        tree.put_program(binary, "aarch64-linux-gnu-strip")?;
+        write_control(&tree, &workspace_root(), &self.version, Architecture::ARM64)?;
+        Ok(Self {
+            version: self.version.clone(),
+            architecture: Architecture::ARM64,
+            tree: tree.root,
+            commit_time: self.commit_time.clone(),
+            packing: self.packing,
         })
     }
 
@@ -94,7 +111,10 @@ impl Package {
 
     /// Builds the Debian package in a folder, and returns its path.
     pub(crate) fn build_deb(&self, folder: &Path) -> Result<PathBuf> {
-        let file = folder.join(format!("blixard_{}_{ARCHITECTURE}.deb", self.version));
+        let file = folder.join(format!(
+            "blixard_{}_{}.deb",
+            self.version, self.architecture.debian
+        ));
         let mut command = Command::new("dpkg-deb");
         // The same content at the same commit gives an identical package on every machine.
         command
@@ -170,6 +190,19 @@ impl Tree {
         write().with_context(|| format!("write {}", target.display()))
     }
 
+    /// Writes the program without its debug symbols, which are most of the file. Returns its path.
+    fn put_program(&self, binary: &Path, strip: &str) -> Result<PathBuf> {
+        self.put("usr/bin/blixard", fs::read(binary)?, 0o755)?;
+        let program = self.root.join("usr/bin/blixard");
+        let mut strip = Command::new(strip);
+        process::check(
+            strip
+                .args(["--strip-unneeded", "--remove-section=.comment"])
+                .arg(&program),
+        )?;
+        Ok(program)
+    }
+
     /// Writes a compressed file, without the time and name that would differ between builds.
     fn put_packed(&self, path: &str, content: impl AsRef<[u8]>) -> Result<()> {
         self.put(path, content, 0o644)?;
@@ -185,14 +218,7 @@ fn write_files(
     commit_time: &str,
 ) -> Result<()> {
     let read = |path: &str| fs::read(source.join(path)).with_context(|| format!("read {path}"));
-    tree.put("usr/bin/blixard", fs::read(binary)?, 0o755)?;
-    let program = tree.root.join("usr/bin/blixard");
-    // Debug symbols are most of the file, and are not needed on a host.
-    process::check(
-        Command::new("strip")
-            .args(["--strip-unneeded", "--remove-section=.comment"])
-            .arg(&program),
-    )?;
+    let program = tree.put_program(binary, "strip")?;
     tree.put(
         "usr/lib/systemd/system/blixard.service",
         read("packaging/blixard.service")?,
@@ -279,7 +305,18 @@ fn indented(text: &[u8]) -> Result<String> {
 }
 
 /// Writes the control files: description, dependencies, scripts, and checksums of all files.
-fn write_control(tree: &Tree, source: &Path, version: &str) -> Result<()> {
+fn write_control(
+    tree: &Tree,
+    source: &Path,
+    version: &str,
+    architecture: Architecture,
+) -> Result<()> {
+    let Architecture {
+        debian,
+        qemu,
+        firmware,
+        ..
+    } = architecture;
     let mut sums = String::new();
     let mut bytes = 0;
     for path in files(&tree.root)? {
@@ -294,8 +331,9 @@ fn write_control(tree: &Tree, source: &Path, version: &str) -> Result<()> {
     }
     let libc = libc_version(&tree.root.join("usr/bin/blixard"))?;
     let text = format!(
-        "Package: blixard\nVersion: {version}\nArchitecture: {ARCHITECTURE}\nMaintainer: {MAINTAINER}\nInstalled-Size: {}\n\
-         Depends: libc6 (>= {libc}), libgcc-s1, {DEPENDS}\nRecommends: bzip2, ca-certificates, openssh-client, ovmf, swtpm, xz-utils, zstd\n\
+        "Package: blixard\nVersion: {version}\nArchitecture: {debian}\nMaintainer: {MAINTAINER}\nInstalled-Size: {}\n\
+         Depends: libc6 (>= {libc}), libgcc-s1, iproute2, nftables, {qemu}, qemu-utils\n\
+         Recommends: bzip2, ca-certificates, openssh-client, {firmware}, swtpm, xz-utils, zstd\n\
          Section: admin\nPriority: optional\nDescription: {DESCRIPTION}\n",
         bytes.div_ceil(1024)
     );

@@ -10,7 +10,8 @@ use std::process::Command;
 /// Builds the RPM of a package's files in a folder, and returns its path.
 pub(super) fn build(package: &Package, folder: &Path) -> Result<PathBuf> {
     let scratch = tempfile::tempdir_in(&package.tree)?;
-    let name = format!("blixard-{}-1.x86_64.rpm", package.version);
+    let architecture = package.architecture.linux;
+    let name = format!("blixard-{}-1.{architecture}.rpm", package.version);
     let mut rpmbuild = Command::new("rpmbuild");
     for definition in [
         format!("blixard_version {}", package.version),
@@ -28,7 +29,7 @@ pub(super) fn build(package: &Package, folder: &Path) -> Result<PathBuf> {
         rpmbuild.arg("--define").arg(definition);
     }
     rpmbuild.env("SOURCE_DATE_EPOCH", &package.commit_time);
-    rpmbuild.arg("-bb");
+    rpmbuild.args(["-bb", "--target", architecture]);
     process::output(rpmbuild.arg(workspace_root().join("packaging/rpm/blixard.spec")))?;
     Ok(folder.join(name))
 }

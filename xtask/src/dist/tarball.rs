@@ -39,6 +39,6 @@ pub(super) fn build(package: &Package, folder: &Path) -> Result<()> {
         package.packing.gzip_level()
     ));
     tar.arg("--file")
-        .arg(folder.join(format!("{name}-x86_64.tar.gz")));
+        .arg(folder.join(format!("{name}-{}.tar.gz", package.architecture.linux)));
     process::output(tar.arg("--directory").arg(scratch.path()).arg(&name)).map(drop)
 }

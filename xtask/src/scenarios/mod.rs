@@ -7,6 +7,8 @@
 //!
 //! [`tutorial`] and [`provision`] need several hosts. The first takes its commands from the page that it tests.
 
+pub mod arm;
+pub mod client;
 mod machines;
 pub mod tutorial;
 

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::Command;
 
 const RULES: &str = "deny.toml";
-/// The only supported platform. Packages for other platforms are not built or downloaded.
+/// The platform of the gate, which downloads no packages for others.
 const PLATFORM: &str = "x86_64-unknown-linux-gnu";
 
 #[derive(Deserialize)]

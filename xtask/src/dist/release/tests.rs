@@ -88,6 +88,27 @@ fn a_release_is_downloaded_from_its_address() {
 }
 
 #[test]
+fn each_architecture_gets_its_own_file() {
+    let site = Site::new();
+    let file_for = |system: &str| {
+        // A function hides the program of its name.
+        let script = format!("uname() {{ echo {system}; }}; set -- --print-file; . ./install.sh");
+        process::text(
+            Command::new("sh")
+                .args(["-c", &script])
+                .current_dir(&site.home),
+        )
+    };
+    let is_for = |system, names: [&str; 2]| {
+        let file = file_for(system).unwrap();
+        names.iter().any(|name| file.contains(name))
+    };
+    assert!(is_for("Linux x86_64", ["x86_64.", "_amd64."]));
+    assert!(is_for("Linux aarch64", ["aarch64.", "_arm64."]));
+    assert!(file_for("Linux armv7l").is_err() && file_for("Darwin arm64").is_err());
+}
+
+#[test]
 fn a_changed_or_missing_file_is_refused() {
     let site = Site::new();
     fs::write(site.folder().join(TARBALL), "other").unwrap();
