@@ -89,7 +89,7 @@ table inet {table} {{
         type filter hook forward priority 0;
         # The router has no socket for this connection, such as after its restart.
         oifname \"out\" {NO_FIRST_SYN} reject with tcp reset
-        oifname \"out\" meta l4proto {{ tcp, icmp, ipv6-icmp }} accept
+        oifname \"out\" meta l4proto {{ tcp, icmp, icmpv6 }} accept
         oifname \"out\" reject with icmpx type admin-prohibited
         iifname \"out\" accept
         meta nfproto ipv6 drop
