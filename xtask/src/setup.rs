@@ -435,6 +435,7 @@ impl Tool {
             (Self::ArmFirmware, Fedora | Arch) => "edk2-aarch64",
             (Self::ArmFirmware, Alpine) => "aavmf",
             (Self::ArmBinutils, Arch) => "aarch64-linux-gnu-binutils",
+            // Its programs have the name of another C library.
             (Self::ArmBinutils, Alpine) => return None,
             (Self::ArmBinutils, _) => "binutils-aarch64-linux-gnu",
             (Self::Kmod, _) => "kmod",
@@ -571,6 +572,7 @@ mod tests {
                         | Tool::SystemdAnalyze
                         | Tool::Lintian
                         | Tool::Mmdebstrap
+                        | Tool::ArmBinutils
                 );
                 assert!(
                     is_optional || tool.package(distribution).is_some(),

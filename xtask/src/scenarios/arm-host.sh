@@ -5,7 +5,7 @@ settings='BLIXARD_RAFT_HEARTBEAT_MS=500 BLIXARD_RAFT_ELECTION_MIN_MS=5000 BLIXAR
 export $settings
 
 on_host() { ask 10.9.0.2 23 "$1"; }
-host_answers() { kill -0 "$host" && [ "$(on_host 'echo ready')" = ready ]; }
+host_answers() { kill -0 "$host" || exit 1; [ "$(on_host 'echo ready')" = ready ]; }
 has_log() { on_host "cat /tmp/$1" >"$1" && grep -q "$2" "$1"; }
 start_on_host() {
     on_host "$settings blixard node --id $1 --bind 10.9.0.2:700$1 --data-dir /data/node$1 ${2:-} >/tmp/node$1.log 2>&1 </dev/null &
@@ -26,30 +26,26 @@ mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t devtmpfs dev /dev; m
 modprobe -a virtio_net tun vhost_net
 echo /usr/sbin/modprobe >/proc/sys/kernel/modprobe
 ip link set lo up; ip link set eth0 up; ip address add 10.9.0.2/24 dev eth0
-exec /busybox/nc -ll -p 23 -e env sh
+exec nc -ll -p 23 -e sh
 END
 chmod +x root/start
 mke2fs -q -t ext4 -d root host.raw 4G
 rm -r root
 cp -a guest boot
-modprobe -d "$DEBIAN" -S "$release" --show-depends ext4 | awk '$1 == "insmod" { print $2 }' >modules
-for module in $(cat modules); do
-    number=$((number + 1))
-    xz -dc "$module" >"boot/modules/$number.ko"
-done
 cat >boot/init <<'END'
 #!/bin/busybox sh
 /bin/busybox --install -s /bin
 mount -t devtmpfs dev /dev
 for module in /modules/*; do insmod $module; done
-mkdir /root && mount /dev/vda /root && exec switch_root /root /start
+mkdir /disk && mount -t ext4 /dev/vda /disk && exec switch_root /disk /start
 END
 archive boot >host.initrd
 
 ip tuntap add host0 mode tap
 ip address add $address/24 dev host0
 ip link set host0 up
-qemu-system-aarch64 -nodefaults -no-reboot -display none -serial file:host.log -accel tcg -cpu cortex-a72 -smp 2 -m 4G \
+# QEMU's timer ticks at most with 1 GHz. So time passes four times slower there, and the deadlines of a live move hold.
+qemu-system-aarch64 -nodefaults -no-reboot -display none -serial file:host.log -accel tcg -cpu cortex-a72,cntfrq=4000000000 -smp 2 -m 4G \
     -machine virt,virtualization=on,gic-version=3 -kernel vmlinuz -initrd host.initrd -append 'quiet mitigations=off panic=-1' \
     -drive file=host.raw,format=raw,if=virtio,cache=unsafe -device virtio-rng-pci \
     -netdev tap,id=net,ifname=host0,script=no,downscript=no -device virtio-net-pci,netdev=net,romfile= &

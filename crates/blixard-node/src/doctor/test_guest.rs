@@ -21,8 +21,7 @@ use super::abilities::{HostProbe, start_router};
 
 const DISK_BYTES: usize = 1 << 20;
 const SECTOR_BYTES: usize = 512;
-/// Time limit for each wait for the guest, whose firmware takes at most seconds, and the interval at which it is checked.
-const GUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval at which the guest is checked.
 const POLL: Duration = Duration::from_millis(50);
 /// Control characters that the guest prints at its boot, and after each write. No firmware prints them.
 const BOOTED: u8 = 0x02;
@@ -37,6 +36,8 @@ struct TestGuest<'a> {
     launch: Launch,
     /// Position of the count on the disk.
     count_at: usize,
+    /// Time limit for each wait for the guest.
+    timeout: Duration,
     router: Option<Connection>,
     is_interrupted: &'a AtomicBool,
 }
@@ -54,6 +55,7 @@ pub(super) fn run(probe: &HostProbe, is_interrupted: &AtomicBool) -> Vec<Finding
         id,
         launch,
         count_at: pc::COUNT_AT,
+        timeout: pc::TIMEOUT,
         router: None,
         is_interrupted,
     };
@@ -119,6 +121,7 @@ impl<'a> TestGuest<'a> {
             self.launch.uefi = true;
             self.launch.memory_mib = arm::MEMORY_MIB;
             self.count_at = arm::COUNT_AT;
+            self.timeout = arm::TIMEOUT;
             arm::image().context("make the guest's image")?
         } else {
             pc::image()
@@ -179,7 +182,7 @@ impl<'a> TestGuest<'a> {
 
     fn await_write(&self) -> anyhow::Result<()> {
         let before = self.printed(WRITTEN)?;
-        let deadline = Instant::now() + GUEST_TIMEOUT;
+        let deadline = Instant::now() + self.timeout;
         while self.printed(WRITTEN)? == before {
             for vm in self.probe.driver.list()? {
                 if let VmState::Exited { reason, .. } = vm.state {
@@ -193,7 +196,7 @@ impl<'a> TestGuest<'a> {
             ensure!(
                 Instant::now() < deadline,
                 "the guest has written nothing for {} s",
-                GUEST_TIMEOUT.as_secs()
+                self.timeout.as_secs()
             );
             std::thread::sleep(POLL);
         }

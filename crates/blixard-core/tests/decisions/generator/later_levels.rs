@@ -1,8 +1,8 @@
 //! Commands of feature levels above 1.
 
 use blixard_core::{
-    BackupPolicy, BootMode, DefineVm, FeatureLevel, Firmware, LoginSecret, Mebibytes, Revision,
-    Topic, VmChange, VmDefinition,
+    Architecture, BackupPolicy, BootMode, DefineVm, FeatureLevel, Firmware, LoginSecret, Mebibytes,
+    Revision, Topic, VmChange, VmDefinition,
 };
 
 use super::*;
@@ -15,6 +15,8 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         8 => (1_u8..3).prop_map(|above| Change::RaiseLevel { level: (1 + above).try_into().unwrap() }),
         2 => (any_catalog_image(), firmware(), any::<bool>())
             .prop_map(|(image, firmware, cdrom)| Change::AddImageWithMode { image, mode: BootMode { firmware, cdrom } }),
+        2 => (any_catalog_image(), prop_oneof![Just(Architecture::Amd64), Just(Architecture::Arm64)])
+            .prop_map(|(image, architecture)| Change::AddImageFor { image, mode: BootMode::default(), architecture }),
         10 => (any_vm(), vm_change()).prop_map(|(id, change)| Change::ChangeVm { id, change }),
         3 => (any_vm(), node_id(), 0_u64..3)
             .prop_map(|(id, node, run)| Change::ReportGuest { id, node, run, report: guest_report() }),

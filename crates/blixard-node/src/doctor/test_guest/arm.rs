@@ -1,10 +1,13 @@
 //! The test guest for ARM64: a program for UEFI, on a disk without partitions.
 
 use std::io::{self, Cursor, Write};
+use std::time::Duration;
 
 use super::{BOOTED, DISK_BYTES, SECTOR_BYTES, WRITTEN};
 
 pub(super) const MEMORY_MIB: u64 = 256;
+/// Time limit for each wait for the guest. Its firmware takes ten seconds under emulation, and a minute on a slow host.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(240);
 /// Position of the count on the disk, right after the file system.
 pub(super) const COUNT_AT: usize = 1024 * SECTOR_BYTES;
 /// Size of the program's headers, and of its code.

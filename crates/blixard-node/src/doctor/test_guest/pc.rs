@@ -1,8 +1,12 @@
 //! The test guest for x86-64: a boot sector.
 
+use std::time::Duration;
+
 use super::{BOOTED, DISK_BYTES, SECTOR_BYTES, WRITTEN};
 
 pub(super) const MEMORY_MIB: u64 = 64;
+/// Time limit for each wait for the guest, which takes less than a second.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 /// Position of the count on the disk.
 pub(super) const COUNT_AT: usize = SECTOR_BYTES;
 /// Code of the guest. It ends after ten minutes, in case that this process is killed.
