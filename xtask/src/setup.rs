@@ -116,6 +116,8 @@ pub enum Tool {
     Kmod,
     /// `xorriso`: makes a bootable CD.
     Xorriso,
+    /// `fdtput`: changes the device tree of an emulated host.
+    Fdtput,
 }
 
 /// Tools for the task `guest`.
@@ -242,6 +244,7 @@ pub const ARM: &[Tool] = &[
     Tool::ArmBinutils,
     Tool::Kmod,
     Tool::Xorriso,
+    Tool::Fdtput,
     Tool::Mtools,
     Tool::Sfdisk,
     Tool::Swtpm,
@@ -318,6 +321,7 @@ impl Tool {
             Self::ArmBinutils => "aarch64-linux-gnu-strip",
             Self::Kmod => "depmod",
             Self::Xorriso => "xorriso",
+            Self::Fdtput => "fdtput",
         }
     }
 
@@ -439,6 +443,8 @@ impl Tool {
             (Self::ArmBinutils, Alpine) => return None,
             (Self::ArmBinutils, _) => "binutils-aarch64-linux-gnu",
             (Self::Kmod, _) => "kmod",
+            (Self::Fdtput, Debian | Ubuntu) => "device-tree-compiler",
+            (Self::Fdtput, _) => "dtc",
             (Self::Xorriso, Arch) => "libisoburn",
             (Self::Xorriso, _) => "xorriso",
         })

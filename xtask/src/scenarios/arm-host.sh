@@ -1,8 +1,8 @@
 # Nodes 2 and 3 are the program of PACKAGE, on an emulated ARM host with KVM. Node 1 runs on this machine.
 address=10.9.0.1
-# Emulation makes each step of a node some twenty times slower.
-settings='BLIXARD_RAFT_HEARTBEAT_MS=500 BLIXARD_RAFT_ELECTION_MIN_MS=5000 BLIXARD_RAFT_ELECTION_MAX_MS=6000'
-export $settings
+# Emulation makes each step of a node some twenty times slower. The host has a slow clock instead.
+export BLIXARD_RAFT_HEARTBEAT_MS=500 BLIXARD_RAFT_ELECTION_MIN_MS=5000 BLIXARD_RAFT_ELECTION_MAX_MS=6000
+settings='BLIXARD_RAFT_HEARTBEAT_MS=200 BLIXARD_RAFT_ELECTION_MIN_MS=1500 BLIXARD_RAFT_ELECTION_MAX_MS=2000'
 
 on_host() { ask 10.9.0.2 23 "$1"; }
 host_answers() { kill -0 "$host" || exit 1; [ "$(on_host 'echo ready')" = ready ]; }
@@ -44,11 +44,14 @@ archive boot >host.initrd
 ip tuntap add host0 mode tap
 ip address add $address/24 dev host0
 ip link set host0 up
-# QEMU's timer ticks at most with 1 GHz. So time passes four times slower there, and the deadlines of a live move hold.
-qemu-system-aarch64 -nodefaults -no-reboot -display none -serial file:host.log -accel tcg -cpu cortex-a72,cntfrq=4000000000 -smp 2 -m 4G \
+set -- -nodefaults -no-reboot -display none -serial file:host.log -accel tcg -cpu cortex-a72,cntfrq=250000000 -smp 2 -m 4G \
     -machine virt,virtualization=on,gic-version=3 -kernel vmlinuz -initrd host.initrd -append 'quiet mitigations=off panic=-1' \
     -drive file=host.raw,format=raw,if=virtio,cache=unsafe -device virtio-rng-pci \
-    -netdev tap,id=net,ifname=host0,script=no,downscript=no -device virtio-net-pci,netdev=net,romfile= &
+    -netdev tap,id=net,ifname=host0,script=no,downscript=no -device virtio-net-pci,netdev=net,romfile=
+# Linux takes its timer for a faster one. Time then passes 12 times slower there, so the deadlines of a live move hold.
+qemu-system-aarch64 "$@" -machine dumpdtb=host.dtb
+fdtput --type u host.dtb /timer clock-frequency 3000000000
+qemu-system-aarch64 "$@" -dtb host.dtb &
 host=$!
 start 1
 eventually host_answers
