@@ -101,5 +101,8 @@ holds_variable first
 step "the ARM nodes keep the cluster without the other one"
 start_on_host 3
 kill_node 1
+on_host 'cat /data/node2/node-2-registry.json' >node2.json
+key=$(on_host 'blixard client id 2>/dev/null </dev/null')
+eventually blixard client grant "$key" --role admin --addr "$PWD/node2.json"
 eventually eval '[ "$(on_host "blixard vm set db --label kept=yes >/dev/null </dev/null && echo done")" = done ]'
 kill -KILL "$host"
