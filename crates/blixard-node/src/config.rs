@@ -273,6 +273,7 @@ const SETTINGS: &[(&str, Kind, &str)] = &[
     ("lazy.patience_s", Kind::Number, "120"),
     ("cache.max", Kind::Text, "'50%'"),
     ("trash.keep_hours", Kind::Number, "24"),
+    ("trash.reserve_max_gib", Kind::Number, "20"),
     ("downloads.allow", Kind::List, "[]"),
     ("logs.max_mib", Kind::Number, "128"),
     ("logs.forward", Kind::Text, ""),

@@ -12,9 +12,6 @@ use blixard_runtime::{clock, tasks};
 use super::store::{Key, delete_tree};
 use super::{Item, Trash};
 
-/// The trash leaves a tenth of its file system free, within these limits. Guests cannot fill that between two checks.
-const FREE_BYTES_MIN: u64 = 1 << 30;
-const FREE_BYTES_MAX: u64 = 20 << 30;
 /// Intervals at which the free space and the ages are checked, while the trash has entries.
 const SPACE_CHECK_EVERY: Duration = Duration::from_secs(2);
 const AGE_CHECK_EVERY: Duration = Duration::from_secs(60);
@@ -56,7 +53,7 @@ impl Trash {
 
         let is_kept = |state: &State| items.iter().any(|item| may_be_last_copy(state, item));
         if !self.inner.raft.read(is_kept) {
-            let keep_ms = u64::try_from(self.inner.keep.as_millis()).unwrap_or(u64::MAX);
+            let keep_ms = u64::from(self.inner.config.keep_hours) * 3_600_000;
             entry.expires_at = Some(first.trashed_at.plus_ms(keep_ms));
         }
         entry
@@ -104,7 +101,7 @@ impl Trash {
     /// Returns true if the file system would be short of space after it has taken further bytes.
     pub(super) fn is_short_after(&self, bytes: u64) -> io::Result<bool> {
         let (free_bytes, total_bytes) = self.space()?;
-        let wanted_bytes = (total_bytes / 10).clamp(FREE_BYTES_MIN, FREE_BYTES_MAX);
+        let wanted_bytes = self.inner.config.reserve_bytes(total_bytes);
         Ok(free_bytes < wanted_bytes.saturating_add(bytes))
     }
 
@@ -127,11 +124,18 @@ impl Trash {
     fn expire(&self, needed_bytes: u64) -> io::Result<bool> {
         let mut has_entries = false;
         for entry in self.entries()? {
-            let is_due = match entry.expires_at {
-                Some(at) => at <= clock::now() || self.is_short_after(needed_bytes)?,
-                None => false,
-            };
             let is_chosen = || self.chosen().contains_key(&entry.id);
+            let is_old = entry.expires_at.is_some_and(|at| at <= clock::now());
+            let gives_way =
+                entry.expires_at.is_some() && !is_old && self.is_short_after(needed_bytes)?;
+            if gives_way && !is_chosen() {
+                tracing::warn!(
+                    entry = %entry.id,
+                    "an entry of the trash ends early, because the disk is nearly full; free some space, or lower trash.reserve_max_gib"
+                );
+            }
+
+            let is_due = is_old || gives_way;
             has_entries |= !is_due || is_chosen();
             for disk in entry.disks.iter().filter(|_| is_due) {
                 self.delete_unless((entry.id, disk.id), is_chosen)?;
@@ -178,7 +182,7 @@ impl Trash {
             tokio::time::sleep(SPACE_CHECK_EVERY).await;
             let trash = self.clone();
             let is_short = tasks::blocking(move || trash.is_short_after(0)).await;
-            if self.inner.keep.is_zero() || is_short.flatten().unwrap_or(false) {
+            if self.inner.config.keep_hours == 0 || is_short.flatten().unwrap_or(false) {
                 return;
             }
         }

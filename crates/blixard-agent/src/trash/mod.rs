@@ -17,7 +17,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use blixard_api::TrashReason;
 use blixard_consensus::Raft;
@@ -46,7 +46,7 @@ struct Inner {
     driver: Arc<dyn VmDriver>,
     /// Root folder of the driver.
     root: PathBuf,
-    keep: Duration,
+    config: TrashConfig,
     store: Store,
     /// Held while folders enter or leave the trash.
     moving: Mutex<()>,
@@ -132,7 +132,7 @@ impl Trash {
             me,
             raft,
             driver,
-            keep: Duration::from_secs(u64::from(config.keep_hours) * 3600),
+            config,
             store: Store::new(&root),
             root,
             moving: Mutex::default(),

@@ -64,11 +64,12 @@ impl Bench {
             })
             .and_then(|layers| layers.flag("--hypervisor", "hypervisor", "fake"))
             .unwrap();
-        // These capacities are fixed, so that a test does not depend on the size of the host.
+        // These limits are fixed, so that a test does not depend on the size of the host.
         for (key, value) in [
             ("capacity.vcpus", "8"),
             ("capacity.memory_mib", "8192"),
             ("capacity.disk_mib", "65536"),
+            ("trash.reserve_max_gib", "1"),
         ] {
             layers = layers.flag("test", key, value).unwrap();
         }

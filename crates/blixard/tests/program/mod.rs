@@ -128,6 +128,8 @@ impl TestEnv {
         command
             .env("BLIXARD_STATE_DIR", self.path("state"))
             .env("BLIXARD_CONFIG_DIR", self.path("config"));
+        // With the default, nodes empty their trash on a machine that has less than 20 GiB free.
+        command.env("BLIXARD_TRASH_RESERVE_MAX_GIB", "1");
         if self.has_host_numbers {
             command.env("BLIXARD_HOST_NUMBERS", "1");
         }
