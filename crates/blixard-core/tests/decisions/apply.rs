@@ -896,6 +896,7 @@ fn each_change_requires_its_role() {
         &operator[..],
         &[
             "AddImageWithMode",
+            "AddImageFor",
             "ChangeVm",
             "DefineVm",
             "DeleteVmAt",
