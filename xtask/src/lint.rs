@@ -54,8 +54,14 @@ fn compile(arguments: Vec<OsString>) -> Result<()> {
         command = Command::new("clippy-driver");
         command.arg(rustc);
     }
+    command.args(rest).arg("-Dwarnings");
+    if links_test_program(rest) {
+        // The tests start the program some thousand times. At a fixed address, a start takes half as long.
+        command.arg("-Crelocation-model=static");
+    }
+
     // This returns only if the compiler does not start.
-    let error = command.args(rest).arg("-Dwarnings").exec();
+    let error = command.exec();
     Err(error).with_context(|| format!("start {}", process::shown(&command)))
 }
 
@@ -71,9 +77,17 @@ fn needs_clippy(arguments: &[OsString]) -> bool {
     let is_test = has(|argument| argument == "--test")
         || arguments.windows(2).any(|pair| pair == ["--cfg", "test"]);
     let is_outside_src = has(|argument| argument.ends_with(".rs") && !argument.contains("src/"));
-    // A build with a feature has no tests.
+    // The build for libFuzzer has a feature, and no tests.
     let has_feature = has(|argument| argument.starts_with("feature="));
-    is_test || is_outside_src || has_feature
+    let is_fuzzer = has_feature && has(|argument| argument.starts_with("fuzz/"));
+    is_test || is_outside_src || is_fuzzer
+}
+
+/// Returns true if the compiler links a program for the tests on this machine. Builds of packages name a target.
+fn links_test_program(arguments: &[OsString]) -> bool {
+    let has = |wanted: &str| arguments.iter().any(|argument| argument == wanted);
+    let is_program = arguments.windows(2).any(|it| it == ["--crate-type", "bin"]);
+    (is_program || has("--test")) && !has("--target")
 }
 
 #[cfg(test)]
@@ -89,7 +103,7 @@ mod tests {
             "--crate-name a crates/a/src/lib.rs --crate-type lib --check-cfg cfg(docsrs,test)"
         ));
         assert!(!needs(
-            "--crate-name a crates/a/src/main.rs --crate-type bin"
+            "--crate-name a crates/a/src/main.rs --crate-type bin --cfg feature=\"node\""
         ));
         assert!(needs("--crate-name a crates/a/src/main.rs --test"));
         assert!(needs("--crate-name a crates/a/src/main.rs --cfg test"));
