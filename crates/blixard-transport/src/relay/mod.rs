@@ -5,6 +5,7 @@
 //! peer's home relay. iroh chooses the fastest relay as the home. This module decides which relays it chooses from,
 //! and replaces a home relay that does not answer.
 
+mod authorities;
 mod proxy;
 mod server;
 
@@ -15,9 +16,9 @@ use std::time::{Duration, Instant};
 use blixard_core::SecretHash;
 use iroh::defaults::prod;
 use iroh::{RelayConfig, RelayUrl, Watcher};
-use iroh_relay::tls::CaTlsConfig;
 
 use super::Transport;
+pub(super) use authorities::authorities;
 use blixard_runtime::backoff;
 use proxy::Proxy;
 #[doc(hidden)]
@@ -187,15 +188,6 @@ impl Relays {
             .filter(|home| selection.used.contains(*home) && selection.silent.is_none());
         home.map_or_else(|| selection.used.clone(), |home| [home.clone()].into())
     }
-}
-
-/// Certificate authorities for relays: those that browsers trust, and those that this host trusts.
-pub(super) fn authorities() -> CaTlsConfig {
-    let found = rustls_native_certs::load_native_certs();
-    for error in found.errors {
-        tracing::debug!(%error, "failed to read a certificate authority of this host");
-    }
-    CaTlsConfig::embedded().with_extra_roots(found.certs)
 }
 
 /// Creates the endpoint's settings for a relay.
