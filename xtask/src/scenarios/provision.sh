@@ -218,6 +218,25 @@ said 'writes wait.*Upgrade now'
 on host3 systemctl start blixard
 eventually has_quorum '3 of 3'
 
+step "a voter that fails during an upload ends the upgrade before the restart"
+cp -r /mnt/release slow
+package=$(cd slow && echo ./*_amd64.deb)
+rm "slow/$package"
+mkfifo "slow/$package"
+# The pipe opens when the upload begins, and has its content only after the failure.
+{
+    on host3 systemctl stop blixard
+    eventually has_quorum '2 of 3'
+    cat "/mnt/release/$package" >&3
+} 3>"slow/$package" &
+before=$(fingerprint host1; fingerprint host2)
+ends_with 6 cluster upgrade --apply --release slow
+said 'has changed meanwhile.*writes wait'
+must [ "$(fingerprint host1; fingerprint host2)" = "$before" ]
+must on host2 'test -z "$(ls /var/cache/blixard-install)"'
+on host3 systemctl start blixard
+eventually has_quorum '3 of 3'
+
 step "a changed package is refused, and restarts nothing"
 cp -r /mnt/broken changed
 printf x | tee -a changed/*.deb >/dev/null

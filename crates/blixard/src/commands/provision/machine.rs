@@ -157,16 +157,21 @@ impl Machine {
         installed.map(drop).context("install Blixard")
     }
 
-    /// Installs the software, and restarts the node. Returns to the old program if the new one does not start.
-    pub(crate) async fn upgrade(&self, software: &Software) -> anyhow::Result<()> {
-        let staging = self.send(software).await?;
+    /// Installs the software that [`send`](Self::send) has put into `staging`, and restarts the node. Returns to the old
+    /// program if the new one does not start.
+    pub(crate) async fn upgrade(&self, software: &Software, staging: &str) -> anyhow::Result<()> {
         self.note("installing it, and restarting the node");
-        let variables = [("staging", &*staging), ("installer", software.installer())];
+        let variables = [("staging", staging), ("installer", software.installer())];
         self.step("upgrade", &variables).await.map(drop)
     }
 
+    /// Deletes software that was sent and will not be installed. After a failure, a later command deletes it.
+    pub(crate) async fn discard(&self, staging: &str) {
+        let _ = self.step("discard", &[("staging", staging)]).await;
+    }
+
     /// Copies the files of the software into a new folder of the host, and returns its path.
-    async fn send(&self, software: &Software) -> anyhow::Result<String> {
+    pub(crate) async fn send(&self, software: &Software) -> anyhow::Result<String> {
         self.note(&format!("sending Blixard {}", software.version));
         let number = getrandom::u64().context("choose the name of a folder")?;
         let staging = format!("{STAGING}/{number:016x}");

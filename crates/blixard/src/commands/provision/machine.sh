@@ -89,6 +89,10 @@ prepare() {
     mkdir -m 700 "$staging" "$staging/apparmor"
 }
 
+discard() {
+    rm -rf "$staging"
+}
+
 name_package() {
     file=$(sh "$staging/install.sh" --print-file)
     fact file "$file"
@@ -122,7 +126,10 @@ start_node() {
         # At the end of the file, the line might belong to a table. A byte order mark is valid only at the beginning.
         printf 'join = "%s"\n' "$ticket" >"$settings.new"
         LC_ALL=C sed -e '1s/^\xEF\xBB\xBF//' -e '/^[[:space:]]*join[[:space:]]*=/d' "$settings" >>"$settings.new"
+        # After a power cut, an enabled service without its ticket would create a cluster.
+        sync "$settings.new"
         mv "$settings.new" "$settings"
+        sync "${settings%/*}"
         # The node may still wait with the ticket of an earlier attempt.
         action=restart
     fi
@@ -165,6 +172,7 @@ return_to() {
     # Guests' processes keep the file that they run. The callers test the result, which turns `set -e` off here.
     cp -p "$staging/$1-program" "$program.new" || return 1
     cp -p "$staging/$1-unit" "$unit_file.new" || return 1
+    sync "$program.new" "$unit_file.new" || return 1
     mv "$program.new" "$program" || return 1
     mv "$unit_file.new" "$unit_file" || return 1
     systemctl daemon-reload

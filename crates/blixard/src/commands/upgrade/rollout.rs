@@ -43,22 +43,21 @@ pub(super) async fn run(client: &Client, upgrade: Upgrade) -> anyhow::Result<()>
     let mut upgraded = Vec::new();
     // The leader and the margin of the quorum may change with each restart.
     while let Some(step) = remaining_steps(client, &software).await?.first() {
-        let changed = |message| {
-            let next_step = "check `blixard cluster status`, then repeat this command";
-            Failure::new(Exit::Conflict, message).next_step(next_step)
-        };
-        if let Some(text) = interruption_by(step).filter(|it| !accepted.contains(it)) {
-            bail!(changed(format!(
-                "the cluster has changed meanwhile. {text}"
-            )));
-        }
+        check_accepted(step, &accepted)?;
         let Some(machine) = machines.remove(&step.node) else {
             bail!(changed(format!("node {} has changed meanwhile", step.node)));
         };
 
-        let destination = machine.destination();
-        let done = machine.upgrade(&software).await;
-        done.with_context(|| format!("upgrade {destination}"))?;
+        let context = || format!("upgrade {}", machine.destination());
+        let staging = machine.send(&software).await.with_context(context)?;
+        // The upload may have taken minutes, in which another voter can fail.
+        if let Err(error) = check_again(client, &software, step.node, &accepted).await {
+            machine.discard(&staging).await;
+            return Err(error);
+        }
+
+        let done = machine.upgrade(&software, &staging).await;
+        done.with_context(context)?;
         await_return(client, step.node, software.release()).await?;
         machine.note(&format!("runs {}", software.version));
         upgraded.push(step.node);
@@ -70,6 +69,35 @@ pub(super) async fn run(client: &Client, upgrade: Upgrade) -> anyhow::Result<()>
     };
     let text = |result: &Upgraded| format!("all hosts run Blixard {}\n", result.version);
     upgrade.output.show(&result, text, |it| it.upgraded.clone())
+}
+
+fn changed(message: String) -> Failure {
+    let next_step = "check `blixard cluster status`, then repeat this command";
+    Failure::new(Exit::Conflict, message).next_step(next_step)
+}
+
+/// Checks that a step interrupts only what the user has accepted.
+fn check_accepted(step: &Step, accepted: &[String]) -> Result<(), Failure> {
+    match interruption_by(step) {
+        Some(text) if !accepted.contains(&text) => Err(changed(format!(
+            "the cluster has changed meanwhile. {text}"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Checks the step of a node against the present state of the cluster.
+async fn check_again(
+    client: &Client,
+    software: &Software,
+    node: NodeId,
+    accepted: &[String],
+) -> anyhow::Result<()> {
+    let steps = remaining_steps(client, software).await?;
+    let Some(step) = steps.iter().find(|step| step.node == node) else {
+        bail!(changed(format!("node {node} has changed meanwhile")));
+    };
+    Ok(check_accepted(step, accepted)?)
 }
 
 /// Returns the nodes that are older than the software. Fails if another node is newer.
