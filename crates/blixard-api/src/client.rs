@@ -160,6 +160,10 @@ fn upgrade_request(path: &str, protocol: &str) -> Result<Request<Body>, ClientEr
         .map_err(unreachable)
 }
 
+fn unreadable_json(error: serde_json::Error) -> ClientError {
+    ClientError::Unreadable(anyhow::Error::new(error).context("read its JSON"))
+}
+
 /// Turns a response that is a fault into an error.
 async fn answer_of(answer: Response<Incoming>) -> Result<Response<Incoming>, ClientError> {
     let status = answer.status();
@@ -299,13 +303,23 @@ impl Client {
         body: Option<&impl Serialize>,
         was_lost: &mut bool,
     ) -> Result<T, ClientError> {
+        let body = body.map_or(Ok(Vec::new()), serde_json::to_vec);
+        let answer = self.send_json(method, path, body, was_lost).await?;
+        serde_json::from_slice(&answer).map_err(unreadable_json)
+    }
+
+    /// Sends an encoded body, and returns the JSON of the response. This is compiled once, and not for each type.
+    async fn send_json(
+        &self,
+        method: Method,
+        path: &str,
+        body: serde_json::Result<Vec<u8>>,
+        was_lost: &mut bool,
+    ) -> Result<Bytes, ClientError> {
+        let body = Bytes::from(body.map_err(unreachable)?);
         let mut id = [0; 16];
         getrandom::fill(&mut id)
             .map_err(|error| unreachable(anyhow!("generate a request id: {error}")))?;
-        let body = match body {
-            Some(body) => Bytes::from(serde_json::to_vec(body).map_err(unreachable)?),
-            None => Bytes::new(),
-        };
         let request = || {
             let request = Request::builder()
                 .method(method.clone())
@@ -315,11 +329,11 @@ impl Client {
                 .header(REQUEST_HEADER, RequestId(id).to_string());
             request.body(Body::from(body.clone())).map_err(unreachable)
         };
-        let body = self.exchange(&request, ANSWER_BYTES_MAX, was_lost).await?;
-        let body = if body.is_empty() { b"null" } else { &body[..] };
-        serde_json::from_slice(body)
-            .context("read its JSON")
-            .map_err(ClientError::Unreadable)
+        let answer = self.exchange(&request, ANSWER_BYTES_MAX, was_lost).await?;
+        if answer.is_empty() {
+            return Ok(Bytes::from_static(b"null"));
+        }
+        Ok(answer)
     }
 
     /// Returns the body of the response to a request that may be repeated. Retries when the connection is lost or the

@@ -63,6 +63,7 @@ use crate::support::log;
 use crate::support::output::{self, Output};
 use crate::support::traces::Traces;
 use crate::support::usage::{exit_with, with_other_groups, without_harmful_tips};
+use futures::FutureExt;
 use tracing::Instrument;
 
 /// Turn Linux hosts in any location into one VM cluster.
@@ -456,7 +457,8 @@ fn ask<T>(full_name: &str, verb: impl Future<Output = anyhow::Result<T>>) -> any
     }
     // This span is the parent of all spans that the command causes, on any node.
     let span = tracing::info_span!(target: blixard_runtime::trace::TARGET, "command", otel.name = full_name);
-    block_on(verb.instrument(span))
+    // Behind a pointer, all commands share the code of the span and of the runtime.
+    block_on(verb.boxed_local().instrument(span))
 }
 
 fn block_on<T>(verb: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {

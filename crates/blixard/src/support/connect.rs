@@ -197,67 +197,91 @@ impl NodeAddress {
         &self,
         act: impl AsyncFnOnce(&Client) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
+        // About a hundred commands get their own copy of this function, so all other steps are outside of it.
+        let connection = self.connect().await?;
+        let result = act(&connection.client).await;
+        let context = connection.close().await;
+        result.map_err(|error| with_context_of_request(error, context))
+    }
+
+    async fn connect(&self) -> anyhow::Result<Connection> {
         let choice = self.choose()?;
-        let mut has_client = false;
-        let with_names = async |client: &Client| {
-            has_client = true;
-            if self.prints_hosts {
-                match hosts::load(client).await {
-                    // The command's own request tells more about a node that refuses this one.
-                    Ok(_) | Err(ClientError::Fault(_) | ClientError::Unreadable(_)) => {}
-                    Err(error) => return Err(error.into()),
-                }
-            }
-            act(client).await
+        let connection = match open(&choice).await {
+            Ok(client) => Connection {
+                client,
+                context: choice.context,
+            },
+            Err(error) => return Err(with_context(error, choice.context)),
         };
-        let result = ask_chosen(&choice, with_names).await;
-        let Some(name) = choice.context else {
-            return result;
-        };
-        // The user did not type the address, so an error about the nodes names the context.
-        result.map_err(|error| {
-            let is_about_nodes = !has_client || error.chain().any(|it| it.is::<ClientError>());
-            match exit_of(&error) {
-                Exit::Unreachable | Exit::Refused if is_about_nodes => {
-                    error.context(format!("ask the nodes of context {name}"))
-                }
-                _ => error,
-            }
-        })
+        if !self.prints_hosts {
+            return Ok(connection);
+        }
+
+        match hosts::load(&connection.client).await {
+            // The command's own request tells more about a node that refuses this one.
+            Ok(_) | Err(ClientError::Fault(_) | ClientError::Unreadable(_)) => Ok(connection),
+            Err(error) => Err(with_context(error.into(), connection.close().await)),
+        }
     }
 }
 
-async fn ask_chosen<T>(
-    choice: &Choice,
-    act: impl AsyncFnOnce(&Client) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
+/// Client of one command, and the context that has named its nodes.
+struct Connection {
+    client: Client,
+    context: Option<ContextName>,
+}
+
+impl Connection {
+    /// Sends the last packet, and returns the context. If that packet is lost, the node notices by itself that the
+    /// client has left.
+    async fn close(self) -> Option<ContextName> {
+        let mut closing = std::pin::pin!(self.client.close());
+        for _ in 0..CLOSE_STEPS {
+            if tokio::time::timeout(CLOSE_STEP, &mut closing).await.is_ok() {
+                break;
+            }
+        }
+        self.context
+    }
+}
+
+/// Names the context in an error about its nodes, because the user did not type their address.
+fn with_context(error: anyhow::Error, context: Option<ContextName>) -> anyhow::Error {
+    match (exit_of(&error), context) {
+        (Exit::Unreachable | Exit::Refused, Some(name)) => {
+            error.context(format!("ask the nodes of context {name}"))
+        }
+        _ => error,
+    }
+}
+
+/// Names the context in the error of a command, if one of its requests has caused the error.
+fn with_context_of_request(error: anyhow::Error, context: Option<ContextName>) -> anyhow::Error {
+    if error.chain().any(|cause| cause.is::<ClientError>()) {
+        with_context(error, context)
+    } else {
+        error
+    }
+}
+
+async fn open(choice: &Choice) -> anyhow::Result<Client> {
     let user = UserState::locate()?;
     let peers = if choice.nodes.is_empty() {
         local_nodes(&user).await?
     } else {
         resolve(choice, &user).await?
     };
-    let mut client = Client::open(user.client_key()?, peers)
+    let client = Client::open(user.client_key()?, peers)
         .await
         .context("open an endpoint")?
         .accepting_stale(note_stale);
+
     // Nodes of this host, and those named by HOST:PORT, have just answered at their HTTP port.
-    if choice
-        .nodes
-        .iter()
-        .all(|node| matches!(node.parse(), Ok(Target::HostPort(_))))
-    {
-        client = client.for_running_node();
+    let is_host_port = |node: &String| matches!(node.parse(), Ok(Target::HostPort(_)));
+    if choice.nodes.iter().all(is_host_port) {
+        return Ok(client.for_running_node());
     }
-    let result = act(&client).await;
-    // If that packet is lost, the node notices by itself that the client has left.
-    let mut closing = std::pin::pin!(client.close());
-    for _ in 0..CLOSE_STEPS {
-        if tokio::time::timeout(CLOSE_STEP, &mut closing).await.is_ok() {
-            break;
-        }
-    }
-    result
+    Ok(client)
 }
 
 /// Tells the user, once, that the command uses a node's last known state.

@@ -145,31 +145,14 @@ impl Output {
     ) -> anyhow::Result<()> {
         let text = match self.format {
             OutputFormat::Table => {
-                let is_coloured = wants_colour(&io::stdout());
-                IS_COLOURED.store(is_coloured, Ordering::Relaxed);
-                let size = rustix::termios::tcgetwinsize(io::stdout());
-                WIDTH.store(
-                    size.map_or(0, |size| usize::from(size.ws_col)),
-                    Ordering::Relaxed,
-                );
-                // The lines of a table have a gap, and their cells have the names already.
-                let with_names = |line: &str| match line.contains(GAP) {
-                    true => line.to_owned(),
-                    false => hosts::in_text(line),
-                };
-                table(result)
-                    .split_inclusive('\n')
-                    .map(with_names)
-                    .collect()
+                note_terminal();
+                with_host_names(&table(result))
             }
             OutputFormat::Json => {
                 serde_json::to_string_pretty(result).context("encode the answer as JSON")? + "\n"
             }
             OutputFormat::Yaml => yaml(result)?,
-            OutputFormat::Name => names(result)
-                .iter()
-                .map(|name| clean(&name.to_string()) + "\n")
-                .collect(),
+            OutputFormat::Name => one_per_line(&names(result)),
         };
         print(text.as_bytes())
     }
@@ -194,6 +177,28 @@ impl Output {
         };
         print(text.as_bytes())
     }
+}
+
+/// Records the colours and the width of standard output for the tables that follow.
+fn note_terminal() {
+    IS_COLOURED.store(wants_colour(&io::stdout()), Ordering::Relaxed);
+    let size = rustix::termios::tcgetwinsize(io::stdout());
+    let width = size.map_or(0, |size| usize::from(size.ws_col));
+    WIDTH.store(width, Ordering::Relaxed);
+}
+
+fn with_host_names(text: &str) -> String {
+    // The lines of a table have a gap, and their cells have the names already.
+    let with_names = |line: &str| match line.contains(GAP) {
+        true => line.to_owned(),
+        false => hosts::in_text(line),
+    };
+    text.split_inclusive('\n').map(with_names).collect()
+}
+
+fn one_per_line(names: &[impl ToString]) -> String {
+    let line = |name: &_| clean(&ToString::to_string(name)) + "\n";
+    names.iter().map(line).collect()
 }
 
 /// Returns a result as YAML, with the same names and values as its JSON.

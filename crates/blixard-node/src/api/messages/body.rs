@@ -52,29 +52,50 @@ pub(crate) struct Body<T>(pub(crate) RequestContext, pub(crate) T);
 impl<S: Send + Sync, T: DeserializeOwned + Serialize> FromRequest<S> for Body<T> {
     type Rejection = Fault;
     async fn from_request(request: Request, _: &S) -> Result<Self, Fault> {
-        let (parts, bytes) = read_whole(request).await?;
+        let sent = SentJson::read(request).await?;
+        let value: T = decode::json(&sent.bytes)?;
+        sent.check_shape(serde_json::to_value(&value))?;
+        Ok(Self(sent.context, value))
+    }
+}
+
+/// Body before it has a type. Its steps are compiled once, and not for each type.
+struct SentJson {
+    context: RequestContext,
+    /// Text with whole numbers in place of those such as `2.0`.
+    bytes: Bytes,
+    value: Value,
+}
+
+impl SentJson {
+    async fn read(request: Request) -> Result<Self, Fault> {
+        let (parts, mut bytes) = read_whole(request).await?;
         let context = RequestContext::of(&parts, &bytes)?;
         if !is_json(&parts) {
             let text = "the body is not declared as JSON: send `content-type: application/json`";
             return Err(Fault::bad_request(text));
         }
 
-        // Invalid JSON is reported below.
-        let mut sent: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-        let bytes = match normalize_integers(&mut sent) {
-            true => serde_json::to_vec(&sent)
-                .map_err(anyhow::Error::from)?
-                .into(),
-            false => bytes,
-        };
-        let value: T = decode::json(&bytes)?;
-        let decoded = serde_json::to_value(&value).map_err(anyhow::Error::from)?;
-        if is_list_of_fields(&sent, &decoded) {
+        // The decoder reports invalid JSON.
+        let mut value: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+        if normalize_integers(&mut value) {
+            bytes = value.to_string().into();
+        }
+        Ok(Self {
+            context,
+            bytes,
+            value,
+        })
+    }
+
+    /// Compares the body with the JSON of what the decoder has made of it.
+    fn check_shape(&self, decoded: serde_json::Result<Value>) -> Result<(), Fault> {
+        if is_list_of_fields(&self.value, &decoded.map_err(anyhow::Error::from)?) {
             return Err(Fault::bad_request(
                 "expected an object with named fields, not a list",
             ));
         }
-        Ok(Self(context, value))
+        Ok(())
     }
 }
 

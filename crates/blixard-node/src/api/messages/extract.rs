@@ -3,6 +3,8 @@
 
 use axum::extract::{FromRequest, FromRequestParts, Request, State};
 use axum::routing::{MethodFilter, MethodRouter, on};
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,11 +18,14 @@ use blixard_api::Fault;
 use blixard_api::headers::REQUEST_HEADER;
 
 /// Returns a route that parses all inputs of a handler and does nothing with them.
-pub(crate) fn reader<T: Inputs + 'static>(method: MethodFilter) -> MethodRouter {
-    on(
-        method,
-        BoxedHandler::new(async |request: Request| T::read(request).await),
-    )
+pub(crate) fn reader(method: MethodFilter, inputs: &'static [InputType]) -> MethodRouter {
+    let read = async move |mut request: Request| {
+        for input in inputs {
+            request = (input.read)(request).await?;
+        }
+        Ok::<(), Fault>(())
+    };
+    on(method, BoxedHandler::new(read))
 }
 
 /// Description of the inputs of a request.
@@ -29,6 +34,51 @@ pub(crate) struct Operation {
     pub(crate) path_parts: Vec<Schema>,
     pub(crate) parameters: Vec<Value>,
     pub(crate) body: Option<Value>,
+}
+
+impl Operation {
+    fn add_path(&mut self, whole: Schema) {
+        let parts = whole.get("prefixItems").and_then(Value::as_array).cloned();
+        self.path_parts = match parts {
+            Some(parts) => parts
+                .into_iter()
+                .filter_map(|part| part.try_into().ok())
+                .collect(),
+            None => vec![whole],
+        };
+    }
+
+    fn add_query(&mut self, schema: &Schema) {
+        let required = schema.get("required").and_then(Value::as_array);
+        let properties = schema.get("properties").and_then(Value::as_object);
+        for (name, schema) in properties.into_iter().flatten() {
+            let mut parameter = json!({ "name": name, "in": "query", "schema": schema });
+            if required.is_some_and(|required| required.iter().any(|field| field == name)) {
+                parameter["required"] = true.into();
+            }
+            self.parameters.push(parameter);
+        }
+    }
+
+    fn add_body(&mut self, media_type: &str, schema: Value) {
+        let content = json!({ media_type: { "schema": schema } });
+        self.body = Some(json!({ "required": true, "content": content }));
+    }
+}
+
+/// Functions of an [`Input`] as a value, so that the code for a whole request is compiled only once.
+pub(crate) struct InputType {
+    pub(crate) describe: fn(&mut Operation, &mut SchemaGenerator),
+    read: fn(Request) -> BoxFuture<'static, Result<Request, Fault>>,
+}
+
+impl InputType {
+    const fn of<T: Input + 'static>() -> Self {
+        Self {
+            describe: T::describe,
+            read: |request| T::read(request).boxed(),
+        }
+    }
 }
 
 /// Input that a handler extracts from a request.
@@ -88,15 +138,7 @@ impl Input for RequestContext {
 
 impl<T: JsonSchema + DeserializeOwned + Send> Input for Path<T> {
     fn describe(operation: &mut Operation, schemas: &mut SchemaGenerator) {
-        let whole = schemas.subschema_for::<T>();
-        let parts = whole.get("prefixItems").and_then(Value::as_array).cloned();
-        operation.path_parts = match parts {
-            Some(parts) => parts
-                .into_iter()
-                .filter_map(|part| part.try_into().ok())
-                .collect(),
-            None => vec![whole],
-        };
+        operation.add_path(schemas.subschema_for::<T>());
     }
 
     async fn read(request: Request) -> Result<Request, Fault> {
@@ -106,20 +148,7 @@ impl<T: JsonSchema + DeserializeOwned + Send> Input for Path<T> {
 
 impl<T: JsonSchema + DeserializeOwned> Input for Query<T> {
     fn describe(operation: &mut Operation, schemas: &mut SchemaGenerator) {
-        let schema = T::json_schema(schemas);
-        let required = schema.get("required").and_then(Value::as_array);
-        for (name, schema) in schema
-            .get("properties")
-            .and_then(Value::as_object)
-            .into_iter()
-            .flatten()
-        {
-            let mut parameter = json!({ "name": name, "in": "query", "schema": schema });
-            if required.is_some_and(|required| required.iter().any(|field| field == name)) {
-                parameter["required"] = true.into();
-            }
-            operation.parameters.push(parameter);
-        }
+        operation.add_query(&T::json_schema(schemas));
     }
 
     async fn read(request: Request) -> Result<Request, Fault> {
@@ -130,10 +159,7 @@ impl<T: JsonSchema + DeserializeOwned> Input for Query<T> {
 impl<T: JsonSchema + DeserializeOwned + Serialize> Input for Body<T> {
     fn describe(operation: &mut Operation, schemas: &mut SchemaGenerator) {
         RequestContext::describe(operation, schemas);
-        let schema = schemas.subschema_for::<T>();
-        operation.body = Some(
-            json!({ "required": true, "content": { "application/json": { "schema": schema } } }),
-        );
+        operation.add_body("application/json", schemas.subschema_for::<T>().into());
     }
 
     async fn read(request: Request) -> Result<Request, Fault> {
@@ -146,8 +172,7 @@ impl<T: JsonSchema + DeserializeOwned + Serialize> Input for Body<T> {
 impl Input for axum::body::Body {
     fn describe(operation: &mut Operation, _: &mut SchemaGenerator) {
         let schema = json!({ "type": "string", "format": "binary", "minLength": 1 });
-        operation.body =
-            Some(json!({ "required": true, "content": { BYTES: { "schema": schema } } }));
+        operation.add_body(BYTES, schema);
     }
 
     async fn read(request: Request) -> Result<Request, Fault> {
@@ -157,25 +182,13 @@ impl Input for axum::body::Body {
 
 /// All inputs of a handler, in the tuple that axum uses: a marker type and the arguments.
 pub(crate) trait Inputs {
-    /// Adds the inputs to the description of the request.
-    fn describe(operation: &mut Operation, schemas: &mut SchemaGenerator);
-
-    /// Parses the inputs.
-    fn read(request: Request) -> impl Future<Output = Result<(), Fault>> + Send;
+    const TYPES: &'static [InputType];
 }
 
 macro_rules! inputs {
     ($($input:ident),+) => {
-        impl<M, $($input: Input),+> Inputs for (M, $($input,)+) {
-            fn describe(operation: &mut Operation, schemas: &mut SchemaGenerator) {
-                $($input::describe(operation, schemas);)+
-            }
-
-            async fn read(request: Request) -> Result<(), Fault> {
-                $(let request = $input::read(request).await?;)+
-                drop(request);
-                Ok(())
-            }
+        impl<M, $($input: Input + 'static),+> Inputs for (M, $($input,)+) {
+            const TYPES: &'static [InputType] = &[$(InputType::of::<$input>()),+];
         }
     };
 }

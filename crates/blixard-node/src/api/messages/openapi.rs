@@ -3,8 +3,8 @@
 //! The type of a handler defines the inputs of its request (`extract.rs`), and the schemas are derived from the types
 //! that parse these inputs. So the document cannot list an input that no handler accepts.
 
-use schemars::JsonSchema;
 use schemars::generate::{SchemaGenerator, SchemaSettings};
+use schemars::{JsonSchema, Schema};
 use serde_json::{Map, Value, json};
 
 use super::extract::Operation;
@@ -19,10 +19,11 @@ pub(crate) type DescribeResponse = fn(&mut SchemaGenerator) -> (u16, Value);
 
 /// Response with one JSON value.
 pub(crate) fn json<T: JsonSchema>(schemas: &mut SchemaGenerator) -> (u16, Value) {
-    (
-        200,
-        json!({ "application/json": { "schema": schemas.subschema_for::<T>() } }),
-    )
+    json_of(schemas.subschema_for::<T>())
+}
+
+fn json_of(schema: Schema) -> (u16, Value) {
+    (200, json!({ "application/json": { "schema": schema } }))
 }
 
 /// Response with a stream of JSON values, one per line.

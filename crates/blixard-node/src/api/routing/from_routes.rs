@@ -27,7 +27,7 @@ pub fn openapi() -> serde_json::Value {
     for Route {
         rule,
         summary,
-        describe,
+        inputs,
         answer,
         forwarding,
         ..
@@ -38,7 +38,9 @@ pub fn openapi() -> serde_json::Value {
             if let Some(forwarding) = forwarding {
                 forwarding.subject.describe(operation, schemas);
             }
-            describe(operation, schemas);
+            for input in inputs {
+                (input.describe)(operation, schemas);
+            }
         };
         document.add(
             (rule.method.as_str(), rule.path, &least),

@@ -39,7 +39,7 @@ fn route<T: Inputs + 'static>(
         path,
         least,
         handler: on(method, BoxedHandler::new(handler)),
-        reader: reader::<T>(method),
+        reader: reader(method, T::TYPES),
     }
 }
 

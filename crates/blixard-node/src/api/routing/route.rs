@@ -5,9 +5,8 @@ use axum::middleware::from_fn;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use blixard_core::ClientRole;
 use http::Method;
-use schemars::SchemaGenerator;
 
-use crate::api::messages::extract::{Inputs, Operation, reader};
+use crate::api::messages::extract::{InputType, Inputs, reader};
 use crate::api::messages::handler::BoxedHandler;
 use crate::api::messages::openapi::DescribeResponse;
 use crate::api::services::forward::{self, Forwarding, Subject};
@@ -19,7 +18,7 @@ pub(crate) struct Route {
     pub(crate) handler: MethodRouter<Server>,
     pub(crate) reader: MethodRouter,
     pub(crate) summary: &'static str,
-    pub(crate) describe: fn(&mut Operation, &mut SchemaGenerator),
+    pub(crate) inputs: &'static [InputType],
     pub(crate) answer: DescribeResponse,
     /// `None` if the queried node calls the handler.
     pub(crate) forwarding: Option<Forwarding>,
@@ -55,27 +54,35 @@ pub(crate) fn route<T: Inputs + 'static>(
     summary: &'static str,
     answer: DescribeResponse,
 ) -> Route {
-    let filter = MethodFilter::try_from(method.clone())
-        .expect("the methods of this table are those of HTTP");
-    let handler = on(filter, BoxedHandler::new(handler));
-    let reader = reader::<T>(filter);
     let rule = Rule {
         method,
         path,
         least,
     };
-    Route {
-        rule,
-        handler,
-        reader,
-        summary,
-        describe: T::describe,
-        answer,
-        forwarding: None,
-    }
+    Route::new(rule, BoxedHandler::new(handler), T::TYPES, summary, answer)
 }
 
 impl Route {
+    fn new(
+        rule: Rule,
+        handler: BoxedHandler<Server>,
+        inputs: &'static [InputType],
+        summary: &'static str,
+        answer: DescribeResponse,
+    ) -> Self {
+        let filter = MethodFilter::try_from(rule.method.clone())
+            .expect("the methods of this table are those of HTTP");
+        Self {
+            rule,
+            handler: on(filter, handler),
+            reader: reader(filter, inputs),
+            summary,
+            inputs,
+            answer,
+            forwarding: None,
+        }
+    }
+
     /// Has the node that the request concerns call the handler. Members forward the request to each other at
     /// `member_path`. Nodes of all releases use these paths, so they must not change.
     pub(crate) fn about(self, subject: Subject, member_path: &'static str) -> Self {
