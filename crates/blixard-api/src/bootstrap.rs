@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
-use blixard_runtime::backoff;
+use blixard_runtime::{backoff, tasks};
 use blixard_transport::PeerAddress;
 
 /// Offset of the HTTP port of a node from its UDP port.
@@ -113,7 +113,7 @@ pub async fn fetch(peer: &str) -> anyhow::Result<Bootstrap> {
         has_connected.store(true, Ordering::Relaxed);
         let (mut sender, driver) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(driver);
+        tasks::spawn(driver);
         let request = http::Request::get("/bootstrap")
             .header(http::header::HOST, host)
             .body(Empty::<bytes::Bytes>::new())?;

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use blixard_core::{BlobHash, EndpointId, Part};
+use blixard_runtime::tasks;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -83,7 +84,7 @@ pub(super) async fn serve(store: Store, limits: Limits, connection: Connection) 
             accepted = connection.accept_bi() => {
                 let Ok((send, recv)) = accepted else { return };
                 let server = server.clone();
-                streams.spawn(async move { server.answer(send, recv, |_| true).await });
+                tasks::spawn_in(&mut streams, async move { server.answer(send, recv, |_| true).await });
             }
             Some(_) = streams.join_next() => {}
         }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use blixard_core::{BlobHash, EndpointId, Part};
+use blixard_runtime::tasks;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinError, JoinSet};
@@ -272,7 +273,8 @@ impl Job {
         let mut polling = JoinSet::new();
         let job = self.clone();
         let assigned = source.clone();
-        polling.spawn(async move { job.poll_ranges(&assigned).await });
+        let poll = async move { job.poll_ranges(&assigned).await };
+        tasks::spawn_in(&mut polling, poll);
         let mut workers = JoinSet::new();
         let mut dials = JoinSet::new();
         let mut started = Parallelism {

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use blixard_runtime::tasks;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -58,7 +59,7 @@ where
             }
         };
         let serving = serve(stream, client_slot.client);
-        connections.spawn(async move {
+        tasks::spawn_in(&mut connections, async move {
             serving.await;
             drop((slot, client_slot));
         });

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{Outbound, Protocol, RouterConfig};
+use blixard_runtime::tasks;
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, PTR};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
@@ -62,7 +63,7 @@ pub(crate) async fn serve_udp(socket: UdpSocket, router: Arc<Router>, guest: Gue
         let socket = socket.clone();
         let router = router.clone();
         let guest = guest.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             if let Some(answer) = answer(&router, &guest, &query, Protocol::Udp).await {
                 let _ = socket.send_to(&answer, client).await;
             }
@@ -81,7 +82,7 @@ pub(crate) async fn serve_tcp(listener: TcpListener, router: Arc<Router>, guest:
         };
         let router = router.clone();
         let guest = guest.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let mut exchange = async || {
                 let query = read_message(&mut client, QUERY_BYTES_MAX).await.ok()?;
                 write_message(

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use blixard_core::{Outbound as OutboundRule, Protocol, RoutedGuest, RouterConfig, Subnet, VmId};
 use blixard_hypervisor::devices::{self, Kind, ip};
+use blixard_runtime::tasks;
 use nix::net::if_::if_nametoindex;
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
@@ -243,16 +244,16 @@ impl Guests {
         let tap = &*guest.tap;
         let name_server = SocketAddr::new(self.subnet.gateway().into(), dns::PORT);
         let socket = UdpSocket::from_std(sockets::on_tap(name_server, Protocol::Udp, tap)?.into())?;
-        services.spawn(dns::serve_udp(socket, router.clone(), guest.clone()));
+        let udp_names = dns::serve_udp(socket, router.clone(), guest.clone());
+        tasks::spawn_in(&mut services, udp_names);
         let listener = sockets::listener(sockets::on_tap(name_server, Protocol::Tcp, tap)?)?;
-        services.spawn(dns::serve_tcp(listener, router.clone(), guest.clone()));
+        let tcp_names = dns::serve_tcp(listener, router.clone(), guest.clone());
+        tasks::spawn_in(&mut services, tcp_names);
 
         for loopback in &self.loopbacks {
-            services.spawn(outbound::serve_udp(
-                outbound::udp_listener(*loopback, tap)?,
-                router.clone(),
-                guest.clone(),
-            ));
+            let listener = outbound::udp_listener(*loopback, tap)?;
+            let datagrams = outbound::serve_udp(listener, router.clone(), guest.clone());
+            tasks::spawn_in(&mut services, datagrams);
         }
         if routed.vm.is_none() {
             return Ok(services);
@@ -264,10 +265,9 @@ impl Guests {
             tap,
         )?;
         socket.set_broadcast(true)?;
-        services.spawn(dhcp::serve(
-            UdpSocket::from_std(socket.into())?,
-            dhcp::Lease::of(self.subnet, routed),
-        ));
+        let socket = UdpSocket::from_std(socket.into())?;
+        let lease = dhcp::Lease::of(self.subnet, routed);
+        tasks::spawn_in(&mut services, dhcp::serve(socket, lease));
         // A guest would choose between two routers, and this one drops the addresses of the LAN.
         if self.loopbacks.iter().any(IpAddr::is_ipv6) && !routed.has_lan {
             let socket = Socket::new(
@@ -278,11 +278,9 @@ impl Guests {
             socket.bind_device(Some(tap.as_bytes()))?;
             socket.set_multicast_hops_v6(255)?;
             socket.set_multicast_loop_v6(false)?;
-            services.spawn(advertisements::serve(
-                UdpSocket::from_std(socket.into())?,
-                interface,
-                routed.address,
-            ));
+            let socket = UdpSocket::from_std(socket.into())?;
+            let advertising = advertisements::serve(socket, interface, routed.address);
+            tasks::spawn_in(&mut services, advertising);
         }
         Ok(services)
     }

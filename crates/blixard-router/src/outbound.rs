@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use blixard_core::Protocol;
+use blixard_runtime::tasks;
 use nix::sys::socket::{
     ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, setsockopt, sockopt,
 };
@@ -66,9 +67,9 @@ impl Outbound {
         for address in loopbacks {
             let socket =
                 sockets::transparent(SocketAddr::new(*address, PROXY_PORT), Protocol::Tcp, None)?;
-            tokio::spawn(outbound.clone().accept(sockets::listener(socket)?));
+            tasks::spawn(outbound.clone().accept(sockets::listener(socket)?));
         }
-        tokio::spawn(outbound.read_packets());
+        tasks::spawn(outbound.read_packets());
         Ok(())
     }
 
@@ -99,10 +100,10 @@ impl Outbound {
                 // The guest repeats its SYN while the host connects.
                 if !lock(&self.opening).contains_key(&ends) {
                     lock(&self.opening).insert(ends, None);
-                    tokio::spawn(async move { (this.carry(guest, ends, bytes).await, permit) });
+                    tasks::spawn(async move { (this.carry(guest, ends, bytes).await, permit) });
                 }
             } else if packet.echo_request().is_some() {
-                tokio::spawn(async move {
+                tasks::spawn(async move {
                     (timeout(PING_TIMEOUT, this.ping(guest, bytes)).await, permit)
                 });
             }
@@ -340,7 +341,7 @@ async fn open_flow(
 
     let guest = guest.clone();
     let result = outside.clone();
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         // Before a socket was connected, it may have got datagrams of another flow.
         let send_out = |datagram: &[u8], from| {
             (plain(from) == source).then(|| relay::send(&outside, datagram))

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use blixard_core::{ListenedPort, Protocol};
+use blixard_runtime::tasks;
 use socket2::{SockRef, Socket};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::Semaphore;
@@ -55,12 +56,12 @@ impl Listeners {
         let socket = Socket::from(socket);
         socket.set_nonblocking(true)?;
         let task = match listened.port.protocol {
-            Protocol::Tcp => tokio::spawn(serve_tcp(
+            Protocol::Tcp => tasks::spawn(serve_tcp(
                 sockets::listener(socket)?,
                 router.clone(),
                 listened,
             )),
-            Protocol::Udp => tokio::spawn(serve_udp(
+            Protocol::Udp => tasks::spawn(serve_udp(
                 UdpSocket::from_std(socket.into())?,
                 router.clone(),
                 listened,
@@ -121,7 +122,7 @@ async fn serve_tcp(listener: TcpListener, router: Arc<Router>, listened: Listene
         let (Ok(permit), router) = (slots.clone().try_acquire_owned(), router.clone()) else {
             continue;
         };
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let carry = async {
                 let socket = socket_for(&router, address, listened)?;
                 relay::tcp(
@@ -177,7 +178,7 @@ async fn serve_udp(listener: UdpSocket, router: Arc<Router>, listened: ListenedP
             received = relay::receive(&listener, forward) => {
                 if let Ok(Some((client, flow))) = received {
                     flows.insert(client, flow.clone());
-                    replies.spawn(send_replies(flow, listener.clone(), client));
+                    tasks::spawn_in(&mut replies, send_replies(flow, listener.clone(), client));
                 }
             }
             Some(Ok(client)) = replies.join_next() => drop(flows.remove(&client)),

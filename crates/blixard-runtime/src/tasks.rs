@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::task::JoinHandle;
+use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 
 /// Name of the threads of [`bulk`].
 pub const BULK_THREAD: &str = "bulk";
@@ -33,9 +33,25 @@ impl Drop for TaskGuard {
     }
 }
 
+/// Starts a task like `tokio::spawn`, which compiles some hundred functions for each type of future. Behind a pointer,
+/// all tasks with the same result share these functions.
+#[doc(hidden)]
+pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    tokio::spawn(task.boxed())
+}
+
+/// Starts a task in a set. See [`spawn`] for the reason.
+#[doc(hidden)]
+pub fn spawn_in<T: Send + 'static>(
+    set: &mut JoinSet<T>,
+    task: impl Future<Output = T> + Send + 'static,
+) -> AbortHandle {
+    set.spawn(task.boxed())
+}
+
 /// Starts a task that is aborted when the returned value is dropped.
 pub fn spawn_tied(task: impl Future<Output = ()> + Send + 'static) -> TaskGuard {
-    TaskGuard(tokio::spawn(task.boxed()))
+    TaskGuard(spawn(task))
 }
 
 /// Returns the runtime for transfers of images and shares, which has one thread per processor. Consensus and the API

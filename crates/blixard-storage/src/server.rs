@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use blixard_core::steps::NodeTask;
 use blixard_core::{DiskDuty, DiskId, EndpointId, NodeId, State};
+use blixard_runtime::tasks;
 use blixard_transport::Connection;
 use tokio::task::JoinSet;
 
@@ -41,7 +42,7 @@ impl Server {
                 recv,
                 channels,
             };
-            requests.spawn(async move {
+            tasks::spawn_in(&mut requests, async move {
                 if let Err(error) = server.answer(peer, streams).await {
                     tracing::debug!(peer = %peer.short(), %error, "a request for a replica has failed");
                 }

@@ -16,7 +16,7 @@ use super::Protocol;
 use super::dial::{ConnectError, dial, interrupted, refusal};
 use super::quic_settings::{KEEP_ALIVE, RAFT_KEEP_ALIVE};
 use super::relay::Relays;
-use blixard_runtime::backoff;
+use blixard_runtime::{backoff, tasks};
 
 /// Wait after the first failed dial. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -272,7 +272,7 @@ impl Connections {
                 let is_fresh = slot.dialled_at.is_some_and(|at| at.elapsed() < FRESH);
                 match &slot.connection {
                     Some(connection) if before.is_none() || is_fresh => {
-                        drop(tokio::spawn(close_if_silent(connection.clone())))
+                        drop(tasks::spawn(close_if_silent(connection.clone())))
                     }
                     Some(connection) => {
                         connection.close(0u32.into(), RESTARTED);
@@ -376,7 +376,7 @@ impl Connections {
                     slot.last_failure = None;
                     slot.connection = Some(connection.clone());
                     slot.dialled_at = Some(Instant::now());
-                    slot.expiry = Some(AbortOnDropHandle::new(tokio::spawn(end_when_unused(
+                    slot.expiry = Some(AbortOnDropHandle::new(tasks::spawn(end_when_unused(
                         weak_slot,
                         UNUSED_EVERY,
                     ))));

@@ -150,7 +150,7 @@ impl Acceptor {
         });
         let stopping = CancellationToken::new();
         let running = AssertUnwindSafe(server.run(endpoint, stopping.clone())).catch_unwind();
-        let task = AbortOnDropHandle::new(tokio::spawn(running.map(move |_| ended.cancel())));
+        let task = AbortOnDropHandle::new(tasks::spawn(running.map(move |_| ended.cancel())));
         Self { stopping, task }
     }
 
@@ -238,7 +238,7 @@ impl Server {
         let weak = connection.weak_handle();
         let server = self.clone();
         let mut serving =
-            tokio::spawn(async move { server.handlers[&protocol].accept(connection).await });
+            tasks::spawn(async move { server.handlers[&protocol].accept(connection).await });
         let served = tokio::select! {
             served = &mut serving => served,
             reason = self.access.revoked(&key, protocol.alpn()) => {

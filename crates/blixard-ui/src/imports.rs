@@ -11,6 +11,7 @@ use axum::Json;
 use axum::body::Body;
 use blixard_api::{BlobView, ClientView, Fault, FaultKind};
 use blixard_core::{ClientRole, EndpointId, ImageName};
+use blixard_runtime::tasks;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -189,7 +190,7 @@ impl Imports {
         let imports = self.clone();
         let cluster = cluster.clone();
         let is_data = head.uri.query() == Some("data=true");
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let work = import(
                 &cluster,
                 user,

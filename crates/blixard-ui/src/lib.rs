@@ -39,6 +39,7 @@ use axum::response::{IntoResponse, Response};
 use blixard_api::headers::REQUEST_HEADER;
 use blixard_api::{Client, Fault, FaultKind, LocalApi, Proxy};
 use blixard_core::NodeId;
+use blixard_runtime::tasks;
 use futures::StreamExt;
 use http::{HeaderName, HeaderValue, Method, Request, StatusCode, header};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -166,7 +167,7 @@ impl Dashboard {
         if path == "/session" && request.method() == Method::POST {
             let (session, answer) = self.guard.log_in(request.headers(), from)?;
             tracing::info!(client = %session.user.short(), %from, "a browser logged in to the dashboard");
-            tokio::spawn(self.clone().limit(session));
+            tasks::spawn(self.clone().limit(session));
             return Ok(answer);
         }
         let session = self.guard.session(request.headers())?;

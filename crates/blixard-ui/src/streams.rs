@@ -8,6 +8,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use blixard_api::{Fault, FaultKind};
 use blixard_core::EndpointId;
+use blixard_runtime::tasks;
 use data_encoding::BASE64;
 use futures::TryStreamExt;
 use http::{Method, Request, StatusCode, header};
@@ -61,7 +62,7 @@ pub(crate) fn accept(
         .path_and_query()
         .map_or("", |path| path.as_str())
         .replacen("/socket", "", 1);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let carried = async {
             let mut socket = Socket::new(hyper::upgrade::on(request).await?);
             let fault = carry(&mut socket, &cluster, session.user, &path)

@@ -34,7 +34,10 @@ const CRATES: &[(&str, &[&str])] = &[
         "blixard-repository",
         &["blixard-core", "blixard-disks", "blixard-runtime"],
     ),
-    ("blixard-router", &["blixard-core", "blixard-hypervisor"]),
+    (
+        "blixard-router",
+        &["blixard-core", "blixard-runtime", "blixard-hypervisor"],
+    ),
     (
         "blixard-sharing",
         &[
@@ -85,7 +88,10 @@ const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("blixard-images", &["blixard-core"]),
-    ("blixard-ui", &["blixard-core", "blixard-api"]),
+    (
+        "blixard-ui",
+        &["blixard-core", "blixard-runtime", "blixard-api"],
+    ),
     (
         "blixard-simulator",
         &["blixard-core", "blixard-runtime", "blixard-consensus"],

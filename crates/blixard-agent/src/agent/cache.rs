@@ -16,7 +16,7 @@ use super::Agent;
 use super::execute::RunningOrder;
 use crate::transfers::{Priority, TransferState, TransferStatus};
 use blixard_blobs::{NoRoom, Usage};
-use blixard_runtime::clock;
+use blixard_runtime::{clock, tasks};
 
 /// Interval at which the disk usage of images is checked. Each check lists their files.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -424,7 +424,7 @@ impl Agent {
         }
         if usage.room_for(needed_bytes).is_err() && self.inner.freeing_space.try_lock().is_ok() {
             let agent = self.clone();
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 let made = agent.free_space(needed_bytes).await;
                 if let Err(error) = &made {
                     tracing::debug!(%error, "images exceed their share of the disk, and no others can be evicted");

@@ -12,9 +12,9 @@ use super::observe::LaunchFailure;
 use super::sources::sources;
 use super::{Agent, AgentState};
 use crate::transfers::Priority;
-use blixard_runtime::clock;
 use blixard_runtime::metrics::{observe, outcome};
 use blixard_runtime::trace;
+use blixard_runtime::{clock, tasks};
 
 /// Time before a vm gets the same order again. The last one failed, or the host's full disk did not record its effect.
 const ORDER_RETRY_WAIT: Duration = Duration::from_secs(5);
@@ -136,9 +136,9 @@ impl Agent {
         self.agent_state()
             .orders
             .insert(vm, RunningOrder { order, launching });
-        let task = tokio::spawn(action(self.clone()));
+        let task = tasks::spawn(action(self.clone()));
         let agent = self.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let failure = match task.await {
                 Ok(Ok(())) => None,
                 Ok(Err(error)) => Some(error),
@@ -320,7 +320,7 @@ impl Agent {
             return;
         };
         let agent = self.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             for batch in reports.chunks(REPORTS_AT_ONCE) {
                 let at = clock::now();
                 let by = Actor::Node(agent.inner.me);

@@ -6,7 +6,7 @@ use blixard_core::{Change, ImageId, LocalImage, LocalView, Note, UnixMs};
 
 use super::Agent;
 use crate::transfers::{Failure, FailureClass, Priority, TransferState};
-use blixard_runtime::clock;
+use blixard_runtime::{clock, tasks};
 
 impl Agent {
     /// Fetches an image for an operator, optionally with a deadline. The request is saved until the image is complete
@@ -46,7 +46,7 @@ impl Agent {
                 retrying,
             };
             if self.agent_state().failing.insert(*image) {
-                tokio::spawn(self.clone().add_note(note));
+                tasks::spawn(self.clone().add_note(note));
             } else if failure.class == FailureClass::NoSpace
                 && matches!(status.state, TransferState::Failed { .. })
             {
@@ -80,7 +80,7 @@ impl Agent {
                 self.inner.transfers.settle(image).await?;
             }
             let reason = Failure::deadline().reason;
-            tokio::spawn(self.clone().add_note(Note::ImageFailing {
+            tasks::spawn(self.clone().add_note(Note::ImageFailing {
                 image,
                 reason,
                 retrying,

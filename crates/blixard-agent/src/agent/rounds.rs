@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::{LocalImage, LocalView, LocalVmState, Note, Plan, State, UnixMs, VmId};
-use blixard_runtime::clock;
 use blixard_runtime::metrics::AGENT_LOOP;
+use blixard_runtime::{clock, tasks};
 
 use super::Agent;
 
@@ -162,7 +162,7 @@ impl Agent {
                 .filter(|(_, vm)| matches!(vm.state, LocalVmState::Running { .. }));
             let adopted: Vec<VmId> = running.map(|(id, _)| *id).collect();
             self.inner.metrics.adopted.inc_by(adopted.len() as u64);
-            tokio::spawn(self.clone().report_start(adopted));
+            tasks::spawn(self.clone().report_start(adopted));
         }
         let held = local
             .images

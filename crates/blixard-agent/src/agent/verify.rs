@@ -4,7 +4,7 @@ use blixard_core::{Actor, BlobHash, Change, Command, ImageId};
 
 use super::Agent;
 use blixard_blobs::BlobError;
-use blixard_runtime::clock;
+use blixard_runtime::{clock, tasks};
 
 /// Progress or result of a verification.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,8 +68,8 @@ impl Agent {
         let was_damaged =
             last.is_some_and(|last| matches!(last.state, VerifyState::Damaged { .. }));
         let agent = self.clone();
-        tokio::spawn(async move {
-            let read = tokio::spawn(agent.clone().verify_parts(image, was_damaged));
+        tasks::spawn(async move {
+            let read = tasks::spawn(agent.clone().verify_parts(image, was_damaged));
             let state = read.await.unwrap_or_else(|error| {
                 VerifyState::Failed(format!("the verification panicked: {error}"))
             });

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use blixard_runtime::tasks;
 use tokio::io::BufReader;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
@@ -37,7 +38,7 @@ pub(super) async fn accept(
                 Ok((stream, _)) => {
                     let disk = disk.clone();
                     let stats = stats.clone();
-                    connections.spawn(async move {
+                    tasks::spawn_in(&mut connections, async move {
                         if let Err(error) = serve(stream, disk, stats, read_timeout).await {
                             tracing::debug!(%error, "a hypervisor's connection to its disk ended");
                         }
@@ -90,7 +91,7 @@ async fn serve(
                 let disk = disk.clone();
                 let stats = stats.clone();
                 let replies = replies.clone();
-                reads.spawn(async move {
+                tasks::spawn_in(&mut reads, async move {
                     answer(
                         &disk,
                         &stats,

@@ -54,7 +54,7 @@ impl GuestNetwork {
             };
             tracing::debug!(client = %key.short(), %reason, "a client has left the private network");
         };
-        clients.insert(key, tokio::spawn(carry));
+        clients.insert(key, tasks::spawn(carry));
         Ok(())
     }
 

@@ -84,7 +84,7 @@ impl Mesh {
             .device
             .write()
             .unwrap_or_else(PoisonError::into_inner) = Some(device.clone());
-        *lock(&self.0.reader) = Some(tokio::spawn(self.clone().read_device(device)));
+        *lock(&self.0.reader) = Some(tasks::spawn(self.clone().read_device(device)));
         Ok(())
     }
 
@@ -153,7 +153,7 @@ impl Mesh {
                             space: Arc::new(Semaphore::new(STREAM_QUEUE_BYTES)),
                         },
                     );
-                    writers.spawn(async move {
+                    tasks::spawn_in(&mut writers, async move {
                         if mesh.write_stream(node, queued).await.is_err() {
                             mesh.count_drop("unreachable");
                         }
@@ -213,10 +213,9 @@ impl Mesh {
         let mut readers = JoinSet::new();
         while let Ok((_, stream)) = connection.accept_bi().await {
             while readers.try_join_next().is_some() {}
-            readers.spawn(
-                self.clone()
-                    .read_stream(connection.clone(), stream, base.clone()),
-            );
+            let mesh = self.clone();
+            let read = mesh.read_stream(connection.clone(), stream, base.clone());
+            tasks::spawn_in(&mut readers, read);
         }
     }
 

@@ -38,9 +38,9 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
 use blixard_blobs::{Holder, Images, Limits, Progress, Rates};
-use blixard_runtime::clock;
 use blixard_runtime::kept::KeptFile;
 use blixard_runtime::metrics::{Metrics, REUSED};
+use blixard_runtime::{clock, tasks};
 
 pub use failure::{Failure, FailureClass};
 pub use queue::Cancelled;
@@ -272,7 +272,7 @@ impl Transfers {
             );
         }
         shared.publish_state();
-        let worker = tokio::spawn(work::supervise(shared.clone()));
+        let worker = tasks::spawn(work::supervise(shared.clone()));
         Self {
             shared,
             _worker: Arc::new(Worker(Mutex::new(Some(worker)))),

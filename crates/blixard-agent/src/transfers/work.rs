@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::ImageId;
+use blixard_runtime::tasks;
 use futures::FutureExt;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
@@ -23,7 +24,7 @@ pub(super) async fn supervise(shared: Arc<Shared>) {
     loop {
         // The worker has a set of its own, so that it ends with this task.
         let mut worker = JoinSet::new();
-        worker.spawn(work(shared.clone()));
+        tasks::spawn_in(&mut worker, work(shared.clone()));
         match worker.join_next().await {
             Some(Err(error)) if error.is_panic() => {
                 shared.metrics.transfer_panics.inc();

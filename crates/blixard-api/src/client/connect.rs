@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{Client, ClientError, unreachable};
 use crate::fault::FaultKind;
-use blixard_runtime::backoff;
+use blixard_runtime::{backoff, tasks};
 use blixard_transport::{ConnectError, Connection, PeerAddress, Protocol};
 
 /// Time that a node has to respond before the client also tries the next one.
@@ -133,7 +133,7 @@ impl Client {
             _refresh: None,
             ..self
         };
-        let refresh = AbortOnDropHandle::new(tokio::spawn(refresh(client.clone(), every)));
+        let refresh = AbortOnDropHandle::new(tasks::spawn(refresh(client.clone(), every)));
         Self {
             _refresh: Some(Arc::new(refresh)),
             ..client

@@ -4,6 +4,7 @@ use anyhow::Context;
 use axum::body::Body;
 use axum::response::IntoResponse;
 use blixard_core::{EndpointId, VmName};
+use blixard_runtime::tasks;
 use http::{HeaderValue, Request, Response, header};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
@@ -123,10 +124,10 @@ impl LocalApi {
     ) -> anyhow::Result<Response<Incoming>> {
         let (near, far) = tokio::io::duplex(BUFFER_BYTES);
         // Both tasks end when the response is dropped, and their errors reach its reader.
-        tokio::spawn(serve_stream(far, Caller(client), self.routes.clone()));
+        tasks::spawn(serve_stream(far, Caller(client), self.routes.clone()));
         let (mut sender, driver) =
             hyper::client::conn::http1::handshake(TokioIo::new(near)).await?;
-        tokio::spawn(driver.with_upgrades());
+        tasks::spawn(driver.with_upgrades());
         sender
             .send_request(request)
             .await

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use blixard_core::EndpointId;
+use blixard_runtime::tasks;
 use tokio::sync::{Notify, oneshot};
 
 use fair_queue::FairQueue;
@@ -134,7 +135,7 @@ impl Limits {
     pub fn none() -> Self {
         let [up, down] = [(); 2].map(|()| Arc::<DirectionLimiter>::default());
         let drivers = [&up, &down]
-            .map(|limiter| Driver(tokio::spawn(limiter.clone().drive()).abort_handle()));
+            .map(|limiter| Driver(tasks::spawn(limiter.clone().drive()).abort_handle()));
         Self {
             up,
             down,

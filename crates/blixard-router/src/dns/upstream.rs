@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::Protocol;
+use blixard_runtime::tasks;
 use hickory_proto::op::{Message, ResponseCode};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -64,7 +65,9 @@ pub(super) async fn ask(
             && let Some((rank, resolver)) = unasked.next()
         {
             let asked = ask_one(router.clone(), resolver, query.to_vec(), protocol);
-            tries.spawn(async move { (rank, timeout(RESOLVER_TIMEOUT, asked).await) });
+            tasks::spawn_in(&mut tries, async move {
+                (rank, timeout(RESOLVER_TIMEOUT, asked).await)
+            });
             waiting.insert(rank);
         }
         let Ok(ended) = timeout(NEXT_AFTER, tries.join_next()).await else {

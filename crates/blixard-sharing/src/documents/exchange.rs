@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use blixard_core::{BlobHash, EndpointId};
+use blixard_runtime::tasks;
 use iroh_docs::NamespaceId;
 use iroh_docs::net::{AbortReason, AcceptError, AcceptOutcome, handle_connection};
 use tokio::task::JoinSet;
@@ -88,7 +89,7 @@ impl Documents {
                 let _ = answering.join_next().await;
             }
             let documents = self.clone();
-            answering.spawn(async move {
+            tasks::spawn_in(&mut answering, async move {
                 match timeout(EXCHANGE_TIMEOUT, documents.answer(send, recv)).await {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {

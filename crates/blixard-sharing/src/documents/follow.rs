@@ -32,7 +32,7 @@ use super::ticket_server::{WAIT_MAX, verify_entry};
 use super::wire::{ANSWER_BYTES_MAX, Ask, DocumentResponse, Request};
 use super::{DocumentError, Documents, ENTRIES_MAX};
 use blixard_runtime::backoff::after;
-use blixard_runtime::clock;
+use blixard_runtime::{clock, tasks};
 use blixard_transport::{Connection, Protocol, refusal};
 
 /// Time limit for an answer, in addition to the wait for a change.
@@ -147,7 +147,7 @@ impl Documents {
                 let link = Arc::new(Link::new(ticket.clone()));
                 self.links().insert(name.clone(), link.clone());
                 let documents = self.clone();
-                let task = tokio::spawn(async move {
+                let task = tasks::spawn(async move {
                     tokio::join!(
                         documents.follow(&link),
                         documents.sync_joined_values(&link.space)

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blixard_core::{BlobHash, DocumentKey, EndpointId, ShareId};
+use blixard_runtime::tasks;
 use iroh_docs::{ContentStatus, SignedEntry};
 use tokio::sync::OwnedMutexGuard;
 use tokio::task::JoinSet;
@@ -79,7 +80,7 @@ impl Documents {
                     // QUIC limits the number of streams that a client can open at once.
                     Ok(Ok((send, recv))) => {
                         let documents = self.clone();
-                        answering.spawn(async move { documents.answer_ticket_holder(peer, send, recv).await });
+                        tasks::spawn_in(&mut answering, async move { documents.answer_ticket_holder(peer, send, recv).await });
                     }
                     Ok(Err(_)) => return,
                     Err(_) if !answering.is_empty() => {}
@@ -336,7 +337,7 @@ impl Documents {
                 .insert(&space, entry, peer, ContentStatus::Complete)
                 .await
         };
-        tokio::spawn(keeping)
+        tasks::spawn(keeping)
             .await
             .context("store an entry of a ticket holder")?
     }

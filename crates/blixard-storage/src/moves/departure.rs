@@ -178,7 +178,7 @@ impl Departures {
         mut streams: AnswerStreams,
     ) -> io::Result<()> {
         // A task of its own keeps the lock until the hypervisor has answered, even if the connection ends.
-        let begun = tokio::spawn(self.clone().begin_sending(vm, id, guest, asker.node)).await?;
+        let begun = tasks::spawn(self.clone().begin_sending(vm, id, guest, asker.node)).await?;
         streams.begin(begun.as_ref().map(drop)).await?;
         let stream = begun?;
 
@@ -251,7 +251,7 @@ impl Departures {
         asking: NodeId,
     ) -> io::Result<(Duration, Duration)> {
         let begun = Instant::now();
-        let paused_for = tokio::spawn(self.clone().hold(vm, id, asking)).await??;
+        let paused_for = tasks::spawn(self.clone().hold(vm, id, asking)).await??;
         Ok((paused_for, begun.elapsed()))
     }
 

@@ -36,7 +36,7 @@ impl PointWorker {
     ) -> mpsc::Receiver<io::Result<Bytes>> {
         let worker = self.clone();
         let (frames, received) = mpsc::channel(FRAMES_WAITING_MAX);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let result = tokio::select! {
                 result = worker.send_pieces(vm, snapshot, volume, frames.clone()) => result,
                 () = frames.closed() => return,

@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use blixard_core::{Recipient, RecipientName};
+use blixard_runtime::tasks;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use tokio::time::Instant;
@@ -58,7 +59,7 @@ impl TestRuns {
             });
 
             let run = runs.entry(name.clone()).or_insert_with(|| {
-                let task = tokio::spawn(send);
+                let task = tasks::spawn(send);
                 let outcome = task.map(|ended| {
                     ended.unwrap_or_else(|error| TestOutcome::Failed(error.to_string()))
                 });

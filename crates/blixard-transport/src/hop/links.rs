@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use blixard_core::EndpointId;
+use blixard_runtime::tasks;
 use futures::StreamExt;
 use iroh::endpoint::{ConnectOptions, Connection, PathEvent};
 use iroh::{Endpoint, EndpointAddr};
@@ -109,7 +110,7 @@ impl Links {
                     connection,
                     users: Arc::default(),
                 };
-                tokio::spawn(close_when_unused(link.clone()));
+                tasks::spawn(close_when_unused(link.clone()));
                 slot.link = Some(link.clone());
                 Ok(link)
             }

@@ -38,7 +38,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::{AccessList, Handler, Inner, Transport, handler};
-use blixard_runtime::backoff;
+use blixard_runtime::{backoff, tasks};
 use carry::End;
 use links::{Links, direct_round_trip};
 use open_routes::{OpenRoutes, address};
@@ -193,7 +193,7 @@ impl Hops {
                     let Ok((send, recv)) = accepted else { return };
                     let hops = self.clone();
                     let endpoint = endpoint.clone();
-                    streams.spawn(async move {
+                    tasks::spawn_in(&mut streams, async move {
                         if let Err(error) = hops.serve_stream(&endpoint, caller, send, recv).await {
                             let error = format!("{error:#}");
                             tracing::debug!(caller = %caller.short(), error, "a stream of another member failed");
@@ -279,7 +279,7 @@ impl Hops {
         }
         let hops = self.clone();
         let endpoint = transport.endpoint.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let was_open = hops.maintain_route(&endpoint, member).await;
             // The endpoint holds the port, so release it before the wait.
             drop(endpoint);

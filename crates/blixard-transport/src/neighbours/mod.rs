@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use blixard_core::{ClusterId, EndpointId, NodeId};
+use blixard_runtime::tasks;
 use futures::StreamExt;
 use iroh::address_lookup::{AddressLookup, EndpointData, EndpointInfo, Error, Item};
 use tokio::sync::{Notify, watch};
@@ -84,7 +85,7 @@ impl Neighbours {
             peer_wanted: Notify::new(),
             is_open: AtomicBool::new(false),
         });
-        let listening = AbortOnDropHandle::new(tokio::spawn(listen(shared.clone(), addresses)));
+        let listening = AbortOnDropHandle::new(tasks::spawn(listen(shared.clone(), addresses)));
         Self { shared, listening }
     }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use axum::body::Body;
+use blixard_runtime::tasks;
 use http::header::{HOST, PROXY_AUTHORIZATION};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use hyper::body::Incoming;
@@ -64,7 +65,7 @@ impl Proxy {
             "Basic {}",
             data_encoding::BASE64.encode(format!("relays:{secret}").as_bytes())
         );
-        let serving = AbortOnDropHandle::new(tokio::spawn(serve(listener, expected.into())));
+        let serving = AbortOnDropHandle::new(tasks::spawn(serve(listener, expected.into())));
         Ok(Self {
             url,
             _serving: serving,
@@ -100,7 +101,7 @@ async fn serve(listener: TcpListener, expected: Arc<str>) {
                 }))
             }
         });
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let connection = hyper::server::conn::http1::Builder::new()
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEAD_TIMEOUT)
@@ -166,7 +167,7 @@ async fn join<P: Send + 'static>(
     let mut stream = tokio::time::timeout(WAIT_MAX, dialling)
         .await
         .context("wait for a relay")?;
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let Ok(caller) = hyper::upgrade::on(request).await else {
             return;
         };
@@ -188,7 +189,7 @@ async fn join<P: Send + 'static>(
 async fn forward(mut request: Request<Incoming>) -> anyhow::Result<Response<Body>> {
     let stream = dial(request.uri()).await?;
     let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let driving = AbortOnDropHandle::new(tokio::spawn(driver));
+    let driving = AbortOnDropHandle::new(tasks::spawn(driver));
     let authority = request
         .uri()
         .authority()

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blixard_core::EndpointId;
+use blixard_runtime::tasks;
 use http_body_util::Empty;
 use iroh_relay::KeyCache;
 use iroh_relay::defaults::DEFAULT_RELAY_QUIC_PORT;
@@ -211,7 +212,7 @@ impl RelayPort {
                 Ok((stream, _)) => {
                     let service = service.clone();
                     let tls = tls.clone();
-                    tokio::spawn(async move {
+                    tasks::spawn(async move {
                         service
                             .handle_connection(stream, tls, HANDSHAKE_TIMEOUT)
                             .await;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use blixard_api::{Client, Proxy};
+use blixard_runtime::tasks;
 use clap::{Args, Subcommand};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 
@@ -120,7 +121,7 @@ async fn on_socket(client: &Client, path: &Path) -> anyhow::Result<()> {
     let proxy = Proxy::new(client.clone(), None);
     loop {
         let (stream, _) = listener.accept().await.context("accept a connection")?;
-        tokio::spawn(proxy.clone().serve(stream));
+        tasks::spawn(proxy.clone().serve(stream));
     }
 }
 
@@ -141,6 +142,6 @@ async fn on_port(client: &Client, address: SocketAddr) -> anyhow::Result<()> {
     let proxy = Proxy::new(client.clone(), Some(secret));
     loop {
         let (stream, _) = listener.accept().await.context("accept a connection")?;
-        tokio::spawn(proxy.clone().serve(stream));
+        tasks::spawn(proxy.clone().serve(stream));
     }
 }

@@ -9,6 +9,7 @@ use anyhow::Context;
 use blixard_api::Client;
 use blixard_api::user::UserState;
 use blixard_core::NodeId;
+use blixard_runtime::tasks;
 use blixard_ui::{Dashboard, Logins};
 use clap::Args;
 use tempfile::NamedTempFile;
@@ -66,7 +67,7 @@ async fn print_link(client: &Client, node: NodeId) -> anyhow::Result<()> {
 async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<()> {
     // The dashboard continues with another node when this one stops.
     let client = client.with_members().await?;
-    let _follower = AbortOnDropHandle::new(tokio::spawn(client.clone().follow_members()));
+    let _follower = AbortOnDropHandle::new(tasks::spawn(client.clone().follow_members()));
     let listener = TcpListener::bind(ui.listen).await.map_err(|error| {
         Failure::new(Exit::Failure, format!("listen on {}: {error}", ui.listen))
             .next_step("choose another port with --listen")
@@ -98,7 +99,7 @@ async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<(
                 let (stream, from) = accepted.context("accept a connection")?;
                 // Without the option, keystrokes of a console are only slower.
                 let _ = stream.set_nodelay(true);
-                tokio::spawn(dashboard.clone().serve(stream, from.ip()));
+                tasks::spawn(dashboard.clone().serve(stream, from.ip()));
             }
             () = logins.used() => {
                 drop(redirect.take());

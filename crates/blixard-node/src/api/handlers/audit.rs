@@ -3,6 +3,7 @@
 use axum::extract::State;
 use axum::response::Response;
 use blixard_core::{AUDIT_MAX, Actor, AuditEntry};
+use blixard_runtime::tasks;
 use bytes::Bytes;
 use serde::Deserialize;
 use tokio::sync::mpsc;
@@ -65,7 +66,7 @@ pub(crate) async fn watch(
 ) -> Result<Response, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let (send, lines) = mpsc::channel::<std::io::Result<Bytes>>(CHUNKS_WAITING_MAX);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let mut applied = server.inner.raft.watch();
         applied.notice();
         let mut seen = server.inner.raft.read(|state| state.audit.count);

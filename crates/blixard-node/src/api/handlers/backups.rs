@@ -9,6 +9,7 @@ use blixard_core::{
     BackupTarget, Change, DataAccess, JobTask, PointId, Rejection, TargetName, Vm, VmName,
 };
 use blixard_repository::{Progress, Repository, Selection};
+use blixard_runtime::tasks;
 
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
@@ -223,7 +224,7 @@ pub(crate) async fn delete(
         Ok(())
     };
     server.call_target(&name, delete).await?;
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         if let Err(fault) = server
             .on_target(&name, move || {
                 entry.store.free_space(&Progress::new(|| Ok(())))

@@ -10,7 +10,7 @@ use axum::extract::State;
 use axum::response::Response;
 use blixard_api::{ChangeView, Fault, Followed, PeerView};
 use blixard_core::{EndpointId, HEALTHY_WITHIN_MS, NodeId};
-use blixard_runtime::backoff;
+use blixard_runtime::{backoff, tasks};
 use futures::StreamExt;
 use futures::future::join_all;
 use http_body_util::BodyExt;
@@ -75,7 +75,7 @@ pub(crate) async fn watch_here(
 /// Streams notices until the reader disconnects. With a client, they include the changes of other nodes.
 fn notices(server: Server, query: ChangeQuery, client: Option<EndpointId>) -> Response {
     let (send, lines) = mpsc::channel(1);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let Ok(line) = serde_json::to_string(&ChangeView { of: query.of }) else {
             return;
         };

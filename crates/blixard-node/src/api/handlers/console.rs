@@ -4,6 +4,7 @@ use axum::extract::{Request as AxumRequest, State};
 use axum::response::{IntoResponse, Response};
 use blixard_core::{DataAccess, RequestId, VmId};
 use blixard_hypervisor::ConsoleError;
+use blixard_runtime::tasks;
 use http::{StatusCode, header};
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
@@ -81,7 +82,7 @@ fn upgrade<F: Future<Output = ()> + Send>(
     position: ConsolePosition,
     show: impl FnOnce(ClientStream) -> F + Send + 'static,
 ) -> Response {
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         match hyper::upgrade::on(request).await {
             Ok(client) => show(TokioIo::new(client)).await,
             Err(error) => tracing::debug!(%error, "opening a console failed"),

@@ -22,7 +22,7 @@ use blixard_api::{
     CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView, Fault,
     FaultKind, JoinDocument, OriginView,
 };
-use blixard_runtime::clock;
+use blixard_runtime::{clock, tasks};
 use blixard_sharing::documents::{
     DocumentError, DocumentShare, DocumentTicket, Entry, Found, Listed, TICKET_NODES_MAX,
 };
@@ -304,7 +304,7 @@ pub(crate) async fn watch(
     // Reports errors in the request before the response begins.
     let mut found = documents.entries(&document, &keys.prefix, true).await?;
     let (send, lines) = mpsc::channel::<std::io::Result<Bytes>>(CHUNKS_WAITING_MAX);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let mut sent: BTreeMap<DocumentKey, Entry> = BTreeMap::new();
         let mut is_first = true;
         loop {

@@ -3,6 +3,7 @@
 use axum::extract::State;
 use axum::response::Response;
 use blixard_core::{Event, NodeId, State as ClusterState, VmName};
+use blixard_runtime::tasks;
 use bytes::Bytes;
 use serde::Deserialize;
 use tokio::sync::mpsc;
@@ -118,7 +119,7 @@ pub(crate) async fn watch(
         .read_barrier(Freshness { stale: query.stale })
         .await?;
     let (send, lines) = mpsc::channel::<std::io::Result<Bytes>>(LINES_WAITING_MAX);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let mut query = query;
         let mut applied = server.inner.raft.watch();
         loop {

@@ -17,7 +17,7 @@ use crate::api::services::vm_lookup;
 use crate::api::state::Server;
 use crate::api::state::tunnels::{accepted, require_tunnel};
 use blixard_agent::login_authority;
-use blixard_runtime::clock;
+use blixard_runtime::{clock, tasks};
 
 /// Lifetime of a certificate. It is used at once, but the clock of a guest may be hours ahead.
 const CERTIFICATE_MS: u64 = 24 * 60 * 60 * 1000;
@@ -64,7 +64,7 @@ async fn tunnel(
         .await
         .map_err(|error| fault(server, vm, error))?;
     let client = hyper::upgrade::on(request);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         if let Err(error) = slot.serve(client, guest, agent, vm).await {
             tracing::debug!(%vm, %error, "a tunnel failed");
         }

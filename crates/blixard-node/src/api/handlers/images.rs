@@ -29,8 +29,8 @@ use blixard_api::{
     AddImage, BlobView, BootView, Fault, FaultKind, FileOffer, ImageSource, ImageView, PrefetchView,
 };
 use blixard_blobs::{ImportError, ImportedBlob};
-use blixard_runtime::clock;
 use blixard_runtime::metrics::outcome;
+use blixard_runtime::{clock, tasks};
 
 /// Program that checks disks in addition to Blixard's own check.
 const QEMU_IMG: &str = "qemu-img";
@@ -144,7 +144,7 @@ async fn keep_upload(
     };
     server.inner.uploads.add(blob);
     let inner = Arc::downgrade(&server.inner);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         tokio::time::sleep(UPLOAD_KEPT).await;
         if let Some(inner) = inner.upgrade() {
             inner.uploads.drop_older_than(UPLOAD_KEPT);
@@ -286,7 +286,7 @@ pub(crate) async fn add(
         // unwanted and remove it. If the change was not written after all, the agent removes the image once `importing`
         // is dropped.
         let raft = server.inner.raft.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             while raft.barrier().await.is_err() {}
             drop(importing);
         });

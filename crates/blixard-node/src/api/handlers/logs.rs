@@ -11,6 +11,7 @@ use axum::extract::State;
 use axum::response::Response;
 use blixard_core::VmId;
 use blixard_hypervisor::{LogError, LogPosition, LogSpan};
+use blixard_runtime::tasks;
 use bytes::Bytes;
 use http::HeaderValue;
 use serde::Deserialize;
@@ -74,7 +75,7 @@ pub(crate) async fn show(
     let begin = LogPosition(requested.clamp(span.oldest.0, span.end.0));
     let (send, pieces) = mpsc::channel(CHUNKS_WAITING_MAX);
     let end = (!query.follow).then_some(span.end);
-    tokio::spawn(send_log(
+    tasks::spawn(send_log(
         server.inner.agent.clone(),
         server.inner.raft.clone(),
         vm,

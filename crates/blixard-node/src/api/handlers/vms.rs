@@ -8,6 +8,7 @@ use blixard_core::{
     Answer, Change, DefineVm, DiskId, FirstBoot, MoveChange, Placement, Verdict, Vm, VmChange,
     VmId, VmName, VmPhase, limits,
 };
+use blixard_runtime::tasks;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
@@ -293,7 +294,7 @@ pub(crate) async fn watch(
 ) -> Result<(Source, Response), Fault> {
     let (source, Vm { id, .. }) = find(&server, &name).await?;
     let (send, lines) = mpsc::channel::<std::io::Result<Bytes>>(CHUNKS_WAITING_MAX);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let mut applied = server.inner.raft.watch();
         let mut last = None;
         loop {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::body::Body as RawBody;
 use axum::response::Response;
 use blixard_core::{EndpointId, ImageId, LogStatus, NodeId, Part, UnixMs, VmId};
+use blixard_runtime::tasks;
 use bytes::Bytes;
 use futures::StreamExt;
 use http::{Method, Request};
@@ -283,7 +284,7 @@ pub(crate) async fn forward(
     };
     if answer.status() == http::StatusCode::SWITCHING_PROTOCOLS {
         let node = hyper::upgrade::on(&mut answer);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let passed = async {
                 if let Some(slot) = slot {
                     return slot.forward(client, node).await;

@@ -120,7 +120,7 @@ where
             .ok_or_else(client_left)
     });
     let work = work(Lines(send.clone()), progress.clone());
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let mut work = std::pin::pin!(work);
         let result = loop {
             if let Ok(result) = tokio::time::timeout(PROGRESS_EVERY, &mut work).await {

@@ -10,7 +10,7 @@ use blixard_core::{
 use tokio::sync::mpsc;
 
 use blixard_consensus::Raft;
-use blixard_runtime::clock;
+use blixard_runtime::{clock, tasks};
 
 /// Most actions that wait to be recorded: hours of manual work without a leader.
 const WAITING_MAX: usize = 1000;
@@ -22,7 +22,7 @@ impl AuditQueue {
     /// Starts the task that records the actions. The task ends when the queue is dropped, or when Raft stops.
     pub(crate) fn new(raft: Raft) -> Self {
         let (waiting, commands) = mpsc::channel(WAITING_MAX);
-        tokio::spawn(record(raft, commands));
+        tasks::spawn(record(raft, commands));
         Self(waiting)
     }
 

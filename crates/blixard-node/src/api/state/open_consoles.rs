@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use blixard_core::{EndpointId, RequestId, VmId};
+use blixard_runtime::tasks;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -83,7 +84,7 @@ impl Consoles {
             );
         }
         let consoles = self.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let set_detached_at = |detached_at| {
                 if let Some(open) = consoles.open().get_mut(&key) {
                     open.detached_at = detached_at;

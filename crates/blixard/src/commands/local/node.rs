@@ -7,6 +7,7 @@ use blixard_api::user::UserState;
 use blixard_core::{NodeId, Rejection};
 use blixard_node::config::NodeConfig;
 use blixard_node::{Ended, JoinRefusal, Node, StartError, choose_node_id, restore_limits};
+use blixard_runtime::tasks;
 use blixard_transport::{Registry, endpoint_panic};
 use clap::Args;
 use futures::FutureExt;
@@ -92,7 +93,7 @@ async fn run_until_ended(args: NodeArgs, backoff: &StartBackoff) -> anyhow::Resu
     if matches!(args.log_format, LogFormat::Pretty) {
         output::note(&next_steps(&node, id));
     }
-    tokio::spawn(backoff.clone().reset_when_stable());
+    tasks::spawn(backoff.clone().reset_when_stable());
 
     let ended = tokio::select! {
         ended = node.ended() => Some(ended),

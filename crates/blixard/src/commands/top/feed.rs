@@ -10,6 +10,7 @@ use blixard_api::{
     NodeTransfersView, UsageView, VmView,
 };
 use blixard_core::NodeId;
+use blixard_runtime::tasks;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, watch};
@@ -72,16 +73,16 @@ impl Feed {
         let (send, updates) = mpsc::channel(UPDATES_MAX);
         let (switch, client) = watch::channel(client);
         let (focus, focused) = watch::channel(Focus::default());
-        let mut tasks = JoinSet::new();
-        tasks.spawn(follow_status(switch, send.clone()));
-        tasks.spawn(follow_events(client.clone(), send.clone()));
-        tasks.spawn(follow_usage(client.clone(), send.clone()));
-        tasks.spawn(follow_focus(client.clone(), focused, send));
+        let mut followers = JoinSet::new();
+        tasks::spawn_in(&mut followers, follow_status(switch, send.clone()));
+        tasks::spawn_in(&mut followers, follow_events(client.clone(), send.clone()));
+        tasks::spawn_in(&mut followers, follow_usage(client.clone(), send.clone()));
+        tasks::spawn_in(&mut followers, follow_focus(client.clone(), focused, send));
         Self {
             updates,
             client,
             focus,
-            _tasks: tasks,
+            _tasks: followers,
         }
     }
 

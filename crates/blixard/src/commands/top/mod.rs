@@ -26,6 +26,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use blixard_api::{ClientError, Console, Migrate, StopVm, VmView};
 use blixard_core::{Power, VmName};
+use blixard_runtime::tasks;
 use futures::future::select_all;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
@@ -205,7 +206,7 @@ impl Top {
             Effect::Repaint => self.repaint(),
             Effect::Power(name, power) => {
                 let client = self.feed.client();
-                self.requests.spawn(async move {
+                tasks::spawn_in(&mut self.requests, async move {
                     let answer = match power {
                         Power::On => client.start_vm(&name).await,
                         Power::Off => client.stop_vm(&name, &StopVm::default()).await,
@@ -215,7 +216,7 @@ impl Top {
             }
             Effect::Delete(name) => {
                 let client = self.feed.client();
-                self.requests.spawn(async move {
+                tasks::spawn_in(&mut self.requests, async move {
                     let answer = client
                         .delete_vm(&name)
                         .await
@@ -225,7 +226,7 @@ impl Top {
             }
             Effect::Migrate(name) => {
                 let client = self.feed.client();
-                self.requests.spawn(async move {
+                tasks::spawn_in(&mut self.requests, async move {
                     let answer = client.migrate(&name, &Migrate::default()).await;
                     let answer = answer.map(|plan| {
                         format!(
@@ -236,10 +237,12 @@ impl Top {
                     ActionResult::Done(Action::Migrate.command(&name), answer)
                 });
             }
-            Effect::Run(words) => drop(self.requests.spawn(async { ActionResult::Run(words) })),
+            Effect::Run(words) => drop(tasks::spawn_in(&mut self.requests, async {
+                ActionResult::Run(words)
+            })),
             Effect::OpenConsole(name) => {
                 let client = self.feed.client();
-                self.requests.spawn(async move {
+                tasks::spawn_in(&mut self.requests, async move {
                     let answer = client.vm_console(&name).await;
                     ActionResult::Console(name, answer.map(Box::new))
                 });
@@ -348,7 +351,7 @@ impl Top {
                     "the console was closed",
                 );
                 let client = self.feed.client();
-                self.requests.spawn(async move {
+                tasks::spawn_in(&mut self.requests, async move {
                     let failure = console::closed(&client, &name).await;
                     ActionResult::ConsoleClosed(name, failure.into())
                 });

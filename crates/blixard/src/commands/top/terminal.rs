@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context;
+use blixard_runtime::tasks;
 use ratatui::layout::Rect;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -145,7 +146,7 @@ impl Terminal {
     pub(super) fn write(&mut self, text: impl Into<Vec<u8>>) {
         let text = text.into();
         let earlier = self.writing.take();
-        self.writing = Some(tokio::spawn(async move {
+        self.writing = Some(tasks::spawn(async move {
             if let Some(earlier) = earlier {
                 earlier.await??;
             }

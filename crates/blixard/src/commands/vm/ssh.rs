@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blixard_api::{Client, ssh};
+use blixard_runtime::tasks;
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -202,7 +203,7 @@ impl Ssh {
         let process = command.spawn().context("start sh")?;
 
         let loss = Arc::default();
-        let carrier = AbortOnDropHandle::new(tokio::spawn(proxy::serve(
+        let carrier = AbortOnDropHandle::new(tasks::spawn(proxy::serve(
             listener,
             greeted,
             Arc::clone(&loss),

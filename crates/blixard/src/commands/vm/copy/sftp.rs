@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use blixard_runtime::tasks;
 use bytes::{Buf, BufMut, Bytes};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::{mpsc, oneshot};
@@ -179,7 +180,7 @@ impl Sftp {
                 .unwrap_or_else(PoisonError::into_inner)
                 .take();
         };
-        let tasks = [tokio::spawn(writing), tokio::spawn(reading)].map(AbortOnDropHandle::new);
+        let tasks = [tasks::spawn(writing), tasks::spawn(reading)].map(AbortOnDropHandle::new);
         Ok(Self {
             requests,
             pending,
