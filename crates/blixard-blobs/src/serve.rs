@@ -84,7 +84,9 @@ pub(super) async fn serve(store: Store, limits: Limits, connection: Connection) 
             accepted = connection.accept_bi() => {
                 let Ok((send, recv)) = accepted else { return };
                 let server = server.clone();
-                tasks::spawn_in(&mut streams, async move { server.answer(send, recv, |_| true).await });
+                tasks::spawn_in(&mut streams, async move {
+                    server.answer(send, recv, |_| true).await
+                });
             }
             Some(_) = streams.join_next() => {}
         }

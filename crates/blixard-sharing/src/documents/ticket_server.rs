@@ -80,7 +80,9 @@ impl Documents {
                     // QUIC limits the number of streams that a client can open at once.
                     Ok(Ok((send, recv))) => {
                         let documents = self.clone();
-                        tasks::spawn_in(&mut answering, async move { documents.answer_ticket_holder(peer, send, recv).await });
+                        tasks::spawn_in(&mut answering, async move {
+                            documents.answer_ticket_holder(peer, send, recv).await
+                        });
                     }
                     Ok(Err(_)) => return,
                     Err(_) if !answering.is_empty() => {}
