@@ -225,6 +225,8 @@ rm "slow/$package"
 mkfifo "slow/$package"
 # The pipe opens when the upload begins, and has its content only after the failure.
 {
+    # A command that wrongly goes on to the next host must not wait at the pipe for ever.
+    ln -sf "/mnt/release/$package" "slow/$package"
     on host3 systemctl stop blixard
     eventually has_quorum '2 of 3'
     cat "/mnt/release/$package" >&3
