@@ -56,7 +56,7 @@ fn compile(arguments: Vec<OsString>) -> Result<()> {
     }
     command.args(rest).arg("-Dwarnings");
     if links_test_program(rest) {
-        // The tests start the program some thousand times. At a fixed address, a start takes half as long.
+        // The tests start the program some thousand times. At a fixed address, a start needs no relocations.
         command.arg("-Crelocation-model=static");
     }
 

@@ -76,19 +76,21 @@ impl Trash {
     /// Deletes items, except those that are being restored.
     pub fn delete(&self, keys: &[Key]) -> io::Result<()> {
         keys.iter()
-            .try_for_each(|key| self.delete_unless(*key, || false))
+            .try_for_each(|key| self.delete_unless(*key, || false).map(drop))
     }
 
-    fn delete_unless(&self, key: Key, is_needed: impl Fn() -> bool) -> io::Result<()> {
+    /// Returns false if the item stays.
+    fn delete_unless(&self, key: Key, is_needed: impl Fn() -> bool) -> io::Result<bool> {
         let folder = {
             let _moving = self.lock();
             if is_needed() || self.inner.raft.read(|state| is_being_restored(state, key)) {
-                return Ok(());
+                return Ok(false);
             }
             self.inner.store.begin_deletion(key)?
         };
         tracing::info!(entry = %key.0, disk = %key.1, "deleting a disk of the trash");
-        folder.map_or(Ok(()), |folder| delete_tree(&folder))
+        folder.map_or(Ok(()), |folder| delete_tree(&folder))?;
+        Ok(true)
     }
 
     /// Returns the free bytes of the file system, and all its bytes.
@@ -128,17 +130,19 @@ impl Trash {
             let is_old = entry.expires_at.is_some_and(|at| at <= clock::now());
             let gives_way =
                 entry.expires_at.is_some() && !is_old && self.is_short_after(needed_bytes)?;
-            if gives_way && !is_chosen() {
-                tracing::warn!(
-                    entry = %entry.id,
-                    "an entry of the trash ends early, because the disk is nearly full; free some space, or lower trash.reserve_max_gib"
-                );
-            }
-
             let is_due = is_old || gives_way;
             has_entries |= !is_due || is_chosen();
+
+            let mut is_deleted = false;
             for disk in entry.disks.iter().filter(|_| is_due) {
-                self.delete_unless((entry.id, disk.id), is_chosen)?;
+                is_deleted |= self.delete_unless((entry.id, disk.id), is_chosen)?;
+            }
+            if gives_way && is_deleted {
+                tracing::warn!(
+                    entry = %entry.id,
+                    "an entry of the trash ends early, because the disk is nearly full; free some space, or lower \
+                     trash.reserve_max_gib"
+                );
             }
         }
         Ok(has_entries)

@@ -154,8 +154,10 @@ fn the_trash_makes_way_for_guests_but_keeps_what_no_user_has_deleted() {
     bench.await_trash(&["deleted", "forgotten"]);
     disk.fill(1000 << 20);
     bench.await_trash(&["forgotten"]);
-    let log = bench.cluster.log(1);
-    assert!(log.contains("ends early, because the disk is nearly full"));
+    eventually("the warning about the space", || {
+        let warning = "ends early, because the disk is nearly full";
+        bench.cluster.log(1).contains(warning).then_some(())
+    });
     let findings = bench.cluster.run(1, &["doctor"]).stdout;
     assert!(
         findings.contains("belongs to no VM of this node"),
