@@ -31,6 +31,14 @@ pub(super) const CLIENT_RECEIVE_BYTES_MAX: u32 = 2 << 20;
 /// Maximum unacknowledged bytes on a connection that carries no bulk data: twice the maximum of one stream.
 const SEND_BYTES_MAX: u64 = 2_500_000;
 
+/// Returns the time without a packet after which a connection leaves a path for another one.
+///
+/// That must happen well before the connection times out. A second path does not keep it alive meanwhile: noq (1.4)
+/// sends all acknowledgements on the path in use, and a side that gets keep-alive packets on a path sends none there.
+fn path_timeout(idle_timeout: Duration) -> Duration {
+    idle_timeout * 7 / 10
+}
+
 /// Settings of connections: keep-alive, and the limits that hold until the peer's key is checked.
 pub(super) fn common(idle_timeout: Duration, keep_alive: Duration) -> QuicTransportConfigBuilder {
     QuicTransportConfig::builder()
@@ -40,7 +48,7 @@ pub(super) fn common(idle_timeout: Duration, keep_alive: Duration) -> QuicTransp
                 .expect("some seconds are a valid idle time-out"),
         ))
         .keep_alive_interval(keep_alive)
-        .default_path_max_idle_timeout(idle_timeout)
+        .default_path_max_idle_timeout(path_timeout(idle_timeout))
         .default_path_keep_alive_interval(keep_alive)
         // A connection gets higher limits after its key is checked. No protocol uses datagrams or unidirectional
         // streams.

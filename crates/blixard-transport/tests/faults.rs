@@ -2,11 +2,13 @@
 //! process.
 #![allow(clippy::unwrap_used)]
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::EndpointId;
+use blixard_lab::{Family, Firewall, Host, Lab, Link};
+use blixard_transport::relay::{RelayPort, listen, serve};
 use blixard_transport::{
     Connection, Protocol, SecretKey, Transport, TransportConfig, endpoint_panic, handler,
 };
@@ -17,6 +19,7 @@ use iroh::endpoint::transports::{PathSelection, PathSelectionContext, PathSelect
 use iroh::endpoint::{ConnectionError, PortmapperConfig, QuicTransportConfig, presets};
 use iroh::{Endpoint, EndpointAddr, RelayMap, RelayMode, TransportAddr};
 use noq_proto::TransportErrorCode;
+use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -109,6 +112,96 @@ async fn a_peer_that_abandons_the_last_path_ends_only_its_connection() {
         .await
         .expect("the node accepts no more connections");
     tokio::join!(node.close(), peer.close());
+}
+
+async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let waiting = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let waited = timeout(DEADLINE, waiting).await;
+    assert!(waited.is_ok(), "waited in vain for {what}");
+}
+
+/// Opens an endpoint on a host. The threads of the returned runtime are on that host too.
+fn open_on(lab: &Lab, host: Host) -> (Runtime, Transport) {
+    let config = TransportConfig {
+        key: SecretKey::generate(),
+        bind: vec![SocketAddr::from((lab.ipv4(host).unwrap(), 0))],
+        uses_relays: true,
+    };
+    let open = || {
+        let runtime = Runtime::new().unwrap();
+        let transport = runtime.block_on(Transport::open(config)).unwrap();
+        (runtime, transport)
+    };
+    lab.on(host, open).unwrap()
+}
+
+/// Runs a relay for the members of a node, and returns its URL.
+async fn start_relay(node: &Transport, address: IpAddr) -> String {
+    let listener = Arc::new(listen(address, 0).await.unwrap());
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    let port = RelayPort {
+        listener,
+        certificate: None,
+    };
+    tokio::spawn(serve(vec![port], node.access().clone()));
+    url
+}
+
+/// Returns true when a connection uses a direct path, and has one through a relay beside it.
+fn has_both_paths(connection: &Connection) -> bool {
+    let paths = connection.paths();
+    paths.iter().any(|path| path.is_ip() && path.is_selected())
+        && paths.iter().any(|path| path.is_relay())
+}
+
+/// The sides of Raft's connections have different keep-alive intervals, so only one of them sends through the relay.
+/// With equal intervals, that is a matter of chance.
+#[test]
+fn a_connection_outlives_its_direct_path() {
+    let mut lab = Lab::new().unwrap();
+    let internet = lab.segment(Family::V4).unwrap();
+    let hosts = [(); 2].map(|()| lab.host(internet, Link::default()).unwrap());
+    let [(caller_runtime, caller), (peer_runtime, peer)] = hosts.map(|it| open_on(&lab, it));
+    peer.access().set_members([caller.id(), peer.id()]);
+
+    let start_peer = async || {
+        let relay = start_relay(&peer, lab.ipv4(hosts[1]).unwrap().into()).await;
+        let answer = handler(async |connection: Connection| {
+            while let Ok((mut send, _request)) = connection.accept_bi().await {
+                send.finish().unwrap();
+            }
+        });
+        peer.serve(vec![(Protocol::Raft, answer)]);
+        eventually("the relay", async || {
+            peer.tend_relays([relay.clone()]).await;
+            peer.address().relay_url.is_some()
+        })
+        .await;
+    };
+    lab.on(hosts[1], || peer_runtime.block_on(start_peer()))
+        .unwrap();
+
+    caller_runtime.block_on(async {
+        let connection = caller.dial(&peer.address(), Protocol::Raft).await.unwrap();
+        eventually("two paths", async || has_both_paths(&connection)).await;
+        let pings = || connection.stats().frame_rx.ping;
+        let before = pings();
+        eventually("an idle time", async || pings() >= before + 4).await;
+
+        lab.set_firewall(hosts[1], Firewall::NoUdp).unwrap();
+        // The peer probes through the relay for acknowledgements. A request from now on restarts this side's timer of the
+        // direct path, so the peer has to leave that path by itself.
+        let packets = || connection.stats().udp_rx.datagrams;
+        let before = packets();
+        eventually("probes of the peer", async || packets() >= before + 6).await;
+        let (mut send, mut recv) = connection.open_bi().await.unwrap();
+        send.finish().unwrap();
+        assert_eq!(recv.read_to_end(0).await.unwrap(), b"");
+    });
 }
 
 /// Panics in the task that iroh runs for the dialled peer.

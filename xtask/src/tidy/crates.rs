@@ -17,7 +17,10 @@ const CRATES: &[(&str, &[&str])] = &[
     ),
     ("blixard-runtime", &["blixard-core"]),
     ("blixard-outbound", &["blixard-core", "blixard-runtime"]),
-    ("blixard-transport", &["blixard-core", "blixard-runtime"]),
+    (
+        "blixard-transport",
+        &["blixard-core", "blixard-lab", "blixard-runtime"],
+    ),
     (
         "blixard-consensus",
         &["blixard-core", "blixard-runtime", "blixard-transport"],
@@ -194,6 +197,11 @@ const FORBIDDEN: &[(&str, &[&str], &str)] = &[
     ),
     (
         "blixard-node",
+        &["blixard-lab"],
+        "the lab is only for tests",
+    ),
+    (
+        "blixard-transport",
         &["blixard-lab"],
         "the lab is only for tests",
     ),
