@@ -73,7 +73,10 @@ impl Queries {
         let context = &self.context;
         if node != context.me {
             let request = Request::Hardware { vm };
-            return context.peers.ask(node, &request, HARDWARE_TIMEOUT).await;
+            let answer = context
+                .peers
+                .ask_until_reached(node, &request, HARDWARE_TIMEOUT);
+            return answer.await;
         }
         let described = context.with_migrator(move |migrator| migrator.describe(&vm.to_string()));
         let (hardware, _) = described.await?;

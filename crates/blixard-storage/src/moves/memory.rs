@@ -32,7 +32,7 @@ pub(super) async fn describe_guest(
     };
     let answer = context
         .peers
-        .ask(migration.from.node, &request, ANSWER_TIMEOUT);
+        .ask_until_reached(migration.from.node, &request, ANSWER_TIMEOUT);
     let (hardware, guest): (RunHardware, GuestDescription) = answer.await?;
 
     let check = |state: &State| Some(state.check_hardware(state.vms.get(&vm)?, &hardware, me));

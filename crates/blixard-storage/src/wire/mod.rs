@@ -197,12 +197,16 @@ pub(crate) async fn ask<T: DeserializeOwned>(
     Ok((answer.map_err(io::Error::other)?, send, recv))
 }
 
+/// Kind of the error of a request that has got no answer, because there is no connection.
+const UNREACHABLE: io::ErrorKind = io::ErrorKind::NotConnected;
+
 pub(crate) fn lost(error: impl std::error::Error) -> io::Error {
     let cause = error
         .source()
         .map(|cause| format!(": {cause}"))
         .unwrap_or_default();
-    io::Error::other(format!("the other node does not answer ({error}{cause})"))
+    let text = format!("the other node does not answer ({error}{cause})");
+    io::Error::new(UNREACHABLE, text)
 }
 
 /// Decodes a request, and encodes it again.
