@@ -1,6 +1,6 @@
 //! Nodes that reach each other only through relays: those of members, and `blixard relay`.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use blixard_lab::{Family, Firewall, Host, Lab, Link, Nat, Segment};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -8,11 +8,8 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use crate::cluster::{Cluster, Plan};
 use crate::nat::{ANY_ADDRESS, new_lab, transfer_image};
 use crate::openmetrics;
-use crate::program::{eventually, eventually_within};
+use crate::program::eventually;
 use crate::reconnect::{FollowedLog, write_to_console};
-
-/// Time limit for a change of path. iroh may look for a direct path only once a minute.
-const PATH_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Adds a host behind a symmetric NAT, which drops packets from senders that the host has not contacted.
 fn host_behind_nat(lab: &mut Lab, internet: Segment) -> Host {
@@ -189,7 +186,7 @@ fn connections_switch_between_relay_and_direct_path_without_a_break() {
             cluster.set_firewall(3, Firewall::NoUdp)
         }
         let begun = Instant::now();
-        eventually_within(PATH_TIMEOUT, &format!("the path {to}"), || {
+        eventually(&format!("the path {to}"), || {
             path(&cluster, 2, 3).filter(|path| path == to)
         });
         println!(
@@ -209,7 +206,7 @@ fn connections_switch_between_relay_and_direct_path_without_a_break() {
         "and 3 reach each other through a relay or other nodes alone",
         "and 3 reach each other directly",
     ] {
-        eventually_within(PATH_TIMEOUT, end, || {
+        eventually(end, || {
             cluster
                 .run(1, &["events"])
                 .stdout
