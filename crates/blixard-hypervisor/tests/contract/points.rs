@@ -527,6 +527,7 @@ fn overlap_and_have_the_volumes(bench: &QemuBench) {
         );
     }
     assert_eq!(usage(), before);
+    an_idle_guest_needs_no_export(bench, &mut guest);
 
     // QEMU closes the file of a volume that it has had from its start, so that another one can open it.
     let pid = hypervisor_pid(bench, &launch.vm);
@@ -540,7 +541,65 @@ fn overlap_and_have_the_volumes(bench: &QemuBench) {
     assert!(is_open() && driver.volume_mounts(&launch.vm, "0a").unwrap().is_none());
     driver.unplug_volume(&launch.vm, "0a").unwrap();
     assert!(!is_open() && read_by_qemu_img(&volume) == vec![0; 2 * MIB]);
-    read("last", None, &mut || ());
+    let (mut last, _) = read_for_replica(bench, &driver, &launch, 7);
+    let volume = unchanged_disk(launch.volumes.first(), 2 * MIB);
+    assert_eq!(last.pop(), Some(volume));
+}
+
+/// Reads the point of a replica that has the one before. Returns its pieces, and true if QEMU has kept and exported it.
+fn read_for_replica(
+    bench: &QemuBench,
+    driver: &dyn VmDriver,
+    launch: &Launch,
+    mark: u32,
+) -> (Vec<Piece>, bool) {
+    let mut tracking = Tracking::new("replica2", mark.to_string());
+    tracking.is_replica = true;
+    let volumes = launch.volumes.iter().map(|it| Some(it.serial.clone()));
+    for disk in volumes.chain([None]) {
+        tracking.since.insert(disk, (mark - 1).to_string());
+    }
+    let mut pieces = Vec::new();
+    let mut is_kept = false;
+    let read = driver.read_point(launch, Some(&tracking), &mut |piece| {
+        is_kept |= bench.root().join(&launch.vm).join("point").exists();
+        pieces.push(piece);
+        Ok(())
+    });
+    read.unwrap();
+    (pieces, is_kept)
+}
+
+fn unchanged_disk(volume: Option<&Volume>, bytes: usize) -> Piece {
+    Piece::Disk {
+        volume: volume.map(|volume| volume.serial.clone()),
+        bytes: bytes as u64,
+        chunks: 0,
+        is_incremental: true,
+    }
+}
+
+fn an_idle_guest_needs_no_export(bench: &QemuBench, guest: &mut Guest<'_>) {
+    let driver = guest.driver;
+    let launch = guest.launch.clone();
+    let read = |mark| read_for_replica(bench, driver, &launch, mark);
+    let disk = unchanged_disk(None, guest.model.len());
+    let volume = unchanged_disk(launch.volumes.first(), 2 * MIB);
+    let nothing = (vec![disk, volume], false);
+    assert!(read(1).1, "a replica without a record gets all");
+    assert_eq!([read(2), read(3)], [nothing.clone(), nothing.clone()]);
+    let has_record = |mark| driver.changed_bytes(&launch.vm, "replica2", mark).is_some();
+    assert_eq!(["1", "2", "3"].map(has_record), [false, true, true]);
+
+    guest.fill(512, 4, b'e');
+    let written = Piece::Part(512 * KIB as u64, vec![b'e'; 4 * KIB]);
+    assert_eq!(read(4).0[1], written);
+    assert_eq!(read(5), nothing);
+
+    let line = "load-volumes; until [ -b /dev/sda ]; do sleep 0.1; done; \
+        dd if=/dev/zero of=/dev/sda bs=4k count=1 conv=fsync; echo ':'zeroed.";
+    type_line(driver, &launch.vm, line, ":zeroed.");
+    assert_eq!(read(6).0.pop(), Some(Piece::Part(0, vec![0; 4 * KIB])));
 }
 
 fn hypervisor_pid(bench: &QemuBench, vm: &str) -> i32 {
@@ -604,7 +663,7 @@ fn a_stuck_point_blocks_no_later_one(bench: &QemuBench, driver: &dyn VmDriver, l
 }
 
 /// Sends a command to QEMU, and waits for a line that has a text.
-fn command_monitor(bench: &QemuBench, launch: &Launch, command: &str, awaited: &str) {
+pub(crate) fn command_monitor(bench: &QemuBench, launch: &Launch, command: &str, awaited: &str) {
     use std::io::{BufRead, Write};
     use std::os::fd::AsRawFd;
 
@@ -684,6 +743,16 @@ fn has_the_uefi_variables(bench: &QemuBench) {
                 },
             ])
         .then_some(pieces)
+    });
+    let mut mark = 0;
+    eventually("a point of the idle guest with these variables", || {
+        mark += 1;
+        let (pieces, is_kept) = read_for_replica(bench, &driver, &launch, mark);
+        let variables = Piece::Firmware(
+            blixard_hypervisor::FirmwareFile::Variables,
+            std::fs::read(&file).unwrap(),
+        );
+        (pieces == [variables, unchanged_disk(None, MIB)] && !is_kept).then_some(())
     });
     driver.kill(&launch.vm).unwrap();
     std::fs::write(&file, "overwritten").unwrap();

@@ -31,55 +31,21 @@ pub(super) fn plan(
     tracking: Option<&Tracking>,
     changes: &str,
 ) -> io::Result<Vec<Action>> {
-    let Some(Tracking {
-        receiver,
-        mark,
-        since,
-        receivers,
-        is_replica,
-        ..
-    }) = tracking
-    else {
+    let Some(tracking) = tracking else {
         return Ok(Vec::new());
     };
-    let old_of = |source: &Source| {
-        since
-            .get(&source.volume)
-            .map(|mark| name_of(receiver, mark))
-    };
-    let is_obsolete = |node: &str, name: &str| match name
-        .strip_prefix(PREFIX)
-        .and_then(|rest| rest.split_once('-'))
-    {
-        Some((own, _)) if own == receiver => sources
-            .iter()
-            .any(|source| source.node == node && old_of(source).as_deref() != Some(name)),
-        Some((other, _)) => !receivers.is_empty() && !receivers.iter().any(|known| known == other),
-        None => false,
-    };
-    let remaining = remove_from(monitor, is_obsolete)?;
+    let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
+    let remaining = remove_obsolete(monitor, &nodes, sources, tracking)?;
 
     let mut actions = Vec::new();
     for source in sources {
-        let add = |name: String, is_recording: bool| Action::BlockDirtyBitmapAdd {
-            node: source.node.clone(),
-            name,
-            granularity: if *is_replica {
-                fine_granularity(source.bytes)
-            } else {
-                CHUNK_BYTES
-            },
-            persistent: is_recording,
-            disabled: !is_recording,
-        };
-        actions.push(add(name_of(receiver, mark), true));
-        if let Some(old) =
-            old_of(source).filter(|old| remaining.contains(&(source.node.clone(), old.clone())))
-        {
+        actions.push(add_record(source, tracking));
+        let remains = |old: &String| remaining.contains(&(source.node.clone(), old.clone()));
+        if let Some(old) = old_name(source, tracking).filter(remains) {
             let node = source.node.clone();
             let target = changes.to_owned();
             actions.extend([
-                add(target.clone(), false),
+                add(source, tracking, target.clone(), false),
                 Action::BlockDirtyBitmapMerge {
                     node,
                     target,
@@ -90,6 +56,82 @@ pub(super) fn plan(
         }
     }
     Ok(actions)
+}
+
+/// Begins the record of a new point, if no disk has changed since the receiver's point. Returns false otherwise; a later
+/// [`plan`] then removes what this has added.
+pub(super) fn renew_if_unchanged(
+    monitor: &mut Session,
+    nodes: &[NamedNode],
+    sources: &[Source],
+    tracking: &Tracking,
+) -> io::Result<bool> {
+    if !are_unchanged(nodes, sources, tracking) {
+        return Ok(false);
+    }
+    remove_obsolete(monitor, nodes, sources, tracking)?;
+    let actions = Vec::from_iter(sources.iter().map(|it| add_record(it, tracking)));
+    monitor.execute(&Transaction { actions })?;
+
+    // The new record lacks a write from just before its beginning. The old one has that.
+    let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
+    Ok(are_unchanged(&nodes, sources, tracking))
+}
+
+/// Returns true if each disk has a usable record of the receiver's point, and that is empty.
+fn are_unchanged(nodes: &[NamedNode], sources: &[Source], tracking: &Tracking) -> bool {
+    sources.iter().all(|source| {
+        let old = old_name(source, tracking);
+        let own = nodes.iter().filter(|node| node.node_name == source.node);
+        let mut bitmaps = own.flat_map(|node| &node.dirty_bitmaps);
+        old.is_some() && bitmaps.any(|it| it.name == old && !it.inconsistent && it.count == 0)
+    })
+}
+
+/// Returns the name of the bitmap of the point that the receiver has.
+fn old_name(source: &Source, tracking: &Tracking) -> Option<String> {
+    let mark = tracking.since.get(&source.volume)?;
+    Some(name_of(&tracking.receiver, mark))
+}
+
+fn add_record(source: &Source, tracking: &Tracking) -> Action {
+    let name = name_of(&tracking.receiver, &tracking.mark);
+    add(source, tracking, name, true)
+}
+
+fn add(source: &Source, tracking: &Tracking, name: String, is_recording: bool) -> Action {
+    Action::BlockDirtyBitmapAdd {
+        node: source.node.clone(),
+        name,
+        granularity: if tracking.is_replica {
+            fine_granularity(source.bytes)
+        } else {
+            CHUNK_BYTES
+        },
+        persistent: is_recording,
+        disabled: !is_recording,
+    }
+}
+
+/// Removes the bitmaps of the receiver's other points, and those of receivers that no longer exist.
+fn remove_obsolete(
+    monitor: &mut Session,
+    nodes: &[NamedNode],
+    sources: &[Source],
+    tracking: &Tracking,
+) -> io::Result<Vec<(String, String)>> {
+    let receivers = &tracking.receivers;
+    let is_obsolete = |node: &str, name: &str| match name
+        .strip_prefix(PREFIX)
+        .and_then(|rest| rest.split_once('-'))
+    {
+        Some((own, _)) if own == tracking.receiver => sources
+            .iter()
+            .any(|it| it.node == node && old_name(it, tracking).as_deref() != Some(name)),
+        Some((other, _)) => !receivers.is_empty() && !receivers.iter().any(|known| known == other),
+        None => false,
+    };
+    remove_from(monitor, nodes, is_obsolete)
 }
 
 fn fine_granularity(disk_bytes: u64) -> u64 {
@@ -131,21 +173,22 @@ pub(in crate::qemu) fn remove(
     monitor: &mut Session,
     is_selected: impl Fn(&str) -> bool,
 ) -> io::Result<()> {
-    remove_from(monitor, |_, name| is_selected(name)).map(drop)
+    let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
+    remove_from(monitor, &nodes, |_, name| is_selected(name)).map(drop)
 }
 
 /// Returns the nodes and names of the bitmaps that remain.
 fn remove_from(
     monitor: &mut Session,
+    nodes: &[NamedNode],
     is_selected: impl Fn(&str, &str) -> bool,
 ) -> io::Result<Vec<(String, String)>> {
     let mut remaining = Vec::new();
-    let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
-    for node in nodes.into_iter().filter(is_own) {
+    for node in nodes.iter().filter(|node| is_own(node)) {
         for (name, is_unusable) in node
             .dirty_bitmaps
-            .into_iter()
-            .filter_map(|it| Some((it.name?, it.inconsistent)))
+            .iter()
+            .filter_map(|it| Some((it.name.clone()?, it.inconsistent)))
         {
             if is_unusable || is_selected(&node.node_name, &name) {
                 monitor.execute(&BlockDirtyBitmapRemove {
@@ -173,4 +216,62 @@ pub(in crate::qemu) fn marked_bytes(
         .flat_map(|node| node.dirty_bitmaps)
         .filter(|it| it.name == name && !it.inconsistent);
     own.map(|bitmap| bitmap.count).reduce(u64::saturating_add)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::os::unix::net::UnixStream;
+    use std::time::Duration;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn nodes_with(bitmap: Value) -> Value {
+        json!([{ "node-name": "disk0", "image": { "virtual-size": 4096 }, "dirty-bitmaps": [bitmap] }])
+    }
+
+    /// Returns true if a disk counts as unchanged, whose record is the first before the new one begins, and the second
+    /// afterwards.
+    fn is_unchanged(before: Value, after: Value) -> bool {
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        std::thread::spawn(move || {
+            writeln!(theirs, r#"{{"QMP": {{}}}}"#).unwrap();
+            for line in BufReader::new(theirs.try_clone().unwrap()).lines() {
+                let request: Value = serde_json::from_str(&line.unwrap()).unwrap();
+                let answer = match request["execute"].as_str().unwrap() {
+                    "query-named-block-nodes" => nodes_with(after.clone()),
+                    _ => json!({}),
+                };
+                let reply = json!({ "return": answer, "id": request["id"] });
+                writeln!(theirs, "{reply}").unwrap();
+            }
+        });
+        let mut monitor = Session::monitor(ours, Duration::from_secs(60)).unwrap();
+        let nodes: Vec<NamedNode> = serde_json::from_value(nodes_with(before)).unwrap();
+        let source = Source {
+            volume: None,
+            node: "disk0".to_owned(),
+            bytes: 4096,
+            changes: None,
+        };
+        let mut tracking = Tracking::new("replica", "new".to_owned());
+        tracking.since.insert(None, "old".to_owned());
+        renew_if_unchanged(&mut monitor, &nodes, &[source], &tracking).unwrap()
+    }
+
+    #[test]
+    fn only_a_usable_record_that_stays_empty_shows_an_unchanged_disk() {
+        let record = |count: u64| json!({ "name": "blixard-replica-old", "count": count });
+        assert!(is_unchanged(record(0), record(0)));
+        assert!(!is_unchanged(record(0), record(4096)), "a write is lost");
+
+        let of_killed = json!({ "name": "blixard-replica-old", "count": 0, "inconsistent": true });
+        let of_other_point = json!({ "name": "blixard-replica-older", "count": 0 });
+        for unusable in [of_killed, of_other_point] {
+            assert!(!is_unchanged(unusable.clone(), unusable));
+        }
+    }
 }

@@ -3,6 +3,8 @@
 //! From the instant of the point on, a job for each disk copies each range to a scratch file before the guest overwrites
 //! it. The scratch file on top of the disk therefore shows the point. The guest waits only for its own host's disk.
 //! Several points can overlap. Each has a slot, from which the names of its parts follow.
+//!
+//! The point of a replica needs none of these parts if the guest has written nothing since the last one.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -23,7 +25,7 @@ use crate::qmp::block::{
     Backing, BlockNode, Cache, Discard, POINT_NODES, POINT_SLOTS, Storage, point_name,
 };
 use crate::qmp::commands::{
-    Action, AddFd, BlockExportDel, BlockdevAdd, BlockdevDel, NbdServerStop, QueryFdsets,
+    Action, AddFd, BlockExportDel, BlockdevAdd, BlockdevDel, NamedNode, NbdServerStop, QueryFdsets,
     QueryNamedBlockNodes, QueryStatus, RemoveFd, Transaction,
 };
 use crate::qmp::migration::QueryVersion;
@@ -38,8 +40,15 @@ const FIRST_SET: usize = 1001;
 /// Interval at which the removal of a node is repeated while its export or device lets go of it.
 const DELETE_POLL: Duration = Duration::from_millis(5);
 
+/// A point of a running guest.
+pub(super) enum TakenPoint {
+    /// The disks are as the receiver has them. These are all pieces.
+    Unchanged(Vec<Piece>),
+    Kept(KeptPoint),
+}
+
 /// A point that QEMU keeps.
-pub(super) struct TakenPoint {
+pub(super) struct KeptPoint {
     slot: usize,
     disks: Vec<(Source, Export)>,
     variables: Option<Export>,
@@ -156,15 +165,15 @@ pub(super) fn take(
     {
         return Err(io::Error::other("the guest still reads its image from other nodes").into());
     }
+    let mut session = monitor(folder)?;
     // QEMU has closed the disks of such a guest.
-    if monitor(folder)?.execute(&QueryStatus {})?.status == "postmigrate"
+    if session.execute(&QueryStatus {})?.status == "postmigrate"
         || folder.path().join(MEMORY_FILE).exists()
     {
         return Err(io::Error::other("the guest is being moved or resumed").into());
     }
-    check_io_thread(folder)?;
 
-    let nodes = monitor(folder)?.execute(&QueryNamedBlockNodes { flat: true })?;
+    let nodes = session.execute(&QueryNamedBlockNodes { flat: true })?;
     let size_of = |name: &str| {
         nodes
             .iter()
@@ -188,8 +197,63 @@ pub(super) fn take(
             .iter()
             .map(|volume| (Some(volume.serial.clone()), volume.node())),
     );
-    let mut sources = all.map(source).collect::<Result<Vec<_>, GuestError>>()?;
+    let sources = all.map(source).collect::<Result<Vec<_>, GuestError>>()?;
 
+    if let Some(tracking) = tracking.filter(|tracking| tracking.is_replica)
+        && let Some(pieces) = take_unchanged(&mut session, folder, &nodes, &sources, tracking)?
+    {
+        return Ok(TakenPoint::Unchanged(pieces));
+    }
+    // The monitor serves one client at a time.
+    drop(session);
+    let variables_bytes = size_of(VARIABLES_NODE).filter(|_| has_disk);
+    keep(folder, slot, sources, variables_bytes, tracking).map(TakenPoint::Kept)
+}
+
+/// Returns the pieces of a new point, if its disks are those of the receiver's point.
+fn take_unchanged(
+    monitor: &mut Session,
+    folder: &Folder,
+    nodes: &[NamedNode],
+    sources: &[Source],
+    tracking: &Tracking,
+) -> io::Result<Option<Vec<Piece>>> {
+    let firmware = |file| match has_own_disk(sources) {
+        true => firmware_in_file(folder, file),
+        false => Ok(None),
+    };
+    let variables = firmware(FirmwareFile::Variables)?;
+    // QEMU writes the variables in place. If they are the same before and after the instant, they are those of it.
+    if !bitmaps::renew_if_unchanged(monitor, nodes, sources, tracking)?
+        || firmware(FirmwareFile::Variables)? != variables
+    {
+        return Ok(None);
+    }
+
+    let mut pieces = Vec::from_iter(variables);
+    pieces.extend(firmware(FirmwareFile::Tpm)?);
+    pieces.extend(sources.iter().map(|source| Piece::Disk {
+        volume: source.volume.clone(),
+        bytes: source.bytes,
+        chunks: 0,
+        is_incremental: true,
+    }));
+    Ok(Some(pieces))
+}
+
+fn has_own_disk(sources: &[Source]) -> bool {
+    sources.iter().any(|source| source.volume.is_none())
+}
+
+/// Has QEMU keep the present content of some disks, and that of the UEFI variables if they have a size.
+fn keep(
+    folder: &Folder,
+    slot: usize,
+    mut sources: Vec<Source>,
+    variables_bytes: Option<u64>,
+    tracking: Option<&Tracking>,
+) -> Result<KeptPoint, GuestError> {
+    check_io_thread(folder)?;
     File::create(folder.path().join(POINT_FILE))?;
     let mut actions = bitmaps::plan(
         &mut monitor(folder)?,
@@ -197,9 +261,7 @@ pub(super) fn take(
         tracking,
         &changes_of(slot),
     )?;
-    let variables = size_of(VARIABLES_NODE)
-        .filter(|_| has_disk)
-        .map(|bytes| (VARIABLES_NODE, bytes));
+    let variables = variables_bytes.map(|bytes| (VARIABLES_NODE, bytes));
     for (index, (device, bytes)) in sources
         .iter()
         .map(|it| (&it.node[..], it.bytes))
@@ -230,7 +292,7 @@ pub(super) fn take(
     let taken =
         monitor(folder).and_then(|mut monitor| Ok(monitor.execute(&Transaction { actions })?));
     // The TPM is at least as new as the disks, so it has each key that they need.
-    let tpm = if has_disk {
+    let tpm = if has_own_disk(&sources) {
         firmware_in_file(folder, FirmwareFile::Tpm)
     } else {
         Ok(None)
@@ -258,7 +320,7 @@ pub(super) fn take(
         .into_iter()
         .enumerate()
         .map(|(index, it)| connect(index, it.changes.as_deref()).map(|export| (it, export)));
-    Ok(TakenPoint {
+    Ok(KeptPoint {
         slot,
         disks: disks.collect::<io::Result<_>>()?,
         variables,
@@ -269,6 +331,23 @@ pub(super) fn take(
 
 impl TakenPoint {
     pub(super) fn read(
+        self,
+        folder: &Folder,
+        tracking: Option<&Tracking>,
+        sink: Sink<'_>,
+    ) -> Result<GuestActivity, GuestError> {
+        match self {
+            Self::Kept(point) => point.read(folder, tracking, sink),
+            Self::Unchanged(pieces) => {
+                pieces.into_iter().try_for_each(sink)?;
+                Ok(GuestActivity::Running)
+            }
+        }
+    }
+}
+
+impl KeptPoint {
+    fn read(
         mut self,
         folder: &Folder,
         tracking: Option<&Tracking>,
