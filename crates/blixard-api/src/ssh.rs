@@ -11,6 +11,7 @@ use std::str::FromStr;
 
 use blixard_core::UnixMs;
 use data_encoding::BASE64;
+use p256::SecretKey;
 use p256::ecdsa::signature::Signer;
 use p256::ecdsa::{Signature, SigningKey, VerifyingKey};
 
@@ -96,7 +97,7 @@ impl FromStr for PublicKey {
 
 /// A private key: that of a client, or the authority of a vm.
 #[derive(Debug)]
-pub struct Key(SigningKey);
+pub struct Key(SecretKey);
 
 impl Key {
     /// Derives the authority of a vm from a secret.
@@ -106,7 +107,7 @@ impl Key {
 
     /// Returns the key with this private number, if that is one.
     pub fn from_private(number: &[u8; 32]) -> Option<Self> {
-        SigningKey::from_slice(number).ok().map(Self)
+        SecretKey::from_slice(number).ok().map(Self)
     }
 
     /// Returns the private number.
@@ -127,15 +128,15 @@ impl Key {
         loop {
             let mut number = [0; 32];
             stream.fill(&mut number);
-            if let Ok(key) = SigningKey::from_slice(&number) {
+            if let Ok(key) = SecretKey::from_slice(&number) {
                 return Self(key);
             }
         }
     }
 
-    /// Returns the public half.
+    /// Returns the public half. It takes a multiplication on the curve, so the key does not compute it in advance.
     pub fn public_key(&self) -> PublicKey {
-        PublicKey(*self.0.verifying_key())
+        PublicKey(self.0.public_key().into())
     }
 
     /// Returns the content of a private key file without a passphrase.
@@ -185,7 +186,7 @@ impl Key {
             &strings(&[b"", &extensions, b"", &self.public_key().blob()]),
         ]
         .concat();
-        let signature: Signature = self.0.sign(&content);
+        let signature: Signature = SigningKey::from(&self.0).sign(&content);
         let (r, s) = signature.split_bytes();
         content.extend(strings(&[&strings(&[
             KEY_TYPE.as_bytes(),
