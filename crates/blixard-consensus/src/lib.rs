@@ -54,7 +54,7 @@ use blixard_core::{EndpointId, NodeId, State, VmId};
 use blixard_runtime::metrics::Metrics;
 use blixard_runtime::trace::TraceContext;
 use blixard_transport::{Handler, Transport};
-
+use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftLogStorage;
 use redb::Database;
@@ -140,6 +140,29 @@ impl Raft {
     /// # Errors
     /// When a file is damaged or cannot be opened, or when the settings are invalid.
     pub async fn start(
+        dir: &Path,
+        node: NodeId,
+        config: RaftConfig,
+        transport: Transport,
+        metrics: Arc<Metrics>,
+    ) -> anyhow::Result<Self> {
+        Self::start_boxed(dir, node, config, transport, metrics).await
+    }
+
+    /// The crate that polls a future compiles it, and with this one the core of openraft. The box keeps that in this
+    /// crate, which is optimised for speed.
+    #[inline(never)]
+    fn start_boxed(
+        dir: &Path,
+        node: NodeId,
+        config: RaftConfig,
+        transport: Transport,
+        metrics: Arc<Metrics>,
+    ) -> BoxFuture<'_, anyhow::Result<Self>> {
+        Box::pin(Self::open(dir, node, config, transport, metrics))
+    }
+
+    async fn open(
         dir: &Path,
         node: NodeId,
         config: RaftConfig,
