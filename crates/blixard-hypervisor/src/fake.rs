@@ -683,6 +683,10 @@ impl GuestControl for FakeDriver {
         log::span(folder.path()).map_err(LogError::Read)
     }
 
+    fn log_file(&self, vm: &str) -> Option<PathBuf> {
+        log::newest_file(self.shared.root.folder(vm)?.path())
+    }
+
     fn read_log(
         &self,
         vm: &str,

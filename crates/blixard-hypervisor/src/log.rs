@@ -171,30 +171,13 @@ pub(crate) fn span(dir: &Path) -> io::Result<LogSpan> {
     })
 }
 
-/// Returns true if a log certainly ends at a position. The reader of an idle guest thus need not list the folder.
-fn ends_at(dir: &Path, position: u64) -> bool {
-    let bytes = position % LOG_FILE_BYTES_MAX;
-    let start = position - bytes;
-    if !fs::metadata(segment_path(dir, start)).is_ok_and(|file| file.len() == bytes) {
-        return false;
-    }
-    // A short file may have a successor, for example after a power loss.
-    let successors = [position, start.saturating_add(LOG_FILE_BYTES_MAX)];
-    let is_absent = |next| matches!(fs::exists(segment_path(dir, next)), Ok(false));
-    successors
-        .into_iter()
-        .all(|next| next == start || is_absent(next))
+/// Returns the file of the log in `dir` that a writer continues.
+pub(crate) fn newest_file(dir: &Path) -> Option<PathBuf> {
+    Some(segments(dir).ok()?.pop()?.path)
 }
 
 /// Reads at most `bytes_max` bytes of the log in `dir`, starting at a position.
 pub(crate) fn read(dir: &Path, from: LogPosition, bytes_max: usize) -> io::Result<LogChunk> {
-    if ends_at(dir, from.0) {
-        return Ok(LogChunk {
-            start: from,
-            bytes: Vec::new(),
-            next: from,
-        });
-    }
     let all = segments(dir)?;
     let oldest = all.first().map_or(0, |segment| segment.start);
     let end = all

@@ -54,6 +54,22 @@ struct Visits {
     has_final_run_report: bool,
 }
 
+/// Schedules a visit of each guest that is new, or of which its VM wants something else.
+fn update(schedule: &mut BTreeMap<VmId, Visits>, running: BTreeMap<VmId, Wanted>) {
+    schedule.retain(|vm, visits| running.get(vm) == Some(&visits.wanted));
+    let now = Instant::now();
+    for (vm, wanted) in running {
+        schedule.entry(vm).or_insert(Visits {
+            wanted,
+            first: now,
+            next: now,
+            complete_at: None,
+            has_refused_size: false,
+            has_final_run_report: false,
+        });
+    }
+}
+
 impl Agent {
     /// Visits each running guest after a change of its spec, and at intervals. Never returns.
     pub async fn watch_guests(self) {
@@ -63,21 +79,15 @@ impl Agent {
         while self.inner.raft.barrier().await.is_err() {
             tokio::time::sleep(ROUND_WAIT_MIN).await;
         }
+        let mut scheduled_index = None;
         loop {
             applied.notice();
-            let running = self.inner.raft.read(|state| self.running_guests(state));
-            schedule.retain(|vm, visits| running.get(vm) == Some(&visits.wanted));
+            self.inner.raft.read_with_index(|state, index| {
+                if scheduled_index.replace(index) != Some(index) {
+                    update(&mut schedule, self.running_guests(state));
+                }
+            });
             let now = Instant::now();
-            for (vm, wanted) in running {
-                schedule.entry(vm).or_insert(Visits {
-                    wanted,
-                    first: now,
-                    next: now,
-                    complete_at: None,
-                    has_refused_size: false,
-                    has_final_run_report: false,
-                });
-            }
             let due = schedule.iter_mut().filter(|(_, visits)| visits.next <= now);
             let visiting: Vec<_> = due.map(|(vm, visits)| self.visit(*vm, visits)).collect();
             futures::stream::iter(visiting)
@@ -160,8 +170,10 @@ impl Agent {
                 .as_ref()
                 .is_some_and(|init| init.is_finished)
         };
-        let is_done =
-            report.as_ref().is_some_and(is_configured) || visits.first.elapsed() > FIRST_BOOT_MAX;
+        // A guest that has outlived a restart of its node does not boot again.
+        let has_run_for = Duration::from_millis(clock::now().since_ms(visits.wanted.0.since));
+        let is_done = report.as_ref().is_some_and(is_configured)
+            || has_run_for.max(visits.first.elapsed()) > FIRST_BOOT_MAX;
         let is_slow = match adjusted {
             Err(GuestError::Unsupported) => true,
             // A volume may still be open for the point of a replica.

@@ -1,5 +1,5 @@
-//! The agent's loop. A round looks only at the VMs that have changed, if nothing else has. Every few seconds one looks
-//! at everything, so a change that nothing has announced is noticed too.
+//! The agent's loop. A round looks only at the VMs that have changed, if nothing else has. At intervals one looks at
+//! everything, so a change that nothing has announced is noticed too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,8 +11,11 @@ use blixard_runtime::{clock, tasks};
 
 use super::Agent;
 
-/// Longest time between two looks at everything.
+/// Longest time between two rounds.
 const TICK: Duration = Duration::from_secs(5);
+/// Time between two looks at everything, for each VM of the node. It is at least a tick, and at most the maximum.
+const ALL_EVERY_PER_VM: Duration = Duration::from_millis(150);
+const ALL_EVERY_MAX: Duration = Duration::from_secs(30);
 /// Time for which the thread that watches guests waits before it checks that the agent still exists.
 const DRIVER_WAIT: Duration = Duration::from_secs(1);
 /// Minimum time between two rounds, so that a burst of changes causes only a few.
@@ -33,13 +36,17 @@ impl Changes {
     }
 }
 
-/// Returns the time at which a plan wants another look, at the latest after a tick.
-fn due(look_again_at: Option<UnixMs>) -> Instant {
-    let wait = look_again_at.map(|at| Duration::from_millis(at.since_ms(clock::now())));
-    Instant::now() + wait.unwrap_or(TICK).min(TICK)
-}
-
 impl Agent {
+    /// Returns the time at which a plan wants another look, or else that of the next look at everything.
+    fn due(&self, look_again_at: Option<UnixMs>) -> Instant {
+        let me = self.inner.me;
+        let vms = self.inner.raft.read(|state| state.count_vms_on(me));
+        let every = ALL_EVERY_PER_VM.saturating_mul(vms.try_into().unwrap_or(u32::MAX));
+        let every = every.clamp(TICK, ALL_EVERY_MAX);
+        let wait = look_again_at.map(|at| Duration::from_millis(at.since_ms(clock::now())));
+        Instant::now() + wait.unwrap_or(every).min(every)
+    }
+
     /// Starts a round that looks at everything.
     pub(super) fn wake(&self) {
         self.agent_state().changes.add(None);
@@ -78,7 +85,7 @@ impl Agent {
                     "a round of the agent failed; retrying"
                 );
                 self.agent_state().changes.add(None);
-                all_due = due(None);
+                all_due = self.due(None);
             }
 
             // While the state changes without a pause, rounds take at most a third of the time. One that has waited for
@@ -93,7 +100,7 @@ impl Agent {
                 () = applied.changed() => {}
                 _ = transfers.changed() => self.agent_state().changes.add(None),
                 () = self.inner.wake.notified() => {}
-                () = tokio::time::sleep_until(all_due.into()) => {}
+                () = tokio::time::sleep_until(all_due.min(Instant::now() + TICK).into()) => {}
             }
         }
     }
@@ -123,11 +130,11 @@ impl Agent {
         if !changes.has_others
             && let Some(plan) = self.plan_for(&changes.vms).await?
         {
-            *all_due = due(plan.look_again_at).min(*all_due);
+            *all_due = self.due(plan.look_again_at).min(*all_due);
             self.carry_out(plan).await;
             return Ok(());
         }
-        *all_due = due(self.look_at_everything().await?);
+        *all_due = self.due(self.look_at_everything().await?);
         Ok(())
     }
 
@@ -229,7 +236,7 @@ impl Agent {
             .name("guests".into())
             .spawn(waiting)
         {
-            tracing::warn!(%error, "cannot watch guests; checking them every {} s", TICK.as_secs());
+            tracing::warn!(%error, "cannot watch guests; checking them only at intervals");
         }
     }
 }

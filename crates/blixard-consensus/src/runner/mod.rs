@@ -28,7 +28,7 @@ pub use locks::{DiskLock, DiskLocks, HeldLocks};
 const LOOK_WAIT_MIN: Duration = Duration::from_millis(50);
 /// The same for each VM and task of the node, so that the looks take a small share of a processor.
 const LOOK_WAIT_PER_ITEM: Duration = Duration::from_micros(200);
-/// Interval at which a waiting task compares the facts that it waits for.
+/// Least time between two looks of a waiting task at the facts that it waits for.
 const FACTS_EVERY: Duration = Duration::from_millis(500);
 /// Shortest and longest wait of [`Repeat::Later`].
 const LATER_MIN: Duration = Duration::from_millis(200);
@@ -203,8 +203,10 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
         if facts.is_none() {
             return std::future::pending().await;
         }
+        let mut applied = self.raft.watch();
         while self.awaited_facts(task) == facts {
             E::sleep(FACTS_EVERY).await;
+            applied.changed().await;
         }
     }
 

@@ -55,6 +55,9 @@ pub trait GuestControl {
     /// Returns the range of the console log that is still stored.
     fn log_span(&self, vm: &str) -> Result<LogSpan, LogError>;
 
+    /// Returns the newest file of the console log. The next output changes or closes it.
+    fn log_file(&self, vm: &str) -> Option<std::path::PathBuf>;
+
     /// Reads at most `bytes_max` bytes of the console log from a position on. Starts at the oldest stored byte when the
     /// position is older.
     fn read_log(&self, vm: &str, from: LogPosition, bytes_max: usize)

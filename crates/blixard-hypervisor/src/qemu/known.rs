@@ -1,11 +1,11 @@
 //! Remembers the observations of running guests, so that a look at an idle one opens no file.
 //!
 //! An observation holds until the kernel reports a change in the VM's folder, or the end of its guard. Without inotify,
-//! or beyond its limit of watches, each look reads the files.
+//! or beyond its limit of watches, each look reads the files, and no change is announced.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -33,6 +33,8 @@ pub(super) struct KnownGuests {
 struct Guests {
     by_vm: HashMap<String, Known>,
     vm_of_watch: BTreeMap<i32, String>,
+    /// VMs that the next `take_changed` returns.
+    changed: BTreeSet<String>,
 }
 
 struct Known {
@@ -56,12 +58,26 @@ impl KnownGuests {
         let mut reader = inotify::Reader::new(inotify, &mut buffer);
         while let Ok(event) = reader.next() {
             if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
-                *guests = Guests::default();
+                let watched = std::mem::take(&mut guests.vm_of_watch);
+                guests.by_vm.clear();
+                guests.changed.extend(watched.into_values());
             } else if let Some(vm) = guests.vm_of_watch.remove(&event.wd()) {
                 guests.by_vm.remove(&vm);
+                guests.changed.insert(vm);
             }
         }
         guests
+    }
+
+    /// Returns a descriptor that becomes readable when the folder of a running guest changes.
+    pub(super) fn changes(&self) -> Option<BorrowedFd<'_>> {
+        self.inotify.as_ref().map(AsFd::as_fd)
+    }
+
+    /// Returns the running guests whose folders have changed after a look at them.
+    pub(super) fn take_changed(&self) -> BTreeSet<String> {
+        let take = |inotify| std::mem::take(&mut self.current(inotify).changed);
+        self.inotify.as_ref().map(take).unwrap_or_default()
     }
 
     /// Returns the observation of a VM. `read` reads it from the folder.
@@ -199,6 +215,8 @@ mod tests {
         let record = folder.path().join("guard.json");
         std::fs::write(&record, "{}").unwrap();
         assert_eq!(twice(), [true, false], "a record is written");
+        assert_eq!(known.take_changed(), ["a".to_owned()].into());
+        assert_eq!(known.take_changed(), [].into());
         std::fs::rename(&record, root.path().join("other")).unwrap();
         assert_eq!(twice(), [true, false], "a record is gone");
         std::fs::rename(folder.path(), root.path().join("replica")).unwrap();

@@ -384,7 +384,7 @@ impl RunControl for QemuDriver {
     }
 
     fn wait_change(&self, timeout: Duration) -> BTreeSet<String> {
-        self.watch.wait(timeout)
+        self.watch.wait(&self.known, timeout)
     }
 
     fn halt(&self, vm: &str) -> Option<Halt> {
@@ -478,6 +478,10 @@ impl GuestControl for QemuDriver {
             .folder(vm)
             .ok_or_else(|| LogError::Unknown { vm: vm.to_owned() })?;
         log::span(folder.path()).map_err(LogError::Read)
+    }
+
+    fn log_file(&self, vm: &str) -> Option<PathBuf> {
+        log::newest_file(self.root.folder(vm)?.path())
     }
 
     fn read_log(

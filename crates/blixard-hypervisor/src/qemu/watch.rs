@@ -1,4 +1,4 @@
-//! Waits for the ends of guards, and names the VMs that may have changed.
+//! Waits for the ends of guards and for changes of their records, and names the VMs that may have changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout};
 
+use super::known::KnownGuests;
 use crate::identity::{ProcessHandle, ProcessIdentity};
 
 pub(super) struct GuardWatch {
@@ -78,11 +79,15 @@ impl GuardWatch {
     }
 
     /// Returns the VMs that may have changed as soon as there are any, and none after the timeout.
-    pub(super) fn wait(&self, timeout: Duration) -> BTreeSet<String> {
+    pub(super) fn wait(&self, known: &KnownGuests, timeout: Duration) -> BTreeSet<String> {
         let begun = Instant::now();
         loop {
-            self.poll(timeout.saturating_sub(begun.elapsed()));
-            let changed = std::mem::take(&mut self.watched().changed);
+            // A look by another thread may have read the events of a folder.
+            let mut changed = known.take_changed();
+            let left = timeout.saturating_sub(begun.elapsed());
+            self.poll(known, left * u32::from(changed.is_empty()));
+            changed.append(&mut known.take_changed());
+            changed.append(&mut self.watched().changed);
             if !changed.is_empty() || begun.elapsed() >= timeout {
                 return changed;
             }
@@ -91,13 +96,13 @@ impl GuardWatch {
 
     /// Waits for a change, and notes the guards that have ended. An end is noted once, because a caller that waits
     /// again before it has looked at the VM would never sleep.
-    fn poll(&self, timeout: Duration) {
+    fn poll(&self, known: &KnownGuests, timeout: Duration) {
         let all = Vec::from_iter(self.watched().guards.values().map(|it| it.handle.clone()));
         let handles = Vec::from_iter(all.iter().flatten());
         let mut has_end = handles.len() < all.len();
 
         let fds = handles.iter().map(|handle| handle.as_fd());
-        let fds = fds.chain([self.wake.1.as_fd()]);
+        let fds = fds.chain([self.wake.1.as_fd()]).chain(known.changes());
         let mut fds = Vec::from_iter(fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
         let timeout_ms = timeout.as_micros().div_ceil(1000) * u128::from(!has_end);
         let timeout = PollTimeout::try_from(timeout_ms).unwrap_or(PollTimeout::MAX);
@@ -134,7 +139,8 @@ mod tests {
             watch.set(vm, Some(WatchedGuard { identity, handle }));
             child
         });
-        let changed = || Vec::from_iter(watch.wait(Duration::ZERO));
+        let known = KnownGuests::new();
+        let changed = || Vec::from_iter(watch.wait(&known, Duration::ZERO));
         assert_eq!(changed(), ["a", "b"]);
 
         second.kill().and_then(|()| second.wait()).unwrap();

@@ -43,6 +43,7 @@ const CHECKS: &[(&str, Check)] = &[
         a_vm_outlives_the_process_group_that_launched_it,
     ),
     ("a_guest_ends_with_its_guard", a_guest_ends_with_its_guard),
+    ("a_halt_ends_the_wait", a_halt_ends_the_wait),
     (
         "a_killed_hypervisor_is_reported",
         a_killed_hypervisor_is_reported,
@@ -399,6 +400,22 @@ fn a_guest_ends_with_its_guard(bench: &QemuBench) {
     launch.run = 2;
     driver.start(&launch).unwrap();
     assert!(matches!(state(&driver, &launch.vm), VmState::Running(_)));
+}
+
+fn a_halt_ends_the_wait(bench: &QemuBench) {
+    let driver = bench.driver();
+    let launch = bench.unresponsive();
+    driver.start(&launch).unwrap();
+    eventually("a guest without changes", || {
+        assert!(matches!(state(&driver, &launch.vm), VmState::Running(_)));
+        let changed = driver.wait_change(std::time::Duration::ZERO);
+        changed.is_empty().then_some(())
+    });
+
+    crate::points::command_monitor(bench, &launch, r#"{"execute": "stop"}"#, "STOP");
+    let changed = driver.wait_change(crate::bench::WAIT_TIMEOUT);
+    assert!(changed.contains(&launch.vm));
+    assert!(driver.halt(&launch.vm).is_some());
 }
 
 fn a_killed_hypervisor_is_reported(bench: &QemuBench) {

@@ -12,7 +12,7 @@ use blixard_core::{
     BlobHash, DiskGroup, DiskId, NodeId, Replica, State, StorageReport, UnixMs, VmId,
 };
 use blixard_repository::Progress;
-use blixard_runtime::clock;
+use blixard_runtime::{clock, tasks};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::context::Context;
@@ -234,7 +234,9 @@ impl Receivers {
         let context = &self.context;
         let started_at = clock::now();
         loop {
-            tokio::time::sleep(WATCH_EVERY).await;
+            // The watches of all groups wake their thread together.
+            tokio::time::sleep(WATCH_EVERY - Duration::from_secs(1) + tasks::until_next_second())
+                .await;
             let Some(listed) = context.raft.read(|state| Listed::of(state, group)) else {
                 continue;
             };

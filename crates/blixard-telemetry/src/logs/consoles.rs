@@ -9,13 +9,18 @@ use blixard_consensus::Raft;
 use blixard_core::{NodeId, Observed, Phase, State, VmId, VmName};
 use blixard_hypervisor::{LogPosition, VmDriver};
 use blixard_runtime::{clock, tasks};
+use futures::future::OptionFuture;
 
+use super::file_watch::{EndedWatches, FileWatch, WatchId};
 use super::writer::{Queue, TEXT_BYTES_MAX};
 use super::{Logs, VM_FIELD};
 
-/// Wait between two reads of a console that has just had output. It doubles up to the maximum while there is none.
+/// Wait between two reads of a console that has just had output.
 const READ_WAIT_MIN: Duration = Duration::from_millis(250);
-const READ_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Wait for a quiet console whose file has no watch, for example beyond the kernel's limit.
+const UNWATCHED_WAIT: Duration = Duration::from_secs(2);
+/// Wait for one whose file has. The writer may have left that file just before the watch began.
+const WATCHED_WAIT: Duration = Duration::from_secs(300);
 /// Lines that a guest may write at once, which is enough for a boot, and the lines per second that it may write after
 /// that. Without a limit, one guest would displace the lines of all others.
 const BURST_LINES: u32 = 3000;
@@ -38,7 +43,8 @@ struct Console {
     allowance: (u32, Instant),
     /// Bytes that were skipped since the last stored line.
     skipped_bytes: u64,
-    wait: Duration,
+    /// Watch of the log's file, until that changes.
+    watch: Option<WatchId>,
     /// Time of the next read; `None` when the vm has ended and its console has been read.
     due: Option<Instant>,
 }
@@ -46,14 +52,13 @@ struct Console {
 impl Console {
     fn new(name: VmName, position: u64) -> Self {
         let now = Instant::now();
-        let wait = READ_WAIT_MIN;
         Self {
             name,
             observed: None,
             position,
             allowance: (BURST_LINES, now),
             skipped_bytes: 0,
-            wait,
+            watch: None,
             due: Some(now),
         }
     }
@@ -62,6 +67,23 @@ impl Console {
         self.observed.as_ref().is_some_and(|observed| {
             matches!(observed.phase, Phase::Stopped { .. } | Phase::Failed { .. })
         })
+    }
+
+    /// Returns true if the next read is due, or so near that it may share this round.
+    fn is_due(&self, now: Instant) -> bool {
+        self.due.is_some_and(|due| due <= now + READ_WAIT_MIN / 2)
+    }
+
+    fn may_write(&self) -> bool {
+        self.observed.is_some() && !self.has_ended()
+    }
+
+    /// Watches the log's file. This precedes a read, so that no output is missed.
+    fn watch(&mut self, vm: VmId, driver: &dyn VmDriver, files: &FileWatch) {
+        if self.may_write() {
+            let file = driver.log_file(&vm.to_string());
+            self.watch = file.and_then(|file| files.add(&file).ok());
+        }
     }
 
     /// Stores the new lines, and sets the time of the next read.
@@ -91,13 +113,12 @@ impl Console {
             self.position = end;
         }
         let has_output = self.position != before;
-        self.wait = if has_output {
-            READ_WAIT_MIN
-        } else {
-            (self.wait * 2).min(READ_WAIT_MAX)
+        let wait = match self.watch {
+            _ if has_output => READ_WAIT_MIN,
+            Some(_) => WATCHED_WAIT,
+            None => UNWATCHED_WAIT,
         };
-        self.due =
-            (has_output || self.observed.is_some() && !self.has_ended()).then(|| now + self.wait);
+        self.due = (has_output || self.may_write()).then(|| now + wait);
     }
 
     /// Stores the complete lines of some output, and of a vm that has ended also the rest.
@@ -156,8 +177,32 @@ fn update(
         if console.observed != vm.observed {
             console.observed.clone_from(&vm.observed);
             console.due = Some(Instant::now());
-            console.wait = READ_WAIT_MIN;
         }
+    }
+}
+
+/// Schedules a read of each console whose file has changed.
+fn note_changes(consoles: &mut BTreeMap<VmId, Console>, ended: &EndedWatches) {
+    for console in consoles.values_mut() {
+        if console.watch.take_if(|id| ended.contains(*id)).is_some() {
+            console.due = Some(Instant::now());
+        }
+    }
+}
+
+/// Reads the consoles that are due. It blocks.
+fn read_due(
+    consoles: &mut BTreeMap<VmId, Console>,
+    driver: &dyn VmDriver,
+    files: Option<&FileWatch>,
+    queue: &Queue,
+) {
+    let now = Instant::now();
+    for (vm, console) in consoles.iter_mut().filter(|(_, it)| it.is_due(now)) {
+        if let Some(files) = files {
+            console.watch(*vm, driver, files);
+        }
+        console.read(*vm, driver, queue, now);
     }
 }
 
@@ -174,21 +219,24 @@ impl Logs {
         let mut saved_at = Instant::now();
         let mut consoles = BTreeMap::new();
         let mut applied = raft.watch();
+        let mut seen_index = None;
+        let mut files = None;
         loop {
             applied.notice();
-            raft.read(|state| update(&mut consoles, &saved, state, me));
+            raft.read_with_index(|state, index| {
+                if seen_index.replace(index) != Some(index) {
+                    update(&mut consoles, &saved, state, me);
+                }
+            });
             let now = Instant::now();
-            let driver = driver.clone();
-            let queue = self.inner.queue.clone();
-            let is_due = move |console: &Console| {
-                console
-                    .due
-                    .is_some_and(|due| due <= now + READ_WAIT_MIN / 2)
-            };
-            if consoles.values().any(is_due) {
+            if consoles.values().any(|console| console.is_due(now)) {
+                // A user has few instances of inotify, so a node without VMs takes none.
+                files = files.or_else(|| FileWatch::new().ok().map(Arc::new));
+                let files = files.clone();
+                let driver = driver.clone();
+                let queue = self.inner.queue.clone();
                 let reading = tasks::blocking(move || {
-                    let due = consoles.iter_mut().filter(|(_, console)| is_due(console));
-                    due.for_each(|(vm, console)| console.read(*vm, &*driver, &queue, now));
+                    read_due(&mut consoles, &*driver, files.as_deref(), &queue);
                     consoles
                 });
                 let Ok(read) = reading.await else { return };
@@ -208,14 +256,18 @@ impl Logs {
                     let _ = tokio::fs::write(&path, serde_json::to_vec(&saved).unwrap_or_default())
                         .await;
                 } else {
-                    due = due.or(Some(saved_at + SAVE_EVERY));
+                    due = due.into_iter().chain([saved_at + SAVE_EVERY]).min();
                 }
             }
             // The pause limits the rounds while the cluster changes without pause.
             tasks::pause(READ_WAIT_MIN, consoles.len()).await;
-            match due {
-                Some(due) => drop(tokio::time::timeout_at(due.into(), applied.changed()).await),
-                None => applied.changed().await,
+            let changed_files = OptionFuture::from(files.as_deref().map(FileWatch::changed));
+            let timer = OptionFuture::from(due.map(|due| tokio::time::sleep_until(due.into())));
+            tokio::select! {
+                biased;
+                Some(ended) = changed_files => note_changes(&mut consoles, &ended),
+                () = applied.changed() => {}
+                Some(()) = timer => {}
             }
         }
     }

@@ -15,6 +15,7 @@ mod capture;
 mod collector;
 mod config;
 mod consoles;
+mod file_watch;
 mod formats;
 mod forward;
 mod journal;
