@@ -369,6 +369,20 @@ impl Folder {
         }
     }
 
+    /// Returns true if another process holds that lock. It opens the file only for reading, which is no change of the
+    /// folder.
+    pub(crate) fn is_locked(&self) -> io::Result<bool> {
+        let file = match File::open(self.path.join(LOCK_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            file => file?,
+        };
+        match Flock::lock(file, FlockArg::LockSharedNonblock) {
+            Ok(_) => Ok(false),
+            Err((_, nix::errno::Errno::EWOULDBLOCK)) => Ok(true),
+            Err((_, error)) => Err(error.into()),
+        }
+    }
+
     /// Returns true when the folder was deleted while its guard runs. A moved folder does not count: it is the guard's
     /// working directory, and `path` is relative to that.
     pub(crate) fn is_deleted(&self) -> bool {

@@ -172,7 +172,7 @@ impl QemuDriver {
         let Some(folder) = self.folder(vm) else {
             return Ok(None);
         };
-        if folder.lock()?.is_some() {
+        if !folder.is_locked()? {
             return Ok(None);
         }
         let Some(machine) = Machine::read(&folder)? else {

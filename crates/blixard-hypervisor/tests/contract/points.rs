@@ -587,7 +587,12 @@ fn an_idle_guest_needs_no_export(bench: &QemuBench, guest: &mut Guest<'_>) {
     let volume = unchanged_disk(launch.volumes.first(), 2 * MIB);
     let nothing = (vec![disk, volume], false);
     assert!(read(1).1, "a replica without a record gets all");
-    assert_eq!([read(2), read(3)], [nothing.clone(), nothing.clone()]);
+    assert_eq!(read(2), nothing);
+    let changed = || driver.wait_change(std::time::Duration::ZERO);
+    driver.find(&launch.vm).unwrap();
+    changed();
+    assert_eq!(read(3), nothing);
+    assert!(changed().is_empty(), "the point wakes the agent");
     let has_record = |mark| driver.changed_bytes(&launch.vm, "replica2", mark).is_some();
     assert_eq!(["1", "2", "3"].map(has_record), [false, true, true]);
 

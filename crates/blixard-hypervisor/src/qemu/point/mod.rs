@@ -20,7 +20,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
 
 use super::QemuDriver;
-use super::machine::Machine;
+use super::machine::{Machine, PluggedVolume};
 use crate::VmState;
 use crate::driver::GuestError;
 use crate::folder::{DISK_FILE, Folder};
@@ -94,7 +94,7 @@ impl QemuDriver {
     /// waits for such a guard.
     fn has_guard(&self, vm: &str, folder: &Folder) -> io::Result<bool> {
         let deadline = Instant::now() + GUARD_END_TIMEOUT;
-        while folder.lock()?.is_none() {
+        while folder.is_locked()? {
             let seen = self.observe(vm);
             let has_exited = seen.is_some_and(|it| matches!(it.vm.state, VmState::Exited { .. }));
             if !has_exited || Instant::now() >= deadline {
@@ -127,13 +127,7 @@ impl QemuDriver {
         }
 
         let folder = self.running(&launch.vm)?;
-        let plugged = Machine::read(&folder)?
-            .map(|machine| machine.volumes)
-            .unwrap_or_default();
-        let plugged: Vec<_> = plugged
-            .into_iter()
-            .filter(|it| launch.volumes.iter().any(|own| own.id == it.id))
-            .collect();
+        let plugged = plugged_volumes(&folder, launch)?;
         if self.point_slots.is_idle(&launch.vm) {
             running::end_all(&folder)?;
         }
@@ -153,17 +147,15 @@ impl QemuDriver {
         };
         // The point is valid even if its guest has ended since.
         let activity = read.and_then(|activity| {
-            if folder.lock()?.is_some() {
-                Ok(activity)
-            } else {
+            if folder.is_locked()? {
                 ended.map(|()| activity)
+            } else {
+                Ok(activity)
             }
         })?;
 
         // The guest could not write to a volume that it does not have. It must not have got one meanwhile.
-        let has_got = Machine::read(&folder)?
-            .map(|machine| machine.volumes)
-            .unwrap_or_default();
+        let has_got = plugged_volumes(&folder, launch)?;
         for volume in launch
             .volumes
             .iter()
@@ -237,6 +229,16 @@ impl QemuDriver {
             .filter(|_| self.point_slots.is_idle(vm));
         folder.map_or(Ok(()), |folder| running::end_all(&folder))
     }
+}
+
+/// Returns those volumes of a launch that its running guest has.
+fn plugged_volumes(folder: &Folder, launch: &Launch) -> io::Result<Vec<PluggedVolume>> {
+    if launch.volumes.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut plugged = Machine::read(folder)?.map_or_else(Vec::new, |machine| machine.volumes);
+    plugged.retain(|it| launch.volumes.iter().any(|own| own.id == it.id));
+    Ok(plugged)
 }
 
 fn stored(volume: &Volume) -> StoredDisk {
