@@ -38,25 +38,20 @@ impl Architecture {
     };
 }
 
-/// Builds the program for Linux with a profile of cargo, and returns its file for each architecture. They share one run
-/// of cargo, because the last crates of each take a single processor.
-pub(crate) fn build<const N: usize>(
-    architectures: [Architecture; N],
-    profile: &str,
-) -> Result<[PathBuf; N]> {
-    let targets = architectures.map(|it| format!("{}-unknown-linux-gnu", it.linux));
-    let mut cargo = cargo_for(&targets, "zigbuild")?;
+/// Builds the program for Linux with a profile of cargo, and returns its file.
+pub(crate) fn build(architecture: Architecture, profile: &str) -> Result<PathBuf> {
+    let target = format!("{}-unknown-linux-gnu", architecture.linux);
+    let mut cargo = cargo_for(&target, "zigbuild")?;
     cargo.args(["--profile", profile]);
-    cargo.args(targets.iter().map(|it| format!("--target={it}.{LIBC}")));
-    process::check(&mut cargo)?;
+    process::check(cargo.arg(format!("--target={target}.{LIBC}")))?;
 
     let folder = if profile == "dev" { "debug" } else { profile };
-    Ok(targets.map(|target| target_folder().join(target).join(folder).join("blixard")))
+    Ok(target_folder().join(target).join(folder).join("blixard"))
 }
 
 /// Lints the client for macOS. Only a Mac has the frameworks to link it.
 pub(crate) fn lint_for_mac() -> Result<()> {
-    let mut cargo = cargo_for(&[MAC.to_owned()], "clippy")?;
+    let mut cargo = cargo_for(MAC, "clippy")?;
     // Nothing runs, so the C code needs no optimisation.
     cargo.args(["--no-default-features", "--profile=xtask", "--target", MAC]);
     process::check(cargo.args(["--", "--deny=warnings"]))
@@ -66,7 +61,7 @@ fn target_folder() -> PathBuf {
     workspace_root().join("target/cross")
 }
 
-fn cargo_for(targets: &[String], subcommand: &str) -> Result<Command> {
+fn cargo_for(target: &str, subcommand: &str) -> Result<Command> {
     setup::install_missing(&[setup::Tool::Python])?;
     let tools = setup::from_pypi("zigbuild", TOOLS)?;
     let others = std::env::var_os("PATH").unwrap_or_default();
@@ -79,13 +74,7 @@ fn cargo_for(targets: &[String], subcommand: &str) -> Result<Command> {
     cargo.env("CARGO_PROFILE_DEV_DEBUG", "0");
     cargo.env_remove("RUSTC_WORKSPACE_WRAPPER");
     cargo.current_dir(workspace_root());
-    let mut lacking = None;
-    for target in targets {
-        if !add_target(target)? {
-            lacking = Some(target);
-        }
-    }
-    if let Some(target) = lacking {
+    if !add_target(target)? {
         let source = library_source().with_context(|| format!("rustup cannot add {target}"))?;
         cargo.arg("-Zbuild-std").env("RUSTC_BOOTSTRAP", "1");
         // Cargo has no other way to take the source from outside of the toolchain.

@@ -30,13 +30,14 @@ const PROFILE: &str = "release";
 pub fn run(is_dev: bool) -> Result<()> {
     let publication = Publication::read()?;
     setup::install_missing(&[setup::PACKAGE, setup::BOOT].concat())?;
-    let ([binary, for_arm], packing) = if is_dev {
-        let programs = [cluster::blixard(Profile::Dev)?, dev_program_for_arm()?];
-        (programs, Packing::Quick)
-    } else {
-        let architectures = [Architecture::AMD64, Architecture::ARM64];
-        (portable::build(architectures, PROFILE)?, Packing::Small)
+    let (binary, packing) = match is_dev {
+        true => (cluster::blixard(Profile::Dev)?, Packing::Quick),
+        false => (
+            portable::build(Architecture::AMD64, PROFILE)?,
+            Packing::Small,
+        ),
     };
+    let for_arm = portable::build(Architecture::ARM64, if is_dev { "dev" } else { PROFILE })?;
     let folder = workspace_root().join("target/dist");
     empty(&folder)?;
 
@@ -95,16 +96,11 @@ pub(crate) fn write_test_releases(program: &Path, folder: &Path) -> Result<()> {
 
 /// Writes the Debian package for ARM64, of the build that tests use, into a folder. Returns its path.
 pub(crate) fn write_arm_deb(folder: &Path) -> Result<std::path::PathBuf> {
-    let for_arm = dev_program_for_arm()?;
+    let for_arm = portable::build(Architecture::ARM64, "dev")?;
     let scratch = tempfile::tempdir_in(workspace_root().join("target"))?;
     let program = cluster::blixard(Profile::Dev)?;
     let package = Package::write(&workspace_root(), &program, scratch.path(), Packing::None)?;
     package.for_arm(&for_arm)?.build_deb(folder)
-}
-
-fn dev_program_for_arm() -> Result<std::path::PathBuf> {
-    let [program] = portable::build([Architecture::ARM64], "dev")?;
-    Ok(program)
 }
 
 fn empty(folder: &Path) -> Result<()> {

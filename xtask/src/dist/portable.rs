@@ -7,16 +7,11 @@ use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Builds the program with a profile of cargo, and returns its file for each architecture.
-pub(super) fn build<const N: usize>(
-    architectures: [Architecture; N],
-    profile: &str,
-) -> Result<[PathBuf; N]> {
-    let programs = cross::build(architectures, profile)?;
-    for program in &programs {
-        check(program).with_context(|| format!("{} is not portable", program.display()))?;
-    }
-    Ok(programs)
+/// Builds the program with a profile of cargo, and returns its file.
+pub(super) fn build(architecture: Architecture, profile: &str) -> Result<PathBuf> {
+    let program = cross::build(architecture, profile)?;
+    check(&program).with_context(|| format!("{} is not portable", program.display()))?;
+    Ok(program)
 }
 
 fn check(program: &Path) -> Result<()> {
