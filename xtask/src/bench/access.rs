@@ -2,18 +2,18 @@
 //! guest. Also measures `vm list`, on loopback and to a distant node.
 
 use super::Request;
+use super::latency::{self, LatencyRows};
 use super::samples::{Goal, Results, Samples};
 use crate::cluster::{Cluster, JoinMode};
 use crate::{guest, process};
-use anyhow::{Context, Result};
+use anyhow::Result;
 use blixard_lab::{Family, Lab, Link};
-use std::io::{Read, Write};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const FILE_MIB: usize = 32;
-const KEYSTROKES: usize = 200;
+const KEYSTROKE_EVERY: Duration = Duration::from_millis(50);
 /// Round trip to the distant node.
 const ROUND_TRIP: Duration = Duration::from_millis(400);
 const PORT: u16 = 7001;
@@ -114,15 +114,22 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         ]
         .concat(),
     )?;
-    let [mut key_own, mut key_plain, mut list] =
-        ["keystroke, `vm exec`", "keystroke, ssh", "`vm list`"].map(|what| Samples::of(what, "ms"));
+    let mut all = Vec::new();
+    let own_cat = cluster.command_to(1, &["vm", "exec", "tiny", "--", "cat"]);
+    for (what, mut cat) in [("`vm exec`", own_cat), ("ssh", ssh.exec("cat"))] {
+        request.interrupt.check()?;
+        let mut times = LatencyRows::of(&format!("keystroke, {what}"));
+        times.add(latency::of_echo(
+            &mut cat,
+            KEYSTROKE_EVERY,
+            request.paced_time,
+        )?)?;
+        all.extend(times.into_rows());
+    }
+    let mut list = Samples::of("`vm list`", "ms");
     let [mut copy_own, mut copy_plain] = ["`vm cp`", "scp"].map(|what| Samples::of(what, "MiB/s"));
     for _ in 0..request.runs {
         request.interrupt.check()?;
-        key_own.add(keystroke_ms(
-            &mut cluster.command_to(1, &["vm", "exec", "tiny", "--", "cat"]),
-        )?);
-        key_plain.add(keystroke_ms(&mut ssh.exec("cat"))?);
         copy_own.add(
             FILE_MIB as f64
                 / seconds(
@@ -158,8 +165,9 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             2.0,
         ),
     ];
+    all.extend([copy_own, copy_plain, list, distant]);
     Ok(Results {
-        all: vec![key_own, key_plain, copy_own, copy_plain, list, distant],
+        all,
         goals: goals.into_iter().flatten().collect(),
     })
 }
@@ -206,30 +214,4 @@ fn seconds(command: &mut Command) -> Result<f64> {
     let started = Instant::now();
     process::output(command)?;
     Ok(started.elapsed().as_secs_f64())
-}
-
-/// Returns the median time in which `cat` in the guest returns one byte.
-fn keystroke_ms(cat: &mut Command) -> Result<f64> {
-    let mut child = cat
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()?;
-    let (mut input, mut output) = child
-        .stdin
-        .take()
-        .zip(child.stdout.take())
-        .expect("both were piped just now");
-    let mut times = Samples::of("keystroke", "ms");
-    for _ in 0..KEYSTROKES {
-        let started = Instant::now();
-        input
-            .write_all(b"a")
-            .and_then(|()| output.read_exact(&mut [0]))
-            .context("echo a byte in the guest")?;
-        times.add(started.elapsed().as_secs_f64() * 1000.0);
-    }
-    drop(input);
-    child.wait()?;
-    times.median().context("no keystroke was measured")
 }

@@ -5,35 +5,34 @@
 //! the third endpoint slows down the other two. On separate hosts it would not.
 
 use super::Request;
+use super::latency::LatencyRows;
 use super::samples::{Results, Samples};
 use anyhow::Result;
 
 const MIB: u32 = 256;
+const REQUEST_EVERY_MS: u64 = 10;
+const PATHS: [(&str, bool); 2] = [("direct", false), ("through another node", true)];
 
 pub(super) fn run(request: &Request) -> Result<Results> {
-    let [mut direct, mut through] = ["a stream, direct", "a stream through another node"]
-        .map(|what| Samples::of(what, "MiB/s"));
-    let [mut near, mut far] = [
-        "an empty answer, direct",
-        "an empty answer through another node",
-    ]
-    .map(|what| Samples::of(what, "ms"));
+    let mut rates = PATHS.map(|(path, _)| Samples::of(&format!("a stream, {path}"), "MiB/s"));
     for run in 1..=request.runs {
-        for (is_through, speeds, times) in [
-            (false, &mut direct, &mut near),
-            (true, &mut through, &mut far),
-        ] {
-            let stream = request.driver.stream(MIB, is_through)?;
-            speeds.add(stream.mib_per_second);
-            times.add(stream.round_trip_ms);
+        for (samples, (_, is_through)) in rates.iter_mut().zip(PATHS) {
+            samples.add(request.driver.stream(MIB, is_through)?);
         }
-        println!(
-            "bench: run {run}: {}",
-            Samples::newest_values(&[&direct, &through, &near, &far])
-        );
+        let newest = Samples::newest_values(&rates.each_ref());
+        println!("bench: run {run}: {newest}");
     }
-    Ok(Results {
-        all: vec![direct, through, near, far],
-        goals: vec![],
-    })
+
+    let mut all = Vec::from(rates);
+    for (path, is_through) in PATHS {
+        request.interrupt.check()?;
+        let mut times = LatencyRows::of(&format!("an empty answer, {path}"));
+        times.add(
+            request
+                .driver
+                .echo(is_through, REQUEST_EVERY_MS, request.paced_time)?,
+        )?;
+        all.extend(times.into_rows());
+    }
+    Ok(Results { all, goals: vec![] })
 }

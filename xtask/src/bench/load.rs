@@ -2,67 +2,17 @@
 //! both as JSON.
 
 use super::etcd::Etcd;
-use super::samples::Samples;
+use super::latency::Latency;
 use crate::cluster::Cluster;
 use crate::process;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 /// Number of connections that the clients share. Both protocols support many concurrent requests on one connection.
 const CONNECTIONS: usize = 1;
-
-/// Times of writes at a fixed rate, and the number of those that have failed.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Latency {
-    pub(super) p50_ms: f64,
-    pub(super) p99_ms: f64,
-    pub(super) max_ms: f64,
-    pub(super) failures: f64,
-}
-
-/// Samples of the times of writes at a fixed rate.
-pub(super) struct LatencyRows {
-    pub(super) p50: Samples,
-    p99: Samples,
-    longest: Samples,
-}
-
-impl LatencyRows {
-    pub(super) fn of(what: &str) -> Self {
-        let row = |value| Samples::of(&format!("{what}, {value}"), "ms");
-        Self {
-            p50: row("p50"),
-            p99: row("p99"),
-            longest: row("longest"),
-        }
-    }
-
-    pub(super) fn add(&mut self, latency: Latency) -> Result<()> {
-        anyhow::ensure!(
-            latency.failures == 0.0,
-            "{} writes failed",
-            latency.failures
-        );
-        self.p50.add(latency.p50_ms);
-        self.p99.add(latency.p99_ms);
-        self.longest.add(latency.max_ms);
-        Ok(())
-    }
-
-    pub(super) fn into_rows(self) -> [Samples; 3] {
-        [self.p50, self.p99, self.longest]
-    }
-}
-
-/// Result of the measurement of a bare stream.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Stream {
-    pub(super) mib_per_second: f64,
-    /// Median round trip time of an empty answer.
-    pub(super) round_trip_ms: f64,
-}
 
 /// Path of the load driver.
 #[derive(Debug)]
@@ -119,25 +69,33 @@ impl Driver {
     }
 
     /// Begins one write in each interval, whether or not the earlier ones are answered.
-    pub(super) fn paced(&self, target: &Value, interval_ms: u64, seconds: f64) -> Result<Latency> {
-        let order = json!({ "paced": { "interval_ms": interval_ms, "seconds": seconds } });
-        let report = self.start(target, &order)?.report()?;
-        Ok(Latency {
-            p50_ms: number(&report, "/paced/p50_ms")?,
-            p99_ms: number(&report, "/paced/p99_ms")?,
-            max_ms: number(&report, "/paced/max_ms")?,
-            failures: number(&report, "/paced/failures")?,
-        })
+    pub(super) fn paced(
+        &self,
+        target: &Value,
+        interval_ms: u64,
+        time: Duration,
+    ) -> Result<Latency> {
+        let pace = json!({ "interval_ms": interval_ms, "seconds": time.as_secs_f64() });
+        latency(&self.start(target, &json!({ "paced": pace }))?.report()?)
     }
 
-    /// Measures a bare stream of `mib` MiB between two endpoints, directly or through a third one.
-    pub(super) fn stream(&self, mib: u32, is_through: bool) -> Result<Stream> {
+    /// Does the same with empty answers between two endpoints, directly or through a third one.
+    pub(super) fn echo(
+        &self,
+        is_through: bool,
+        interval_ms: u64,
+        time: Duration,
+    ) -> Result<Latency> {
+        let pace = json!({ "interval_ms": interval_ms, "seconds": time.as_secs_f64() });
+        let order = json!({ "echo": { "pace": pace, "through": is_through } });
+        latency(&self.start(&Value::Null, &order)?.report()?)
+    }
+
+    /// Returns the MiB per second of a bare stream of `mib` MiB between two such endpoints.
+    pub(super) fn stream(&self, mib: u32, is_through: bool) -> Result<f64> {
         let order = json!({ "stream": { "mib": mib, "through": is_through } });
         let report = self.start(&Value::Null, &order)?.report()?;
-        Ok(Stream {
-            mib_per_second: number(&report, "/stream/mib_per_second")?,
-            round_trip_ms: number(&report, "/stream/round_trip_ms")?,
-        })
+        number(&report, "/stream/mib_per_second")
     }
 
     /// Kills a process, and returns the milliseconds until the next write.
@@ -179,6 +137,15 @@ impl Drop for Running {
             let _ = child.wait();
         }
     }
+}
+
+fn latency(report: &Value) -> Result<Latency> {
+    Ok(Latency {
+        p50_ms: number(report, "/paced/p50_ms")?,
+        p99_ms: number(report, "/paced/p99_ms")?,
+        max_ms: number(report, "/paced/max_ms")?,
+        failures: number(report, "/paced/failures")?,
+    })
 }
 
 /// Returns the number at a JSON pointer of a report.

@@ -22,6 +22,7 @@ mod https;
 mod idle;
 mod idle_guests;
 mod internet;
+mod latency;
 mod lazy;
 mod limit;
 mod load;
@@ -52,6 +53,7 @@ use samples::Results;
 use serde_json::json;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use uplink::UplinkCases;
 
 /// Name of the load driver, an example program of `blixard-node`.
@@ -63,6 +65,8 @@ struct Request<'a> {
     interrupt: &'a Interrupt,
     driver: &'a Driver,
     runs: u32,
+    /// Duration of each measurement of latency at a fixed rate.
+    paced_time: Duration,
     swarm: SwarmSize,
     fleet: FleetSize,
     uplink: &'a UplinkCases,
@@ -75,6 +79,9 @@ struct Request<'a> {
 /// Flags of single benchmarks.
 #[derive(Debug, clap::Args)]
 pub struct Options {
+    /// Duration in seconds of each measurement of latency at a fixed rate, and of each case of `uplink`.
+    #[arg(long, value_name = "N", default_value_t = 120, value_parser = clap::value_parser!(u32).range(20..=600))]
+    seconds: u32,
     /// Number of nodes in the cluster, only for `idle`.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=100))]
     nodes: u64,
@@ -311,6 +318,7 @@ pub fn run(name: Option<&str>, runs: u32, dev: bool, options: &Options) -> Resul
         interrupt: &interrupt,
         driver: &driver,
         runs,
+        paced_time: Duration::from_secs(options.seconds.into()),
         swarm: options.swarm,
         fleet: options.fleet,
         uplink: &options.uplink,

@@ -4,6 +4,7 @@
 //! Two nodes run on this host, so the replica's work competes with the guest for processors and the disk. The guest's
 //! disk is set to write through, which makes QEMU flush each write.
 
+use super::latency::{self, Latency, LatencyRows};
 use super::samples::{Goal, Results, Samples};
 use super::{Request, s3};
 use crate::cluster::{self, Cluster, JoinMode};
@@ -20,11 +21,17 @@ const VM: &str = "db";
 /// Each measurement of writes takes this long, which is four points.
 const SECONDS: u32 = 20;
 const RPO: &str = "10s";
+const HANGING: &str = "while the target of a backup hangs";
 const SAMPLE_EVERY: Duration = Duration::from_millis(250);
 /// The guest's writes for the ratio of bytes: 50 MiB in one piece, and 256 scattered blocks of 4 KiB.
 const CHANGE: &str = "for i in 0 1 2 3 4; do dd if=/tmp/random of=/dev/vda bs=1M seek=$((100 + i * 10)) oflag=direct; done; \
     for i in $(seq 256); do dd if=/tmp/random of=/dev/vda bs=4k count=1 skip=$i seek=$((60000 + i * 500)) oflag=direct; done";
 const CHANGED_BYTES: f64 = (51 << 20) as f64;
+/// For each line of input, the guest writes 4 KiB to another cluster of its first 200 MiB, and answers with a line.
+const WRITE_FOR_EACH_LINE: &str = "n=0; while read _; do n=$(((n + 16) % 51200)); \
+    dd if=/tmp/random of=/dev/vda bs=4k count=1 seek=$n oflag=direct || exit; echo; done";
+/// Interval of these writes: several times what an emulated guest takes to start `dd`.
+const WRITE_EVERY: Duration = Duration::from_millis(100);
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     let mut cluster = Cluster::new(request.binary, request.interrupt)?;
@@ -55,35 +62,20 @@ pub(super) fn run(request: &Request) -> Result<Results> {
 
     let sides = ["without a replica", "with a replica"];
     let mut latency =
-        sides.map(|side| Samples::of(&format!("flushed write of 4 KiB, {side}"), "ms"));
+        sides.map(|side| Samples::of(&format!("mean flushed write of 4 KiB, {side}"), "ms"));
     let mut rate =
         sides.map(|side| Samples::of(&format!("flushed writes of 1 MiB, {side}"), "MiB/s"));
-    let mut hanging = Samples::of(
-        "flushed write of 4 KiB, while the target of a backup hangs",
-        "ms",
-    );
+    let mut hanging = Samples::of(&format!("mean flushed write of 4 KiB, {HANGING}"), "ms");
     let mut sent = Samples::of("bytes on the link over bytes changed", "");
     let mut age = Samples::of("highest age at 10 MiB/s, with an RPO of 2 s", "s");
     for run in 1..=request.runs {
         for replicas in [0, 1] {
-            cluster.ask(
-                1,
-                &[
-                    "vm",
-                    "set",
-                    VM,
-                    "--replicas",
-                    &replicas.to_string(),
-                    "--rpo",
-                    RPO,
-                ],
-            )?;
-            await_replicas(&mut cluster, replicas)?;
+            set_replicas(&mut cluster, replicas)?;
             rate[replicas].add(mib_per_second(&cluster, "bs=1M", 10)?);
             await_replicas(&mut cluster, replicas)?;
             latency[replicas].add(latency_ms(&cluster)?);
             if replicas == 0 {
-                hanging.add(latency_with_hanging_target_ms(&mut cluster, &server)?);
+                hanging.add(with_hanging_target(&mut cluster, &server, latency_ms)?);
             }
         }
 
@@ -107,6 +99,15 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             ])
         );
     }
+
+    let mut paced = [sides[0], sides[1], HANGING]
+        .map(|case| LatencyRows::of(&format!("a write at a fixed rate, {case}")));
+    let measure = |cluster: &Cluster| paced_writes(cluster, request.paced_time);
+    for replicas in [1, 0] {
+        set_replicas(&mut cluster, replicas)?;
+        paced[replicas].add(measure(&cluster)?)?;
+    }
+    paced[2].add(with_hanging_target(&mut cluster, &server, measure)?)?;
     cluster.ask(1, &["vm", "delete", VM])?;
     cluster.shut_down()?;
 
@@ -129,6 +130,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             .into_iter()
             .chain(rate)
             .chain([hanging, sent, age])
+            .chain(paced.into_iter().flat_map(LatencyRows::into_rows))
             .collect(),
         goals: goals.into_iter().flatten().collect(),
     })
@@ -148,6 +150,12 @@ fn replicas(cluster: &Cluster) -> Result<Vec<Value>> {
             .cloned()
             .unwrap_or_default(),
     )
+}
+
+fn set_replicas(cluster: &mut Cluster, count: usize) -> Result<()> {
+    let replicas = count.to_string();
+    cluster.ask(1, &["vm", "set", VM, "--replicas", &replicas, "--rpo", RPO])?;
+    await_replicas(cluster, count)
 }
 
 fn await_replicas(cluster: &mut Cluster, count: usize) -> Result<()> {
@@ -170,7 +178,11 @@ fn add_s3_target(cluster: &mut Cluster) -> Result<KillOnDrop> {
 }
 
 /// Stops the server while a backup reads its point, so that QEMU copies each block before the guest overwrites it.
-fn latency_with_hanging_target_ms(cluster: &mut Cluster, server: &KillOnDrop) -> Result<f64> {
+fn with_hanging_target<T>(
+    cluster: &mut Cluster,
+    server: &KillOnDrop,
+    measure: impl FnOnce(&Cluster) -> Result<T>,
+) -> Result<T> {
     let qemu = cluster::unsigned(&cluster.ask_json(1, &["vm", "status", VM])?, "/live/pid")?;
     let has_point = || {
         let mut descriptors = fs::read_dir(format!("/proc/{qemu}/fd"))
@@ -202,7 +214,7 @@ fn latency_with_hanging_target_ms(cluster: &mut Cluster, server: &KillOnDrop) ->
     }
     let server = Pid::from_child(&server.0);
     kill_process(server, Signal::STOP)?;
-    let latency = latency_ms(cluster);
+    let measured = measure(cluster);
     let has_hung = has_point();
     kill_process(server, Signal::CONT)?;
     ensure!(has_hung, "the backup has ended before the measurement did");
@@ -210,7 +222,13 @@ fn latency_with_hanging_target_ms(cluster: &mut Cluster, server: &KillOnDrop) ->
     cluster.wait_for("a backup after the one that hung", |cluster| {
         cluster.ask(1, &["backup", "create", VM])
     })?;
-    latency
+    measured
+}
+
+/// Times writes from this host, whose clock also runs while the guest stands still.
+fn paced_writes(cluster: &Cluster, time: Duration) -> Result<Latency> {
+    let mut writer = cluster.command_to(1, &["vm", "exec", VM, WRITE_FOR_EACH_LINE]);
+    latency::of_echo(&mut writer, WRITE_EVERY, time)
 }
 
 fn latency_ms(cluster: &Cluster) -> Result<f64> {

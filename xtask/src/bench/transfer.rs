@@ -118,7 +118,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             ],
         )?;
         import.add(rate(started));
-        bare.add(request.driver.stream(IMAGE_MIB, false)?.mib_per_second);
+        bare.add(request.driver.stream(IMAGE_MIB, false)?);
         let pids = (1..=NODES)
             .map(|node| cluster.pid(node))
             .collect::<Result<Vec<_>>>()?;

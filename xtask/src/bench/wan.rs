@@ -6,7 +6,8 @@
 
 use super::Request;
 use super::etcd::{self, DistantHosts, Etcd};
-use super::load::{self, LatencyRows};
+use super::latency::LatencyRows;
+use super::load;
 use super::samples::{Goal, Results, Samples};
 use crate::cluster::{self, Cluster, JoinMode};
 use anyhow::{Context, Result};
@@ -19,9 +20,8 @@ const ROUND_TRIPS_MS: [u32; 4] = [0, 50, 150, 300];
 /// Number of clients for the rate of writes, and the duration of that load in seconds.
 const CLIENTS: usize = 64;
 const SECONDS: f64 = 5.0;
-/// Interval of the writes whose times are measured, and the duration of that in seconds.
+/// Interval of the writes whose times are measured.
 const PACED_INTERVAL_MS: u64 = 50;
-const PACED_SECONDS: f64 = 60.0;
 /// Longest allowed median time of these writes, in round trips.
 const GOAL_ROUND_TRIPS: f64 = 1.2;
 const PORT: u16 = 7001;
@@ -104,7 +104,7 @@ fn measure(
         let paced = || {
             request
                 .driver
-                .paced(target, PACED_INTERVAL_MS, PACED_SECONDS)
+                .paced(target, PACED_INTERVAL_MS, request.paced_time)
         };
         rows.times.add(lab.on(host, paced)??)
     };

@@ -7,7 +7,8 @@
 
 use super::Request;
 use super::etcd::{self, Etcd};
-use super::load::{self, LatencyRows};
+use super::latency::LatencyRows;
+use super::load;
 use super::samples::{Goal, Results, Samples};
 use crate::cluster::{self, Cluster, JoinMode};
 use anyhow::{Context, Result};
@@ -30,9 +31,8 @@ const GOALS: &[(&str, usize, f64)] = &[
 ];
 /// Duration of each load, in seconds.
 const SECONDS: f64 = 3.0;
-/// Interval of the writes whose times are measured, and the duration of that in seconds.
+/// Interval of the writes whose times are measured.
 const PACED_INTERVAL_MS: u64 = 5;
-const PACED_SECONDS: f64 = 120.0;
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     let mut results = Results::default();
@@ -79,7 +79,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         rows.add(
             request
                 .driver
-                .paced(&target, PACED_INTERVAL_MS, PACED_SECONDS)?,
+                .paced(&target, PACED_INTERVAL_MS, request.paced_time)?,
         )?;
     }
 

@@ -10,6 +10,7 @@
 mod blixard;
 mod etcd;
 mod fleet;
+mod pace;
 mod stream;
 mod tasks;
 
@@ -18,6 +19,8 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
+
+use pace::Pace;
 
 /// The requested measurement and its target.
 #[derive(Debug, Deserialize)]
@@ -51,8 +54,8 @@ enum Task {
         connections: usize,
         seconds: f64,
     },
-    /// Begins a write at each multiple of an interval, whether or not the earlier ones are answered.
-    Paced { interval_ms: u64, seconds: f64 },
+    /// Writes at a fixed rate.
+    Paced(Pace),
     /// Kills a process with SIGKILL, and measures the time until the next write is committed.
     Failover { kill: i32 },
     /// Waits until all members take part, and for a write through each of them.
@@ -69,6 +72,12 @@ enum Task {
     /// other only through a third endpoint. It needs no target.
     Stream {
         mib: u32,
+        #[serde(rename = "through")]
+        is_through: bool,
+    },
+    /// Requests empty answers at a fixed rate between two such endpoints.
+    Echo {
+        pace: Pace,
         #[serde(rename = "through")]
         is_through: bool,
     },
@@ -90,7 +99,7 @@ enum Operation {
 enum Report {
     /// Requests that were answered in each second, and all that have failed.
     Load { per_second: f64, failures: u64 },
-    /// Times from the moment at which a write was due until its answer or its failure, in milliseconds.
+    /// Times from the moment at which a request was due until its answer or its failure, in milliseconds.
     Paced {
         p50_ms: f64,
         p99_ms: f64,
@@ -103,11 +112,8 @@ enum Report {
     Formation { at_unix_ms: f64 },
     /// The VMs exist.
     Created,
-    /// MiB per second, and the median time of an empty answer, in milliseconds.
-    Stream {
-        mib_per_second: f64,
-        round_trip_ms: f64,
-    },
+    /// Rate of a stream.
+    Stream { mib_per_second: f64 },
 }
 
 /// A connection to a member of either kind of cluster.
@@ -172,10 +178,7 @@ async fn main() -> anyhow::Result<()> {
             connections,
             seconds,
         } => tasks::load(target()?, operation, clients, connections, seconds).await?,
-        Task::Paced {
-            interval_ms,
-            seconds,
-        } => tasks::paced(target()?, interval_ms, seconds).await?,
+        Task::Paced(pace) => tasks::paced(target()?, pace).await?,
         Task::Failover { kill } => tasks::failover(target()?, kill).await?,
         Task::Formation => tasks::formation(target()?).await?,
         Task::Members { from, count } => {
@@ -186,7 +189,8 @@ async fn main() -> anyhow::Result<()> {
             let (registries, state) = target()?.nodes()?;
             fleet::create_vms(&registries[0], state, &image, from, count).await?
         }
-        Task::Stream { mib, is_through } => stream::measure(mib, is_through).await?,
+        Task::Stream { mib, is_through } => stream::rate(mib, is_through).await?,
+        Task::Echo { pace, is_through } => stream::echo(pace, is_through).await?,
     };
     println!("{}", serde_json::to_string(&report)?);
     Ok(())

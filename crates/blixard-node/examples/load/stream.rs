@@ -12,12 +12,10 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use crate::Report;
+use crate::{Pace, Report};
 
 /// Number of bytes in one write or read.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Number of empty answers, requested one after the other to measure the round trip time.
-const ROUND_TRIPS: usize = 200;
 /// Maximum time until the sender is reached. Through another endpoint, that takes several attempts.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -99,9 +97,35 @@ async fn connect(from: &Transport, to: &Transport) -> anyhow::Result<Connection>
         .context("reach the sender")
 }
 
-/// Reads `mib` MiB, and reports the throughput and the median time of an empty answer. With `is_through`, the reader
-/// has only IPv4, the sender has only IPv6, and a third endpoint has both.
-pub(crate) async fn measure(mib: u32, is_through: bool) -> anyhow::Result<Report> {
+/// Reads `mib` MiB, and reports the rate.
+pub(crate) async fn rate(mib: u32, is_through: bool) -> anyhow::Result<Report> {
+    with_connection(is_through, async |connection| {
+        let begin = Instant::now();
+        fetch(connection, mib).await?;
+        let mib_per_second = f64::from(mib) / begin.elapsed().as_secs_f64();
+        Ok(Report::Stream { mib_per_second })
+    })
+    .await
+}
+
+/// Reports the times of empty answers.
+pub(crate) async fn echo(pace: Pace, is_through: bool) -> anyhow::Result<Report> {
+    with_connection(is_through, async |connection| {
+        let request = |_| {
+            let connection = connection.clone();
+            async move { fetch(&connection, 0).await }
+        };
+        pace.measure(request).await
+    })
+    .await
+}
+
+/// Runs a measurement on a connection that has answered once. With `is_through`, the reader has only IPv4, the sender
+/// has only IPv6, and a third endpoint has both.
+async fn with_connection(
+    is_through: bool,
+    measure: impl AsyncFnOnce(&Connection) -> anyhow::Result<Report>,
+) -> anyhow::Result<Report> {
     let v4: SocketAddr = "127.0.0.1:0".parse()?;
     let v6: SocketAddr = "[::1]:0".parse()?;
     let reader = open(&[v4]).await?;
@@ -127,16 +151,8 @@ pub(crate) async fn measure(mib: u32, is_through: bool) -> anyhow::Result<Report
             .for_each(|other| one.learn(&other.address()));
     }
     let connection = connect(&reader, &all[1]).await?;
-    let mut times = vec![];
-    for _ in 0..ROUND_TRIPS {
-        let begin = Instant::now();
-        fetch(&connection, 0).await?;
-        times.push(begin.elapsed());
-    }
-    times.sort();
-    let begin = Instant::now();
-    fetch(&connection, mib).await?;
-    let seconds = begin.elapsed().as_secs_f64();
+    fetch(&connection, 0).await?;
+    let report = measure(&connection).await?;
     drop(all);
     for end in ends {
         // This fails when the thread has ended; its result is checked below.
@@ -147,9 +163,5 @@ pub(crate) async fn measure(mib: u32, is_through: bool) -> anyhow::Result<Report
         threads.into_iter().all(|thread| thread.join().is_ok()),
         "another endpoint panicked"
     );
-    let round_trip_ms = times[ROUND_TRIPS / 2].as_secs_f64() * 1000.0;
-    Ok(Report::Stream {
-        mib_per_second: f64::from(mib) / seconds,
-        round_trip_ms,
-    })
+    Ok(report)
 }

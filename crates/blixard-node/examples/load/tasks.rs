@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::sync::mpsc;
 
-use crate::{Member, Operation, Report, Target};
+use crate::{Member, Operation, Pace, Report, Target};
 
 /// Time for connections, caches and the cluster's batching to settle before requests are counted.
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -62,49 +62,15 @@ pub(crate) async fn load(
     })
 }
 
-/// Returns the shortest of some sorted times that a share of them does not exceed.
-fn quantile_ms(sorted: &[Duration], share: f64) -> f64 {
-    let rank = (sorted.len() as f64 * share).ceil() as usize;
-    sorted[rank.max(1) - 1].as_secs_f64() * 1000.0
-}
-
-/// Writes at a fixed rate. A stall thus counts for each write that is due during it.
-pub(crate) async fn paced(
-    target: &Target,
-    interval_ms: u64,
-    seconds: f64,
-) -> anyhow::Result<Report> {
+/// Writes at a fixed rate.
+pub(crate) async fn paced(target: &Target, pace: Pace) -> anyhow::Result<Report> {
     ensure!(target.members() == 1, "load goes to one member: the leader");
     let member = target.connect(0).await?;
-    let interval = Duration::from_millis(interval_ms);
-    let count = Duration::from_secs_f64(seconds).div_duration_f64(interval);
-    let begin = tokio::time::Instant::now();
-
-    let mut writes = Vec::new();
-    for number in 0..=count as u32 {
-        let due = begin + interval * number;
-        tokio::time::sleep_until(due).await;
+    let write = |number| {
         let member = member.clone();
-        writes.push(tokio::spawn(async move {
-            let result = member.do_one(Operation::Write, number.into()).await;
-            (due.elapsed(), result)
-        }));
-    }
-
-    let mut times = Vec::new();
-    let mut failures = 0;
-    for write in writes {
-        let (time, result) = write.await.context("a write ended early")?;
-        times.push(time);
-        failures += u64::from(result.is_err());
-    }
-    times.sort_unstable();
-    Ok(Report::Paced {
-        p50_ms: quantile_ms(&times, 0.5),
-        p99_ms: quantile_ms(&times, 0.99),
-        max_ms: quantile_ms(&times, 1.0),
-        failures,
-    })
+        async move { member.do_one(Operation::Write, number).await }
+    };
+    pace.measure(write).await
 }
 
 /// Returns the numbers of its requests that were answered, and that have failed.

@@ -12,6 +12,7 @@ use anyhow::{Context, Result};
 use blixard_lab::Link;
 
 use super::Request;
+use super::latency::LatencyRows;
 use super::samples::{Goal, Results, Samples};
 use super::usage::Usage;
 use crate::{cluster, guest, setup};
@@ -169,8 +170,7 @@ fn between_near_hosts(request: &Request, results: &mut Results) -> Result<()> {
         rates("LAN", ["between hosts", "wireguard-go", "bare stream"]),
         || {
             let of = |[from, to]: [End; 2]| traffic::tcp(&site.lab, from, to, "cubic", SHORT);
-            let bare =
-                request.driver.stream(STREAM_MIB, false)?.mib_per_second * f64::from(8 << 20) / 1e6;
+            let bare = request.driver.stream(STREAM_MIB, false)? * f64::from(8 << 20) / 1e6;
             Ok([of(ours)?, of(wireguard.ends)?, bare])
         },
     )?;
@@ -273,20 +273,27 @@ fn beside_a_transfer(request: &Request, results: &mut Results) -> Result<()> {
     )?;
     let ours = [site.namespace_guest(1)?, site.namespace_guest(2)?];
     let hosts = [site.host(0)?, site.host(1)?];
-    let series = ["between hosts", "bare link"]
-        .map(|what| Samples::of(&format!("ping beside a transfer: {what}"), "ms"));
-    let all = measure(request, series, || {
-        Ok([
-            traffic::busy_round_trip(&site.lab, ours, LONG)?,
-            traffic::busy_round_trip(&site.lab, hosts, LONG)?,
-        ])
-    })?;
+    let ping = |path: &str, ends| {
+        request.interrupt.check()?;
+        let what = format!("ping beside a transfer: {path}");
+        let pings = traffic::busy_pings(&site.lab, ends, request.paced_time)?;
+        let mut times = LatencyRows::of(&what);
+        times.add(pings.answered)?;
+        let mut lost = Samples::of(&format!("{what}, lost"), "%");
+        lost.add(pings.lost_percent);
+        anyhow::Ok((times, lost))
+    };
+    let own = ping("between hosts", ours)?;
+    let bare = ping("bare link", hosts)?;
     results.goals.extend(Goal::at_most(
-        "ping beside a transfer, as a multiple of the bare link",
-        all[0].ratio(&all[1]),
+        "ping beside a transfer, p50 as a multiple of the bare link",
+        own.0.p50.ratio(&bare.0.p50),
         1.5,
     ));
-    results.all.extend(all);
+    for (times, lost) in [own, bare] {
+        results.all.extend(times.into_rows());
+        results.all.push(lost);
+    }
     site.shut_down()
 }
 

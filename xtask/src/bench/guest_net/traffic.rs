@@ -11,6 +11,8 @@ use blixard_lab::{Host, Lab};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{RcvBufForce, TcpCongestion};
 
+use crate::bench::latency::{self, Latency};
+
 pub(super) const PORT: u16 = 5001;
 const TIMEOUT: Duration = Duration::from_secs(20);
 const PING_INTERVAL: Duration = Duration::from_millis(100);
@@ -86,31 +88,46 @@ fn udp_pair(lab: &Lab, [from, to]: [End; 2]) -> Result<[UdpSocket; 2]> {
     Ok([client, server])
 }
 
-/// Returns the median round trip of datagrams while a TCP connection fills the path, in ms.
-pub(super) fn busy_round_trip(lab: &Lab, ends: [End; 2], time: Duration) -> Result<f64> {
+/// Round trips of datagrams at a fixed rate.
+pub(super) struct Pings {
+    pub(super) answered: Latency,
+    pub(super) lost_percent: f64,
+}
+
+/// Measures round trips while a TCP connection fills the path. Each datagram carries its number.
+pub(super) fn busy_pings(lab: &Lab, ends: [End; 2], time: Duration) -> Result<Pings> {
     let [client, server] = udp_pair(lab, ends)?;
+    let schedule = latency::schedule(PING_INTERVAL, time);
+    let last_answer = Instant::now() + time + SILENCE;
+    let for_each_number = |socket: &UdpSocket, take: &mut dyn FnMut(usize)| {
+        let mut number = [0; size_of::<usize>()];
+        while Instant::now() < last_answer {
+            if socket.recv(&mut number).is_ok() {
+                take(usize::from_le_bytes(number));
+            }
+        }
+    };
+    // A datagram that cannot be sent counts as lost.
+    let send = |socket: &UdpSocket, number: usize| drop(socket.send(&number.to_le_bytes()));
+
+    let mut times = Vec::new();
     thread::scope(|scope| {
         let transfer = scope.spawn(|| tcp(lab, ends[0], ends[1], "cubic", time));
-        let mut times = Vec::new();
-        while !transfer.is_finished() {
-            let begun = Instant::now();
-            let pass =
-                |from: &UdpSocket, to: &UdpSocket| from.send(&[0]).and_then(|_| to.recv(&mut [0]));
-            times.extend(
-                pass(&client, &server)
-                    .and_then(|_| pass(&server, &client))
-                    .ok()
-                    .map(|_| begun.elapsed()),
-            );
-            thread::sleep(PING_INTERVAL);
-        }
-        transfer.join().expect("the transfer does not panic")?;
-        times.sort();
-        Ok(times
-            .get(times.len() / 2)
-            .context("no datagram has returned")?
-            .as_secs_f64()
-            * 1000.0)
+        scope.spawn(|| for_each_number(&server, &mut |number| send(&server, number)));
+        scope.spawn(|| {
+            for (number, due) in schedule.iter().enumerate() {
+                latency::sleep_until(*due);
+                send(&client, number);
+            }
+        });
+        for_each_number(&client, &mut |number| {
+            times.push(schedule[number].elapsed())
+        });
+        transfer.join().expect("the transfer does not panic")
+    })?;
+    Ok(Pings {
+        lost_percent: 100.0 - 100.0 * times.len() as f64 / schedule.len() as f64,
+        answered: Latency::of(times)?,
     })
 }
 

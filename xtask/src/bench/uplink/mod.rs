@@ -9,14 +9,15 @@ use anyhow::Result;
 use clap::ValueEnum;
 
 use super::Request;
-use super::load::{self, Latency};
+use super::latency::Latency;
+use super::load;
 use super::samples::{Goal, Results, Samples};
 use site::{Site, UPLINK_MBIT};
 
 const WRITE_EVERY_MS: u64 = 300;
-const QUIET_SECONDS: f64 = 10.0;
+const QUIET_TIME: Duration = Duration::from_secs(10);
 /// Time without writes after traffic has begun that does not yield.
-const SILENT_SECONDS: u32 = 15;
+const SILENT_TIME: Duration = Duration::from_secs(15);
 /// Interval at which the guards are checked for a pause.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Most that the 99th percentile of the writes may exceed their median on the quiet link.
@@ -33,9 +34,6 @@ pub(super) struct UplinkCases {
     /// Round trips between the hosts in ms, only for `uplink`.
     #[arg(long, value_name = "MS", value_delimiter = ',', default_values_t = [1, 50], value_parser = clap::value_parser!(u64).range(1..=500))]
     round_trip_ms: Vec<u64>,
-    /// Duration of each case in seconds, only for `uplink`.
-    #[arg(long, value_name = "N", default_value_t = 120, value_parser = clap::value_parser!(u32).range(20..=600))]
-    seconds: u32,
 }
 
 /// Traffic that fills the uplink of the leader.
@@ -103,14 +101,14 @@ pub(super) fn run(request: &Request) -> Result<Results> {
 }
 
 fn measure(request: &Request, traffic: Traffic, round_trip_ms: u64) -> Result<Measured> {
-    let seconds = request.uplink.seconds;
+    let seconds = u32::try_from(request.paced_time.as_secs())?;
     let round_trip = Duration::from_millis(round_trip_ms);
     let mut site = Site::new(request, round_trip, &traffic.parts(), seconds)?;
-    let write = |site: &Site, seconds| {
+    let write = |site: &Site, time| {
         let target = load::blixard(&site.cluster, &[1]);
-        site.on_leader(|| request.driver.paced(&target, WRITE_EVERY_MS, seconds))
+        site.on_leader(|| request.driver.paced(&target, WRITE_EVERY_MS, time))
     };
-    let quiet = write(&site, QUIET_SECONDS)?;
+    let quiet = write(&site, QUIET_TIME)?;
 
     let term = site.term()?;
     let bytes_before = site.delivered_bytes()?;
@@ -120,13 +118,12 @@ fn measure(request: &Request, traffic: Traffic, round_trip_ms: u64) -> Result<Me
     }
     let is_done = AtomicBool::new(false);
     // Followers take each write for a heartbeat, so an idle cluster loses its leader sooner.
-    let silent_seconds = SILENT_SECONDS * u32::from(!traffic.yields());
+    let silent_time = SILENT_TIME * u32::from(!traffic.yields());
     let (busy, paused) = std::thread::scope(|scope| {
         let watching = scope.spawn(|| time_paused(&site, &is_done));
-        let waited = request
-            .interrupt
-            .wait(Duration::from_secs(silent_seconds.into()));
-        let busy = waited.and_then(|()| write(&site, (seconds - silent_seconds).into()));
+        let waited = request.interrupt.wait(silent_time);
+        let busy =
+            waited.and_then(|()| write(&site, request.paced_time.saturating_sub(silent_time)));
         is_done.store(true, Ordering::Relaxed);
         (busy, watching.join().expect("the thread does not panic"))
     });
