@@ -204,23 +204,50 @@ impl NodeAddress {
         result.map_err(|error| with_context_of_request(error, context))
     }
 
+    /// Does the same for requests that change nothing, and whose result is printed afterwards. They need not wait for
+    /// the names of the hosts, which saves a round trip.
+    pub(crate) async fn read<T>(
+        &self,
+        read: impl AsyncFnOnce(&Client) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let connection = self.open().await?;
+        let client = &connection.client;
+        let (loaded, result) = tokio::join!(self.load_hosts(client), read(client));
+        let context = connection.close().await;
+        match loaded {
+            Ok(()) => result.map_err(|error| with_context_of_request(error, context)),
+            Err(error) => Err(with_context(error.into(), context)),
+        }
+    }
+
     async fn connect(&self) -> anyhow::Result<Connection> {
+        let connection = self.open().await?;
+        match self.load_hosts(&connection.client).await {
+            Ok(()) => Ok(connection),
+            Err(error) => Err(with_context(error.into(), connection.close().await)),
+        }
+    }
+
+    async fn open(&self) -> anyhow::Result<Connection> {
         let choice = self.choose()?;
-        let connection = match open(&choice).await {
-            Ok(client) => Connection {
+        match open(&choice).await {
+            Ok(client) => Ok(Connection {
                 client,
                 context: choice.context,
-            },
-            Err(error) => return Err(with_context(error, choice.context)),
-        };
-        if !self.prints_hosts {
-            return Ok(connection);
+            }),
+            Err(error) => Err(with_context(error, choice.context)),
         }
+    }
 
-        match hosts::load(&connection.client).await {
+    /// Loads the names of the hosts, if the command prints them.
+    async fn load_hosts(&self, client: &Client) -> Result<(), ClientError> {
+        if !self.prints_hosts {
+            return Ok(());
+        }
+        match hosts::load(client).await {
             // The command's own request tells more about a node that refuses this one.
-            Ok(_) | Err(ClientError::Fault(_) | ClientError::Unreadable(_)) => Ok(connection),
-            Err(error) => Err(with_context(error.into(), connection.close().await)),
+            Ok(_) | Err(ClientError::Fault(_) | ClientError::Unreadable(_)) => Ok(()),
+            Err(error) => Err(error),
         }
     }
 }

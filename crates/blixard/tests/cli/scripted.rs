@@ -7,6 +7,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use blixard_api::NodeNameView;
 use blixard_core::{ClusterId, NodeId};
 use blixard_node::api::{Fault, FaultKind};
 use blixard_node::transport::{
@@ -302,4 +303,23 @@ fn control_characters_from_nodes_are_escaped() {
             "{ran:?}"
         );
     }
+}
+
+#[test]
+fn the_list_of_vms_does_not_wait_a_round_trip_for_the_names_of_hosts() {
+    let (list_asked, was_list_asked) = tokio::sync::watch::channel(false);
+    let list = move || async move {
+        list_asked.send_replace(true);
+        Json(json!([vm(&json!({}))]))
+    };
+    let names = move || async move {
+        let mut was_list_asked = was_list_asked;
+        was_list_asked.wait_for(|was| *was).await.unwrap();
+        Json([NodeNameView::new(NodeId(2), Some("rack-b".to_owned()))])
+    };
+    let app = Router::new()
+        .route("/v1/vms", get(list))
+        .route("/v1/cluster/names", get(names));
+    let ran = Scripted::start(app).run(&["vm", "list"]).ends_with(0);
+    assert!(ran.stdout.contains("rack-b"), "{ran:?}");
 }

@@ -256,8 +256,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             labels,
             output,
         } => {
-            let names = |vms: &Vec<VmView>| vms.iter().map(|vm| vm.name.clone()).collect();
-            node.ask(async |client| {
+            let read = async |client: &Client| {
                 // The list does not depend on nodes that are away or older.
                 let usage = async {
                     if stale || !output.is_table() {
@@ -268,13 +267,14 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 };
                 let (vms, usage) =
                     tokio::join!(client.vms_with_labels(stale, &labels.filters), usage);
-                output.show(
-                    &listing::sorted(vms?, |vm| vm.name.as_str()),
-                    |vms| text::table(vms, &text::by_vm(usage.unwrap_or_default())).render(),
-                    names,
-                )
-            })
-            .await
+                Ok((vms?, usage.unwrap_or_default()))
+            };
+            let (vms, usage) = node.read(read).await?;
+            output.show(
+                &listing::sorted(vms, |vm| vm.name.as_str()),
+                |vms| text::table(vms, &text::by_vm(usage)).render(),
+                |vms| vms.iter().map(|vm| vm.name.clone()).collect(),
+            )
         }
         Verb::Logs(logs) => node.ask(async |client| logs::run(client, logs).await).await,
         Verb::Console { vm } => {
