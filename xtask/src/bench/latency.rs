@@ -110,6 +110,7 @@ pub(super) fn of_echo(
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
