@@ -20,6 +20,7 @@ use crate::{process, workspace_root};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -309,5 +310,8 @@ fn disk_of(root: &Path, disk: &Path) -> Result<()> {
         "-d",
     ]);
     process::output(command.arg(root).arg(&fresh).arg(DISK))?;
+    // An import refuses a disk without the signature of a boot sector. ext4 does not use that sector.
+    let file = fs::File::options().write(true).open(&fresh)?;
+    file.write_all_at(&[0x55, 0xaa], 510)?;
     fs::rename(&fresh, disk).with_context(|| format!("rename to {}", disk.display()))
 }
