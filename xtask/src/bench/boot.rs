@@ -20,6 +20,8 @@ use std::time::{Duration, Instant};
 
 const IMAGE: &str = "tiny";
 pub(super) const VM: &str = "probe";
+/// Flags for a network that the bare run can have too. The private one needs a node's router.
+pub(super) const USER_NETWORK: [&str; 2] = ["--net", "user"];
 /// Longest time that a cluster may add to the boot of QEMU itself, in milliseconds.
 const GOAL_MS: f64 = 100.0;
 /// Guard's sockets in QEMU's arguments, and their replacements in the bare run.
@@ -53,10 +55,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     for run in 1..=request.runs {
         let started = Instant::now();
         let elapsed_ms = || started.elapsed().as_secs_f64() * 1000.0;
-        cluster.ask(
-            1,
-            &["vm", "create", VM, "--image", IMAGE, "--memory", "256M"],
-        )?;
+        let create = ["vm", "create", VM, "--image", IMAGE, "--memory", "256M"];
+        cluster.ask(1, &[&create[..], &USER_NETWORK].concat())?;
         let created_ms = elapsed_ms();
         let logs = cluster.command_to(1, &["vm", "logs", "-f", VM]);
         OutputReader::start(logs)?.wait_for_ready(request)?;

@@ -8,7 +8,7 @@
 
 use super::Request;
 use super::access::PlainSsh;
-use super::boot::{OutputReader, Qemu, SEED, VM};
+use super::boot::{OutputReader, Qemu, SEED, USER_NETWORK, VM};
 use super::samples::{Goal, Results, Samples};
 use crate::cluster::{Cluster, JoinMode};
 use crate::{guest, process};
@@ -43,6 +43,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let ssh = PlainSsh::new(&mut cluster)?;
     let create = [
         &["run", "tiny", "--name", VM, "--memory", "256M"],
+        &USER_NETWORK[..],
         &ssh.flags()[..],
         &["--", "true"],
     ]
