@@ -102,7 +102,7 @@ fn node() -> Node {
     nodes.expect("a golden command admits a node")
 }
 
-fn peer() -> PeerAddress {
+pub(crate) fn peer() -> PeerAddress {
     PeerAddress {
         endpoint: EndpointId([7; 32]),
         addresses: vec![
@@ -651,6 +651,38 @@ pub(crate) fn requests() -> Examples {
             with_body(
                 &format!("PUT /v1/clients/{KEY}"),
                 json!({ "role": "viewer" }),
+            ),
+        ),
+        (
+            "grant_project",
+            with_body(
+                &format!("PUT /v1/clients/{KEY}/grants"),
+                json!({ "role": "operator", "project": "shop", "ttl_s": 60 }),
+            ),
+        ),
+        (
+            "grant_revoke",
+            head(&format!("DELETE /v1/clients/{KEY}/grants?project=shop"), ""),
+        ),
+        (
+            "project",
+            with_body(
+                "PUT /v1/projects/shop",
+                json!({ "definition": { "name": "shop", "memory": "64G", "ports": ["8000-8099"] } }),
+            ),
+        ),
+        (
+            "sign_on",
+            with_body(
+                "PUT /v1/sign-on",
+                json!({ "issuer": "https://id.example", "client_id": "blixard" }),
+            ),
+        ),
+        (
+            "sign_on_rule",
+            with_body(
+                "POST /v1/sign-on/rules",
+                json!({ "claims": { "groups": "shop" }, "role": "viewer", "project": "shop" }),
             ),
         ),
         (

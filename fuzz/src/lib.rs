@@ -13,6 +13,7 @@ mod examples;
 mod guest_packets;
 mod memory;
 mod points;
+mod teams;
 
 use blixard_hypervisor::decoders as hypervisor;
 use blixard_node::decoders as node;
@@ -254,6 +255,12 @@ pub const TARGETS: &[Target] = &[
         ..PLAIN
     },
     Target {
+        name: "key_ticket",
+        decode: teams::key_ticket,
+        examples: teams::key_ticket_examples,
+        ..PLAIN
+    },
+    Target {
         name: "monitor",
         decode: hypervisor::monitor,
         examples: examples::monitors,
@@ -271,6 +278,12 @@ pub const TARGETS: &[Target] = &[
         decode: hypervisor::order,
         examples: examples::orders,
         check_accepted: checks::order,
+        ..PLAIN
+    },
+    Target {
+        name: "plugin",
+        decode: teams::plugin,
+        examples: teams::plugin_examples,
         ..PLAIN
     },
     Target {
@@ -370,6 +383,12 @@ pub const TARGETS: &[Target] = &[
         examples: examples::ticket_contents,
         check_accepted: checks::ticket_content,
         has_end: false,
+        ..PLAIN
+    },
+    Target {
+        name: "token",
+        decode: teams::token,
+        examples: teams::token_examples,
         ..PLAIN
     },
     Target {

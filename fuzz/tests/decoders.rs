@@ -177,6 +177,7 @@ fn truncated_examples_are_rejected_unless_the_format_is_open_ended() {
         "hop_frames",
         "kernel",
         "monitor",
+        "plugin",
         "raft_append",
         "raft_stream",
         "request",

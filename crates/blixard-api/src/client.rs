@@ -25,6 +25,7 @@ mod relays;
 mod shares;
 mod stale;
 mod storage;
+mod teams;
 mod transfers;
 mod trash;
 mod uploads;
@@ -87,6 +88,8 @@ pub struct Client {
     dial_until: Option<Instant>,
     /// Function that learns of stale responses; `None` unless the caller accepts them.
     on_stale: Option<fn(NodeId)>,
+    /// Value of the header that names the project.
+    project: Option<Arc<http::HeaderValue>>,
     /// Task that updates the addresses of the members. It ends with the last copy of this client.
     _refresh: Option<Arc<AbortOnDropHandle<()>>>,
 }
@@ -244,6 +247,7 @@ impl Client {
             preferred: Arc::default(),
             dial_until: None,
             on_stale: None,
+            project: None,
             _refresh: None,
         })
     }
@@ -259,7 +263,7 @@ impl Client {
         request: Request<Body>,
     ) -> Result<Response<Incoming>, ClientError> {
         let connection = self.connect().await?;
-        let answer = wire::send(&connection, request)
+        let answer = wire::send(&connection, self.with_project(request))
             .await
             .map_err(|error| self.send_failure(&connection, error))?;
         self.report_stale(answer.headers());

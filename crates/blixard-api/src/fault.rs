@@ -232,13 +232,17 @@ impl From<Rejection> for Fault {
             | Rejection::UnknownRecipient(_)
             | Rejection::UnknownTarget(_)
             | Rejection::UnknownVolume(_)
+            | Rejection::UnknownProject(_)
+            | Rejection::UnknownRule(_)
             | Rejection::UnknownSnapshot { .. } => (NotFound, ErrorCode::NotFound),
             Rejection::VmNameTaken(_)
             | Rejection::ImageNameTaken(_)
+            | Rejection::ProjectNameTaken(_)
             | Rejection::RecipientNameTaken(_) => (Conflict, ErrorCode::NameTaken),
             Rejection::RequestIdTaken => (Conflict, ErrorCode::RequestIdTaken),
             Rejection::StaleRevision { .. } => (Conflict, ErrorCode::StaleRevision),
             Rejection::LimitReached { .. } => (Conflict, ErrorCode::LimitReached),
+            Rejection::OverQuota(_) => (Conflict, ErrorCode::OverQuota),
             Rejection::DoesNotFit { .. } => (Conflict, ErrorCode::DoesNotFit),
             Rejection::ImageInUse { .. } => (Conflict, ErrorCode::InUse),
             Rejection::NodeHasVms { .. } => (Conflict, ErrorCode::NodeHasVms),

@@ -42,6 +42,7 @@ mod recovery;
 mod relays;
 mod shares;
 mod storage;
+mod teams;
 mod tokens;
 mod transfers;
 mod trash;
@@ -75,6 +76,7 @@ pub use recovery::*;
 pub use relays::*;
 pub use shares::*;
 pub use storage::*;
+pub use teams::*;
 pub use tokens::*;
 pub use transfers::*;
 pub use trash::*;
@@ -246,10 +248,17 @@ pub struct ClientView {
     pub id: EndpointId,
     /// Display name.
     pub name: String,
-    /// Role of the client, which decides which requests it may make.
+    /// Role of the client, which decides which requests it may make. For a client without a role for the whole cluster,
+    /// its highest role in a project.
     pub role: ClientRole,
     /// Time at which the client was added.
     pub added_at: UnixMs,
+    /// All its roles, each with its project and its end. Nodes before release 0.4.0 leave them out.
+    #[serde(default)]
+    pub grants: Vec<blixard_core::RoleGrant>,
+    /// User or CI job that has signed in with the key.
+    #[serde(default)]
+    pub identity: Option<blixard_core::Identity>,
 }
 
 /// Entry of the audit trail: a requested write and its outcome.
@@ -343,6 +352,9 @@ pub struct ImageView {
     pub prefetches: Vec<PrefetchView>,
     /// Vms that use the image.
     pub used_by: Vec<VmName>,
+    /// Projects that have imported it. All projects share an image without any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub projects: Vec<blixard_core::ProjectName>,
     /// Time at which the image was added.
     pub added_at: UnixMs,
     /// Part of the disk that a boot reads. It is recorded when a vm boots while its image is being fetched; `null`

@@ -10,8 +10,10 @@
 mod audit;
 mod availability;
 mod cluster;
+mod confinement;
 mod definitions;
 mod disks;
+mod grants;
 mod guests;
 mod history;
 mod hosts;
@@ -24,9 +26,13 @@ mod nodes;
 mod notifications;
 mod operations;
 mod points;
+mod projects;
+mod quota;
 mod released;
 mod replicas;
+mod roles;
 mod salvage;
+mod teams;
 mod tokens;
 mod trash;
 mod vms;
@@ -35,7 +41,7 @@ mod volumes;
 use crate::limits::{self, ANSWERED_MAX};
 use crate::{
     Actor, Answer, AvailabilityChange, Change, Client, ClientRole, Command, EndpointId, NodeId,
-    Outcome, Rejection, RequestKey, State,
+    Outcome, Rejection, RequestKey, State, UnixMs,
 };
 pub use definitions::DefinitionPlan;
 
@@ -102,7 +108,7 @@ impl State {
         if self.cluster.is_none() {
             return Err(Rejection::NoCluster);
         }
-        self.check_role(by, &command.change)?;
+        self.check_role(by, &command.change, at)?;
         self.check_level(&command.change)?;
         match &command.change {
             Change::InitCluster { cluster, .. } => Err(Rejection::ClusterExists(*cluster)),
@@ -309,6 +315,7 @@ impl State {
                 Ok(answer)
             }
             Change::Operation(id, change) => self.change_operation(*id, change, command),
+            Change::Team(change) => self.change_teams(change, at),
             Change::Trash(change) => self.change_trash(change, at),
             Change::RecordAccess { node, .. } => check_reporter(by, *node).map(|()| Answer::Done),
         }
@@ -316,7 +323,7 @@ impl State {
 
     /// Checks that the actor may make this change. The node that accepted the command may not have known yet that the
     /// actor was removed or lost its role.
-    fn check_role(&self, by: Actor, change: &Change) -> Result<(), Rejection> {
+    fn check_role(&self, by: Actor, change: &Change, at: UnixMs) -> Result<(), Rejection> {
         let key = match by {
             Actor::Node(id) if self.nodes.contains_key(&id) => return Ok(()),
             Actor::Node(id) => {
@@ -331,10 +338,10 @@ impl State {
                 "only the nodes of the cluster decide and report this".into(),
             ));
         };
-        self.client_may(key, required).map(drop)
+        self.check_role_for(key, required, change, at)
     }
 
-    /// Returns the client with this key, if its role is `required` or higher.
+    /// Returns the client with this key, if its permanent role for the whole cluster is `required` or higher.
     ///
     /// # Errors
     /// [`Rejection::NotAllowed`], with the role that the client has and the one that it needs.

@@ -127,6 +127,7 @@ impl State {
         ensure(are_of_vms && are_of_images, || {
             "there are details of an unknown vm or image".into()
         })?;
+        self.check_teams()?;
         self.check_definitions()?;
         self.check_index()?;
         let names: BTreeSet<_> = self.vms.values().map(|vm| &vm.name).collect();
@@ -176,6 +177,49 @@ impl State {
             ensure(are_members, || {
                 format!("disk {id} is on a node that is not a member")
             })?;
+        }
+        Ok(())
+    }
+
+    /// Checks that all names of projects, images and rules exist, and that each VM stays within its project.
+    fn check_teams(&self) -> Check {
+        let teams = &self.teams;
+        let grants = || teams.keys.values().flat_map(|key| &key.grants);
+        let volumes = self.storage.volumes.values();
+        let named = grants()
+            .filter_map(|grant| grant.project.clone())
+            .chain(teams.rules.values().filter_map(|rule| rule.project.clone()))
+            .chain(teams.image_projects.values().flatten().cloned())
+            .chain(volumes.map(|volume| volume.definition.name.project_name()));
+        for project in named {
+            self.check_project(&project).map_err(|it| it.to_string())?;
+        }
+
+        let has_rule = |id| teams.rules.contains_key(&id);
+        ensure(
+            grants().all(|grant| grant.rule.is_none_or(has_rule)),
+            || "a grant has outlived its rule".into(),
+        )?;
+        ensure(
+            teams.keys.values().all(|key| !key.grants.is_empty()),
+            || "a key has no grant".into(),
+        )?;
+        for (image, projects) in &teams.image_projects {
+            ensure(
+                self.images.contains_key(image) && !projects.is_empty(),
+                || format!("image {image} or its projects are gone"),
+            )?;
+        }
+
+        for vm in self.vms.values().filter(|vm| !vm.desired.deleting) {
+            let project = vm.name.project();
+            self.check_confinement(&self.definition(vm))
+                .map_err(|it| format!("VM {}: {it}", vm.name))?;
+            ensure(
+                self.images_of(vm)
+                    .all(|image| teams.has_image(project, image)),
+                || format!("VM {} has an image of another project", vm.name),
+            )?;
         }
         Ok(())
     }
@@ -357,7 +401,8 @@ impl State {
                 let definition = self.definition(vm);
                 let group = definition.placement.anti_affinity.clone();
                 ensure(
-                    self.may_change_rules() || group.is_none_or(|group| groups.insert(group)),
+                    self.may_change_rules()
+                        || group.is_none_or(|group| groups.insert((vm.name.project(), group))),
                     || format!("two vms of one anti-affinity group are on node {node}"),
                 )?;
                 for port in definition.ports() {

@@ -455,6 +455,8 @@ pub enum Change {
         /// Its architecture.
         architecture: crate::Architecture,
     },
+    /// Changes a project, a grant or single sign-on.
+    Team(crate::TeamChange),
 }
 
 impl Change {

@@ -70,6 +70,8 @@ pub enum ErrorCode {
     AddressNotAllowed,
     /// The server, the network or the disk of the downloading host has failed.
     DownloadFailed,
+    /// The project would exceed one of its limits.
+    OverQuota,
     /// A code that only a newer release knows.
     #[default]
     #[serde(other)]

@@ -151,6 +151,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.architectures),
         decode: |state, json| from_json(json).map(|value| state.architectures = value),
     },
+    Section {
+        name: "teams",
+        encode: |state| unless_default(&state.teams),
+        decode: |state, json| from_json(json).map(|value| state.teams = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

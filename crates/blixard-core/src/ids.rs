@@ -134,6 +134,10 @@ bytes_id!(
     OperationId, 8, "the id of an operation"
 );
 bytes_id!(
+    /// Identifies a rule of single sign-on. It is a hash of the rule.
+    RuleId, 8, "the id of a rule"
+);
+bytes_id!(
     /// Identifies an entry of a node's trash.
     EntryId, 8, "the id of an entry of the trash"
 );

@@ -80,6 +80,8 @@ impl Tables {
         self.entered
             .insert(vm.id, (vm.name.clone(), node, vm.reserved()));
         self.by_name.insert(vm.name.clone(), vm.id);
+        let of_project = self.by_project.entry(vm.name.project_name()).or_default();
+        of_project.insert(vm.name.clone(), vm.id);
         for set in VmSet::all(node)
             .into_iter()
             .filter(|set| set.contains(state, vm))
@@ -95,6 +97,12 @@ impl Tables {
             return;
         };
         self.by_name.remove(&name);
+        if let Some(of_project) = self.by_project.get_mut(name.project()) {
+            of_project.remove(&name);
+            if of_project.is_empty() {
+                self.by_project.remove(name.project());
+            }
+        }
         for set in VmSet::all(node) {
             if self
                 .sets
@@ -300,24 +308,39 @@ impl State {
 
     /// Returns the VMs whose names follow `after`, in the order of their names.
     pub fn vms_by_name(&self, after: Option<&VmName>) -> impl Iterator<Item = &Vm> {
+        self.sorted_vms(None, after)
+    }
+
+    /// Returns those of them that are in one project.
+    pub fn vms_of_project<'a>(
+        &'a self,
+        project: &str,
+        after: Option<&VmName>,
+    ) -> impl Iterator<Item = &'a Vm> + use<'a> {
+        self.sorted_vms(Some(project), after)
+    }
+
+    fn sorted_vms<'a>(
+        &'a self,
+        project: Option<&str>,
+        after: Option<&VmName>,
+    ) -> impl Iterator<Item = &'a Vm> + use<'a> {
         use std::ops::Bound::{Excluded, Unbounded};
+
+        let mut searched = Vec::new();
+        let table = match (&self.index.0, project) {
+            (Some(tables), None) => Some(&tables.by_name),
+            (Some(tables), Some(project)) => tables.by_project.get(project),
+            (None, _) => {
+                searched.extend(self.vms.values().filter(|vm| {
+                    Some(&vm.name) > after && project.is_none_or(|it| vm.name.project() == it)
+                }));
+                searched.sort_by_key(|vm| &vm.name);
+                None
+            }
+        };
         let names = (after.cloned().map_or(Unbounded, Excluded), Unbounded);
-        let listed = self
-            .index
-            .0
-            .as_ref()
-            .map(|tables| tables.by_name.range(names))
-            .into_iter()
-            .flatten();
-        let searched = self
-            .index
-            .0
-            .is_none()
-            .then(|| self.vms.values())
-            .into_iter()
-            .flatten();
-        let mut searched: Vec<&Vm> = searched.filter(|vm| Some(&vm.name) > after).collect();
-        searched.sort_by_key(|vm| &vm.name);
+        let listed = table.map(|table| table.range(names)).into_iter().flatten();
         listed
             .filter_map(|(_, id)| self.vms.get(id))
             .chain(searched)

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::{DiskId, NodeId, Resources, VmId, VmName};
+use crate::{DiskId, NodeId, ProjectName, Resources, VmId, VmName};
 
 /// Set of VMs that the index lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,6 +31,8 @@ pub(crate) struct Tables {
     /// Values with which each VM was entered.
     pub(crate) entered: BTreeMap<VmId, (VmName, Option<NodeId>, Resources)>,
     pub(crate) by_name: BTreeMap<VmName, VmId>,
+    /// The same for each project that has VMs.
+    pub(crate) by_project: BTreeMap<ProjectName, BTreeMap<VmName, VmId>>,
     /// Sets that are not empty.
     pub(crate) sets: BTreeMap<VmSet, BTreeSet<VmId>>,
     /// Sums for the sets [`VmSet::On`]. The limits of VMs keep them far from an overflow.

@@ -30,6 +30,7 @@ mod state;
 #[doc(hidden)]
 pub mod steps;
 mod storage;
+mod team;
 mod vm;
 
 pub use apply::DefinitionPlan;
@@ -74,8 +75,8 @@ pub use failover::protection::{
 pub use format::DecodeError;
 pub use ids::{
     BlobHash, ClusterId, ContentHash, DiskId, EndpointId, EntryId, HolderId, ImageId, NodeId,
-    OperationId, ParseIdError, PointId, PointMark, RequestId, Revision, SecretHash, ShareId,
-    TokenId, UnixMs, VmId,
+    OperationId, ParseIdError, PointId, PointMark, RequestId, Revision, RuleId, SecretHash,
+    ShareId, TokenId, UnixMs, VmId,
 };
 pub use image::boot::{BootRecord, ByteRange};
 pub use image::cache::{Cached, KeepReason};
@@ -93,10 +94,10 @@ pub use migration::record::{
     Cordon, Departure, Drain, EndedMove, Hypervisor, Migration, MoveChange, MoveEvent,
     MoveEventKind, MoveStage, MoveStep, Moves,
 };
-pub use names::{LanName, NameError, TargetName, VolumeName};
+pub use names::{LanName, NameError, ProjectName, TargetName, VolumeName};
 pub use network::addresses::{ConnectedClient, PrivateNetwork, SUBNET_PATTERN, Subnet};
 pub use network::guests::{
-    Grant, ListenedPort, MeshRoutes, Reachability, RoutedGuest, RouterConfig,
+    Grant, ListenedPort, MeshRoutes, NameScope, Reachability, RoutedGuest, RouterConfig,
 };
 pub use network::lan::{BRIDGE_PATTERN, LanDefinition, Lans};
 pub use operation::record::{
@@ -126,6 +127,10 @@ pub use storage::volume::{
     Failover, GroupName, Promotion, Replica, Salvage, Storage, StorageEvent, StorageEventKind,
     StorageReport, Volume,
 };
+pub use team::grant::{KeyGrants, Rights, RoleGrant};
+pub use team::project::{PortRange, Project, ProjectUse};
+pub use team::record::{ProjectImage, TeamChange, Teams};
+pub use team::sign_on::{Identity, IdentityProvider, SignIn, SignOnRule};
 pub use vm::definition::{
     Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive, CpuModel,
     DefineVm, Definitions, Difference, DiskBus, DiskDefinition, FirstBoot, GuestSystem, Hardware,

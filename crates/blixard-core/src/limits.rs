@@ -30,6 +30,20 @@ pub const RECOVERIES_MAX: usize = 64;
 pub const TOKENS_MAX: usize = 256;
 /// Clients: one per user and device.
 pub const CLIENTS_MAX: usize = 1024;
+/// Keys whose grants end or hold for one project. Each login from a browser or a CI job adds one for some hours.
+pub const LIMITED_KEYS_MAX: usize = 16_384;
+/// Such keys of one user or CI job. A further login ends the oldest.
+pub const KEYS_PER_IDENTITY_MAX: usize = 256;
+/// Grants of one key.
+pub const GRANTS_PER_KEY_MAX: usize = 64;
+/// Projects.
+pub const PROJECTS_MAX: usize = 10_000;
+/// Rules of single sign-on. A login compares its claims with each.
+pub const SIGN_ON_RULES_MAX: usize = 4096;
+/// Length of each value of an identity provider or a rule, in bytes.
+pub const SIGN_ON_TEXT_BYTES_MAX: usize = 512;
+/// Longest time for which a login holds, in seconds: 30 days.
+pub const SIGN_ON_TTL_S_MAX: u64 = 30 * 24 * 60 * 60;
 /// Images in the catalog.
 pub const IMAGES_MAX: usize = 10_000;
 /// Byte ranges in the record of a boot. A booting guest reads a disk in about a hundred places. With this limit, the

@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ClusterId, ImageName, NodeId, RecipientName, Revision, TargetName, TokenId, VmName, VolumeName,
+    ClusterId, ImageName, NodeId, ProjectName, RecipientName, Revision, RuleId, TargetName,
+    TokenId, VmName, VolumeName,
 };
 
 /// Reason why a command was rejected, with advice for the user.
@@ -187,4 +188,16 @@ pub enum Rejection {
     /// No volume has the name.
     #[error("there is no volume named {0}: see `blixard volume list`")]
     UnknownVolume(VolumeName),
+    /// No project has the name. This and the next variants occur from feature level 4 on.
+    #[error("there is no project named {0}: see `blixard project list`")]
+    UnknownProject(ProjectName),
+    /// A project with this name exists.
+    #[error("a project named {0} exists already: `blixard project set {0}` changes it")]
+    ProjectNameTaken(ProjectName),
+    /// The change would raise a sum of a project above its limit.
+    #[error("{0}")]
+    OverQuota(String),
+    /// No rule of single sign-on has the id.
+    #[error("there is no rule {0}: see `blixard sso list`")]
+    UnknownRule(RuleId),
 }

@@ -115,6 +115,9 @@ pub struct State {
     /// Architectures of the images that are not for x86-64.
     #[serde(skip)]
     pub architectures: BTreeMap<ImageId, crate::Architecture>,
+    /// Projects, grants that end or hold for one project, and single sign-on.
+    #[serde(skip)]
+    pub teams: crate::Teams,
     /// See [`State::build_index`]. No snapshot has it.
     #[serde(skip)]
     #[doc(hidden)]
@@ -167,9 +170,13 @@ impl State {
             .filter(move |volume| volume.source == Some(image))
     }
 
-    /// Returns an image that can be a CD, or the content of a volume.
-    pub(crate) fn disk_image_named(&self, name: &ImageName) -> Result<&Image, crate::Rejection> {
-        let problem = match self.image_named(name) {
+    /// Returns an image that can be a CD, or the content of a volume, in a project.
+    pub(crate) fn disk_image_in(
+        &self,
+        project: &str,
+        name: &ImageName,
+    ) -> Result<&Image, crate::Rejection> {
+        let problem = match self.image_in(project, name) {
             Some(image) if image.manifest.kind() == crate::ImageKind::Disk => return Ok(image),
             Some(_) => format!("image {name} is a kernel: name a disk or CD"),
             None => {

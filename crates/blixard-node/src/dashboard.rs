@@ -11,7 +11,7 @@ use blixard_api::{DashboardLinkView, LocalApi};
 use blixard_core::{EndpointId, NodeId};
 use blixard_transport::relay::Certificate;
 use blixard_transport::write_private;
-use blixard_ui::{ImageTools, Logins};
+use blixard_ui::{ImageTools, Logins, SignOnPages};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use sha2::{Digest, Sha256};
@@ -122,12 +122,8 @@ impl Dashboard {
         }))
     }
 
-    /// Returns a link that logs in as `client`. `own` has the addresses of this node.
-    pub(crate) fn link(
-        &self,
-        client: EndpointId,
-        own: &[SocketAddr],
-    ) -> anyhow::Result<DashboardLinkView> {
+    /// Returns the URL of the dashboard, without a slash at its end. `own` has the addresses of this node.
+    pub(crate) fn url(&self, own: &[SocketAddr]) -> String {
         let other = own
             .iter()
             .min_by_key(|address| (address.ip().is_loopback(), address.is_ipv6()));
@@ -135,11 +131,19 @@ impl Dashboard {
             .filter(|_| self.address.ip().is_unspecified())
             .unwrap_or(&self.address)
             .ip();
-        let url = self
-            .url
-            .clone()
-            .unwrap_or_else(|| format!("https://{}", SocketAddr::new(host, self.address.port())));
-        let link = self.logins.link(&url, client, LINK_VALID_FOR)?;
+        match &self.url {
+            Some(url) => url.trim_end_matches('/').to_owned(),
+            None => format!("https://{}", SocketAddr::new(host, self.address.port())),
+        }
+    }
+
+    /// Returns a link that logs in as `client`.
+    pub(crate) fn link(
+        &self,
+        client: EndpointId,
+        own: &[SocketAddr],
+    ) -> anyhow::Result<DashboardLinkView> {
+        let link = self.logins.link(&self.url(own), client, LINK_VALID_FOR)?;
         Ok(DashboardLinkView {
             link,
             valid_s: LINK_VALID_FOR.as_secs(),
@@ -148,11 +152,12 @@ impl Dashboard {
     }
 
     /// Serves browsers until this future is dropped.
-    pub(crate) async fn run(self, api: LocalApi, node: NodeId) {
+    pub(crate) async fn run(self, api: LocalApi, sign_on: SignOnPages, node: NodeId) {
         let _serving = Serving(self.logins.clone());
         let pages =
             blixard_ui::Dashboard::of_node(api, self.logins.clone(), self.address.port(), node)
-                .with_tools(self.tools);
+                .with_tools(self.tools)
+                .with_sign_on(sign_on);
         tracing::info!(address = %self.address, "serving the dashboard; `blixard ui --host {node}` prints a link to it");
         let serve = |stream: TcpStream, from| {
             // Without the option, keystrokes of a console are only slower.

@@ -64,6 +64,11 @@ impl fmt::Display for Rejected {
     }
 }
 
+/// Returns true if a URL names this host.
+pub fn is_loopback(url: &Url) -> bool {
+    matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"))
+}
+
 /// Client for requests to one service. Each request has its own connection.
 #[derive(Debug)]
 pub struct Client(reqwest::Client);
@@ -74,11 +79,16 @@ impl Client {
     /// # Errors
     /// When the host's certificates cannot be read.
     pub async fn new(url: &Url) -> anyhow::Result<Self> {
-        Self::build(
-            url,
-            matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")),
-        )
-        .await
+        Self::build(url, is_loopback(url), None).await
+    }
+
+    /// Returns a client like [`Self::new`] for callers that read whole answers. `certificates` in PEM replace the
+    /// host's authorities.
+    ///
+    /// # Errors
+    /// When the certificates cannot be read.
+    pub async fn plain(url: &Url, certificates: Option<&str>) -> anyhow::Result<reqwest::Client> {
+        Ok(Self::build(url, is_loopback(url), certificates).await?.0)
     }
 
     /// Returns a client that uses no proxy.
@@ -86,10 +96,10 @@ impl Client {
     /// # Errors
     /// When the host's certificates cannot be read.
     pub async fn direct(url: &Url) -> anyhow::Result<Self> {
-        Self::build(url, true).await
+        Self::build(url, true, None).await
     }
 
-    async fn build(url: &Url, is_direct: bool) -> anyhow::Result<Self> {
+    async fn build(url: &Url, is_direct: bool, certificates: Option<&str>) -> anyhow::Result<Self> {
         // This fails if a provider is installed already.
         let _ = rustls::crypto::ring::default_provider().install_default();
 
@@ -106,6 +116,11 @@ impl Client {
         if is_direct && url.scheme() == "http" {
             // This works on a host without certificates.
             builder = builder.tls_certs_only([]);
+        }
+        if let Some(pem) = certificates {
+            let trusted = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).unwrap_or_default();
+            anyhow::ensure!(!trusted.is_empty(), "the certificates are not in PEM");
+            builder = builder.tls_certs_only(trusted);
         }
 
         // This reads the host's certificates.

@@ -79,6 +79,8 @@ pub struct Selection {
     pub vm: Option<VmName>,
     /// Id of the VM that has that name now.
     pub vm_id: Option<VmId>,
+    /// Only the backups of VMs in these projects.
+    pub projects: Option<std::collections::BTreeSet<blixard_core::ProjectName>>,
 }
 
 fn owner(cluster: ClusterId, vm: VmId) -> String {
@@ -311,6 +313,16 @@ impl Repository {
                 backup.vm == selection.vm || Some(backup.vm_id) == selection.vm_id
             };
             if selection.vm.is_some() && !backups.iter().any(is_selected) {
+                continue;
+            }
+            // A VM never leaves its project, so any intact manifest tells that of all its backups.
+            let name = backups.iter().find_map(|backup| backup.vm.as_ref());
+            let project = name.map_or(blixard_core::ProjectName::DEFAULT, VmName::project);
+            if selection
+                .projects
+                .as_ref()
+                .is_some_and(|it| !it.contains(project))
+            {
                 continue;
             }
 

@@ -22,6 +22,7 @@ pub fn dhcp(bytes: &[u8]) -> Result<Vec<u8>, String> {
 pub fn dns(bytes: &[u8]) -> Result<Vec<u8>, String> {
     match dns::decide(
         &RouterConfig::sample(Subnet::default()),
+        Subnet::default().address(0),
         Outbound::All,
         bytes,
     ) {

@@ -105,7 +105,7 @@ async fn answer(
     protocol: Protocol,
 ) -> Option<Vec<u8>> {
     let setup = router.setup();
-    let failure = match decide(&setup.config, guest.outbound(), query)? {
+    let failure = match decide(&setup.config, guest.address, guest.outbound(), query)? {
         Decision::Answer(answer) => return Some(answer),
         Decision::Forward(failure) => failure,
     };
@@ -214,8 +214,13 @@ impl Lookup<'_> {
     }
 }
 
-/// Decodes a query. Returns none for a message that gets no answer.
-pub(crate) fn decide(config: &RouterConfig, outbound: Outbound, query: &[u8]) -> Option<Decision> {
+/// Decodes a query of the guest at `asker`. Returns none for a message that gets no answer.
+pub(crate) fn decide(
+    config: &RouterConfig,
+    asker: Ipv4Addr,
+    outbound: Outbound,
+    query: &[u8],
+) -> Option<Decision> {
     let message = Message::from_vec(query)
         .ok()
         .filter(|it| it.metadata.message_type == MessageType::Query)?;
@@ -233,8 +238,8 @@ pub(crate) fn decide(config: &RouterConfig, outbound: Outbound, query: &[u8]) ->
     let labels: Vec<&str> = name.trim_end_matches('.').split('.').collect();
     let found = match labels[..] {
         [DOMAIN] => Some(None),
-        [vm, DOMAIN] if let Some(address) = config.names.get(vm) => {
-            Some(Some(RData::A(A(*address))))
+        [ref vm @ .., DOMAIN] if let Some(address) = config.resolve(asker, &vm.join(".")) => {
+            Some(Some(RData::A(A(address))))
         }
         [.., DOMAIN] if outbound == Outbound::None => None,
         // Companies and clouds use this domain too.
@@ -246,8 +251,7 @@ pub(crate) fn decide(config: &RouterConfig, outbound: Outbound, query: &[u8]) ->
             if let Ok(address) = format!("{a}.{b}.{c}.{d}").parse::<Ipv4Addr>()
                 && config.subnet.contains(address) =>
         {
-            let vm = config.names.iter().find(|(_, own)| **own == address);
-            vm.map(|(vm, _)| {
+            config.name_of(asker, address).map(|vm| {
                 Name::from_ascii(format!("{vm}.{DOMAIN}."))
                     .ok()
                     .map(|name| RData::PTR(PTR(name)))

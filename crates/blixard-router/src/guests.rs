@@ -191,6 +191,7 @@ impl Guests {
         let (rule, receiver) = watch::channel(guest.outbound);
         let sockets = Arc::new(Semaphore::new(self.router.sockets_max));
         let shared = Guest {
+            address,
             tap: tap.as_str().into(),
             rule: receiver,
             sockets,

@@ -29,6 +29,7 @@ pub(crate) struct Router {
 /// Guest whose tap is up.
 #[derive(Clone)]
 pub(crate) struct Guest {
+    pub(crate) address: Ipv4Addr,
     pub(crate) tap: Arc<str>,
     /// The sender ends with the tap.
     pub(crate) rule: watch::Receiver<Outbound>,

@@ -3,8 +3,9 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, RwLock};
+use std::time::Duration;
 
-use blixard_core::{ClientRole, EndpointId, UnixMs};
+use blixard_core::{ClientRole, EndpointId, Rights, RoleGrant, UnixMs};
 use tokio::sync::watch;
 
 use super::Protocol;
@@ -12,6 +13,8 @@ use blixard_runtime::clock;
 
 /// Code that closes a connection without access.
 pub const REFUSED: u32 = 403;
+/// Longest time without a look at the clock while a grant is going to end. The clock may be set meanwhile.
+const CLOCK_CHECK_MS: u64 = 10_000;
 
 /// The keys that may connect. Clones share it. A change applies to new connections, and ends open ones that are no
 /// longer allowed.
@@ -26,7 +29,7 @@ pub struct AccessList {
 struct Keys {
     members: HashSet<EndpointId>,
     group: HashSet<EndpointId>,
-    clients: HashMap<EndpointId, ClientRole>,
+    clients: HashMap<EndpointId, Vec<RoleGrant>>,
     /// Relay passes of nodes that have a ticket and are about to join, each with its expiry. See `relay::pass`.
     passes: HashMap<String, Option<UnixMs>>,
 }
@@ -72,6 +75,12 @@ impl AccessList {
 
     /// Replaces the clients that may use the control API, and their roles.
     pub fn set_clients(&self, clients: impl IntoIterator<Item = (EndpointId, ClientRole)>) {
+        let permanent = |(key, role)| (key, vec![RoleGrant::new(role, None, None)]);
+        self.set_grants(clients.into_iter().map(permanent));
+    }
+
+    /// Replaces the clients and all their grants. This node's clock ends a grant, so that needs no leader.
+    pub fn set_grants(&self, clients: impl IntoIterator<Item = (EndpointId, Vec<RoleGrant>)>) {
         self.keys
             .write()
             .expect("no holder of this lock panics")
@@ -146,14 +155,17 @@ impl AccessList {
             .clone()
     }
 
-    /// Role of a client's key.
-    fn role(&self, key: &EndpointId) -> Option<ClientRole> {
-        self.keys
-            .read()
-            .expect("no holder of this lock panics")
-            .clients
-            .get(key)
-            .copied()
+    /// Returns the grants of a client's key, also those that have ended.
+    fn grants(&self, key: &EndpointId) -> Vec<RoleGrant> {
+        let keys = self.keys.read().expect("no holder of this lock panics");
+        keys.clients.get(key).cloned().unwrap_or_default()
+    }
+
+    /// Waits until a key may use the control API.
+    pub async fn client_admitted(&self, key: &EndpointId) {
+        let is_admitted = |_: &u64| self.refuse(key, Protocol::Api.alpn()).is_none();
+        // This list has the sender, so the channel stays open.
+        let _ = self.changes.subscribe().wait_for(is_admitted).await;
     }
 
     /// Returns the reason why a key may not use a protocol, if there is one.
@@ -161,7 +173,11 @@ impl AccessList {
         match Protocol::of_alpn(alpn) {
             // These protocols check a secret themselves.
             Some(
-                Protocol::Join | Protocol::Share | Protocol::SharedDocuments | Protocol::Published,
+                Protocol::Join
+                | Protocol::Login
+                | Protocol::Share
+                | Protocol::SharedDocuments
+                | Protocol::Published,
             ) => None,
             Some(Protocol::Raft)
                 if self
@@ -183,10 +199,11 @@ impl AccessList {
                 | Protocol::Replicas
                 | Protocol::Guests,
             ) => (!self.is_member(key)).then_some("this key is not a member of the cluster"),
-            Some(Protocol::Api) => self
-                .role(key)
-                .is_none()
-                .then_some("this client key is not known to the cluster"),
+            Some(Protocol::Api) => match &self.grants(key)[..] {
+                [] => Some("this client key is not known to the cluster"),
+                grants if grants.iter().any(|it| it.holds_at(clock::now())) => None,
+                _ => Some("the role of this client key has expired"),
+            },
             None => Some("unknown protocol"),
         }
     }
@@ -201,21 +218,34 @@ impl AccessList {
     pub(super) async fn revoked(&self, key: &EndpointId, alpn: &[u8]) -> &'static str {
         let mut changes = self.changes.subscribe();
         let is_client = Protocol::of_alpn(alpn) == Some(Protocol::Api);
-        let mut had = None;
+        let mut had = Rights::default();
         loop {
             changes.borrow_and_update();
             if let Some(reason) = self.refuse(key, alpn) {
                 return reason;
             }
+            let mut next_end = None;
+            let now = clock::now();
             if is_client {
-                let has = self.role(key);
-                if has < had {
-                    return "the role of this client key was lowered";
+                let grants = self.grants(key);
+                let has = Rights::of(&grants, now);
+                if !has.include(&had) {
+                    return "the role of this client key was lowered, or has expired";
+                }
+                // The last grant has ended since the check above, which now gives the reason.
+                if has.highest().is_none() {
+                    continue;
                 }
                 had = has;
+                let ends = grants.iter().filter_map(|grant| grant.expires_at);
+                next_end = ends.filter(|end| *end > now).min();
             }
-            if changes.changed().await.is_err() {
-                std::future::pending::<()>().await;
+
+            let wait_ms = next_end.map_or(0, |end| end.since_ms(now).min(CLOCK_CHECK_MS));
+            tokio::select! {
+                // This list has the sender, so the channel stays open.
+                _ = changes.changed() => {}
+                () = tokio::time::sleep(Duration::from_millis(wait_ms)), if next_end.is_some() => {}
             }
         }
     }
@@ -249,6 +279,25 @@ mod tests {
         assert!(futures::poll!(&mut revoked).is_pending());
         access.set_clients([(client, ClientRole::Viewer)]);
         assert!(revoked.await.contains("lowered"));
+    }
+
+    #[tokio::test]
+    async fn a_grant_that_ends_revokes_connections_without_a_change_of_the_list() {
+        let client = EndpointId([2; 32]);
+        let access = AccessList::default();
+        let grant =
+            |project: &str, end| RoleGrant::new(ClientRole::Operator, project.parse().ok(), end);
+        let mut revoked = std::pin::pin!(access.client_revoked(&client));
+        access.set_grants([(client, vec![grant("shop", None), grant("lab", None)])]);
+        assert!(futures::poll!(&mut revoked).is_pending());
+        let soon = Some(clock::now().plus_ms(200));
+        access.set_grants([(client, vec![grant("shop", soon), grant("lab", None)])]);
+        assert!(revoked.await.contains("expired"));
+        assert_eq!(access.refuse(&client, Protocol::Api.alpn()), None);
+
+        access.set_grants([(client, vec![grant("shop", soon)])]);
+        let refusal = access.refuse(&client, Protocol::Api.alpn());
+        assert_eq!(refusal, Some("the role of this client key has expired"));
     }
 
     #[test]

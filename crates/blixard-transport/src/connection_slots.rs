@@ -54,9 +54,11 @@ impl ConnectionSlots {
     ) -> Result<ConnectionSlot, &'static str> {
         let (a_key_max, all_max) = match protocol {
             Protocol::Join if is_member => (CONNECTIONS_PER_MEMBER_MAX, usize::MAX),
-            Protocol::Join | Protocol::Share | Protocol::SharedDocuments | Protocol::Published => {
-                (CONNECTIONS_PER_UNKNOWN_KEY_MAX, UNKNOWN_KEYS_MAX)
-            }
+            Protocol::Join
+            | Protocol::Login
+            | Protocol::Share
+            | Protocol::SharedDocuments
+            | Protocol::Published => (CONNECTIONS_PER_UNKNOWN_KEY_MAX, UNKNOWN_KEYS_MAX),
             Protocol::Api => (CONNECTIONS_PER_CLIENT_MAX, CLIENTS_MAX),
             Protocol::Raft
             | Protocol::Peer

@@ -33,6 +33,11 @@ impl SecretKey {
         Self(iroh::SecretKey::generate())
     }
 
+    /// Returns the key with these bytes.
+    pub fn from_bytes(bytes: &[u8; 32]) -> Self {
+        Self(iroh::SecretKey::from_bytes(bytes))
+    }
+
     /// Public half of the key.
     pub fn id(&self) -> EndpointId {
         EndpointId(*self.0.public().as_bytes())

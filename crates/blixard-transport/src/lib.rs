@@ -68,7 +68,7 @@ pub use path::PathKind;
 pub use protocol::Protocol;
 pub use registry::Registry;
 pub use serving::{Handler, handler};
-pub use ticket::{Ticket, TicketError, TicketSecret};
+pub use ticket::{KeyTicket, Ticket, TicketError, TicketSecret};
 pub use ticket::{TicketKind, decode_content};
 
 use blixard_runtime::tasks::{TaskGuard, spawn_tied};

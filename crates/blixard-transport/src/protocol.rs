@@ -32,6 +32,8 @@ pub enum Protocol {
     Replicas,
     /// Packets of guests, between members.
     Guests,
+    /// Single sign-on of a key. Open to any key: one request of limited size per connection.
+    Login,
 }
 
 impl Protocol {
@@ -51,6 +53,7 @@ impl Protocol {
             Self::Published => b"blixard/images/1",
             Self::Replicas => b"blixard/replicas/1",
             Self::Guests => b"blixard/net/1",
+            Self::Login => b"blixard/login/1",
         }
     }
 
@@ -70,6 +73,7 @@ impl Protocol {
             Self::Published => "published",
             Self::Replicas => "replicas",
             Self::Guests => "guests",
+            Self::Login => "login",
         }
     }
 
@@ -95,6 +99,7 @@ impl Protocol {
         let mut all = members.into_iter().chain([
             Self::Api,
             Self::Join,
+            Self::Login,
             Self::Share,
             Self::SharedDocuments,
             Self::Published,

@@ -91,7 +91,11 @@ where
 /// Raises the limits of a connection to what its protocol needs.
 fn raise_limits(connection: &Connection, protocol: Protocol) {
     let receive_bytes_max = match protocol {
-        Protocol::Join | Protocol::Share | Protocol::SharedDocuments | Protocol::Published => {
+        Protocol::Join
+        | Protocol::Login
+        | Protocol::Share
+        | Protocol::SharedDocuments
+        | Protocol::Published => {
             return;
         }
         Protocol::Api => CLIENT_RECEIVE_BYTES_MAX,

@@ -10,7 +10,7 @@ use data_encoding::BASE32_NOPAD;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::PeerAddress;
+use super::{PeerAddress, SecretKey};
 
 /// Version of the encoding.
 const FORMAT: u8 = 1;
@@ -27,18 +27,21 @@ pub enum TicketKind {
     Share,
     /// To read a document of another cluster, or also to write it.
     Document,
+    /// To use the control API of a cluster with the key in the ticket.
+    Key,
 }
 
 impl TicketKind {
     /// All kinds, the longest prefixes first, because the other prefixes begin with that of a cluster ticket. The
     /// encoded version follows the prefix. Its first character continues no other prefix.
-    const ALL: [Self; 3] = [Self::Share, Self::Document, Self::Cluster];
+    const ALL: [Self; 4] = [Self::Share, Self::Document, Self::Key, Self::Cluster];
 
     fn prefix(self) -> &'static str {
         match self {
             Self::Cluster => "blixard",
             Self::Share => "blixardshare",
             Self::Document => "blixarddoc",
+            Self::Key => "blixardkey",
         }
     }
 
@@ -48,6 +51,7 @@ impl TicketKind {
             Self::Cluster => "`--addr`, or `blixard node --join`",
             Self::Share => "`blixard fetch`",
             Self::Document => "`blixard doc join`, or `blixard catalog follow`",
+            Self::Key => "the variable BLIXARD_KEY",
         }
     }
 
@@ -181,6 +185,45 @@ pub struct Ticket {
     pub peers: Vec<PeerAddress>,
     /// Secret that admits a new node.
     pub secret: Option<TicketSecret>,
+}
+
+/// All that a client needs: its secret key, and the addresses of some nodes.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct KeyTicket {
+    peers: Vec<PeerAddress>,
+    key: [u8; 32],
+}
+
+impl KeyTicket {
+    /// Creates a ticket with the first few of these nodes.
+    pub fn new(key: &SecretKey, mut peers: Vec<PeerAddress>) -> Self {
+        peers.truncate(PEERS_MAX);
+        let key = key.to_bytes();
+        Self { peers, key }
+    }
+
+    /// Returns the key.
+    pub fn key(&self) -> SecretKey {
+        SecretKey::from_bytes(&self.key)
+    }
+
+    /// Returns the nodes.
+    pub fn peers(&self) -> &[PeerAddress] {
+        &self.peers
+    }
+
+    /// Returns the ticket as one word, which is a secret.
+    pub fn seal(&self) -> String {
+        TicketKind::Key.seal(self)
+    }
+}
+
+impl FromStr for KeyTicket {
+    type Err = TicketError;
+    fn from_str(text: &str) -> Result<Self, TicketError> {
+        let content = TicketKind::Key.unseal(text)?;
+        decode_content(&content, |ticket: &Self| ticket.peers.len() <= PEERS_MAX)
+    }
 }
 
 /// Decodes the content of a ticket. It must be complete, without further bytes. `is_valid` checks the values, because

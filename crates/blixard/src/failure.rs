@@ -238,7 +238,7 @@ pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<String> {
                     Some(format!(
                         "ask an admin to run `blixard client grant {key} --role admin` for your key in {folder}; or run this as a user \
                          that the cluster knows, such as the one who started its first node; or set BLIXARD_STATE_DIR to that user's state \
-                         folder"
+                         folder; or, if the cluster has single sign-on, run `blixard login`"
                     ))
                 }
                 ClientError::Fault(fault) => fault.next_step.clone(),

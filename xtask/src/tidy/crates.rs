@@ -91,6 +91,8 @@ const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("blixard-images", &["blixard-core"]),
+    ("blixard-oidc", &["blixard-outbound"]),
+    ("blixard-provider", &[]),
     (
         "blixard-ui",
         &["blixard-core", "blixard-runtime", "blixard-api"],
@@ -103,6 +105,7 @@ const CRATES: &[(&str, &[&str])] = &[
         "blixard-node",
         &[
             "blixard-images",
+            "blixard-oidc",
             "blixard-outbound",
             "blixard-storage",
             "blixard-agent",
@@ -131,6 +134,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-disks",
             "blixard-node",
             "blixard-outbound",
+            "blixard-provider",
             "blixard-runtime",
             "blixard-sharing",
             "blixard-transport",
@@ -147,6 +151,8 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-core",
             "blixard-hypervisor",
             "blixard-node",
+            "blixard-oidc",
+            "blixard-provider",
             "blixard-repository",
             "blixard-router",
             "blixard-ui",

@@ -46,6 +46,7 @@ const TOPICS: (&str, &[&str]) = (
         "network",
         "operation",
         "storage",
+        "team",
         "vm",
     ],
 );

@@ -23,6 +23,8 @@ const EXEMPT: &[&str] = &[
     "crates/blixard-node/src/api/services/",
     "crates/blixard-node/src/api/state/",
     "crates/blixard-node/src/config",
+    // These are the answers of identity providers.
+    "crates/blixard-oidc/",
     "crates/blixard-telemetry/src/logs/config.rs",
 ];
 

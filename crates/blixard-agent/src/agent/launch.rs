@@ -224,7 +224,7 @@ fn launch_of(vm: &Vm, definition: &VmDefinition, files: ImageFiles, is_cdrom: bo
     launch.network_cards.push(card);
 
     launch.seed = definition.first_boot.enabled.then(|| hypervisor::Seed {
-        hostname: name.to_string(),
+        hostname: name.base().to_string(),
         user_data: definition.first_boot.user_data.clone(),
         ssh_keys: definition.first_boot.ssh_keys.clone(),
         instance_id: id.to_string(),

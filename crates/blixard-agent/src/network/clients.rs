@@ -63,7 +63,7 @@ impl GuestNetwork {
         loop {
             applied.notice();
             if self.inner.raft.read(|state| {
-                state.client_may(key, ClientRole::Operator).is_err()
+                state.recorded_rights_of(key).highest() < Some(ClientRole::Operator)
                     || state.network.clients().get(&key) != Some(&place)
             }) {
                 return;

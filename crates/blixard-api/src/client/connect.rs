@@ -336,6 +336,7 @@ mod tests {
             preferred: Arc::default(),
             dial_until: None,
             on_stale: None,
+            project: None,
             _refresh: None,
         }
     }

@@ -103,7 +103,8 @@ impl Client {
                 .connect_for_tunnel(node, Protocol::Api)
                 .await
                 .map_err(unreachable)?;
-            let answer = send_for_tunnel(&connection, upgrade_request(path, TUNNEL_UPGRADE)?).await;
+            let request = self.with_project(upgrade_request(path, TUNNEL_UPGRADE)?);
+            let answer = send_for_tunnel(&connection, request).await;
             let answer =
                 answer_of(answer.map_err(|error| self.send_failure(&connection, error))?).await?;
             self.report_stale(answer.headers());

@@ -99,6 +99,15 @@ impl VmStep {
         }
     }
 
+    /// Gives the name of its VM a project, unless it has one.
+    pub fn qualify(&mut self, project: &blixard_core::ProjectName) {
+        let name = match self {
+            Self::Put(request) => &mut request.definition.name,
+            Self::Start { name } | Self::Stop { name, .. } | Self::Delete { name, .. } => name,
+        };
+        *name = name.in_project(project);
+    }
+
     /// Returns the VM that the step concerns.
     pub fn name(&self) -> &VmName {
         match self {

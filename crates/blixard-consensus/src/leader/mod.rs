@@ -238,6 +238,7 @@ async fn run_round<E: Environment>(
                 .flat_map(|open| {
                     let mut changes = state.plan_operations(open, &steady, E::wall_clock());
                     changes.extend(state.plan_drains(open, E::wall_clock()));
+                    changes.extend(state.plan_expiry(E::wall_clock()));
                     changes
                 })
                 .collect();

@@ -4,7 +4,7 @@ use crate::cluster::audit::OBJECT_CHARS_MAX;
 use crate::limits::listed;
 use crate::{
     AUDIT_MAX, Actor, AuditEntry, AuditOperation, Change, Command, JobTask, OperationChange,
-    OperationId, Outcome, RestoreSource, State, VmDefinition, VmId,
+    OperationId, Outcome, RestoreSource, State, TeamChange, VmDefinition, VmId,
 };
 
 impl State {
@@ -15,10 +15,13 @@ impl State {
             Change::RecordDeed { client, .. }
             | Change::RecordAccess { client, .. }
             | Change::Recover { client, .. } => Actor::Client(*client),
+            Change::Team(TeamChange::SignIn(it)) if matches!(command.by, Actor::Node(_)) => {
+                Actor::Client(it.key)
+            }
             _ => command.by,
         };
         let client_name = match by {
-            Actor::Client(key) => self.clients.get(&key).map(|client| client.name.clone()),
+            Actor::Client(key) => self.name_of_client(key).map(str::to_owned),
             Actor::Node(_) => None,
         };
         let object = object.chars().take(OBJECT_CHARS_MAX).collect();
@@ -109,9 +112,8 @@ impl State {
             ),
             Change::RevokeClient(key) => {
                 let name = self
-                    .clients
-                    .get(key)
-                    .map(|client| format!(" name={}", client.name))
+                    .name_of_client(*key)
+                    .map(|name| format!(" name={name}"))
                     .unwrap_or_default();
                 (AuditOperation::RevokeClient, format!("{key}{name}"))
             }
@@ -283,6 +285,7 @@ impl State {
                 AuditOperation::ChangeSettings,
                 self.operation_object(*id, change)?,
             ),
+            Change::Team(change) => self.team_operation(change, command.at)?,
             Change::Trash(change) => self.trash_operation(change),
             // An operation that needs other nodes is audited with its own command, not by a report of one node.
             Change::RecordDeed { deed, .. } if !deed.is_of_one_node() => return None,

@@ -62,36 +62,44 @@ impl State {
         if client.role != ClientRole::Admin && self.is_last_admin(client.key) {
             return Err(Rejection::LastAdmin);
         }
-        if let Some(known) = self.clients.get_mut(&client.key) {
-            known.name.clone_from(&client.name);
-            known.role = client.role;
-            return Ok(Answer::Done);
+        if !self.clients.contains_key(&client.key) {
+            check_limit(self.clients.len(), CLIENTS_MAX, "client keys")?;
         }
-        check_limit(self.clients.len(), CLIENTS_MAX, "client keys")?;
+
+        let key = client.key;
+        let mut added_at = self.clients.get(&key).map(|known| known.added_at);
+        if let Some(known) = self.teams.keys.get_mut(&key) {
+            known.name.clone_from(&client.name);
+            added_at = added_at.or(Some(known.added_at));
+        }
+        let added_at = added_at.unwrap_or(at);
         self.clients.insert(
-            client.key,
+            key,
             Client {
-                added_at: at,
+                added_at,
                 ..client.clone()
             },
         );
+        // The permanent role replaces one that would end.
+        self.retain_grants_of(key, |grant| grant.project.is_some() || grant.rule.is_some());
         Ok(Answer::Done)
     }
 
     pub(super) fn revoke_client(&mut self, key: EndpointId) -> Outcome {
-        if !self.clients.contains_key(&key) {
+        if self.name_of_client(key).is_none() {
             return Err(Rejection::UnknownClient);
         }
         if self.is_last_admin(key) {
             return Err(Rejection::LastAdmin);
         }
         self.clients.remove(&key);
-        self.network.disconnect(key);
+        self.retain_grants_of(key, |_| false);
         Ok(Answer::Done)
     }
 
-    /// Returns true if this key belongs to the only admin. Without one, no client could grant access any more.
-    fn is_last_admin(&self, key: EndpointId) -> bool {
+    /// Returns true if this key belongs to the only admin whose role does not end. Without one, no client could grant
+    /// access any more.
+    pub(super) fn is_last_admin(&self, key: EndpointId) -> bool {
         let mut admins = self
             .clients
             .values()

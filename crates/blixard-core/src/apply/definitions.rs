@@ -150,11 +150,15 @@ impl State {
         image: ImageId,
         files: Vec<ConfigFile>,
     ) -> Result<Record, Rejection> {
+        if !self.teams.has_image(definition.name.project(), image) {
+            return Err(Rejection::UnknownImage);
+        }
         check::definition(
             &definition,
             &files,
             self.images.get(&image).ok_or(Rejection::UnknownImage)?,
         )?;
+        self.check_confinement(&definition)?;
         self.check_pin(&definition)?;
         self.check_policy(&definition)?;
         if self.vms.contains_key(&id) || self.storage.volumes.contains_key(&DiskId::of_vm(id)) {
@@ -167,6 +171,7 @@ impl State {
         self.check_volumes(id, None, &definition)?;
         self.check_cards(id, &definition)?;
         self.check_cds(&definition)?;
+        self.check_vm_quota(id, &definition)?;
         Ok(Record::new(id, definition, image, files, UnixMs(0)))
     }
 
@@ -186,6 +191,7 @@ impl State {
                 .get(&before.image())
                 .ok_or(Rejection::UnknownImage)?,
         )?;
+        self.check_confinement(&definition)?;
         self.check_policy(&definition)?;
         self.check_volumes(
             before.id,
@@ -194,6 +200,7 @@ impl State {
         )?;
         self.check_cards(before.id, &definition)?;
         self.check_cds(&definition)?;
+        self.check_vm_quota(before.id, &definition)?;
         let mut record = Record::replacing(before, definition, files);
 
         let to = record.definition.size();
@@ -233,6 +240,7 @@ impl State {
         }
         let old = self.definition(before);
         check_revision(&old, command.revision)?;
+        before.name.check_same_project(&command.definition.name)?;
 
         let (_, new, files) = self.completed(command, Some(before))?;
         let mut differences = old.differences(&new);
@@ -401,7 +409,7 @@ impl State {
         let mut definition = command.definition.clone();
         let image = match before {
             Some(vm) => self.images.get(&vm.image()),
-            None => self.image_named(&definition.image),
+            None => self.image_in(definition.name.project(), &definition.image),
         };
         let image = image.ok_or(Rejection::UnknownImage)?;
 
@@ -446,6 +454,8 @@ impl State {
             };
         }
 
+        self.complete_in_project(&mut definition);
+
         let present = before.map(|vm| self.definition(vm));
         let present = present.as_ref().map(|it| &it.hardware);
         definition.hardware.complete(present, self.level);
@@ -478,10 +488,11 @@ impl State {
     }
 
     fn check_cds(&self, definition: &VmDefinition) -> Result<(), Rejection> {
+        let project = definition.name.project();
         definition
             .hardware
             .cd_images()
-            .try_for_each(|name| self.disk_image_named(name).map(drop))
+            .try_for_each(|name| self.disk_image_in(project, name).map(drop))
     }
 
     fn check_pin(&self, definition: &VmDefinition) -> Result<(), Rejection> {

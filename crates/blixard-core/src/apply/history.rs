@@ -3,8 +3,8 @@
 use crate::limits::{self, ADOPTED_MAX, EVENT_REASON_BYTES_MAX, EVENTS_MAX, NODES_MAX, at_most};
 use crate::{
     Actor, Answer, Change, Command, DataAccess, Difference, Event, EventKind, FeatureLevel,
-    GuestHalt, ImageId, ImageName, JobResult, JobTask, NodeId, Note, Observed, Outcome, Phase,
-    PointId, Power, PrefetchReason, Rejection, State, Vm, VmId, VmName, VmOrder,
+    GuestHalt, Image, ImageId, ImageName, JobResult, JobTask, NodeId, Note, Observed, Outcome,
+    Phase, PointId, Power, PrefetchReason, Rejection, State, Vm, VmId, VmName, VmOrder,
 };
 
 /// Cuts a reason to the length that an event may keep.
@@ -60,43 +60,12 @@ impl State {
                     role: client.role,
                 })
             }
-            Change::RevokeClient(key) => self
-                .clients
-                .get(key)
-                .map(|client| EventKind::ClientRevoked {
-                    name: client.name.clone(),
-                })
-                .into_iter()
-                .collect(),
+            Change::RevokeClient(key) => self.revocation_events(*key),
             Change::AddImage(image)
             | Change::AddImageWithMode { image, .. }
-            | Change::AddImageFor { image, .. } => {
-                let known = self.images.get(&image.id);
-                let is_new =
-                    |node: &&NodeId| known.is_none_or(|known| !known.holders.contains(node));
-                let happened = |(at, node): (usize, &NodeId)| match (known, at) {
-                    (None, 0) => EventKind::ImageAdded {
-                        image: image.name.clone(),
-                        node: *node,
-                    },
-                    _ => EventKind::ImageFetched {
-                        image: image.name.clone(),
-                        node: *node,
-                    },
-                };
-                image
-                    .holders
-                    .iter()
-                    .filter(is_new)
-                    .enumerate()
-                    .map(happened)
-                    .collect()
-            }
-            Change::DeleteImage(id) => self
-                .image_name(*id)
-                .map(|image| EventKind::ImageRemoved { image })
-                .into_iter()
-                .collect(),
+            | Change::AddImageFor { image, .. } => self.import_events(image),
+            Change::DeleteImage(id) => self.image_removal_events(*id),
+            Change::Team(change) => self.team_events(change),
             Change::WantCopy { image, node } => self.copy_events(*image, *node, CopyChange::Wanted),
             Change::Prefetch {
                 image,
@@ -250,6 +219,30 @@ impl State {
             | Change::RecordAccess { .. }
             | Change::RaiseLevel { .. } => Vec::new(),
         }
+    }
+
+    pub(super) fn import_events(&self, image: &Image) -> Vec<EventKind> {
+        let known = self.images.get(&image.id);
+        let is_new = |node: &&NodeId| known.is_none_or(|known| !known.holders.contains(node));
+        let happened = |(at, node): (usize, &NodeId)| match (known, at) {
+            (None, 0) => EventKind::ImageAdded {
+                image: image.name.clone(),
+                node: *node,
+            },
+            _ => EventKind::ImageFetched {
+                image: image.name.clone(),
+                node: *node,
+            },
+        };
+        let holders = image.holders.iter().filter(is_new);
+        holders.enumerate().map(happened).collect()
+    }
+
+    pub(super) fn image_removal_events(&self, id: ImageId) -> Vec<EventKind> {
+        Vec::from_iter(
+            self.image_name(id)
+                .map(|image| EventKind::ImageRemoved { image }),
+        )
     }
 
     /// Records the events of an applied command.

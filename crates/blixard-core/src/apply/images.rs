@@ -3,15 +3,22 @@
 use std::collections::BTreeSet;
 
 use crate::image::boot;
-use crate::limits::{self, IMAGES_MAX, check_limit, listed};
+use crate::limits::{self, Checked, IMAGES_MAX, check_limit, listed};
 use crate::{
     Answer, Architecture, BootMode, BootRecord, Change, Image, ImageId, NodeId, Outcome,
     PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX, Prefetch, PrefetchReason, Rejection, State, UnixMs,
 };
 
 impl State {
-    /// Adds an image. The same content under the same name is one image: importing it again adds its holders.
+    /// Adds an image that all projects share, also one that only some have had.
     pub(super) fn add_image(&mut self, image: &Image, at: UnixMs) -> Outcome {
+        let answer = self.add_to_catalog(image, at)?;
+        self.teams.image_projects.remove(&image.id);
+        Ok(answer)
+    }
+
+    /// Adds an image. The same content under the same name is one image: importing it again adds its holders.
+    pub(super) fn add_to_catalog(&mut self, image: &Image, at: UnixMs) -> Outcome {
         limits::image(image)?;
         if image.holders.is_empty() {
             return limits::invalid(format!("no node holds image {}", image.name));
@@ -113,23 +120,35 @@ impl State {
     }
 
     pub(super) fn delete_image(&mut self, id: ImageId) -> Outcome {
+        self.check_image_unused(id, |_| true)?;
+        self.forget_image(id);
+        Ok(Answer::Done)
+    }
+
+    /// Checks that no VM or volume of the selected projects needs an image.
+    pub(super) fn check_image_unused(
+        &self,
+        id: ImageId,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Checked {
         let image = self.images.get(&id).ok_or(Rejection::UnknownImage)?;
-        if self.vms_using(id).next().is_some() {
-            let vms = listed(self.vms_using(id).map(|vm| &vm.name));
+        let users = self.vms_using(id).map(|vm| &vm.name);
+        let vms = listed(users.filter(|name| is_selected(name.project())));
+        if !vms.is_empty() {
             return Err(Rejection::ImageInUse {
                 image: image.name.clone(),
                 vms,
             });
         }
-        if let Some(volume) = self.volumes_awaiting(id).next() {
+        let mut volumes = self.volumes_awaiting(id);
+        if let Some(volume) = volumes.find(|it| is_selected(it.definition.name.project())) {
             let image = &image.name;
             let volume = &volume.definition.name;
             return Err(Rejection::Impossible(format!(
                 "volume {volume} is not yet copied from image {image}: attach it to a VM, or delete it"
             )));
         }
-        self.forget_image(id);
-        Ok(Answer::Done)
+        Ok(())
     }
 
     /// Removes an image from the catalog, with everything recorded about it.
@@ -140,6 +159,7 @@ impl State {
         self.architectures.remove(&id);
         self.prefetches.remove(&id);
         self.starts.remove(&id);
+        self.teams.image_projects.remove(&id);
     }
 
     /// Removes the prefetch of an image by a node, if there is one.

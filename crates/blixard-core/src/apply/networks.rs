@@ -59,6 +59,9 @@ impl State {
         self.lan(name)?;
         self.check_no_cards(name, "be deleted")?;
         self.lans.defined.remove(name);
+        for project in self.teams.projects.values_mut() {
+            project.lans.remove(name);
+        }
         self.forget_offers(name);
         Ok(Answer::Done)
     }

@@ -164,6 +164,9 @@ impl State {
         }
 
         self.points.targets.remove(name);
+        for project in self.teams.projects.values_mut() {
+            project.targets.remove(name);
+        }
         for points in self.points.vms.values_mut() {
             points.cancel(
                 |job| job.task.target() == Some(name),
@@ -187,8 +190,7 @@ impl State {
         let earlier_keep = policy_in(self).map(|policy| policy.keep);
         let answer = self.define_vm(command, at)?;
 
-        let is_admin =
-            matches!(by, Actor::Client(key) if self.client_may(key, ClientRole::Admin).is_ok());
+        let is_admin = matches!(by, Actor::Client(key) if self.rights_of(key, at).in_cluster() == Some(ClientRole::Admin));
         // A VM that has had no job has no backups.
         if self.level >= FeatureLevel::FOURTH
             && is_admin
@@ -328,10 +330,13 @@ impl State {
                 job.id
             ));
         }
-        job.task
-            .target()
-            .map(|target| self.target(target))
-            .transpose()?;
+        if let Some(target) = job.task.target() {
+            // Only an admin deletes a backup, also on a target that the project has lost.
+            if !matches!(job.task, JobTask::DeleteBackup(..)) {
+                self.check_target_in(name.project(), target)?;
+            }
+            self.target(target)?;
+        }
 
         match &job.task {
             JobTask::Snapshot(snapshot) => {
@@ -450,7 +455,10 @@ impl State {
     ) -> Outcome {
         let plan = self.plan_definition(command)?;
         let node = match source {
-            RestoreSource::Backup(target, _) => self.target(target).map(|_| None)?,
+            RestoreSource::Backup(target, _) => {
+                self.check_target_in(plan.vm().name.project(), target)?;
+                self.target(target).map(|_| None)?
+            }
             RestoreSource::Vm(of) => Some(self.node_of_original(*of, None, plan.vm())?),
             RestoreSource::Snapshot(of, point) => {
                 Some(self.node_of_original(*of, Some(*point), plan.vm())?)
@@ -486,6 +494,7 @@ impl State {
         clone: &Vm,
     ) -> Result<NodeId, Rejection> {
         let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+        vm.name.check_same_project(&clone.name)?;
         self.check_has_disk(vm).and(self.check_not_moving(id))?;
         match snapshot {
             Some(point) => self.snapshot(vm, point).map(drop)?,

@@ -25,6 +25,7 @@ impl State {
             .ok_or(Rejection::UnknownImage)?;
         let mut definition = VmDefinition::from_released(name, spec, &VmOptions::default());
         definition.image = image.name.clone();
+        self.complete_in_project(&mut definition);
 
         let record = self.new_record(id, definition, spec.image, spec.config_files.clone())?;
         self.add_vm(record, start, at)
@@ -54,6 +55,7 @@ impl State {
             .get(&before.image())
             .ok_or(Rejection::UnknownImage)?;
         let name = change.name.as_ref().unwrap_or(&before.name);
+        before.name.check_same_project(name)?;
         if *name != before.name && self.vm_named(name).is_some() {
             return Err(Rejection::VmNameTaken(name.clone()));
         }

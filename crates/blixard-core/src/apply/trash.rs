@@ -189,6 +189,8 @@ impl State {
             return limits::invalid(format!("a disk with the id {id} exists already"));
         }
         check_limit(self.storage.volumes.len(), VOLUMES_MAX, "volumes")?;
+        self.check_project(&name.project_name())?;
+        self.check_volume_quota(definition)?;
         self.check_space(node, definition.size.0)?;
 
         let stored = VolumeDefinition {

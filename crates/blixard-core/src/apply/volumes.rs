@@ -33,6 +33,7 @@ impl State {
     pub fn check_volume(&self, id: DiskId, definition: &VolumeDefinition) -> Checked {
         let VolumeDefinition { name, size, .. } = definition;
         check_definition(definition)?;
+        self.check_project(&name.project_name())?;
         let Ok((known_id, known)) = self.volume_named(name) else {
             let is_taken =
                 self.storage.volumes.contains_key(&id) || self.storage.replicas.contains_key(&id);
@@ -40,6 +41,7 @@ impl State {
                 return limits::invalid(format!("a disk with the id {id} exists already"));
             }
             self.source_of(definition)?;
+            self.check_volume_quota(definition)?;
             return check_limit(self.storage.volumes.len(), VOLUMES_MAX, "volumes");
         };
 
@@ -54,6 +56,7 @@ impl State {
                 known.definition.size
             ));
         };
+        self.check_volume_quota(definition)?;
         known
             .node
             .map_or(Ok(()), |node| self.check_space(node, more_mib))
@@ -75,7 +78,7 @@ impl State {
             None => self.add_volume(
                 id,
                 stored,
-                definition.name.clone(),
+                definition.name.base(),
                 self.source_of(definition)?,
                 at,
             ),
@@ -89,7 +92,7 @@ impl State {
         let Some(name) = &definition.image else {
             return Ok(None);
         };
-        let image = self.disk_image_named(name)?;
+        let image = self.disk_image_in(definition.name.project(), name)?;
         let mib = image
             .manifest
             .disk()
@@ -360,17 +363,20 @@ impl State {
                 .update(serial.as_str().as_bytes())
                 .finalize_xof()
                 .fill(&mut id.0);
-            let choices = [serial.to_string(), format!("{vm}-{serial}")]
-                .into_iter()
-                .filter_map(|name| name.parse().ok());
+            let project = vm.project_name();
+            let in_project =
+                |text: String| Some(text.parse::<VolumeName>().ok()?.in_project(&project));
+            let choices = [
+                serial.base().to_string(),
+                format!("{}-{}", vm.base(), serial.base()),
+            ];
             let name = choices
                 .into_iter()
+                .filter_map(in_project)
                 .find(|name| self.volume_named(name).is_err());
-            let name = name.unwrap_or_else(|| {
-                id.to_string()
-                    .parse()
-                    .expect("hexadecimal digits are a name")
-            });
+            let name = name
+                .or_else(|| in_project(id.to_string()))
+                .expect("hexadecimal digits are a name");
 
             let definition = VolumeDefinition::new(name.clone(), *size);
             let is_new = !self.storage.volumes.contains_key(&id);

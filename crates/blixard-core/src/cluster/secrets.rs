@@ -1,6 +1,7 @@
-//! Finds out when the state loses the secrets of a target or of a recipient, which nodes then erase from their files.
+//! Finds out when the state loses the secrets of a target, a recipient or the identity provider,
+//! which nodes then erase from their files.
 
-use crate::{Change, State};
+use crate::{Change, State, TeamChange};
 
 impl State {
     /// Returns true if a change removes or replaces such secrets, unless it is rejected.
@@ -16,6 +17,15 @@ impl State {
             Change::AddRecipient { name, recipient } => recipients
                 .get(name)
                 .is_some_and(|(known, _)| known != recipient),
+            Change::Team(TeamChange::SetProvider(provider)) => {
+                let known = self
+                    .teams
+                    .provider
+                    .as_ref()
+                    .and_then(|it| it.client_secret.as_ref());
+                known.is_some()
+                    && known != provider.as_ref().and_then(|it| it.client_secret.as_ref())
+            }
             _ => false,
         }
     }

@@ -1,14 +1,15 @@
 //! Feature level and role that each kind of change needs.
 
 use crate::{
-    BackupPolicy, Change, ClientRole, FeatureLevel, Job, JobResult, JobTask, MoveChange, MoveStep,
-    StorageReport,
+    Allow, BackupPolicy, Change, ClientRole, FeatureLevel, Job, JobResult, JobTask, MoveChange,
+    MoveStep, StorageReport, VmName, VolumeName,
 };
 
 impl Change {
     /// Returns the lowest feature level whose releases can read this change.
     pub fn level(&self) -> FeatureLevel {
         match self {
+            _ if self.has_name_with_project() => FeatureLevel::FOURTH,
             Self::InitCluster { .. }
             | Self::ChangeSettings(_)
             | Self::CreateToken(_)
@@ -50,6 +51,7 @@ impl Change {
             | Self::AddImageFor { .. }
             | Self::ReportRun { .. }
             | Self::Trash(_)
+            | Self::Team(_)
             | Self::SetSubnet(_)
             | Self::LabelNode(..)
             | Self::Operation(..)
@@ -105,6 +107,23 @@ impl Change {
             | Self::CancelJobs(_)
             | Self::Move(_)
             | Self::ReportLogin { .. } => FeatureLevel::THIRD,
+        }
+    }
+
+    /// Returns true if a change of a released kind has a name that those releases cannot decode.
+    fn has_name_with_project(&self) -> bool {
+        match self {
+            Self::CreateVm { name, .. } => name.is_qualified(),
+            Self::ChangeVm { change, .. } => change.name.as_ref().is_some_and(VmName::is_qualified),
+            Self::DefineVm(vm) | Self::DefineVmFrom { vm, .. } => {
+                let definition = &vm.definition;
+                let mut rules = definition.network_cards.iter().flat_map(|it| &it.allow);
+                definition.name.is_qualified()
+                    || definition.volumes.iter().any(VolumeName::is_qualified)
+                    || rules.any(Allow::names_project)
+            }
+            Self::DefineVolume { definition, .. } => definition.name.is_qualified(),
+            _ => false,
         }
     }
 
@@ -165,6 +184,7 @@ impl Change {
             | Self::CancelJobs(_)
             | Self::Trash(_)
             | Self::DeleteVm(_) => Some(ClientRole::Operator),
+            Self::Team(change) => change.least_role(),
             Self::Operation(_, change) if change.is_request() => Some(ClientRole::Operator),
             Self::InitCluster { .. }
             | Self::Operation(..)

@@ -17,8 +17,17 @@ use crate::{
     CardDefinition, LanDefinition, LanName, Listeners, Publication, Rejection, State, Vm,
     VmDefinition, VmId,
 };
-pub use config::{Grant, ListenedPort, MeshRoutes, RoutedGuest, RouterConfig};
+pub use config::{Grant, ListenedPort, MeshRoutes, NameScope, RoutedGuest, RouterConfig};
 pub use reach::Reachability;
+
+/// Names a VM for the users of a project, who may not see the names of other projects.
+fn as_seen_from(project: &str, vm: &Vm) -> String {
+    if vm.name.project() == project {
+        format!("VM {}", vm.name)
+    } else {
+        "a VM of another project".to_owned()
+    }
+}
 
 impl State {
     /// Returns a LAN.
@@ -41,13 +50,20 @@ impl State {
 
     /// Checks that a VM can have its cards beside all other VMs.
     pub(crate) fn check_cards(&self, id: VmId, definition: &VmDefinition) -> Checked {
+        let project = definition.name.project();
         definition
             .lan_cards()
-            .try_for_each(|(name, card)| self.check_lan_card(id, name, card))?;
-        self.check_main_card(id, definition.card())
+            .try_for_each(|(name, card)| self.check_lan_card(id, project, name, card))?;
+        self.check_main_card(id, project, definition.card())
     }
 
-    fn check_lan_card(&self, id: VmId, name: &LanName, card: &CardDefinition) -> Checked {
+    fn check_lan_card(
+        &self,
+        id: VmId,
+        project: &str,
+        name: &LanName,
+        card: &CardDefinition,
+    ) -> Checked {
         self.lan(name)?;
         let mac = card.lan_mac(id);
         let ip = card.ip.map(|ip| ip.address);
@@ -63,9 +79,9 @@ impl State {
                 if let Some(taken) =
                     same_ip.or((theirs.lan_mac(other.id) == mac).then(|| mac.to_string()))
                 {
-                    let other = &other.name;
+                    let other = as_seen_from(project, other);
                     return limits::invalid(format!(
-                        "VM {other} has {taken} in network {name}: choose another address"
+                        "{other} has {taken} in network {name}: choose another address"
                     ));
                 }
             }
@@ -73,7 +89,7 @@ impl State {
         Ok(())
     }
 
-    fn check_main_card(&self, id: VmId, card: &CardDefinition) -> Checked {
+    fn check_main_card(&self, id: VmId, project: &str, card: &CardDefinition) -> Checked {
         let before = self.vms.get(&id).map(|vm| self.definition(vm));
         let is_new = |port: &&Publication| {
             before
@@ -92,9 +108,9 @@ impl State {
                     port.collides_with(taken) && (port.at.is_some() || taken.at.is_some())
                 };
                 if let Some(taken) = self.definition(other).card().publish.iter().find(collides) {
-                    let name = &other.name;
+                    let other = as_seen_from(project, other);
                     return limits::invalid(format!(
-                        "the published port {port} may meet {taken} of VM {name} on one host: choose another port, \
+                        "the published port {port} may meet {taken} of {other} on one host: choose another port, \
                          or name different nodes for both"
                     ));
                 }

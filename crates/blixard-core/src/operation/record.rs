@@ -102,6 +102,9 @@ pub struct ImageDownload {
     /// Architecture of the image, if its request has named one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub architecture: Option<crate::Architecture>,
+    /// Project that gets the image. Without a value, all projects share it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<crate::ProjectName>,
 }
 
 impl ImageDownload {
@@ -115,6 +118,7 @@ impl ImageDownload {
             node,
             has_secret: false,
             architecture: None,
+            project: None,
         }
     }
 }
@@ -168,6 +172,10 @@ pub struct BackupRestore {
     /// True to start the new VM, and to stop the VM of the backup, which keeps its disks. Needs a name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub take_over: bool,
+    /// Project that gets the image of the backup. The node sets it from the name in the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(skip)]
+    pub project: Option<crate::ProjectName>,
 }
 
 /// Restore of a backup as a new VM that runs in place of the original.
@@ -374,6 +382,7 @@ impl BackupRestore {
             name: None,
             restart: false,
             take_over: false,
+            project: None,
         }
     }
 

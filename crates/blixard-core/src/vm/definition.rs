@@ -55,11 +55,11 @@ pub struct VmDefinition {
     pub image: ImageName,
     /// Description in one line.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(length(max = limits::DESCRIPTION_CHARS_MAX), regex(pattern = LINE_PATTERN))]
+    #[schemars(!skip_serializing_if, length(max = limits::DESCRIPTION_CHARS_MAX), regex(pattern = LINE_PATTERN))]
     pub description: String,
     /// Labels, for users and their tools.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(schema_with = "limits::labels_schema")]
+    #[schemars(!skip_serializing_if, schema_with = "limits::labels_schema")]
     pub labels: BTreeMap<String, String>,
     /// Number of virtual processors.
     #[serde(default = "default_vcpus")]
@@ -70,12 +70,12 @@ pub struct VmDefinition {
     pub memory: Mebibytes,
     /// Disks of the VM; at most one. Without any, a new VM gets the disk of its image, and an existing VM keeps its own.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(length(max = limits::DISKS_MAX))]
+    #[schemars(!skip_serializing_if, length(max = limits::DISKS_MAX))]
     pub disks: Vec<DiskDefinition>,
     /// Network cards of the VM. One is in the network `private` or `user`, and is added at the end if it is missing. The
     /// others are in LANs.
     #[serde(default = "default_cards", skip_serializing_if = "are_default_cards")]
-    #[schemars(length(min = 1, max = limits::NETWORK_CARDS_MAX))]
+    #[schemars(!skip_serializing_if, length(min = 1, max = limits::NETWORK_CARDS_MAX))]
     pub network_cards: Vec<CardDefinition>,
     /// Firmware that boots the disk. Without a value, the one that the image needs.
     #[serde(default, skip_serializing_if = "is_default", with = "text::optional")]
@@ -83,47 +83,54 @@ pub struct VmDefinition {
     pub firmware: Option<Firmware>,
     /// True to boot the image as a CD, beside a disk that begins empty.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub cdrom: bool,
     /// True for a screen with a tablet as pointer. A VM that boots from a disk or CD always has the screen.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub screen: bool,
     /// True to boot before the node has the whole image. Without a value, this holds for images of at least 256 MiB.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lazy: Option<bool>,
     /// Input of cloud-init at the guest's first boot.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub first_boot: FirstBoot,
     /// Rules by which the scheduler chooses a node.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub placement: PlacementRules,
     /// Policy for a guest that ends by itself: `always`, `never`, `on-failure` or `on-failure:LIMIT`.
     #[serde(default, skip_serializing_if = "is_default", with = "text::one")]
-    #[schemars(with = "String", regex(pattern = text::RESTART_PATTERN))]
+    #[schemars(!skip_serializing_if, with = "String", regex(pattern = text::RESTART_PATTERN))]
     pub restart: RestartPolicy,
     /// True to refuse the deletion of the VM.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub protect: bool,
     /// Scheduled backups.
     #[serde(default, skip_serializing_if = "is_default")]
     pub backup: Option<BackupPolicy>,
     /// Volumes that are attached. One that leaves this list is detached when the guest no longer has it mounted.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(length(max = limits::VOLUMES_PER_VM_MAX))]
+    #[schemars(!skip_serializing_if, length(max = limits::VOLUMES_PER_VM_MAX))]
     pub volumes: Vec<VolumeName>,
     /// Number of other nodes that keep a copy of its disk and volumes.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(range(max = limits::REPLICAS_MAX))]
+    #[schemars(!skip_serializing_if, range(max = limits::REPLICAS_MAX))]
     pub replicas: u8,
     /// Age that these copies should not exceed, from `1s` to `24h`. Default: `30s`.
     #[serde(default, skip_serializing_if = "is_default", with = "text::one")]
-    #[schemars(with = "String", regex(pattern = rpo::PATTERN))]
+    #[schemars(!skip_serializing_if, with = "String", regex(pattern = rpo::PATTERN))]
     pub rpo: Rpo,
     /// True to restart the VM on another node when its host is lost. It then has at least one replica, and its guest
     /// pauses while its node cannot reach a majority.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub ha: bool,
     /// Order of such restarts. Higher priorities come first, and get the room that is left.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub priority: i8,
     /// Time of writes that such a restart may lose, from `1s` to `24h`. Default: `5m`.
     #[serde(default, skip_serializing_if = "is_default", with = "text::optional")]
@@ -136,10 +143,11 @@ pub struct VmDefinition {
     pub cpu: Option<CpuModel>,
     /// Fate of the guest when its host shuts down: `shutdown`, or `suspend` to keep its memory.
     #[serde(default, skip_serializing_if = "is_default", with = "text::one")]
-    #[schemars(with = "OnHostShutdown")]
+    #[schemars(!skip_serializing_if, with = "OnHostShutdown")]
     pub on_host_shutdown: OnHostShutdown,
     /// Virtual hardware.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub hardware: Hardware,
 }
 
@@ -154,7 +162,7 @@ pub struct VolumeDefinition {
     pub size: Mebibytes,
     /// Number of other nodes that keep a copy, also while no VM has the volume. A VM gets at least as many.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(range(max = limits::REPLICAS_MAX))]
+    #[schemars(!skip_serializing_if, range(max = limits::REPLICAS_MAX))]
     pub replicas: u8,
     /// Image whose disk a new volume begins as a copy of. An existing volume ignores it.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -193,19 +201,21 @@ pub struct FirstBoot {
     pub user_data: Option<String>,
     /// Public keys that may log in as the image's default user, as lines of `authorized_keys`.
     #[serde(skip_serializing_if = "is_default")]
-    #[schemars(length(max = limits::SSH_KEYS_MAX), inner(regex(pattern = TEXT_PATTERN)))]
+    #[schemars(!skip_serializing_if, length(max = limits::SSH_KEYS_MAX), inner(regex(pattern = TEXT_PATTERN)))]
     pub ssh_keys: Vec<String>,
     /// Files that cloud-init writes, each as `PATH=doc:DOCUMENT/KEY`. A file has the value that the key had when the
     /// file was added to this list.
     #[serde(skip_serializing_if = "is_default", with = "text::list")]
-    #[schemars(with = "Vec<String>", length(max = limits::CONFIG_FILES_MAX), inner(regex(pattern = text::FILE_PATTERN)))]
+    #[schemars(!skip_serializing_if, with = "Vec<String>", length(max = limits::CONFIG_FILES_MAX), inner(regex(pattern = text::FILE_PATTERN)))]
     pub files: Vec<ConfigSource>,
     /// False to leave the guest unprepared for `blixard vm ssh`: no login for root, and no guest agent.
     #[serde(skip_serializing_if = "is_true")]
+    #[schemars(!skip_serializing_if)]
     pub login: bool,
     /// False to give the guest no seed disk, so that cloud-init leaves an installed system as it is. It needs
     /// `login: false`.
     #[serde(skip_serializing_if = "is_true")]
+    #[schemars(!skip_serializing_if)]
     pub enabled: bool,
 }
 
@@ -220,7 +230,7 @@ pub struct PlacementRules {
     pub node: Option<NodeId>,
     /// Labels that the node must have.
     #[serde(skip_serializing_if = "is_default")]
-    #[schemars(schema_with = "limits::labels_schema")]
+    #[schemars(!skip_serializing_if, schema_with = "limits::labels_schema")]
     pub require: BTreeMap<String, String>,
     /// Anti-affinity group. VMs of one group are placed on different nodes.
     #[serde(skip_serializing_if = "is_default")]
@@ -228,7 +238,7 @@ pub struct PlacementRules {
     pub anti_affinity: Option<String>,
     /// Choice among the nodes that fit.
     #[serde(skip_serializing_if = "is_default", with = "text::one")]
-    #[schemars(with = "Strategy")]
+    #[schemars(!skip_serializing_if, with = "Strategy")]
     pub strategy: Strategy,
 }
 

@@ -434,7 +434,10 @@ pub(crate) fn check_labels(vm: &VmDefinition, node: &Node) -> Result<(), Refusal
 
 fn check_group(vm: &VmDefinition, other: &VmDefinition) -> Result<(), RefusalReason> {
     match &vm.placement.anti_affinity {
-        Some(group) if other.placement.anti_affinity.as_ref() == Some(group) => {
+        Some(group)
+            if other.placement.anti_affinity.as_ref() == Some(group)
+                && other.name.project() == vm.name.project() =>
+        {
             Err(RefusalReason::AntiAffinity {
                 group: group.clone(),
                 vm: other.name.clone(),
@@ -449,6 +452,9 @@ fn check_ports(vm: &VmDefinition, other: &VmDefinition) -> Result<(), RefusalRea
         .ports()
         .find(|port| other.ports().any(|taken| taken.collides_with(port)))
     {
+        Some(port) if other.name.project() != vm.name.project() => {
+            Err(RefusalReason::port_of_other_project(port))
+        }
         Some(port) => Err(RefusalReason::PortTaken {
             port: *port,
             vm: other.name.clone(),

@@ -19,12 +19,13 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::names::{TEXT_PATTERN, name_type};
+use crate::names::{TEXT_PATTERN, name_in_project_type};
 use crate::{ConfigFile, ErrorCode, ImageId, ImageName, Manifest, NodeId, Resources, UnixMs, VmId};
 
-name_type!(
-    /// Name of a vm, which is also its guest's host name: lower-case letters, digits and `-`, at most 63.
-    VmName, "a vm name", 63, |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-'
+name_in_project_type!(
+    /// Name of a vm, which is also its guest's host name: lower-case letters, digits and `-`, at most 63. A dot and its
+    /// project may follow.
+    VmName, "a vm name", 63
 );
 
 /// Transport protocol of a published port.

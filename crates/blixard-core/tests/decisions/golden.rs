@@ -343,6 +343,10 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
             mode: BootMode::default(),
             architecture: blixard_core::Architecture::Arm64,
         },
+        crate::teams::create_project(serde_json::json!({
+            "name": "shop", "vms": 20, "vcpus": 40, "memory": "64G", "disk": "1T",
+            "lans": ["office"], "targets": ["offsite"], "ports": ["8000-8099"], "outbound": "none",
+        })),
     ];
     all.into_iter()
         .map(|change| (file_of(&change), change))
@@ -429,6 +433,7 @@ fn file_of(change: &Change) -> &'static str {
         Change::Operation(..) => "operation",
         Change::LabelNode(..) => "label_node",
         Change::AddImageFor { .. } => "add_image_for",
+        Change::Team(_) => "team",
     }
 }
 

@@ -44,5 +44,6 @@ mod rng;
 mod scheduler;
 mod simulation;
 mod storage;
+mod teams;
 mod trash;
 mod vm_changes;

@@ -24,6 +24,7 @@ use super::upkeep::{
     ThisNode, end_for_recovery, end_when_documents_fail, end_when_endpoint_fails, keep_access,
     keep_contact, keep_document_peers,
 };
+use crate::api::handlers::sign_in;
 use crate::api::join;
 use crate::api::state::downloads::Downloads;
 use crate::api::state::{ApiServices, HostChecks, Server};
@@ -345,9 +346,15 @@ impl Services {
             super::host_name::report(s.core.raft.clone(), s.config.id)
         });
         if let Some(dashboard) = &self.dashboard {
-            let state = (dashboard.clone(), self.server.local(), self.config.id);
-            tasks.keep("dashboard", &state, |(dashboard, api, node)| {
-                dashboard.run(api, node)
+            let sign_on = sign_in::pages(&self.server, dashboard);
+            let state = (
+                dashboard.clone(),
+                self.server.local(),
+                sign_on,
+                self.config.id,
+            );
+            tasks.keep("dashboard", &state, |(dashboard, api, sign_on, node)| {
+                dashboard.run(api, sign_on, node)
             });
         }
         tasks.keep("notify", self, |s| s.notifier.run());
@@ -388,6 +395,7 @@ impl Services {
                 Protocol::Join,
                 join::handler(raft.clone(), transport.clone(), metrics.clone()),
             ),
+            (Protocol::Login, sign_in::handler(&self.server)),
             (Protocol::Share, self.shares.handler()),
             (Protocol::Replicas, self.storage.handler()),
             (Protocol::Guests, self.network.handler()),

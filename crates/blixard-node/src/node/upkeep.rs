@@ -166,12 +166,9 @@ pub(super) async fn keep_access(
         caught_up |= *contact.borrow();
         applied.notice();
         let clients = raft.read(|state| {
-            state
-                .clients
-                .values()
-                .map(|client| (client.key, client.role))
-                .collect::<Vec<_>>()
+            Vec::from_iter(state.client_keys().map(|key| (key, state.grants_of(key))))
         });
+        let client_count = clients.len();
         let members = join::members(&raft);
         let own = transport.id();
         let addresses = members.iter().map(|member| &member.address);
@@ -194,7 +191,7 @@ pub(super) async fn keep_access(
             transport.access().add_members(keys);
         }
         transport.access().set_group(raft.members());
-        transport.access().set_clients(clients);
+        transport.access().set_grants(clients);
         transport.access().set_passes(raft.read(|state| {
             let tokens = state
                 .tokens
@@ -205,7 +202,7 @@ pub(super) async fn keep_access(
                 .collect::<Vec<_>>()
         }));
         // The check of a key takes as long as a look at several items.
-        tasks::pause(BATCH_TIME, members.len() * 5).await;
+        tasks::pause(BATCH_TIME, members.len() * 5 + client_count).await;
         tokio::select! {
             () = applied.changed() => {}
             // If `contact` is closed, its value no longer changes.

@@ -17,6 +17,7 @@ mod images;
 mod joining;
 mod lazy;
 mod prefetch;
+mod projects;
 mod recovery;
 mod requests;
 mod roles;

@@ -48,6 +48,17 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("GET", "/v1/clients", Admin),
     ("PUT", "/v1/clients/{client}", Admin),
     ("DELETE", "/v1/clients/{client}", Admin),
+    ("PUT", "/v1/clients/{client}/grants", Admin),
+    ("DELETE", "/v1/clients/{client}/grants", Admin),
+    ("GET", "/v1/projects", Viewer),
+    ("GET", "/v1/projects/{project}", Viewer),
+    ("PUT", "/v1/projects/{project}", Admin),
+    ("DELETE", "/v1/projects/{project}", Admin),
+    ("GET", "/v1/sign-on", Admin),
+    ("PUT", "/v1/sign-on", Admin),
+    ("DELETE", "/v1/sign-on", Admin),
+    ("POST", "/v1/sign-on/rules", Admin),
+    ("DELETE", "/v1/sign-on/rules/{rule}", Admin),
     ("GET", "/v1/recipients", Admin),
     ("PUT", "/v1/recipients/{name}", Admin),
     ("DELETE", "/v1/recipients/{name}", Admin),
@@ -204,7 +215,7 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
 ];
 
 /// Connects to a node, and retries until the node knows the key.
-async fn connect(transport: &Transport, node: &Node, protocol: Protocol) -> Connection {
+pub(crate) async fn connect(transport: &Transport, node: &Node, protocol: Protocol) -> Connection {
     let peer = Registry::read(node.registry()).unwrap().endpoint_id;
     let mut connected = None;
     until("the node to know the key", async || {
@@ -220,7 +231,11 @@ async fn connect(transport: &Transport, node: &Node, protocol: Protocol) -> Conn
     connected.unwrap()
 }
 
-fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> Request<axum::body::Body> {
+pub(crate) fn request(
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+) -> Request<axum::body::Body> {
     let request = Request::builder()
         .method(method.parse::<Method>().unwrap())
         .uri(path)
@@ -258,7 +273,7 @@ fn grant(role: ClientRole, name: &str) -> GrantClient {
 }
 
 /// Fills a path with names that do not exist, so that allowed requests change nothing.
-fn filled(path: &str) -> String {
+pub(crate) fn filled(path: &str) -> String {
     path.replace("{node}", "9")
         .replace("{peer}", "9")
         .replace("{token}", &"0".repeat(16))
@@ -270,6 +285,8 @@ fn filled(path: &str) -> String {
         .replace("{backup}", &"0".repeat(16))
         .replace("{operation}", &"0".repeat(16))
         .replace("{part}", "disk")
+        .replace("{project}", "nothing")
+        .replace("{rule}", &"0".repeat(16))
         .replace("{document}", "nothing")
         .replace("{share}", &"0".repeat(16))
 }

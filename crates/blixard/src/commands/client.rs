@@ -1,14 +1,19 @@
 //! `blixard client`: this user's own key, and the keys that have access to the cluster.
 
 use blixard_api::user::UserState;
-use blixard_api::{Client, ClientView, GrantClient};
-use blixard_core::{ClientRole, EndpointId};
+use blixard_api::{Client, ClientView, GrantClient, PutGrant};
+use blixard_core::{ClientRole, EndpointId, ProjectName, RoleGrant};
+use blixard_transport::{KeyTicket, PeerAddress, SecretKey};
 use clap::{Args, Subcommand};
 
 use crate::failure::Failure;
-use crate::support::connect::NodeAddress;
+use crate::support::connect::{self, NodeAddress};
 use crate::support::listing;
 use crate::support::output::{self, Output, Table};
+use crate::support::values::{self, Ttl};
+
+/// Nodes whose addresses a new key gets. A client needs only one that answers.
+const TICKET_NODES_MAX: usize = 5;
 
 /// Commands of `blixard client`.
 #[derive(Debug, Subcommand)]
@@ -38,9 +43,20 @@ pub(super) enum Verb {
     /// Give a client access to the cluster, or change its role.
     #[command(after_help = "Examples:
   blixard client grant $(sudo -u ada blixard client id) --role operator --name ada
-  blixard client grant $(ssh desk blixard client id) --role viewer")]
+  blixard client grant $(ssh desk blixard client id) --role viewer
+  blixard client grant $(ssh desk blixard client id) --role operator --project shop --ttl 8h")]
     Grant(Grant),
-    /// Revoke all rights of clients. Their open connections end.
+    /// Create a key for a CI job, and print it as one secret word for the variable BLIXARD_KEY.
+    #[command(after_help = "Examples:
+  blixard client create ci --role operator --project shop --ttl 90d")]
+    Create {
+        /// The name of the client.
+        #[arg(value_name = "NAME")]
+        name: String,
+        #[command(flatten)]
+        terms: Terms,
+    },
+    /// Revoke all rights of clients, or with --project those in one project. Their open connections end.
     #[command(
         visible_alias = "delete",
         after_help = "Examples:
@@ -65,15 +81,69 @@ pub(super) struct Grant {
     /// The id of the client's key. Its user gets it from `blixard client id`.
     #[arg(value_name = "CLIENT")]
     client: EndpointId,
-    /// Set the client's role: a viewer only reads, an operator also manages VMs and images, an admin also changes the
-    /// cluster.
-    #[arg(long, value_name = "viewer|operator|admin")]
-    role: ClientRole,
     /// Set a name for display. Without it, the client keeps its name; a new client is shown by the beginning of its id.
     #[arg(long)]
     name: Option<String>,
     #[command(flatten)]
+    terms: Terms,
+}
+
+/// Arguments that describe a role.
+#[derive(Debug, Args)]
+pub(super) struct Terms {
+    /// Set the client's role: a viewer only reads, an operator also manages VMs and images, an admin also changes the
+    /// cluster. With --project, it holds only in that project.
+    #[arg(long, value_name = "viewer|operator|admin")]
+    role: ClientRole,
+    /// End the role after this time, as in 8h, 90d or 2030-05-01. Default: unlimited.
+    #[arg(long, value_name = "TIME", value_parser = values::ttl)]
+    ttl: Option<Ttl>,
+    #[command(flatten)]
     output: Output,
+}
+
+impl Terms {
+    async fn grant(
+        &self,
+        node: &NodeAddress,
+        client: &Client,
+        key: EndpointId,
+        name: Option<String>,
+    ) -> anyhow::Result<ClientView> {
+        let role = self.role;
+        let mut request = PutGrant::new(role, node.project_of_role(client)?);
+        request.ttl_s = self
+            .ttl
+            .and_then(|Ttl(ttl)| ttl)
+            .map(|ttl| ttl.as_secs().max(1));
+        if request.project.is_none() && request.ttl_s.is_none() {
+            // Nodes of all releases have this request.
+            return Ok(client
+                .grant_client(key, &GrantClient { role, name })
+                .await?);
+        }
+        request.name = name;
+        Ok(client.put_grant(key, &request).await?)
+    }
+}
+
+/// Describes all roles of a client, each with its project and its end.
+pub(super) fn roles_text(client: &ClientView) -> String {
+    let text = |grant: &RoleGrant| {
+        let mut text = grant.role.to_string();
+        if let Some(project) = &grant.project {
+            text += &format!(" in {project}");
+        }
+        if let Some(end) = grant.expires_at {
+            text += &format!(" for {}", output::span(end.since_ms(output::now())));
+        }
+        text
+    };
+    // Nodes before release 0.4.0 send no grants.
+    if client.grants.is_empty() {
+        return client.role.to_string();
+    }
+    Vec::from_iter(client.grants.iter().map(text)).join(", ")
 }
 
 /// Runs `blixard client`.
@@ -92,18 +162,25 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             .await
         }
         Verb::Grant(arguments) => {
-            node.ask(async |client| grant(client, arguments).await)
+            node.ask(async |client| grant(&node, client, arguments).await)
                 .await
         }
-        Verb::Revoke(revocation) => node.ask(async |client| revocation.run(client).await).await,
+        Verb::Create { name, terms } => {
+            node.ask(async |client| create(&node, client, name, terms).await)
+                .await
+        }
+        Verb::Revoke(revocation) => {
+            node.ask(async |client| revocation.run(&node, client).await)
+                .await
+        }
     }
 }
 
 /// Prints the id of this user's key. It contacts no node.
 fn show_own_id(output: Output) -> anyhow::Result<()> {
-    let user = UserState::locate()?;
-    let id = user.client_key()?.id();
-    let name = user.user_name();
+    let id = connect::client_key()?.id();
+    // A job with BLIXARD_KEY may have no state folder.
+    let name = UserState::locate().ok().map(|user| user.user_name());
     // Standard output has only the id, for scripts. The advice goes to standard error.
     output.show(
         &serde_json::json!({ "id": id, "name": name }),
@@ -115,24 +192,56 @@ fn show_own_id(output: Output) -> anyhow::Result<()> {
 }
 
 /// Grants a role to a client, or changes its role.
-pub(super) async fn grant(client: &Client, grant: Grant) -> anyhow::Result<()> {
-    let request = GrantClient {
-        role: grant.role,
-        name: grant.name,
-    };
-    let granted = client.grant_client(grant.client, &request).await?;
-    grant.output.show(
+pub(super) async fn grant(node: &NodeAddress, client: &Client, grant: Grant) -> anyhow::Result<()> {
+    let granted = grant
+        .terms
+        .grant(node, client, grant.client, grant.name)
+        .await?;
+    grant.terms.output.show(
         &granted,
         |granted| {
             format!(
                 "client {} ({}) has the role {}\n",
                 output::clean(&granted.name),
                 granted.id.short(),
-                granted.role
+                roles_text(granted)
             )
         },
         |granted| vec![granted.id],
     )
+}
+
+/// Creates a key, grants it a role, and prints it. Only the output ever has its secret half.
+async fn create(
+    node: &NodeAddress,
+    client: &Client,
+    name: String,
+    terms: Terms,
+) -> anyhow::Result<()> {
+    let mut nodes = client.cluster_without_digest(false).await?.nodes;
+    nodes.sort_by_key(|node| node.role != Some(blixard_core::Role::Voter));
+    let peers = nodes
+        .into_iter()
+        .take(TICKET_NODES_MAX)
+        .map(|node| PeerAddress {
+            endpoint: node.endpoint_id,
+            addresses: node.addresses,
+            relay_url: node.relay_url,
+        });
+    let key = SecretKey::generate();
+    let word = KeyTicket::new(&key, peers.collect()).seal();
+
+    let granted = terms.grant(node, client, key.id(), Some(name)).await?;
+    let created = serde_json::json!({ "client": granted, "key": word });
+    terms
+        .output
+        .show(&created, |_| format!("{word}\n"), |_| vec![granted.id])?;
+    output::note(&format!(
+        "client {} has the role {}. Store this word as the secret BLIXARD_KEY: it is shown only now",
+        output::clean(&granted.name),
+        roles_text(&granted)
+    ));
+    Ok(())
 }
 
 /// Returns the key of the client that a user has named by its key or its name.
@@ -155,13 +264,20 @@ async fn key_of(client: &Client, wanted: &str) -> anyhow::Result<EndpointId> {
 }
 
 impl Revocation {
-    pub(super) async fn run(self, client: &Client) -> anyhow::Result<()> {
+    pub(super) async fn run(self, node: &NodeAddress, client: &Client) -> anyhow::Result<()> {
+        let project: Option<&ProjectName> = node.typed_project();
         let revoke = async |wanted: &String| {
             let revoked = key_of(client, wanted).await?;
-            client.revoke_client(revoked).await?;
+            match project {
+                Some(project) => client.revoke_grant(revoked, Some(project)).await?,
+                None => client.revoke_client(revoked).await?,
+            }
+            let scope = project
+                .map(|it| format!(" in project {it}"))
+                .unwrap_or_default();
             self.output.show(
                 &serde_json::json!({ "revoked": revoked }),
-                |_| format!("client {} is revoked\n", revoked.short()),
+                |_| format!("client {} is revoked{scope}\n", revoked.short()),
                 |_| vec![revoked],
             )
         };
@@ -187,7 +303,7 @@ fn table(clients: &[ClientView]) -> Table {
     for client in clients {
         table.row([
             &client.name,
-            &client.role,
+            &roles_text(client),
             &output::age(client.added_at),
             &client.id,
         ]);

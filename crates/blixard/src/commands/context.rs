@@ -30,7 +30,8 @@ pub(super) enum Verb {
     #[command(after_help = "Examples:
   blixard context add lab 10.0.0.1:7001 10.0.0.2:7001
   blixard context add home ./data1/node-1-registry.json --use
-  blixard context add lab 10.0.0.3:7001 --replace")]
+  blixard context add lab 10.0.0.3:7001 --replace
+  blixard context add shop 10.0.0.1:7001 --project shop")]
     Add {
         /// The name of the context.
         #[arg(value_name = "NAME")]
@@ -143,6 +144,7 @@ pub(super) fn run(node: &NodeAddress, verb: Verb) -> anyhow::Result<()> {
                         name.clone(),
                         Entry {
                             nodes: nodes.clone(),
+                            project: node.typed_project().cloned(),
                         },
                     );
                     if make_current {
@@ -222,6 +224,7 @@ fn show(choice: Choice, output: Output) -> anyhow::Result<()> {
                 .unwrap_or_default(),
         ]);
         match choice.nodes.as_slice() {
+            [] if choice.origin != "default" => table.row([&"nodes", &"those in the key"]),
             [] => table.row([&"nodes", &"those that you started on this host"]),
             nodes => table.row([
                 &"nodes",

@@ -20,10 +20,11 @@ pub(super) const COMMAND_GROUPS: &[(&str, Groups)] = &[
                 "Watch and diagnose",
                 "doctor events logs operation notify peer transfer",
             ),
-            ("Set up", "node cluster net client context config relay"),
+            ("Set up", "node cluster net context config relay"),
+            ("Teams", "login client project sso"),
             (
                 "Automate",
-                "apply export inventory ssh-config api completions version",
+                "apply export provider inventory ssh-config api completions version",
             ),
             ("Share with others", "share fetch doc catalog"),
         ],

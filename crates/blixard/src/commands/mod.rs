@@ -32,6 +32,8 @@ mod net;
 mod notify;
 mod operation;
 mod peer;
+mod project;
+mod provider;
 mod provision;
 mod recover;
 mod reference;
@@ -39,6 +41,7 @@ mod relay;
 mod replicas;
 mod share;
 mod shell;
+mod sso;
 mod status;
 mod top;
 mod transfer;
@@ -117,6 +120,20 @@ enum Verb {
     /// Show your key, and give other keys access to the cluster.
     #[command(subcommand)]
     Client(client::Verb),
+    /// Separate teams: each has its own VMs, keys and limits.
+    #[command(subcommand)]
+    Project(project::Verb),
+    /// Let users and CI jobs sign in by OpenID Connect.
+    #[command(subcommand)]
+    Sso(sso::Verb),
+    /// Get a role for your key by single sign-on. It prints a page to open, and a code.
+    #[command(after_help = "Examples:
+  blixard login --addr 10.0.0.1:7001
+  blixard login --token-file token.jwt          a CI job with its own ID token")]
+    Login(sso::Login),
+    /// Manage the cluster with OpenTofu or Terraform.
+    #[command(subcommand)]
+    Provider(provider::Verb),
     /// Import, list and export the images that VMs boot from.
     #[command(subcommand)]
     Image(image::Verb),
@@ -290,7 +307,8 @@ impl Verb {
             Self::Context(verb) => !matches!(verb, context::Verb::Show { .. }),
             Self::Client(verb) => matches!(verb, client::Verb::Id { .. }),
             Self::Host(verb) => matches!(verb, host::Verb::Init(_)),
-            Self::Node(_) | Self::Config(_) | Self::Fetch(_) => true,
+            Self::Node(_) | Self::Config(_) | Self::Fetch(_) | Self::Provider(_) => true,
+            Self::Project(_) | Self::Sso(_) | Self::Login(_) => false,
             Self::Completions(_)
             | Self::Man(_)
             | Self::Guard { .. }
@@ -409,6 +427,10 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Relay(arguments) => block_on(relay::run(node, arguments)),
         Verb::Config(verb) => local::show_config(verb),
         Verb::Client(verb) => ask(&full_name, client::run(node, verb)),
+        Verb::Project(verb) => ask(&full_name, project::run(node, verb)),
+        Verb::Sso(verb) => ask(&full_name, sso::run(node, verb)),
+        Verb::Login(login) => ask(&full_name, sso::log_in(node, login)),
+        Verb::Provider(verb) => ask(&full_name, provider::run(verb)),
         Verb::Host(verb) => ask(&full_name, host::run(node, verb)),
         Verb::Context(verb) => context::run(&node, verb),
         Verb::Completions(args) => shell::completions(command(), &args),

@@ -33,6 +33,7 @@ const WITHOUT_FORMAT: &[&str] = &[
     "blixard man",
     "blixard net connect",
     "blixard node",
+    "blixard provider serve",
     "blixard relay",
     "blixard router",
     "blixard names",

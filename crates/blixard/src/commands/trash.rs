@@ -84,7 +84,13 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Show { entry, output } => {
             let mut view = client.trash().await?;
             note_silent_nodes(&view);
-            view.entries.retain(|it| is_named(it, &entry));
+            let home = client.home_project().await?;
+            let name = entry
+                .parse()
+                .map(|it: blixard_core::VmName| it.in_project(&home).to_string());
+            view.entries.retain(|it| {
+                is_named(it, &entry) || name.as_ref().is_ok_and(|name| is_named(it, name))
+            });
             if view.entries.is_empty() {
                 let failure =
                     Failure::new(Exit::NotFound, format!("the trash has no entry {entry}"));

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blixard_api::Client;
-use blixard_api::user::UserState;
 use blixard_core::NodeId;
 use blixard_runtime::tasks;
 use blixard_ui::{Dashboard, Logins};
@@ -74,7 +73,7 @@ async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<(
     })?;
     let address = listener.local_addr().context("read the port")?;
     let logins = Logins::default();
-    let user = UserState::locate()?.client_key()?.id();
+    let user = crate::support::connect::client_key()?.id();
     let new_link = || logins.link(&format!("http://{address}"), user, Duration::MAX);
     let dashboard = Dashboard::of_client(client, logins.clone(), address.port(), flags);
     let dashboard = dashboard.with_tools(Some(super::image::dashboard::tools_of_user()));

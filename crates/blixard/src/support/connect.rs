@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Context;
 use blixard_api::user::UserState;
 use blixard_api::{Client, ClientError, Target, bootstrap};
-use blixard_core::NodeId;
-use blixard_transport::{PeerAddress, Registry};
+use blixard_core::{NodeId, ProjectName};
+use blixard_transport::{KeyTicket, PeerAddress, Registry, SecretKey};
 use clap::Args;
 use futures::StreamExt;
 use futures::future::join_all;
@@ -27,6 +27,11 @@ pub(crate) const CONTEXT: &str = "context";
 /// Environment variables for `--addr` and `--context`. The flags take precedence.
 const ADDR_VARIABLE: &str = "BLIXARD_NODE_ADDR";
 const CONTEXT_VARIABLE: &str = "BLIXARD_CONTEXT";
+/// Id of the flag that names the project, and its variable.
+const PROJECT: &str = "project";
+const PROJECT_VARIABLE: &str = "BLIXARD_PROJECT";
+/// Variable with a key and the addresses of its cluster, from `blixard client create`.
+const KEY_VARIABLE: &str = "BLIXARD_KEY";
 /// Time limit for resolving each further node of a context once the address of one is known.
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(100);
 /// Wait for the end of a connection: long enough to send its last packet, but not for a distant node's answer. It is
@@ -41,12 +46,18 @@ pub(crate) struct NodeAddress {
     /// Ask the node at this address.
     ///
     /// It is HOST:PORT, a registry file, a ticket, an endpoint id or dns:NAME. Without it, the first of these counts:
-    /// --context, BLIXARD_NODE_ADDR, BLIXARD_CONTEXT, the current context, the nodes that you started on this host.
+    /// --context, BLIXARD_NODE_ADDR, BLIXARD_CONTEXT, BLIXARD_KEY, the current context, the nodes that you started on this host.
     #[arg(id = ADDR, long, global = true, value_name = "NODE")]
     address: Option<String>,
     /// Ask the cluster of this context, from `blixard context list`.
     #[arg(id = CONTEXT, long, global = true, value_name = "NAME", conflicts_with = ADDR)]
     context: Option<ContextName>,
+    /// Work in this project.
+    ///
+    /// Without it, the first of these counts: BLIXARD_PROJECT, the project of the context, the only project of your key.
+    /// Otherwise, names are in the project default, and lists have all your projects.
+    #[arg(id = PROJECT, long, global = true, value_name = "NAME", hide_short_help = true)]
+    project: Option<ProjectName>,
     /// True if the command prints for people, and so needs the names of the hosts.
     #[arg(skip)]
     pub(crate) prints_hosts: bool,
@@ -67,11 +78,62 @@ pub(crate) struct Choice {
 impl NodeAddress {
     /// Selects a node, in a form that `--addr` takes.
     pub(crate) fn of_node(address: String) -> Self {
+        Self::of_settings(Some(address), None, None)
+    }
+
+    /// Selects nodes and a project as the three flags do.
+    pub(crate) fn of_settings(
+        address: Option<String>,
+        context: Option<ContextName>,
+        project: Option<ProjectName>,
+    ) -> Self {
         Self {
-            address: Some(address),
-            context: None,
+            address,
+            context,
+            project,
             prints_hosts: false,
         }
+    }
+
+    /// Returns the project of the flag.
+    pub(crate) fn typed_project(&self) -> Option<&ProjectName> {
+        self.project.as_ref()
+    }
+
+    /// Returns the project in which a new role holds. A variable or context must not choose that unseen.
+    pub(crate) fn project_of_role(&self, client: &Client) -> anyhow::Result<Option<ProjectName>> {
+        match client.chosen_project().filter(|_| self.project.is_none()) {
+            Some(project) => {
+                let text = format!(
+                    "{PROJECT_VARIABLE} or your context chooses project {project}, and a role needs the flag"
+                );
+                let next_step = format!(
+                    "add --project {project}, or unset that choice for a role in the whole cluster"
+                );
+                Err(Failure::usage(text).next_step(next_step).into())
+            }
+            None => Ok(self.project.clone()),
+        }
+    }
+
+    /// Returns the project that the flag, the variable or the context chooses.
+    fn chosen_project(&self, context: Option<&ContextName>) -> anyhow::Result<Option<ProjectName>> {
+        if self.project.is_some() {
+            return Ok(self.project.clone());
+        }
+        if let Some(name) = variable(PROJECT_VARIABLE) {
+            let invalid = |error| Failure::usage(format!("{PROJECT_VARIABLE}: {error}"));
+            return Ok(Some(name.parse().map_err(invalid)?));
+        }
+        match (context, ContextFile::locate()) {
+            (Some(name), Some(file)) => Ok(named(&file.read()?, name)?.project.clone()),
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns a client for a caller that keeps it. [`close`] ends its connection.
+    pub(crate) async fn client(&self) -> anyhow::Result<Client> {
+        Ok(self.open().await?.client)
     }
 
     /// Selects the nodes to ask.
@@ -79,9 +141,7 @@ impl NodeAddress {
     /// # Errors
     /// Fails when the named context does not exist, or the contexts cannot be read.
     pub(crate) fn choose(&self) -> anyhow::Result<Choice> {
-        self.choose_by(ContextFile::locate(), |name| {
-            std::env::var(name).ok().filter(|value| !value.is_empty())
-        })
+        self.choose_by(ContextFile::locate(), variable)
     }
 
     /// Returns the flags that make another command ask the same nodes, from any folder.
@@ -92,7 +152,10 @@ impl NodeAddress {
             }
             _ => node,
         };
-        match self.choose() {
+        let choice = self.choose();
+        let context = choice.as_ref().ok().and_then(|it| it.context.as_ref());
+        let project = self.chosen_project(context).ok().flatten();
+        let mut flags = match choice {
             Ok(Choice {
                 context: Some(name),
                 ..
@@ -103,19 +166,23 @@ impl NodeAddress {
                 .collect(),
             // The other command reports the error.
             Err(_) => Vec::new(),
+        };
+        if let Some(project) = project {
+            flags.extend(["--project".to_owned(), project.to_string()]);
         }
+        flags
     }
 
     /// Returns [`flags`](Self::flags) if the user typed one. Otherwise another command finds the same nodes by itself.
     pub(crate) fn typed_flags(&self) -> Vec<String> {
-        if self.address.is_some() || self.context.is_some() {
+        if self.address.is_some() || self.context.is_some() || self.project.is_some() {
             self.flags()
         } else {
             Vec::new()
         }
     }
 
-    /// Reads the two flags from the words of an incomplete command line.
+    /// Reads the flags from the words of an incomplete command line.
     pub(crate) fn among(words: &[&str]) -> Self {
         let value = |flag: &str| {
             let after = words
@@ -132,6 +199,7 @@ impl NodeAddress {
         Self {
             address: value("--addr").map(str::to_owned),
             context: value("--context").and_then(|name| name.parse().ok()),
+            project: value("--project").and_then(|name| name.parse().ok()),
             prints_hosts: false,
         }
     }
@@ -162,6 +230,12 @@ impl NodeAddress {
                     .parse()
                     .map_err(|error| Failure::usage(format!("{CONTEXT_VARIABLE}: {error}")))?;
                 context = Some((name, format!("environment {CONTEXT_VARIABLE}")));
+            } else if variable(KEY_VARIABLE).is_some() {
+                return Ok(Choice {
+                    context: None,
+                    nodes: vec![],
+                    origin: format!("environment {KEY_VARIABLE}"),
+                });
             }
         }
         let contexts = match &file {
@@ -230,9 +304,10 @@ impl NodeAddress {
 
     async fn open(&self) -> anyhow::Result<Connection> {
         let choice = self.choose()?;
+        let project = self.chosen_project(choice.context.as_ref())?;
         match open(&choice).await {
             Ok(client) => Ok(Connection {
-                client,
+                client: client.in_project(project.as_ref()),
                 context: choice.context,
             }),
             Err(error) => Err(with_context(error, choice.context)),
@@ -259,16 +334,41 @@ struct Connection {
 }
 
 impl Connection {
-    /// Sends the last packet, and returns the context. If that packet is lost, the node notices by itself that the
-    /// client has left.
+    /// Ends the connection, and returns the context.
     async fn close(self) -> Option<ContextName> {
-        let mut closing = std::pin::pin!(self.client.close());
-        for _ in 0..CLOSE_STEPS {
-            if tokio::time::timeout(CLOSE_STEP, &mut closing).await.is_ok() {
-                break;
-            }
-        }
+        close(&self.client).await;
         self.context
+    }
+}
+
+/// Sends the last packet of a client. If that packet is lost, the node notices by itself that the client has left.
+pub(crate) async fn close(client: &Client) {
+    let mut closing = std::pin::pin!(client.close());
+    for _ in 0..CLOSE_STEPS {
+        if tokio::time::timeout(CLOSE_STEP, &mut closing).await.is_ok() {
+            break;
+        }
+    }
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn key_ticket() -> anyhow::Result<Option<KeyTicket>> {
+    let invalid = |error| {
+        let failure = Failure::usage(format!("{KEY_VARIABLE}: {error}"));
+        failure.next_step("set it to the whole word that `blixard client create` has printed")
+    };
+    let ticket = variable(KEY_VARIABLE).map(|text| text.parse().map_err(invalid));
+    Ok(ticket.transpose()?)
+}
+
+/// Returns the key with which commands act: that of the variable, or else the one in the user's state folder.
+pub(crate) fn client_key() -> anyhow::Result<SecretKey> {
+    match key_ticket()? {
+        Some(ticket) => Ok(ticket.key()),
+        None => UserState::locate()?.client_key(),
     }
 }
 
@@ -292,13 +392,19 @@ fn with_context_of_request(error: anyhow::Error, context: Option<ContextName>) -
 }
 
 async fn open(choice: &Choice) -> anyhow::Result<Client> {
-    let user = UserState::locate()?;
-    let peers = if choice.nodes.is_empty() {
-        local_nodes(&user).await?
-    } else {
-        resolve(choice, &user).await?
+    // A job with a key needs no state folder.
+    let peers = match key_ticket()? {
+        Some(ticket) if choice.nodes.is_empty() => {
+            let client = Client::open(ticket.key(), ticket.peers().to_vec()).await;
+            return Ok(client
+                .context("open an endpoint")?
+                .accepting_stale(note_stale));
+        }
+        Some(ticket) => resolve(choice, ticket.peers()).await?,
+        None if choice.nodes.is_empty() => local_nodes(&UserState::locate()?).await?,
+        None => resolve(choice, &UserState::locate()?.known_peers()).await?,
     };
-    let client = Client::open(user.client_key()?, peers)
+    let client = Client::open(client_key()?, peers)
         .await
         .context("open an endpoint")?
         .accepting_stale(note_stale);
@@ -329,12 +435,11 @@ fn note_stale(node: NodeId) {
 
 /// Resolves the addresses of the selected nodes. Skips nodes that answer too late, so that one that is down delays the
 /// command little.
-async fn resolve(choice: &Choice, user: &UserState) -> anyhow::Result<Vec<PeerAddress>> {
-    let known = user.known_peers();
+async fn resolve(choice: &Choice, known: &[PeerAddress]) -> anyhow::Result<Vec<PeerAddress>> {
     let lookups = choice
         .nodes
         .iter()
-        .map(|node| resolve_node(node, &choice.origin, &known));
+        .map(|node| resolve_node(node, &choice.origin, known));
     let mut lookups: FuturesUnordered<_> = lookups.collect();
     let mut peers = Vec::new();
     let mut failure = None;
@@ -475,6 +580,7 @@ mod tests {
             let node = NodeAddress {
                 address: address.map(str::to_owned),
                 context: context.map(|name| name.parse().unwrap()),
+                project: None,
                 prints_hosts: false,
             };
             let variable = |name: &str| {

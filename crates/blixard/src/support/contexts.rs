@@ -72,6 +72,9 @@ impl std::fmt::Display for ContextName {
 pub(crate) struct Entry {
     /// Nodes to try in turn until one answers.
     pub(crate) nodes: Vec<String>,
+    /// Project in which commands work.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) project: Option<blixard_core::ProjectName>,
 }
 
 /// All contexts of a user.
@@ -317,6 +320,7 @@ mod tests {
         let (_dir, file) = file();
         assert_eq!(file.read().unwrap(), Contexts::default());
         let entry = Entry {
+            project: None,
             nodes: vec![
                 "10.0.0.1:7001".to_owned(),
                 "/data/node-1-registry.json".to_owned(),
@@ -357,6 +361,7 @@ mod tests {
                 let file = &file;
                 scope.spawn(move || {
                     let entry = Entry {
+                        project: None,
                         nodes: vec!["10.0.0.1:7001".to_owned()],
                     };
                     file.change(|contexts| {

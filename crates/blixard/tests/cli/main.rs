@@ -39,6 +39,7 @@ mod settings;
 mod shares;
 mod shell;
 mod test_node;
+mod teams;
 mod top;
 mod vms;
 mod web_server;

@@ -294,3 +294,81 @@ fn release_is_refused(cluster: &mut Cluster, old: Version<'_>) {
         FeatureLevel::LATEST.first_release()
     )));
 }
+
+/// Commands that list objects, by the minor number of the first release that has them.
+const LIST_COMMANDS: [&[&str]; 3] = [
+    &[
+        "catalog list",
+        "cluster clients",
+        "cluster log",
+        "cluster status",
+        "cluster token list",
+        "doc list",
+        "events -n 1000",
+        "image cache",
+        "image list",
+        "peer list",
+        "transfer list",
+        "vm list",
+    ],
+    &["notify list"],
+    &[
+        "backup list",
+        "backup target list",
+        "cluster what-if --lose 2",
+        "net list",
+        "vm snapshot list web",
+        "volume list",
+    ],
+];
+
+#[test]
+fn the_command_line_of_a_release_lists_a_cluster_with_projects() {
+    let cluster = Cluster::with_disk(Plan::fake(2));
+    wait_for_level(&cluster, FeatureLevel::LATEST.number().into(), &[]);
+    let backups = cluster.env.path("backups");
+    std::fs::create_dir(&backups).unwrap();
+    for line in [
+        &format!("backup target add folder {backups} --key-file folder.key"),
+        "project create shop --target folder",
+        "client create ci --role operator --project shop --ttl 1h",
+        "image import --name own disk.raw --project shop",
+        "vm create web --image disk --memory 64M --node 2",
+        "vm create web --image disk --memory 64M --node 2 --project shop",
+        "vm create db --image own --memory 64M --project shop",
+        "volume create data --size 1M",
+        "volume create data --size 1M --project shop",
+    ] {
+        NEW.run(&cluster, 1, line).ends_with(0);
+    }
+
+    // A release names no project. Today's program gets the same answers when it names the project `default`.
+    let release = std::env::var("BLIXARD_E2E_RELEASE").ok();
+    let old = Version {
+        program: release.as_deref().unwrap_or(PROGRAM),
+        arguments: &[],
+    };
+    let flags = if release.is_some() {
+        ""
+    } else {
+        " --project default"
+    };
+    let output_of = |line: &str| {
+        let result = old.run(&cluster, 1, &format!("{line}{flags}"));
+        result.ends_with(0).stdout
+    };
+    let mut version = cluster.env.command_of(old.program, &["--version"]);
+    let version = CommandResult::of(version.output().unwrap()).stdout;
+    let minor: usize = version.split('.').nth(1).unwrap().parse().unwrap();
+
+    for line in LIST_COMMANDS.into_iter().take(minor).flatten() {
+        output_of(line);
+        let json = output_of(&format!("{line} -o json"));
+        // The audit trail has only texts, and is for admins of the whole cluster.
+        let has_foreign_name = json.contains(".shop\"") && *line != "cluster log";
+        assert!(!has_foreign_name, "{line}: {json}");
+    }
+    assert_eq!(output_of("vm list -o name"), "web\n");
+    assert_eq!(output_of("image list -o name"), "disk\n");
+    assert!(output_of("events -n 1000").contains("web"));
+}

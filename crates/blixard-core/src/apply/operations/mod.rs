@@ -134,7 +134,7 @@ impl State {
             OperationTask::Migration(_) => return self.step_move(vm?, id.into(), &cancel_move, by),
             OperationTask::Drain(node) => {
                 if let Actor::Client(key) = by {
-                    self.client_may(key, ClientRole::Admin)?;
+                    self.check_cluster_role(key, ClientRole::Admin, at)?;
                 }
                 self.set_cordon(*node, Some(Cordon::default()))?;
             }

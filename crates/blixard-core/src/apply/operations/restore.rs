@@ -141,6 +141,11 @@ impl State {
         if !matches!(takeover.source, RestoreSource::Backup(..)) {
             return limits::invalid("only the restore of a backup can take over".to_owned());
         }
+        if let Some(original) = self.vms.get(&takeover.original) {
+            original
+                .name
+                .check_same_project(&takeover.vm.definition.name)?;
+        }
         self.define_vm_from(
             &takeover.vm,
             id.into(),

@@ -7,8 +7,8 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Allow, EndpointId, NodeId, Outbound, Ports, Protocol, PublishedPort, State, Subnet, Vm,
-    VmDefinition, VmId,
+    Allow, ClientRole, EndpointId, NodeId, Outbound, Ports, ProjectName, Protocol, PublishedPort,
+    Rights, State, Subnet, Vm, VmDefinition, VmId,
 };
 
 /// All that the router of one node knows about the cluster. Routers outlive an upgrade, so a new field needs a default.
@@ -51,6 +51,21 @@ pub struct RoutedGuest {
     /// True if such a card has its only default route.
     #[serde(default)]
     pub has_lan_gateway: bool,
+    /// Names that it may resolve. Without a value, all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<NameScope>,
+}
+
+/// Names of VMs that a guest or client resolves, in a cluster with projects.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NameScope {
+    /// Project of the names without one.
+    pub home: ProjectName,
+    /// Projects whose names it resolves.
+    pub projects: BTreeSet<ProjectName>,
+    /// VMs of other projects that admit it by a rule.
+    pub others: BTreeSet<String>,
 }
 
 impl RouterConfig {
@@ -65,8 +80,47 @@ impl RouterConfig {
             remote_ports: BTreeSet::new(),
             has_lan: false,
             has_lan_gateway: false,
+            scope: None,
         });
         config
+    }
+
+    /// Returns the address of a VM for the guest at `asker`. The name is `VM` or `VM.PROJECT`.
+    pub fn resolve(&self, asker: Ipv4Addr, name: &str) -> Option<Ipv4Addr> {
+        let scope = self.scope_of(asker);
+        let home = scope.map_or(ProjectName::DEFAULT, |scope| scope.home.as_str());
+        let (base, project) = name.split_once('.').unwrap_or((name, home));
+        let full_name = match project {
+            ProjectName::DEFAULT => base.to_owned(),
+            _ => format!("{base}.{project}"),
+        };
+        let address = self.names.get(&full_name)?;
+        scope
+            .is_none_or(|it| it.contains(&full_name))
+            .then_some(*address)
+    }
+
+    /// Returns the name under which the guest at `asker` resolves an address.
+    pub fn name_of(&self, asker: Ipv4Addr, address: Ipv4Addr) -> Option<String> {
+        let (name, _) = self.names.iter().find(|(_, own)| **own == address)?;
+        match self.scope_of(asker) {
+            Some(scope) if !scope.contains(name) => None,
+            Some(scope) if !scope.home.is_default() && !name.contains('.') => {
+                Some(format!("{name}.{}", ProjectName::DEFAULT))
+            }
+            _ => Some(name.clone()),
+        }
+    }
+
+    fn scope_of(&self, asker: Ipv4Addr) -> Option<&NameScope> {
+        let guest = self.guests.iter().find(|guest| guest.address == asker)?;
+        guest.scope.as_ref()
+    }
+}
+
+impl NameScope {
+    fn contains(&self, name: &str) -> bool {
+        self.projects.contains(ProjectName::of_name(name)) || self.others.contains(name)
     }
 }
 
@@ -116,6 +170,86 @@ struct Member<'a> {
     address: Ipv4Addr,
 }
 
+/// Client in the private network.
+struct Laptop<'a> {
+    name: &'a str,
+    rights: Rights,
+    address: Ipv4Addr,
+}
+
+/// VMs and clients that may connect to a guest.
+struct Sources<'a> {
+    members: &'a [Member<'a>],
+    laptops: Vec<Laptop<'a>>,
+    /// Addresses of the VMs of each project. A cluster with only `default` has none here.
+    by_project: BTreeMap<&'a str, Vec<Ipv4Addr>>,
+    /// VMs with a rule that names a project.
+    crossing: Vec<&'a Member<'a>>,
+}
+
+impl Sources<'_> {
+    /// Returns the connections that a VM accepts, or `None` for all.
+    fn grants(&self, member: &Member<'_>) -> Option<Vec<Grant>> {
+        let card = member.definition.card();
+        let project = member.vm.name.project();
+        let laptops = || {
+            let all = self.laptops.iter();
+            all.filter(|it| it.rights.in_project(project) >= Some(ClientRole::Operator))
+        };
+
+        let mut grants = Vec::new();
+        if !card.isolate {
+            let mut sources = self.by_project.get(project)?.clone();
+            sources.extend(laptops().map(|it| it.address));
+            grants.push(Grant {
+                sources,
+                ports: None,
+            });
+        }
+        for rule in &card.allow {
+            let vms = self
+                .members
+                .iter()
+                .filter(|it| rule.admits(project, &it.definition));
+            let clients = laptops().filter(|it| rule.admits_client(it.name));
+            let sources =
+                Vec::from_iter(vms.map(|it| it.address).chain(clients.map(|it| it.address)));
+            if !sources.is_empty() {
+                grants.push(Grant {
+                    sources,
+                    ports: rule.ports,
+                });
+            }
+        }
+        Some(grants)
+    }
+
+    fn scope(&self, member: &Member<'_>) -> Option<NameScope> {
+        if self.by_project.is_empty() {
+            return None;
+        }
+        let admits = |other: &&&Member<'_>| {
+            let mut rules = other.definition.card().allow.iter();
+            rules.any(|rule| rule.admits(other.vm.name.project(), &member.definition))
+        };
+        let others = self.crossing.iter().filter(admits);
+        Some(NameScope {
+            home: member.vm.name.project_name(),
+            projects: [member.vm.name.project_name()].into(),
+            others: others.map(|other| other.vm.name.to_string()).collect(),
+        })
+    }
+}
+
+/// Returns the names that a client resolves: those of the projects in which it has a role.
+fn scope_of_client(rights: &Rights) -> Option<NameScope> {
+    rights.in_cluster().is_none().then(|| NameScope {
+        home: rights.only_project().cloned().unwrap_or_default(),
+        projects: rights.projects().cloned().collect(),
+        others: BTreeSet::new(),
+    })
+}
+
 impl RouterConfig {
     /// Returns a configuration with one isolated guest, `sample`, with which a router tests its host.
     pub fn sample(subnet: Subnet) -> Self {
@@ -144,6 +278,7 @@ impl RoutedGuest {
             remote_ports,
             has_lan: false,
             has_lan_gateway: false,
+            scope: None,
         }
     }
 }
@@ -160,6 +295,7 @@ impl State {
         let subnet = self.network.subnet()?;
         let node = self.nodes.get(&me)?;
         let members = self.network_members();
+        let sources = self.sources_among(&members);
         let mut config = RouterConfig {
             subnet,
             node: me.0,
@@ -174,7 +310,7 @@ impl State {
             let is_here = member.node() == Some(me);
             config.names.insert(member.vm.name.to_string(), address);
             if is_here {
-                config.guests.push(self.routed_guest(member, &members));
+                config.guests.push(routed_guest(member, &sources));
                 routes.local.insert(address);
             } else if let Some(host) = member.node().and_then(|host| self.nodes.get(&host)) {
                 routes.hosts.insert(address, host.endpoint);
@@ -186,7 +322,7 @@ impl State {
                 .get(&member.vm.id)
                 .is_some_and(|it| it.is_live && it.to == me && !is_here)
             {
-                config.guests.push(self.routed_guest(member, &members));
+                config.guests.push(routed_guest(member, &sources));
                 config.arriving.insert(address);
             }
 
@@ -223,9 +359,11 @@ impl State {
             }
         }
 
-        for client in self.network.clients().values() {
+        for (key, client) in self.network.clients() {
             if client.node == me {
-                config.guests.push(RoutedGuest::client(client.address));
+                let mut guest = RoutedGuest::client(client.address);
+                guest.scope = scope_of_client(&self.recorded_rights_of(*key));
+                config.guests.push(guest);
                 routes.local.insert(client.address);
             } else if let Some(host) = self.nodes.get(&client.node) {
                 routes.hosts.insert(client.address, host.endpoint);
@@ -248,49 +386,57 @@ impl State {
         self.network.vms().filter_map(member).collect()
     }
 
-    fn routed_guest(&self, member: &Member<'_>, members: &[Member<'_>]) -> RoutedGuest {
-        let card = member.definition.card();
-        let grant = |rule: &Allow| {
-            let vms = members
-                .iter()
-                .filter(|it| rule.admits(&it.definition))
-                .map(|it| it.address);
-            let is_admitted = |key| {
-                self.clients
-                    .get(key)
-                    .is_some_and(|client| rule.admits_client(&client.name))
-            };
-            let clients = self
-                .network
-                .clients()
-                .iter()
-                .filter(|(key, _)| is_admitted(*key))
-                .map(|(_, it)| it.address);
-            let sources: Vec<_> = vms.chain(clients).collect();
-            (!sources.is_empty()).then_some(Grant {
-                sources,
-                ports: rule.ports,
-            })
+    fn sources_among<'a>(&'a self, members: &'a [Member<'a>]) -> Sources<'a> {
+        let laptops = self.network.clients().iter().map(|(key, client)| Laptop {
+            name: self.name_of_client(*key).unwrap_or_default(),
+            rights: self.recorded_rights_of(*key),
+            address: client.address,
+        });
+        let mut sources = Sources {
+            members,
+            laptops: laptops.collect(),
+            by_project: BTreeMap::new(),
+            crossing: Vec::new(),
         };
-        let remote = card.publish.iter().filter(|it| it.at.is_some());
-        // A card after the main one was added later, and the guest may not have configured it yet.
-        let mut leading = member
-            .definition
-            .network_cards
-            .iter()
-            .take_while(|card| card.lan().is_some());
-        RoutedGuest {
-            vm: Some(member.vm.id),
-            address: member.address,
-            outbound: card.outbound,
-            grants: card
-                .isolate
-                .then(|| card.allow.iter().filter_map(grant).collect()),
-            remote_ports: remote
-                .map(|it| (it.port.protocol, it.port.guest_port))
-                .collect(),
-            has_lan: member.definition.lan_cards().next().is_some(),
-            has_lan_gateway: leading.any(|card| card.ip.is_none() || card.gateway.is_some()),
+        if !self.teams.has_projects() {
+            return sources;
         }
+        for member in members {
+            let addresses = sources.by_project.entry(member.vm.name.project());
+            addresses.or_default().push(member.address);
+            if member
+                .definition
+                .card()
+                .allow
+                .iter()
+                .any(Allow::names_project)
+            {
+                sources.crossing.push(member);
+            }
+        }
+        sources
+    }
+}
+
+fn routed_guest(member: &Member<'_>, sources: &Sources<'_>) -> RoutedGuest {
+    let card = member.definition.card();
+    let remote = card.publish.iter().filter(|it| it.at.is_some());
+    // A card after the main one was added later, and the guest may not have configured it yet.
+    let mut leading = member
+        .definition
+        .network_cards
+        .iter()
+        .take_while(|card| card.lan().is_some());
+    RoutedGuest {
+        vm: Some(member.vm.id),
+        address: member.address,
+        outbound: card.outbound,
+        grants: sources.grants(member),
+        remote_ports: remote
+            .map(|it| (it.port.protocol, it.port.guest_port))
+            .collect(),
+        has_lan: member.definition.lan_cards().next().is_some(),
+        has_lan_gateway: leading.any(|card| card.ip.is_none() || card.gateway.is_some()),
+        scope: sources.scope(member),
     }
 }

@@ -73,6 +73,7 @@ impl State {
         let client = self.definition(from);
         let server = self.definition(to);
         let name = &to.name;
+        let is_same_project = from.name.project() == name.project();
         let covers = |rule: &&Allow| {
             rule.ports
                 .zip(ports)
@@ -82,12 +83,20 @@ impl State {
             .card()
             .allow
             .iter()
-            .filter(|rule| rule.admits(&client))
+            .filter(|rule| rule.admits(name.project(), &client))
             .find(covers)
         {
             _ if from.id == to.id => format!("{name} connects to itself"),
-            _ if !server.card().isolate => format!("{name} is not isolated"),
+            _ if is_same_project && !server.card().isolate => format!("{name} is not isolated"),
             Some(rule) => format!("{name} has the rule {rule}"),
+            None if !is_same_project => {
+                let ports = ports.map(|ports| format!(":{ports}")).unwrap_or_default();
+                let rule = format!("{}.{}{ports}", from.name.base(), from.name.project());
+                return Err((
+                    format!("{name} is in another project, and no rule allows it"),
+                    format!("`blixard vm set {name} --allow {rule}`"),
+                ));
+            }
             None => {
                 let rules: Vec<String> = server.card().allow.iter().map(Allow::to_string).collect();
                 let rules = if rules.is_empty() {

@@ -27,12 +27,12 @@ pub struct BackupPolicy {
     /// Schedule: `hourly`, `daily`, `weekly`, `monthly`, a day such as `sun`, or an interval such as `6h`. A time and
     /// its zone may follow, as in `daily@02:30 Europe/Berlin`. Default: `daily`, in UTC.
     #[serde(default, skip_serializing_if = "is_default", with = "text::one")]
-    #[schemars(with = "String", regex(pattern = SCHEDULE_PATTERN))]
+    #[schemars(!skip_serializing_if, with = "String", regex(pattern = SCHEDULE_PATTERN))]
     pub every: Schedule,
     /// Scheduled backups that stay: `all`, or numbers with the units `h`, `d`, `w`, `mo` and `y`, or without a unit for
     /// the last ones. Default: `7d,4w,6mo`.
     #[serde(default, skip_serializing_if = "is_default", with = "text::one")]
-    #[schemars(with = "String", regex(pattern = RETENTION_PATTERN))]
+    #[schemars(!skip_serializing_if, with = "String", regex(pattern = RETENTION_PATTERN))]
     pub keep: Retention,
     /// Schedule on which the VM's node reads all these backups, and checks their hashes. Default: never.
     #[serde(

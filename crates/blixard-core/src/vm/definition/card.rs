@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::text::{self, Text, shortened, traits_from_text};
 use super::{CardModel, LanAddress, MacAddress, is_default};
-use crate::{LanName, Node, NodeId, Protocol, PublishedPort, VmDefinition, VmId, VmName, limits};
+use crate::{
+    LanName, Node, NodeId, ProjectName, Protocol, PublishedPort, VmDefinition, VmId, VmName, limits,
+};
 
 const PUBLICATION_PATTERN: &str = "^([0-9.]+:)?[0-9]{1,5}:[0-9]{1,5}(/tcp|/udp)?(@.+)?$";
 
@@ -29,18 +31,20 @@ pub struct CardDefinition {
     /// Published ports of the guest, each as `[ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp][@NODE|@KEY=VALUE|@all]`. Without
     /// `@`, the VM's own host listens.
     #[serde(skip_serializing_if = "is_default", with = "text::list")]
-    #[schemars(with = "Vec<String>", length(max = limits::PUBLISH_MAX), inner(regex(pattern = PUBLICATION_PATTERN)))]
+    #[schemars(!skip_serializing_if, with = "Vec<String>", length(max = limits::PUBLISH_MAX), inner(regex(pattern = PUBLICATION_PATTERN)))]
     pub publish: Vec<Publication>,
     /// True to refuse connections from other VMs, except those in `allow`.
     #[serde(skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub isolate: bool,
     /// VMs that may connect to an isolated VM, each as `NAME` or `KEY=VALUE` of a label, then `[:PORT[-PORT][/tcp|/udp]]`.
+    /// `NAME.PROJECT` admits a VM of another project.
     #[serde(skip_serializing_if = "is_default", with = "text::list")]
-    #[schemars(with = "Vec<String>", length(max = limits::RULES_MAX), inner(regex(pattern = crate::names::TEXT_PATTERN)))]
+    #[schemars(!skip_serializing_if, with = "Vec<String>", length(max = limits::RULES_MAX), inner(regex(pattern = crate::names::TEXT_PATTERN)))]
     pub allow: Vec<Allow>,
     /// Destinations outside the private network that the guest may reach: `all`, `internet` or `none`.
     #[serde(skip_serializing_if = "is_default", with = "text::one")]
-    #[schemars(with = "String", regex(pattern = "^(all|internet|none)$"))]
+    #[schemars(!skip_serializing_if, with = "String", regex(pattern = "^(all|internet|none)$"))]
     pub outbound: Outbound,
     /// Static address of a card in a LAN, as `ADDRESS/BITS`, which cloud-init configures. Without a value, it uses DHCP.
     #[serde(skip_serializing_if = "is_default", with = "text::optional")]
@@ -58,7 +62,7 @@ pub struct CardDefinition {
     pub mac: Option<MacAddress>,
     /// Model of the card: `virtio`, or `e1000e` for a guest without that driver.
     #[serde(skip_serializing_if = "is_default", with = "text::one")]
-    #[schemars(with = "String", regex(pattern = "^(virtio|e1000e)$"))]
+    #[schemars(!skip_serializing_if, with = "String", regex(pattern = "^(virtio|e1000e)$"))]
     pub model: CardModel,
 }
 
@@ -122,7 +126,11 @@ pub struct Allow {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Selector {
+    /// A VM of the same project, by its name without the project.
     Name(VmName),
+    /// A VM of this project, by such a name.
+    InProject(VmName, ProjectName),
+    /// The VMs of the same project that have a label.
     Label(String, String),
 }
 
@@ -214,9 +222,20 @@ impl Allow {
         matches!(&self.from, Selector::Label(key, value) if key == CLIENT_KEY && value == name)
     }
 
-    pub(crate) fn admits(&self, vm: &VmDefinition) -> bool {
+    /// Returns true if the rule names the project of its VM. Releases before 0.4.0 cannot read such a rule.
+    pub fn names_project(&self) -> bool {
+        matches!(self.from, Selector::InProject(..))
+    }
+
+    /// Returns true if the rule, on a VM of `project`, admits another VM.
+    pub(crate) fn admits(&self, project: &str, vm: &VmDefinition) -> bool {
+        let has_name = |name: &VmName| vm.name.as_str().split('.').next() == Some(name.as_str());
         match &self.from {
-            Selector::Name(name) => vm.name == *name,
+            Selector::InProject(name, project) => {
+                has_name(name) && vm.name.project() == project.as_str()
+            }
+            _ if vm.name.project() != project => false,
+            Selector::Name(name) => has_name(name),
             // Operators choose the labels of VMs, and must not get a client's access by one.
             Selector::Label(key, _) if key == CLIENT_KEY => false,
             Selector::Label(key, value) => vm.labels.get(key) == Some(value),
@@ -361,9 +380,12 @@ impl Text for Allow {
         let (from, ports) = text
             .rsplit_once(':')
             .map_or((text, None), |(from, ports)| (from, Some(ports)));
-        let from = match (from.parse(), label(from)) {
-            (Ok(name), _) => Selector::Name(name),
-            (_, Some((key, value))) => Selector::Label(key, value),
+        let (name, project) = from.split_once('.').unzip();
+        let project = project.map(str::parse::<ProjectName>);
+        let from = match (name.unwrap_or(from).parse(), project, label(from)) {
+            (Ok(name), None, _) => Selector::Name(name),
+            (Ok(name), Some(Ok(project)), _) => Selector::InProject(name, project),
+            (_, _, Some((key, value))) => Selector::Label(key, value),
             _ => return Err(format!("{:?} is not {}", shortened(text), Self::EXPECTED)),
         };
         Ok(Self {
@@ -379,6 +401,7 @@ impl Text for Allow {
             .unwrap_or_default();
         match &self.from {
             Selector::Name(name) => format!("{name}{ports}"),
+            Selector::InProject(name, project) => format!("{name}.{project}{ports}"),
             Selector::Label(key, value) => format!("{key}={value}{ports}"),
         }
     }

@@ -1,6 +1,6 @@
 //! Checks a definition against its limits. The texts must stay as they were released, because the state stores them.
 
-use super::{CardDefinition, FirstBoot, Publication, VmDefinition};
+use super::{Allow, CardDefinition, FirstBoot, Publication, VmDefinition};
 use crate::limits::{
     CONFIG_FILES_MAX, Checked, DESCRIPTION_CHARS_MAX, DISK_MIB_MAX, DISKS_MAX, MEMORY_MIB_MAX,
     MEMORY_MIB_MIN, NETWORK_CARDS_MAX, PUBLISH_MAX, REPLICAS_MAX, RULES_MAX, SEED_BYTES_MAX,
@@ -217,7 +217,7 @@ fn main_card(card: &CardDefinition) -> Checked {
     }
     publish(&card.publish)?;
     at_most("rules", card.allow.len(), RULES_MAX)?;
-    if !card.allow.is_empty() && !card.isolate {
+    if !card.isolate && !card.allow.iter().all(Allow::names_project) {
         return invalid(
             "rules have no effect on a VM that all others reach: add --isolate, or remove them"
                 .into(),

@@ -23,15 +23,15 @@ const BANDWIDTH_MIB_MAX: u64 = 1 << 20;
 pub struct Hardware {
     /// Bus of the disk and the volumes: `virtio`, `scsi`, `sata` or `nvme`. The last two need no virtio driver.
     #[serde(skip_serializing_if = "is_default", with = "text::one")]
-    #[schemars(with = "String", regex(pattern = "^(virtio|scsi|sata|nvme)$"))]
+    #[schemars(!skip_serializing_if, with = "String", regex(pattern = "^(virtio|scsi|sata|nvme)$"))]
     pub disk_bus: DiskBus,
     /// CD drives. Without any, a VM that boots its image as a CD has one drive with that image.
     #[serde(skip_serializing_if = "is_default")]
-    #[schemars(length(max = limits::CDS_MAX))]
+    #[schemars(!skip_serializing_if, length(max = limits::CDS_MAX))]
     pub cds: Vec<CdDrive>,
     /// Device that the firmware tries first: `disk` or `cd`. It tries the other one next.
     #[serde(skip_serializing_if = "is_default", with = "text::one")]
-    #[schemars(with = "String", regex(pattern = "^(disk|cd)$"))]
+    #[schemars(!skip_serializing_if, with = "String", regex(pattern = "^(disk|cd)$"))]
     pub boot: BootDevice,
     /// UUID in the guest's SMBIOS tables. Without a value, one that stays as long as the VM.
     #[serde(skip_serializing_if = "is_default", with = "text::optional")]
@@ -42,15 +42,18 @@ pub struct Hardware {
     pub uuid: Option<SystemUuid>,
     /// True for a TPM 2.0.
     #[serde(skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub tpm: bool,
     /// Turns Secure Boot on or off; both need UEFI. Without a value, a new VM has it off, and an existing VM keeps it.
     #[serde(skip_serializing_if = "is_default")]
     pub secure_boot: Option<bool>,
     /// True for a hardware clock in the host's local time, in place of UTC.
     #[serde(skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub local_time: bool,
     /// True for the Hyper-V enlightenments, which make Windows faster under KVM.
     #[serde(skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub hyperv: bool,
     /// True for a balloon, through which the guest returns free memory. Without a value, a new VM gets one, and an
     /// existing VM keeps what it has.
@@ -58,6 +61,7 @@ pub struct Hardware {
     pub balloon: Option<bool>,
     /// True to take the memory from the host's huge pages of 2 MiB. The guest then has no balloon.
     #[serde(skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub huge_pages: bool,
     /// Most data that the guest reads and writes in a second, on all its disks together.
     #[serde(skip_serializing_if = "is_default")]

@@ -14,6 +14,8 @@ const CPU_LABEL: &str = "blixard.cpu";
 const PACKAGE_LABEL: &str = "blixard.package";
 const HOST_LABEL: &str = "blixard.host";
 const CORDON_LABEL: &str = "blixard.cordon";
+/// Key that stands for a port of a VM whose name the user may not see.
+const PORT_LABEL: &str = "blixard.port";
 const UNREPORTED: &str = "has not reported its hypervisor yet";
 
 /// Resource of which a node has a limited amount.
@@ -108,6 +110,10 @@ impl RefusalReason {
         lacks(CORDON_LABEL, &"off")
     }
 
+    pub(super) fn port_of_other_project(port: &PublishedPort) -> Self {
+        lacks(PORT_LABEL, port)
+    }
+
     /// Returns true if the refusal ends by itself within seconds.
     pub fn is_passing(&self) -> bool {
         matches!(self, Self::LabelMissing { key, wanted, .. } if key == HOST_LABEL && wanted == UNREPORTED)
@@ -117,6 +123,7 @@ impl RefusalReason {
     pub fn is_lasting(&self) -> bool {
         match self {
             Self::PinnedElsewhere { .. } | Self::PortTaken { .. } => true,
+            Self::LabelMissing { key, .. } if key == PORT_LABEL => true,
             Self::TooLittle { needs, offered, .. } => needs > offered,
             _ => self.lacks_hardware(),
         }
@@ -139,6 +146,7 @@ impl RefusalReason {
                     PACKAGE_LABEL,
                     HOST_LABEL,
                     CORDON_LABEL,
+                    PORT_LABEL,
                 ]
                 .contains(&key.as_str()) =>
             {
@@ -195,6 +203,9 @@ impl fmt::Display for RefusalReason {
             }
             Self::LabelMissing { key, wanted, .. } if key == PACKAGE_LABEL => {
                 write!(f, "lacks the package {wanted}")
+            }
+            Self::LabelMissing { key, wanted, .. } if key == PORT_LABEL => {
+                write!(f, "published port {wanted} is taken in another project")
             }
             Self::LabelMissing { key, wanted, .. } if key == HOST_LABEL => f.write_str(wanted),
             Self::LabelMissing { key, .. } if key == CORDON_LABEL => f.write_str("is cordoned"),

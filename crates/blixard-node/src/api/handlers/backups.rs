@@ -1,5 +1,7 @@
 //! Requests about targets, and about the backups on them. `restores.rs` has those that restore one.
 
+use std::collections::BTreeSet;
+
 use axum::extract::State;
 use axum::response::Response;
 use blixard_api::{
@@ -11,26 +13,34 @@ use blixard_core::{
 use blixard_repository::{Progress, Repository, Selection};
 use blixard_runtime::tasks;
 
+use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::Json;
-use crate::api::services::targets::respond_with;
+use crate::api::services::targets::{check_target, respond_with};
 use crate::api::state::Server;
 
-pub(crate) async fn targets(State(server): State<Server>) -> Result<Json<Vec<TargetView>>, Fault> {
+pub(crate) async fn targets(
+    State(server): State<Server>,
+    access: Access,
+) -> Result<Json<Vec<TargetView>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     Ok(Json(server.inner.raft.read(|state| {
         let view = |(name, target): (&TargetName, _)| {
             TargetView::new(
                 name.clone(),
                 target,
-                state
-                    .vms_backed_up_to(name)
-                    .map(|vm| vm.name.clone())
-                    .collect(),
+                access.listed_vms(state.vms_backed_up_to(name).map(|vm| &vm.name)),
             )
         };
-        state.points.targets.iter().map(view).collect()
+        let is_visible = |(name, _): &(&TargetName, _)| check_target(state, &access, name).is_ok();
+        state
+            .points
+            .targets
+            .iter()
+            .filter(is_visible)
+            .map(view)
+            .collect()
     })))
 }
 
@@ -100,7 +110,8 @@ pub(crate) async fn create(
     Body(context, request): Body<CreateBackup>,
 ) -> Result<Json<JobView>, Fault> {
     let task = |state: &blixard_core::State, vm: &Vm| {
-        let targets = &state.points.targets;
+        let is_allowed = |it: &&TargetName| state.check_target_in(vm.name.project(), it).is_ok();
+        let targets = Vec::from_iter(state.points.targets.keys().filter(is_allowed));
         let of_policy = || {
             state
                 .definition(vm)
@@ -108,14 +119,11 @@ pub(crate) async fn create(
                 .as_ref()
                 .map(|policy| policy.target.clone())
         };
-        let only = || {
-            targets
-                .keys()
-                .next()
-                .filter(|_| targets.len() == 1)
-                .cloned()
-        };
+        let only = || (targets.len() == 1).then(|| targets[0].clone());
         let problem = match targets.is_empty() {
+            true if vm.name.is_qualified() => {
+                "its project has no target for backups: an admin allows one with `blixard project set --target`"
+            }
             true => {
                 "the cluster has no target for backups: add one with `blixard backup target add`"
             }
@@ -131,27 +139,43 @@ pub(crate) async fn create(
 
 pub(crate) async fn list(
     State(server): State<Server>,
+    access: Access,
     Path(name): Path<TargetName>,
     Query(filter): Query<BackupFilter>,
 ) -> Result<Response, Fault> {
-    survey(server, name, filter, false).await
+    survey(server, &access, name, filter, false).await
 }
 
 pub(crate) async fn verify(
     State(server): State<Server>,
+    access: Access,
     Path(name): Path<TargetName>,
     Query(filter): Query<BackupFilter>,
 ) -> Result<Response, Fault> {
-    survey(server, name, filter, true).await
+    survey(server, &access, name, filter, true).await
 }
 
 async fn survey(
     server: Server,
+    access: &Access,
     name: TargetName,
-    filter: BackupFilter,
+    mut filter: BackupFilter,
     reads_chunks: bool,
 ) -> Result<Response, Fault> {
+    filter.vm = filter.vm.map(|vm| access.vm(&vm)).transpose()?;
     let target = server.current_target(&name).await?;
+    let mut projects = match &filter.vm {
+        Some(vm) => Some(BTreeSet::from([vm.project_name()])),
+        None => access
+            .listed_projects()
+            .map(|all| all.into_iter().cloned().collect()),
+    };
+    server.inner.raft.read(|state| {
+        if let Some(projects) = projects.as_mut().filter(|_| !access.is_cluster_wide()) {
+            projects.retain(|it| state.check_target_in(it.as_str(), &name).is_ok());
+        }
+        check_target(state, access, &name)
+    })?;
     let repository = server
         .call_target(&name, move || Repository::open(&target))
         .await?;
@@ -162,6 +186,7 @@ async fn survey(
         .read(|state| Some(state.vm_named(filter.vm.as_ref()?)?.id));
     selection.vm = filter.vm;
     selection.backup = filter.backup;
+    selection.projects = projects;
 
     Ok(respond_with(|lines, progress| async move {
         if reads_chunks {

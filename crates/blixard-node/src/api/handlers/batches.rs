@@ -8,6 +8,7 @@ use blixard_core::{Answer, Change, Command, ConsensusError, Outcome, limits};
 
 use super::definitions::{self, Put, Remarks};
 use super::vms;
+use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, RequestContext};
 use crate::api::messages::response::EncodedJson;
@@ -74,8 +75,12 @@ impl Writes {
 
 pub(crate) async fn run(
     State(server): State<Server>,
-    Body(context, batch): Body<VmBatch>,
+    access: Access,
+    Body(context, mut batch): Body<VmBatch>,
 ) -> Result<EncodedJson, Fault> {
+    for step in &mut batch.steps {
+        step.qualify(access.home());
+    }
     check_steps(&batch.steps)?;
     server.read_barrier(Freshness::default()).await?;
 
@@ -84,7 +89,7 @@ pub(crate) async fn run(
     let mut writes = Writes::default();
     for (number, step) in (0..).zip(batch.steps) {
         let context = context.of_step(number);
-        let mut checked = check(&server, context, step.clone(), &mut writes.waiting).await;
+        let mut checked = check(&server, context, &access, step.clone(), &mut writes.waiting).await;
         if may_become_valid(&checked) && writes.changes_state {
             // The log could accept the step after the earlier ones, and some checks need a valid definition.
             writes.waiting.pop();
@@ -92,7 +97,7 @@ pub(crate) async fn run(
             if stop_at_failure && writes.outcomes.last().is_some_and(Result::is_err) {
                 break;
             }
-            checked = check(&server, context, step, &mut writes.waiting).await;
+            checked = check(&server, context, &access, step, &mut writes.waiting).await;
         }
 
         let is_rejected = may_become_valid(&checked);
@@ -154,10 +159,11 @@ fn check_steps(steps: &[VmStep]) -> Result<(), Fault> {
 async fn check(
     server: &Server,
     context: RequestContext,
+    access: &Access,
     step: VmStep,
     commands: &mut Vec<Command>,
 ) -> Result<Checked, Fault> {
-    let name = step.name().clone();
+    let name = access.vm(step.name())?;
     let earlier = |reply: Reply| {
         let answer = server.earlier_answer(context)?;
         Some(Checked::Done(Box::new(reply.view(server, answer))))
@@ -166,7 +172,7 @@ async fn check(
 
     let (change, reply) = match step {
         VmStep::Put(request) => {
-            match definitions::prepare_put(server, context, &name, *request).await? {
+            match definitions::prepare_put(server, context, access, &name, *request).await? {
                 Put::Write(change, remarks) => (*change, Reply::Defined(remarks)),
                 Put::Answered(defined) => {
                     let mut view = VmStepView::default();

@@ -1,30 +1,30 @@
 //! Requests about the clients of the control API and their roles.
 
 use axum::extract::State;
-use blixard_core::{Change, Client, EndpointId};
-
-use crate::api::messages::body::Body;
-use crate::api::messages::request::{Freshness, Path, RequestContext};
-use crate::api::messages::response::Json;
-use crate::api::state::Server;
-use blixard_api::{ClientView, Fault, GrantClient};
+use blixard_api::{ClientView, Fault, GrantClient, PutGrant};
+use blixard_core::{Change, Client, EndpointId, ProjectName, RoleGrant, TeamChange};
 use blixard_runtime::clock;
 
-fn view(client: &Client) -> ClientView {
-    ClientView {
-        id: client.key,
-        name: client.name.clone(),
-        role: client.role,
-        added_at: client.added_at,
-    }
-}
+use crate::api::messages::access::Access;
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
+use crate::api::messages::response::Json;
+use crate::api::services::sign_in::client_view;
+use crate::api::state::Server;
 
-pub(crate) async fn list(State(server): State<Server>) -> Result<Json<Vec<ClientView>>, Fault> {
+pub(crate) async fn list(
+    State(server): State<Server>,
+    access: Access,
+) -> Result<Json<Vec<ClientView>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let mut clients: Vec<ClientView> = server
-        .inner
-        .raft
-        .read(|state| state.clients.values().map(view).collect());
+    let mut clients: Vec<ClientView> = server.inner.raft.read(|state| {
+        let keys = state.client_keys();
+        keys.filter_map(|key| client_view(state, key)).collect()
+    });
+    // A client of an earlier release would show a role in a project as one for the whole cluster.
+    if access.is_unaware() {
+        clients.retain(|client| client.grants.iter().any(|it| it.project.is_none()));
+    }
     clients.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     Ok(Json(clients))
 }
@@ -37,7 +37,7 @@ pub(crate) async fn caller(
     let found = server
         .inner
         .raft
-        .read(|state| state.clients.get(&context.caller.0).map(view));
+        .read(|state| client_view(state, context.caller.0));
     found
         .map(Json)
         .ok_or_else(|| Fault::not_found("the caller is no client of this cluster"))
@@ -46,31 +46,46 @@ pub(crate) async fn caller(
 pub(crate) async fn grant(
     State(server): State<Server>,
     Path(key): Path<EndpointId>,
-    Body(context, request): Body<GrantClient>,
+    Body(context, GrantClient { role, name }): Body<GrantClient>,
+) -> Result<Json<ClientView>, Fault> {
+    let mut request = PutGrant::new(role, None);
+    request.name = name;
+    put_grant(State(server), Path(key), Body(context, request)).await
+}
+
+pub(crate) async fn put_grant(
+    State(server): State<Server>,
+    Path(key): Path<EndpointId>,
+    Body(context, request): Body<PutGrant>,
 ) -> Result<Json<ClientView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
+    let raft = &server.inner.raft;
     // A known client keeps its name. A new one without a name is named after the first digits of its key.
-    let known = || {
-        server
-            .inner
-            .raft
-            .read(|state| state.clients.get(&key).map(|client| client.name.clone()))
-    };
+    let known = || raft.read(|state| state.name_of_client(key).map(str::to_owned));
     let name = request.name.or_else(known).unwrap_or_else(|| key.short());
-    let client = Client {
-        key,
-        name,
-        added_at: clock::now(),
-        role: request.role,
+
+    let now = clock::now();
+    let role = request.role;
+    let end = request
+        .ttl_s
+        .map(|ttl_s| now.plus_ms(ttl_s.saturating_mul(1000)));
+    let change = match (request.project, end) {
+        (None, None) => Change::GrantClient(Client {
+            key,
+            name,
+            added_at: now,
+            role,
+        }),
+        (project, end) => Change::Team(TeamChange::Grant(
+            key,
+            name,
+            RoleGrant::new(role, project, end),
+        )),
     };
-    server.change(context, Change::GrantClient(client)).await?;
-    let granted = server
-        .inner
-        .raft
-        .read(|state| state.clients.get(&key).map(view));
-    granted
+    server.change(context, change).await?;
+    raft.read(|state| client_view(state, key))
         .map(Json)
-        .ok_or_else(|| Fault::not_found("the client was revoked right after it got its role"))
+        .ok_or_else(|| Fault::not_found("the client has lost its role right after it got it"))
 }
 
 pub(crate) async fn revoke(
@@ -79,5 +94,22 @@ pub(crate) async fn revoke(
     Path(key): Path<EndpointId>,
 ) -> Result<Json<()>, Fault> {
     server.change(context, Change::RevokeClient(key)).await?;
+    Ok(Json(()))
+}
+
+#[derive(schemars::JsonSchema, serde::Deserialize)]
+pub(crate) struct GrantQuery {
+    /// Project of the roles. Without a value, those for the whole cluster end.
+    project: Option<ProjectName>,
+}
+
+pub(crate) async fn delete_grant(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(key): Path<EndpointId>,
+    Query(query): Query<GrantQuery>,
+) -> Result<Json<()>, Fault> {
+    let change = Change::Team(TeamChange::Revoke(key, query.project));
+    server.change(context, change).await?;
     Ok(Json(()))
 }

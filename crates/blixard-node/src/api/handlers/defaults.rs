@@ -9,6 +9,7 @@ use tokio::io::AsyncRead;
 use tokio_util::io::StreamReader;
 
 use super::{definitions, images};
+use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::decode;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
@@ -20,31 +21,36 @@ const MERGED_LISTS: [&str; 1] = ["network_cards"];
 
 pub(crate) async fn show(
     State(server): State<Server>,
+    access: Access,
     context: RequestContext,
     Query(query): Query<DefaultsQuery>,
 ) -> Result<Json<VmDefinition>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let name = "new".parse().expect("this is a valid name");
-    Ok(Json(defaults(&server, context, name, &query).await))
+    Ok(Json(
+        defaults(&server, context, &access, name, &query).await,
+    ))
 }
 
 pub(crate) async fn create(
     State(server): State<Server>,
+    access: Access,
     Body(context, request): Body<NewDefinition>,
 ) -> Result<Json<DefinedView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let chosen = decode_request(&request.definition)?.definition;
+    let name = access.vm(&chosen.name)?;
     let mut query = DefaultsQuery::new(chosen.image);
     query.os = request.os;
     query.cdrom = chosen.cdrom;
 
-    let mut definition = json!(defaults(&server, context, chosen.name.clone(), &query).await);
+    let mut definition = json!(defaults(&server, context, &access, name.clone(), &query).await);
     overlay(&mut definition, request.definition, false);
     let mut put = decode_request(&definition)?;
     put.only_new = true;
     put.start = request.start;
     put.dry_run = request.dry_run;
-    definitions::put(State(server), Path(chosen.name), Body(context, put)).await
+    definitions::put(State(server), access, Path(name), Body(context, put)).await
 }
 
 /// Decodes a definition so that an error names its field as the caller has sent it.
@@ -81,6 +87,7 @@ fn overlay(value: &mut Value, chosen: Value, merges_items: bool) {
 async fn defaults(
     server: &Server,
     context: RequestContext,
+    access: &Access,
     name: VmName,
     query: &DefaultsQuery,
 ) -> VmDefinition {
@@ -89,15 +96,23 @@ async fn defaults(
     if query.os == GuestSystem::Windows {
         definition.suit_windows();
     } else {
-        definition.suit_image(needs_of(server, context, query).await);
+        // A VM may be named with another project than that of the request.
+        let project = definition.name.in_project(access.home()).project_name();
+        let project = Some(project.as_str()).filter(|it| access.may_use(it));
+        definition.suit_image(needs_of(server, context, project, query).await);
     }
     definition
 }
 
-async fn needs_of(server: &Server, context: RequestContext, query: &DefaultsQuery) -> ImageNeeds {
+async fn needs_of(
+    server: &Server,
+    context: RequestContext,
+    project: Option<&str>,
+    query: &DefaultsQuery,
+) -> ImageNeeds {
     let mut needs = ImageNeeds::default();
     let image = server.inner.raft.read(|state| {
-        let image = state.image_named(&query.image)?;
+        let image = state.image_in(project?, &query.image)?;
         Some((image.manifest.clone(), state.boot_mode_of_image(image.id)))
     });
     match image {
@@ -128,8 +143,7 @@ async fn open_disk(
     context: RequestContext,
     image: &ImageName,
 ) -> Option<impl AsyncRead> {
-    let part = Path((image.clone(), "disk".to_owned()));
-    let response = images::export(State(server.clone()), context, part).await;
+    let response = images::read_part(server, context, image, "disk").await;
     let content = response.ok()?.into_body().into_data_stream();
     Some(StreamReader::new(content.map_err(std::io::Error::other)))
 }

@@ -1,13 +1,17 @@
 //! Requests about the definitions of VMs. One request creates or changes a VM with one command.
 
 use axum::extract::State;
-use blixard_core::{Answer, Change, ClientRole, FirstBoot, Revision, Vm, VmId, VmName};
+use blixard_core::{
+    Answer, Change, ClientRole, FirstBoot, Revision, Vm, VmDefinition, VmId, VmName,
+};
 
+use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
+use crate::api::messages::faults::no_vm;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::{EncodedJson, Json};
 use crate::api::services::outage::Source;
-use crate::api::services::vm_lookup::{Labels, Page, VmFreshness, deleted, look_up, no_such};
+use crate::api::services::vm_lookup::{Labels, Page, VmFreshness, deleted, look_up};
 use crate::api::state::Server;
 use blixard_api::{
     DefinedView, DefinitionView, DeleteDefinition, Fault, FaultKind, PutDefinition, first_boot,
@@ -15,7 +19,7 @@ use blixard_api::{
 
 pub(crate) async fn list(
     State(server): State<Server>,
-    context: RequestContext,
+    access: Access,
     Query(freshness): Query<VmFreshness>,
     Query(labels): Query<Labels>,
     Query(page): Query<Page>,
@@ -23,9 +27,9 @@ pub(crate) async fn list(
     let source = freshness.wait(&server).await?;
     let views = server.long_response(move |state, _| {
         Ok(Vec::from_iter(
-            page.of(state, &labels)
+            page.of(state, &labels, &access)
                 .into_iter()
-                .map(|vm| view(state, vm, context)),
+                .map(|vm| view(state, vm, &access)),
         ))
     });
     Ok((source, views.await?))
@@ -33,7 +37,7 @@ pub(crate) async fn list(
 
 pub(crate) async fn show(
     State(server): State<Server>,
-    context: RequestContext,
+    access: Access,
     Path(name): Path<VmName>,
     Query(freshness): Query<VmFreshness>,
 ) -> Result<(Source, Json<DefinitionView>), Fault> {
@@ -42,36 +46,55 @@ pub(crate) async fn show(
     let found = server
         .inner
         .raft
-        .read(|state| Some(view(state, state.vms.get(&id)?, context)));
+        .read(|state| Some(view(state, state.vms.get(&id)?, &access)));
     Ok((source, Json(found.ok_or_else(deleted)?)))
 }
 
 /// Returns a definition as the caller may see it. User data often holds passwords.
-fn view(state: &blixard_core::State, vm: &Vm, context: RequestContext) -> DefinitionView {
+fn view(state: &blixard_core::State, vm: &Vm, access: &Access) -> DefinitionView {
     let mut view = DefinitionView::new(vm.id, state.definition(vm).into_owned());
     view.deleting = vm.desired.deleting;
-    if state
-        .client_may(context.caller.0, ClientRole::Operator)
-        .is_err()
-    {
+    if access.rights().in_project(vm.name.project()) < Some(ClientRole::Operator) {
         view.definition.first_boot.user_data = None;
     }
+    hide_crossing_rules(&mut view.definition, access);
     view
+}
+
+/// Leaves out the rules that name a project, for a client that cannot read them.
+fn hide_crossing_rules(definition: &mut VmDefinition, access: &Access) {
+    if access.is_unaware() {
+        for card in &mut definition.network_cards {
+            card.allow.retain(|rule| !rule.names_project());
+        }
+    }
+}
+
+/// Keeps the rules that such a client has not seen.
+fn keep_crossing_rules(new: &mut VmDefinition, present: &VmDefinition, access: &Access) {
+    for rule in present.card().allow.iter().filter(|it| it.names_project()) {
+        if access.is_unaware() && !new.card().allow.contains(rule) {
+            new.card_mut().allow.push(rule.clone());
+        }
+    }
 }
 
 pub(crate) async fn put(
     State(server): State<Server>,
+    access: Access,
     Path(name): Path<VmName>,
     Body(context, request): Body<PutDefinition>,
 ) -> Result<Json<DefinedView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    match prepare_put(&server, context, &name, request).await? {
-        Put::Answered(defined) => Ok(Json(*defined)),
+    let mut defined = match prepare_put(&server, context, &access, &name, request).await? {
+        Put::Answered(defined) => *defined,
         Put::Write(change, remarks) => {
             let answer = server.change(context, *change).await;
-            remarks.complete(&server, answer).map(Json)
+            remarks.complete(&server, answer)?
         }
-    }
+    };
+    hide_crossing_rules(&mut defined.definition, &access);
+    Ok(Json(defined))
 }
 
 /// A checked request for a definition.
@@ -115,18 +138,21 @@ impl Remarks {
 pub(super) async fn prepare_put(
     server: &Server,
     context: RequestContext,
+    access: &Access,
     name: &VmName,
-    request: PutDefinition,
+    mut request: PutDefinition,
 ) -> Result<Put, Fault> {
     if let Some(answer) = server.earlier_answer(context) {
         return Ok(Put::Answered(Box::new(written(server, answer?)?)));
     }
 
+    let definition = &mut request.definition;
+    definition.name = definition.name.in_project(&name.project_name());
     let present = server.inner.raft.read(|state| {
-        state
-            .vm_named(name)
-            .map(|vm| (vm.id, state.definition(vm).first_boot.clone()))
-            .filter(|_| !request.only_new)
+        let vm = state.vm_named(name).filter(|_| !request.only_new)?;
+        let present = state.definition(vm);
+        keep_crossing_rules(definition, &present, access);
+        Some((vm.id, present.first_boot.clone()))
     });
     check_conditions(name, &request, present.as_ref().map(|(id, _)| *id))?;
     let (id, old) = present.map_or((None, FirstBoot::default()), |(id, old)| (Some(id), old));
@@ -137,7 +163,9 @@ pub(super) async fn prepare_put(
     );
     let warning = warning.map_err(|error| Fault::invalid_field("definition.first_boot", error))?;
 
-    let mut command = server.define_command(id, request.definition, &old).await?;
+    let mut command = server
+        .define_command(context, id, request.definition, &old)
+        .await?;
     command.revision = request.revision;
     command.start = request.start && id.is_none();
     let planned = server.check_definition(&command)?;
@@ -187,7 +215,7 @@ fn check_conditions(
             "`only_new` excludes `id` and `revision`",
         )),
         Some(id) => check_id(name, id, request.id),
-        None if expects_vm => Err(no_such(name)),
+        None if expects_vm => Err(no_vm(name)),
         None if request.definition.name != *name => Err(Fault::bad_request(format!(
             "the path names {name} and the definition {}: only an existing VM can be renamed",
             request.definition.name

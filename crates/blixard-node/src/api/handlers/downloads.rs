@@ -7,12 +7,11 @@ use std::fmt::Display;
 use std::fs::File;
 use std::io::Seek;
 
-use axum::extract::State;
 use blixard_api::{AddImage, BeginDownload, Fault, FaultKind, ImageSource};
 use blixard_core::limits::URL_BYTES_MAX;
 use blixard_core::steps::NodeTask;
 use blixard_core::{
-    Architecture, Change, ErrorCode, ImageDownload, Node, OperationChange, OperationId,
+    Architecture, Change, ErrorCode, ImageDownload, Node, OperationChange, OperationId, ProjectName,
 };
 use blixard_hypervisor::{InspectError, unpack_disk};
 use blixard_images::{
@@ -23,8 +22,7 @@ use blixard_storage::{Activity, Runner};
 use tokio_util::sync::CancellationToken;
 
 use super::images;
-use crate::api::messages::body::Body;
-use crate::api::messages::request::{Query, RequestContext};
+use crate::api::messages::request::RequestContext;
 use crate::api::state::Server;
 
 fn failure(code: ErrorCode, message: impl Display) -> Fault {
@@ -54,10 +52,12 @@ pub(super) async fn begin(
     server: &Server,
     context: RequestContext,
     id: OperationId,
+    owner: Option<ProjectName>,
     request: BeginDownload,
 ) -> Result<(), Fault> {
     let me = server.inner.me;
-    let download = check(server, id, &request).await?;
+    let mut download = check(server, id, &request).await?;
+    download.project = owner;
     if download.has_secret {
         let is_witness = server
             .inner
@@ -210,11 +210,17 @@ pub(super) async fn carry_out(
         name: download.image.clone(),
         source: ImageSource::Disk { disk: blob.hash },
     };
-    let purpose = Query(images::Purpose {
+    let purpose = images::Purpose {
         data: download.is_data,
         architecture: download.architecture.or(listed),
-    });
-    let added = images::add(State(server.clone()), purpose, Body(context, request));
+    };
+    let added = images::add_for(
+        server.clone(),
+        context,
+        download.project.clone(),
+        purpose,
+        request,
+    );
     added.await.map(drop)
 }
 

@@ -2,12 +2,13 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use blixard_core::{Event, NodeId, State as ClusterState, VmName};
+use blixard_core::{Event, EventKind, NodeId, ProjectName, State as ClusterState, VmName};
 use blixard_runtime::tasks;
 use bytes::Bytes;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
+use crate::api::messages::access::Access;
 use crate::api::messages::request::{Freshness, Query};
 use crate::api::messages::response::{Json, streamed};
 use crate::api::state::Server;
@@ -66,13 +67,36 @@ fn view(state: &ClusterState, event: &Event) -> EventView {
     }
 }
 
-/// Returns the selected events, oldest first.
-fn find(state: &ClusterState, query: &EventQuery) -> Vec<EventView> {
-    let found = state
-        .history
-        .events
-        .iter()
-        .filter(|event| query.selects(event));
+/// Returns true if a caller sees an event. `is_named` is true if its request has named the VM.
+fn is_visible(state: &ClusterState, access: &Access, event: &Event, is_named: bool) -> bool {
+    let name = match &event.what {
+        EventKind::Storage(event) => Some(event.of.as_str()),
+        other => other.vm().map(VmName::as_str),
+    };
+    if let Some(name) = name {
+        return is_named || access.lists(ProjectName::of_name(name));
+    }
+    if let Some(image) = event.what.image().and_then(|name| state.image_named(name)) {
+        // An earlier image of this name may have belonged to another project.
+        return access.sees_image(state, image.id)
+            && (access.is_cluster_wide() || event.at >= image.added_at);
+    }
+    // The state of the hosts explains that of a project's VMs.
+    access.is_cluster_wide()
+        || matches!(
+            event.what,
+            EventKind::NodeJoined { .. }
+                | EventKind::NodeRemoved { .. }
+                | EventKind::NodeLost { .. }
+                | EventKind::NodeBack { .. }
+        )
+}
+
+/// Returns the selected events that a caller sees, oldest first.
+fn find(state: &ClusterState, query: &EventQuery, access: &Access) -> Vec<EventView> {
+    let found = state.history.events.iter().filter(|event| {
+        query.selects(event) && is_visible(state, access, event, query.vm.is_some())
+    });
     let mut found: Vec<&Event> = found.rev().take(query.last.unwrap_or(usize::MAX)).collect();
     found.reverse();
     found.into_iter().map(|event| view(state, event)).collect()
@@ -80,12 +104,16 @@ fn find(state: &ClusterState, query: &EventQuery) -> Vec<EventView> {
 
 pub(crate) async fn list(
     State(server): State<Server>,
-    Query(query): Query<EventQuery>,
+    access: Access,
+    Query(mut query): Query<EventQuery>,
 ) -> Result<Json<Vec<EventView>>, Fault> {
+    query.vm = query.vm.map(|name| access.vm(&name)).transpose()?;
     server
         .read_barrier(Freshness { stale: query.stale })
         .await?;
-    Ok(Json(server.inner.raft.read(|state| find(state, &query))))
+    Ok(Json(
+        server.inner.raft.read(|state| find(state, &query, &access)),
+    ))
 }
 
 /// Returns an event that reports how many events the reader has missed because they are no longer stored, if any.
@@ -113,20 +141,21 @@ fn missed(state: &ClusterState, after: u64) -> Option<EventView> {
 /// Streams one JSON line per selected event after `after`, including new ones, until the reader disconnects.
 pub(crate) async fn watch(
     State(server): State<Server>,
-    Query(query): Query<EventQuery>,
+    access: Access,
+    Query(mut query): Query<EventQuery>,
 ) -> Result<Response, Fault> {
+    query.vm = query.vm.map(|name| access.vm(&name)).transpose()?;
     server
         .read_barrier(Freshness { stale: query.stale })
         .await?;
     let (send, lines) = mpsc::channel::<std::io::Result<Bytes>>(LINES_WAITING_MAX);
     tasks::spawn(async move {
-        let mut query = query;
         let mut applied = server.inner.raft.watch();
         loop {
             applied.notice();
             let (count, missed, found) = server.inner.raft.read(|state| {
                 let missed = missed(state, query.after);
-                (state.history.count, missed, find(state, &query))
+                (state.history.count, missed, find(state, &query, &access))
             });
             query.continue_after(count);
             for event in missed.into_iter().chain(found) {
@@ -152,7 +181,7 @@ pub(crate) async fn watch(
 mod tests {
     use std::collections::VecDeque;
 
-    use blixard_core::{EventKind, UnixMs};
+    use blixard_core::{ClientRole, Rights, RoleGrant, UnixMs};
 
     use super::*;
 
@@ -180,7 +209,9 @@ mod tests {
     }
 
     fn numbers(query: &EventQuery) -> Vec<u64> {
-        find(&state_with_events(), query)
+        let rights = Rights::of(&[RoleGrant::new(ClientRole::Viewer, None, None)], UnixMs(0));
+        let access = Access::new(&http::HeaderMap::new(), rights, ClientRole::Viewer).unwrap();
+        find(&state_with_events(), query, &access)
             .iter()
             .map(|event| event.number)
             .collect()

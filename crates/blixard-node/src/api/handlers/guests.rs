@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 use axum::extract::{Request, State};
 use axum::response::Response;
 use blixard_api::{AdjustedView, ErrorCode, Fault, FaultKind, LogIn, LoginView};
-use blixard_core::{DataAccess, VmId, VmName};
+use blixard_core::{ClientRole, DataAccess, VmId, VmName};
 use blixard_hypervisor::{GuestError, TunnelEnd};
 
 use crate::api::messages::body::Body;
@@ -134,7 +134,15 @@ pub(crate) async fn log_in(
     getrandom::fill(&mut nonce).map_err(|error| Fault::new(FaultKind::Internal, error))?;
     server.record_access(client, DataAccess::Login(name));
     let holder = format!("blixard client {client}");
-    let end = clock::now().plus_ms(CERTIFICATE_MS);
+    let latest = clock::now().plus_ms(CERTIFICATE_MS);
+    let end_of_role = |state: &blixard_core::State| {
+        state.end_of_role(client, ClientRole::Operator, vm.name.project())
+    };
+    let end = server
+        .inner
+        .raft
+        .read(end_of_role)
+        .map_or(latest, |end| end.min(latest));
     let certificate = login_authority::key(login, vm.id).certificate(key, &holder, end, nonce);
     Ok((source, Json(LoginView { certificate })))
 }

@@ -7,8 +7,8 @@ use axum::body::Body as RawBody;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use blixard_core::{
-    Answer, Architecture, BlobHash, Change, DiskFormat, DiskPart, FeatureLevel, Image, ImageName,
-    Manifest, Node, NodeId, Part, Prefetch,
+    Answer, Architecture, BlobHash, Change, DiskFormat, DiskPart, FeatureLevel, Image, ImageId,
+    ImageName, Manifest, Node, NodeId, Part, Prefetch, ProjectName, TeamChange,
 };
 use blixard_hypervisor::InspectError;
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use futures::{Stream, TryFutureExt, TryStreamExt};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http_body_util::BodyExt;
 
+use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::faults::no_image;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
@@ -190,22 +191,34 @@ pub(crate) struct Purpose {
 
 pub(crate) async fn add(
     State(server): State<Server>,
+    access: Access,
     Query(purpose): Query<Purpose>,
     Body(context, request): Body<AddImage>,
 ) -> Result<Json<ImageView>, Fault> {
+    let owner = access.image_owner(access.home())?;
+    let id = add_for(server.clone(), context, owner, purpose, request).await?;
+    let added =
+        |state: &blixard_core::State| Some(view(state, state.images.get(&id)?, None, &access));
+    let view = server.inner.raft.read(added);
+    view.map(Json)
+        .ok_or_else(|| Fault::not_found("the image was deleted right after it was added"))
+}
+
+/// Adds an image for a project or, without one, for all.
+pub(super) async fn add_for(
+    server: Server,
+    context: RequestContext,
+    owner: Option<ProjectName>,
+    purpose: Purpose,
+    request: AddImage,
+) -> Result<ImageId, Fault> {
     server.read_barrier(Freshness::default()).await?;
     if let Some(answer) = server.earlier_answer(context) {
         // The uploads are already part of the image, and no longer found as uploads.
         let Answer::Image(id) = answer? else {
             return Err(Fault::wrong_answer());
         };
-        let view = server
-            .inner
-            .raft
-            .read(|state| state.images.get(&id).map(|image| view(state, image, None)));
-        return view
-            .map(Json)
-            .ok_or_else(|| Fault::not_found("the image was deleted after it was added"));
+        return Ok(id);
     }
     // `_index` protects the index of the disk's chunks from removal until the image references it.
     let (manifest, _index) = match request.source {
@@ -278,7 +291,13 @@ pub(crate) async fn add(
         if purpose.data && state.level < FeatureLevel::FOURTH {
             found = Architecture::default();
         }
-        state.plan_image(image, mode, purpose.architecture, found)
+        match owner {
+            Some(project) => {
+                let architecture = purpose.architecture.unwrap_or(found);
+                blixard_core::State::plan_project_image(project, image, mode, architecture)
+            }
+            None => state.plan_image(image, mode, purpose.architecture, found),
+        }
     });
     let added = server.change(context, change).await;
     if added.is_err() {
@@ -298,12 +317,7 @@ pub(crate) async fn add(
         tracing::warn!(image = %id.short(), error = format!("{error:#}"), "cannot end the transfer of an imported image");
     }
     server.inner.uploads.mark_used(hashes);
-    let view = server
-        .inner
-        .raft
-        .read(|state| state.images.get(&id).map(|image| view(state, image, None)));
-    view.map(Json)
-        .ok_or_else(|| Fault::not_found("the image was deleted right after it was added"))
+    Ok(id)
 }
 
 /// Converts a failed check into a fault for users, without the path of the file in the store.
@@ -391,9 +405,20 @@ async fn disk_part(
 }
 
 /// Converts an image of the replicated state. With `seen`, marks the holders that do not respond.
-fn view(state: &blixard_core::State, image: &Image, seen: Option<&GroupStatus>) -> ImageView {
+fn view(
+    state: &blixard_core::State,
+    image: &Image,
+    seen: Option<&GroupStatus>,
+    access: &Access,
+) -> ImageView {
     let away =
         |node: &NodeId| seen.is_some_and(|seen| seen.by_leader && !seen.reachable.contains(node));
+    let owners = state
+        .teams
+        .image_projects
+        .get(&image.id)
+        .into_iter()
+        .flatten();
     ImageView {
         id: image.id,
         name: image.name.clone(),
@@ -404,9 +429,10 @@ fn view(state: &blixard_core::State, image: &Image, seen: Option<&GroupStatus>) 
         unreachable: image.holders.iter().copied().filter(away).collect(),
         wanted: image.wanted.iter().copied().collect(),
         prefetches: state.prefetches_of(image.id).map(prefetch).collect(),
-        used_by: state
-            .vms_using(image.id)
-            .map(|vm| vm.name.clone())
+        used_by: access.listed_vms(state.vms_using(image.id).map(|vm| &vm.name)),
+        projects: owners
+            .filter(|it| access.may_use(it.as_str()))
+            .cloned()
             .collect(),
         added_at: image.added_at,
         boot_mode: state.boot_mode_of_image(image.id),
@@ -429,6 +455,7 @@ fn prefetch((node, prefetch): (NodeId, &Prefetch)) -> PrefetchView {
 
 pub(crate) async fn list(
     State(server): State<Server>,
+    access: Access,
     Query(freshness): Query<Freshness>,
 ) -> Result<Json<Vec<ImageView>>, Fault> {
     server.read_barrier(freshness).await?;
@@ -437,7 +464,8 @@ pub(crate) async fn list(
         state
             .images
             .values()
-            .map(|image| view(state, image, Some(&seen)))
+            .filter(|image| access.sees_image(state, image.id))
+            .map(|image| view(state, image, Some(&seen), &access))
             .collect()
     });
     images.sort_by(|a, b| a.name.cmp(&b.name));
@@ -446,21 +474,37 @@ pub(crate) async fn list(
 
 pub(crate) async fn show(
     State(server): State<Server>,
+    access: Access,
     Path(name): Path<ImageName>,
     Query(freshness): Query<Freshness>,
 ) -> Result<Json<ImageView>, Fault> {
     server.read_barrier(freshness).await?;
     let seen = server.group_status().await;
     let found = server.inner.raft.read(|state| {
-        state
-            .image_named(&name)
-            .map(|image| view(state, image, Some(&seen)))
+        Ok(view(
+            state,
+            visible(state, &access, &name)?,
+            Some(&seen),
+            &access,
+        ))
     });
-    found.map(Json).ok_or_else(|| no_image(&name))
+    found.map(Json)
+}
+
+fn visible<'a>(
+    state: &'a blixard_core::State,
+    access: &Access,
+    name: &ImageName,
+) -> Result<&'a Image, Fault> {
+    let image = state.image_named(name);
+    image
+        .filter(|it| access.sees_image(state, it.id))
+        .ok_or_else(|| no_image(name))
 }
 
 pub(crate) async fn delete(
     State(server): State<Server>,
+    access: Access,
     context: RequestContext,
     Path(name): Path<ImageName>,
 ) -> Result<Json<()>, Fault> {
@@ -471,13 +515,12 @@ pub(crate) async fn delete(
     let id = server
         .inner
         .raft
-        .read(|state| state.image_named(&name).map(|image| image.id));
-    server
-        .change(
-            context,
-            Change::DeleteImage(id.ok_or_else(|| no_image(&name))?),
-        )
-        .await?;
+        .read(|state| visible(state, &access, &name).map(|it| it.id))?;
+    let change = match access.image_owner(access.home())? {
+        Some(project) => Change::Team(TeamChange::RemoveImage(project, id)),
+        None => Change::DeleteImage(id),
+    };
+    server.change(context, change).await?;
     Ok(Json(()))
 }
 
@@ -493,16 +536,31 @@ fn part_response(part: Part, content: RawBody) -> Response {
 
 pub(crate) async fn export(
     State(server): State<Server>,
+    access: Access,
     context: RequestContext,
     Path((name, wanted)): Path<(ImageName, String)>,
 ) -> Result<Response, Fault> {
     server.read_barrier(Freshness::default()).await?;
+    server
+        .inner
+        .raft
+        .read(|state| visible(state, &access, &name).map(drop))?;
+    read_part(&server, context, &name, &wanted).await
+}
+
+/// Reads a part of an image from this node, or from another that holds it.
+pub(super) async fn read_part(
+    server: &Server,
+    context: RequestContext,
+    name: &ImageName,
+    wanted: &str,
+) -> Result<Response, Fault> {
     let manifest = server
         .inner
         .raft
-        .read(|state| state.image_named(&name).map(|image| image.manifest.clone()));
-    let manifest = manifest.ok_or_else(|| no_image(&name))?;
-    let part = match (&manifest, wanted.as_str()) {
+        .read(|state| state.image_named(name).map(|image| image.manifest.clone()));
+    let manifest = manifest.ok_or_else(|| no_image(name))?;
+    let part = match (&manifest, wanted) {
         (Manifest::Disk(disk), "disk") => Some(disk.part),
         (Manifest::Kernel { kernel, .. }, "kernel") => Some(*kernel),
         (Manifest::Kernel { initrd, .. }, "initrd") => *initrd,
@@ -521,7 +579,7 @@ pub(crate) async fn export(
     }
     let holders = server.inner.raft.read(|state| {
         let holders = state
-            .image_named(&name)
+            .image_named(name)
             .map(|image| image.holders.clone())
             .unwrap_or_default();
         holders
@@ -532,7 +590,7 @@ pub(crate) async fn export(
     });
     for holder in holders {
         if let Ok(answer) =
-            crate::api::services::peer_client::blob(&server, holder, context.caller.0, part).await
+            crate::api::services::peer_client::blob(server, holder, context.caller.0, part).await
         {
             return Ok(part_response(
                 part,

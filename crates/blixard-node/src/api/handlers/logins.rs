@@ -4,17 +4,22 @@ use axum::extract::State;
 use blixard_api::{Fault, FaultKind, ReportLogin, RotationView, UnfinishedLoginView};
 use blixard_core::{Change, LoginSecret};
 
+use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, RequestContext};
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
 use blixard_agent::login_authority;
 
-pub(crate) async fn show(State(server): State<Server>) -> Result<Json<RotationView>, Fault> {
+pub(crate) async fn show(
+    State(server): State<Server>,
+    access: Access,
+) -> Result<Json<RotationView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let (first, current, guests) = server.inner.raft.read(|state| {
         let guests = state
             .vms_with_earlier_login()
+            .filter(|vm| access.lists(vm.name.project()))
             .map(|vm| (vm.id, vm.name.clone(), state.trusted_login(vm.id)));
         (
             state.first_login(),
@@ -41,6 +46,7 @@ pub(crate) async fn show(State(server): State<Server>) -> Result<Json<RotationVi
 
 pub(crate) async fn rotate(
     State(server): State<Server>,
+    access: Access,
     context: RequestContext,
 ) -> Result<Json<RotationView>, Fault> {
     let mut secret = [0; 32];
@@ -48,7 +54,7 @@ pub(crate) async fn rotate(
     server
         .change(context, Change::RotateLogins(LoginSecret(secret)))
         .await?;
-    show(State(server)).await
+    show(State(server), access).await
 }
 
 pub(crate) async fn report(

@@ -13,6 +13,7 @@ use futures::StreamExt;
 use http::Method;
 use serde::Deserialize;
 
+use crate::api::messages::access::Access;
 use crate::api::messages::request::{Query, RequestContext};
 use crate::api::messages::response::Json;
 use crate::api::services::forward::ById;
@@ -65,6 +66,7 @@ pub(crate) async fn vm_history(
 /// Lists the use of the VMs on all nodes that answer in time.
 pub(crate) async fn usage(
     State(server): State<Server>,
+    access: Access,
     context: RequestContext,
 ) -> Json<Vec<UsageView>> {
     let hosts = server.inner.raft.read(hosts_of_vms);
@@ -90,12 +92,17 @@ pub(crate) async fn usage(
     let answers = futures::stream::iter(hosts)
         .map(ask)
         .buffer_unordered(USAGE_REQUESTS_MAX);
-    Json(
-        answers
-            .take_until(tokio::time::sleep(USAGE_TIMEOUT))
-            .concat()
-            .await,
-    )
+    let in_time = answers.take_until(tokio::time::sleep(USAGE_TIMEOUT));
+    let mut views = in_time.concat().await;
+    server.inner.raft.read(|state| {
+        views.retain(|view| {
+            state
+                .vms
+                .get(&view.vm)
+                .is_some_and(|vm| access.lists(vm.name.project()))
+        });
+    });
+    Json(views)
 }
 
 /// Returns the nodes that have VMs, except those that are known to be lost.
@@ -131,8 +138,11 @@ pub(crate) async fn local_usage(server: &Server) -> Vec<UsageView> {
 
 pub(crate) async fn log(
     State(server): State<Server>,
-    Query(search): Query<LogSearch>,
+    access: Access,
+    Query(mut search): Query<LogSearch>,
 ) -> Result<Json<LogPage>, Fault> {
+    search.vm = search.vm.map(|name| name.in_project(access.home()));
+    let is_named = search.vm.is_some();
     let vm = search.vm.as_ref().and_then(|name| {
         server
             .inner
@@ -144,7 +154,15 @@ pub(crate) async fn log(
         .logs
         .page(server.inner.me, Filter { search, vm })
         .await;
-    Ok(Json(page.context("read the stored log")?))
+    let mut page = page.context("read the stored log")?;
+    page.lines.retain(|line| {
+        is_named
+            || line
+                .guest
+                .as_ref()
+                .is_none_or(|vm| access.lists(vm.project()))
+    });
+    Ok(Json(page))
 }
 
 pub(crate) async fn dashboard_link(

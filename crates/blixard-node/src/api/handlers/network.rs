@@ -6,15 +6,19 @@ use blixard_api::{
     Fault, FaultKind, JoinNetwork, JoinedNetworkView, LanView, PutLan, PutSubnet, RouterView,
     SubnetView,
 };
-use blixard_core::{Change, LanDefinition, LanName, Network, NodeId, Reachability, VmName};
+use blixard_core::{
+    Change, LanDefinition, LanName, Network, NodeId, ProjectName, Reachability, VmName,
+};
 use blixard_router::control::StartError;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::Json;
-use crate::api::services::vm_lookup::no_such;
+
+use crate::api::messages::faults::no_vm;
 use crate::api::state::Server;
 use crate::api::state::tunnels::{accepted, require_tunnel};
 
@@ -29,6 +33,7 @@ pub(crate) struct Destination {
 
 pub(crate) async fn reach(
     State(server): State<Server>,
+    access: Access,
     Path(from): Path<VmName>,
     Query(Destination { to, ports }): Query<Destination>,
 ) -> Result<Json<Reachability>, Fault> {
@@ -37,19 +42,23 @@ pub(crate) async fn reach(
         .transpose()
         .map_err(|error: String| Fault::bad_request(error))?;
     server.read_barrier(Freshness::default()).await?;
+    let to = access.vm(&to)?;
     server.inner.raft.read(|state| {
-        let find = |name| state.vm_named(name).ok_or_else(|| no_such(name));
+        let find = |name| state.vm_named(name).ok_or_else(|| no_vm(name));
         Ok(Json(state.reachability(find(&from)?, find(&to)?, ports)))
     })
 }
 
-pub(crate) async fn router(State(server): State<Server>) -> Result<Json<RouterView>, Fault> {
+pub(crate) async fn router(
+    State(server): State<Server>,
+    access: Access,
+) -> Result<Json<RouterView>, Fault> {
     let status = server.inner.network.status();
     let mut view = RouterView::default();
     view.failure = status
         .failure
         .map(|(StartError::Unsupported(reason) | StartError::Failed(reason))| reason);
-    view.fallbacks = server.inner.network.fallbacks().await;
+    view.fallbacks = access.listed_vms(server.inner.network.fallbacks().await.iter());
     view.guests = status.guests;
     for status in server
         .inner
@@ -79,7 +88,7 @@ pub(crate) async fn restart(State(server): State<Server>) -> Result<Json<NodeId>
     Ok(Json(server.inner.me))
 }
 
-fn lan_view(state: &blixard_core::State, lan: &LanDefinition) -> LanView {
+fn lan_view(state: &blixard_core::State, lan: &LanDefinition, access: &Access) -> LanView {
     let mut view = LanView::new(lan);
     let network = Network::Lan(lan.name.clone());
     view.nodes = state
@@ -88,28 +97,38 @@ fn lan_view(state: &blixard_core::State, lan: &LanDefinition) -> LanView {
         .copied()
         .filter(|node| state.lans.is_offered(*node, &network))
         .collect();
-    view.vms = state
-        .vms_in_lan(&lan.name)
-        .map(|vm| vm.name.clone())
-        .collect();
+    view.vms = access.listed_vms(state.vms_in_lan(&lan.name).map(|vm| &vm.name));
     view.vms.sort();
     view
 }
 
-pub(crate) async fn list_lans(State(server): State<Server>) -> Result<Json<Vec<LanView>>, Fault> {
+fn may_use_lan(state: &blixard_core::State, access: &Access, lan: &LanName) -> bool {
+    let is_allowed = |project: &ProjectName| {
+        let project = state.restricted_project(project.as_str());
+        project.is_none_or(|it| it.lans.contains(lan))
+    };
+    access.is_cluster_wide() || access.rights().projects().any(is_allowed)
+}
+
+pub(crate) async fn list_lans(
+    State(server): State<Server>,
+    access: Access,
+) -> Result<Json<Vec<LanView>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     Ok(Json(server.inner.raft.read(|state| {
         state
             .lans
             .defined
             .values()
-            .map(|lan| lan_view(state, lan))
+            .filter(|lan| may_use_lan(state, &access, &lan.name))
+            .map(|lan| lan_view(state, lan, &access))
             .collect()
     })))
 }
 
 pub(crate) async fn put_lan(
     State(server): State<Server>,
+    access: Access,
     Path(name): Path<LanName>,
     Body(context, request): Body<PutLan>,
 ) -> Result<Json<LanView>, Fault> {
@@ -124,7 +143,12 @@ pub(crate) async fn put_lan(
     } else {
         server.change(context, change).await?;
     }
-    Ok(Json(server.inner.raft.read(|state| lan_view(state, &lan))))
+    Ok(Json(
+        server
+            .inner
+            .raft
+            .read(|state| lan_view(state, &lan, &access)),
+    ))
 }
 
 pub(crate) async fn delete_lan(
@@ -217,6 +241,7 @@ pub(crate) struct SessionQuery {
 
 pub(crate) async fn tunnel(
     State(server): State<Server>,
+    access: Access,
     context: RequestContext,
     Query(SessionQuery { session }): Query<SessionQuery>,
     request: Request,
@@ -228,6 +253,15 @@ pub(crate) async fn tunnel(
         .inner
         .raft
         .read(|state| state.network.clients().get(&key).copied());
+    // Routers admit a client by its recorded grants, and only the leader removes one that has ended.
+    let recorded = server
+        .inner
+        .raft
+        .read(|state| state.recorded_rights_of(key));
+    if !access.rights().include(&recorded) {
+        let text = "a role of this key has ended, and no leader has recorded that yet";
+        return Err(Fault::new(FaultKind::NoLeader, text));
+    }
     let place = place.filter(|place| (place.node, place.session) == (node, session));
     let place = place.ok_or_else(|| {
         Fault::new(

@@ -8,11 +8,14 @@ use blixard_api::{
 };
 use blixard_core::steps::NodeTask;
 use blixard_core::{
-    Change, EndpointId, NodeId, Operation, OperationChange, OperationId, OperationTask, RestoreStep,
+    Change, ClientRole, EndpointId, NodeId, Operation, OperationChange, OperationId, OperationTask,
+    RestoreStep,
 };
+use blixard_runtime::clock;
 use http::Method;
 
 use super::{downloads, moves, points, restores, volumes};
+use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext, new_id};
 use crate::api::messages::response::Json;
@@ -35,9 +38,19 @@ async fn read_barrier(server: &Server) -> Result<(), Fault> {
     Ok(server.inner.raft.read(|state| state.check_level(&any))?)
 }
 
-fn find(server: &Server, id: OperationId) -> Result<(Operation, OperationView), Fault> {
+fn find(
+    server: &Server,
+    access: &Access,
+    id: OperationId,
+) -> Result<(Operation, OperationView), Fault> {
     let found = server.inner.raft.read(|state| {
         let operation = state.operations.get(id)?;
+        if !operation
+            .project()
+            .map_or(access.is_cluster_wide(), |it| access.may_use(it))
+        {
+            return None;
+        }
         let mut view = view(state, operation);
         view.finished_parts = finished_parts(state, operation);
         Some((operation.clone(), view))
@@ -51,46 +64,59 @@ fn find(server: &Server, id: OperationId) -> Result<(Operation, OperationView), 
 
 pub(crate) async fn begin(
     State(server): State<Server>,
+    access: Access,
     Body(context, request): Body<BeginOperation>,
 ) -> Result<Json<OperationView>, Fault> {
     read_barrier(&server).await?;
     let id = OperationId(new_id(context)?);
     match (server.earlier_answer(context), request) {
         (Some(answer), _) => drop(answer?),
-        (None, BeginOperation::RestoreSnapshot(request)) => {
+        (None, BeginOperation::RestoreSnapshot(mut request)) => {
+            request.vm = access.vm(&request.vm)?;
             points::begin_restore(&server, context, id, &request).await?;
         }
         (None, BeginOperation::RestoreBackup(request)) => {
-            restores::begin(&server, context, id, request).await?;
+            restores::begin(&server, context, &access, id, request).await?;
         }
         (None, BeginOperation::Rebalance(request)) => {
+            let client = context.caller.0;
+            let check = |state: &blixard_core::State| {
+                state.check_cluster_role(client, ClientRole::Operator, clock::now())
+            };
+            server.inner.raft.read(check)?;
             moves::begin_rebalance(&server, context, id, &request).await?;
         }
-        (None, BeginOperation::Detach(request)) => {
+        (None, BeginOperation::Detach(mut request)) => {
+            request.volume = access.volume(&request.volume)?;
             volumes::begin_detach(&server, context, id, &request).await?;
         }
         (None, BeginOperation::Download(request)) => {
-            downloads::begin(&server, context, id, request).await?;
+            let owner = access.image_owner(access.home())?;
+            downloads::begin(&server, context, id, owner, request).await?;
         }
         (None, _) => return Err(Fault::bad_request("this node cannot begin the operation")),
     }
-    Ok(Json(find(&server, id)?.1))
+    Ok(Json(find(&server, &access, id)?.1))
 }
 
 pub(crate) async fn list(
     State(server): State<Server>,
+    access: Access,
     Query(filter): Query<OperationFilter>,
 ) -> Result<Json<Vec<OperationView>>, Fault> {
     read_barrier(&server).await?;
+    let vm = filter.vm.map(|name| access.vm(&name)).transpose()?;
     let length = filter.last.unwrap_or(LISTED_DEFAULT).min(LISTED_MAX);
     let views = server.inner.raft.read(|state| {
         let mut all = Vec::from_iter(state.operations.running());
         if !filter.running {
             all.extend(state.operations.ended());
         }
-        if let Some(name) = &filter.vm {
-            all.retain(|operation| name_of_vm(state, operation) == Some(name));
-        }
+        all.retain(|operation| match (&vm, operation.project()) {
+            (Some(name), _) => name_of_vm(state, operation) == Some(name),
+            (None, Some(project)) => access.lists(project),
+            (None, None) => access.is_cluster_wide(),
+        });
 
         // Newer operations that have ended do not hide one that still runs.
         all.sort_by_key(|it| (it.end.is_some(), std::cmp::Reverse(it.number)));
@@ -103,11 +129,12 @@ pub(crate) async fn list(
 
 pub(crate) async fn show(
     State(server): State<Server>,
+    access: Access,
     context: RequestContext,
     Path(id): Path<OperationId>,
 ) -> Result<Json<OperationView>, Fault> {
     read_barrier(&server).await?;
-    let (operation, mut view) = find(&server, id)?;
+    let (operation, mut view) = find(&server, &access, id)?;
     if let Some(recorded) = view.progress.take() {
         view.progress = Some(progress(&server, context.caller.0, &operation, recorded).await);
     }
@@ -116,14 +143,15 @@ pub(crate) async fn show(
 
 pub(crate) async fn cancel(
     State(server): State<Server>,
+    access: Access,
     context: RequestContext,
     Path(id): Path<OperationId>,
 ) -> Result<Json<OperationView>, Fault> {
     read_barrier(&server).await?;
-    find(&server, id)?;
+    find(&server, &access, id)?;
     let change = Change::Operation(id, OperationChange::Cancel);
     server.change(context, change).await?;
-    Ok(Json(find(&server, id)?.1))
+    Ok(Json(find(&server, &access, id)?.1))
 }
 
 /// Completes the step that the state records by what the nodes know now.

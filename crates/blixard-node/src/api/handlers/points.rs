@@ -76,7 +76,7 @@ pub(crate) async fn cancel(
         .inner
         .raft
         .read(|state| state.vm_named(&vm).map(|vm| vm.id));
-    let id = found.ok_or_else(|| crate::api::services::vm_lookup::no_such(&vm))?;
+    let id = found.ok_or_else(|| crate::api::messages::faults::no_vm(&vm))?;
     server
         .change(context, blixard_core::Change::CancelJobs(id))
         .await?;
@@ -134,13 +134,15 @@ pub(crate) async fn clone(
     }
 
     let vm = look_up(&server, &name, Source::AsRequested)?;
+    let new_name = request.name.in_project(&name.project_name());
+    name.check_same_project(&new_name)?;
     let (definition, origin) = server.inner.raft.read(|state| {
         let origin = match &request.snapshot {
             Some(name) => snapshot_of(state, &vm, name)
                 .map(|it| (RestoreSource::Snapshot(vm.id, it.id), it.volumes.clone())),
             None => Ok((RestoreSource::Vm(vm.id), volumes_of(state, vm.id))),
         };
-        (state.definition(&vm).cloned_as(request.name), origin)
+        (state.definition(&vm).cloned_as(new_name), origin)
     });
     let (source, volumes) = origin?;
     let clone = VmFromPoint {
@@ -189,9 +191,9 @@ pub(crate) async fn export(
             .map(|name| snapshot_of(state, vm, &name))
             .transpose()?;
         let serial = |name: VolumeName| {
-            let attached = state
-                .volumes_of(id)
-                .find(|(_, volume)| volume.definition.name == name);
+            let attached = state.volumes_of(id).find(|(_, volume)| {
+                volume.definition.name == name.in_project(&vm.name.project_name())
+            });
             let serial = attached.map_or(&name, |(_, volume)| &volume.serial);
             let volumes =
                 point.map_or_else(|| volumes_of(state, id), |point| point.volumes.clone());

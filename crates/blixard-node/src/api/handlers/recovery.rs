@@ -8,6 +8,7 @@ use axum::extract::State;
 use blixard_core::{EndpointId, LogStatus, NodeId, RecoveryPlan};
 use http::Method;
 
+use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Query, RequestContext};
 use crate::api::messages::response::Json;
@@ -126,14 +127,24 @@ fn view(server: &Server, plan: RecoveryPlan) -> Result<RecoveryView, Fault> {
     })
 }
 
+/// Leaves out the names that the client cannot decode. All other clients see each VM that would be lost.
+fn readable(mut view: RecoveryView, access: &Access) -> Json<RecoveryView> {
+    for node in &mut view.lost {
+        node.vms
+            .retain(|name| !name.is_qualified() || !access.is_unaware());
+    }
+    Json(view)
+}
+
 pub(crate) async fn show(
     State(server): State<Server>,
+    access: Access,
     context: RequestContext,
     Query(lost): Query<Lost>,
 ) -> Result<Json<RecoveryView>, Fault> {
     let plan = plan(&server, lost.nodes()?.as_ref()).await?;
     let Some(node) = remote_node(&server, &plan)? else {
-        return view(&server, plan).map(Json);
+        return view(&server, plan).map(|view| readable(view, &access));
     };
     let named = plan
         .lost
@@ -144,17 +155,18 @@ pub(crate) async fn show(
     let path = format!("/recovery?lost={named}");
     peer_client::request_for_client(&server, node, context.caller.0, Method::GET, &path, NO_BODY)
         .await
-        .map(Json)
+        .map(|view| readable(view, &access))
 }
 
 pub(crate) async fn recover(
     State(server): State<Server>,
+    access: Access,
     Body(context, request): Body<RecoverCluster>,
 ) -> Result<Json<RecoveryView>, Fault> {
     let client = context.caller.0;
     let plan = plan(&server, Some(&request.lost.iter().copied().collect())).await?;
     match remote_node(&server, &plan)? {
-        None => recover_here(&server, client, plan).map(Json),
+        None => recover_here(&server, client, plan).map(|view| readable(view, &access)),
         Some(node) => peer_client::request_for_client(
             &server,
             node,
@@ -164,7 +176,7 @@ pub(crate) async fn recover(
             Some(&request),
         )
         .await
-        .map(Json),
+        .map(|view| readable(view, &access)),
     }
 }
 

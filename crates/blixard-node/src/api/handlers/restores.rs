@@ -6,18 +6,19 @@ use axum::response::Response;
 use blixard_api::{AddImage, Fault, FaultKind, ImageSource, JobView, RestoreBackup};
 use blixard_core::{
     BackupRestore, Change, ErrorCode, Image, ImageName, Manifest, OperationChange, OperationId,
-    PointId, TargetName, Vm, VmDefinition, VmName,
+    PointId, ProjectName, TargetName, Vm, VmDefinition, VmName,
 };
 use blixard_repository::{ImageFile, PointManifest, Progress, Subject, VmStore};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::images;
+use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
-use crate::api::messages::request::{Path, Query, RequestContext, new_id};
+use crate::api::messages::request::{Freshness, Path, RequestContext, new_id};
 use crate::api::messages::response::Json;
 use crate::api::services::jobs::VmFromPoint;
-use crate::api::services::targets::respond_with;
+use crate::api::services::targets::{check_target, no_backup, respond_with};
 use crate::api::state::Server;
 
 /// Chunks of an image that wait for the blob store.
@@ -50,19 +51,55 @@ async fn open(server: &Server, target: &TargetName, id: PointId) -> Result<OpenB
     server.call_target(target, read).await
 }
 
+/// Opens a backup for a client. Returns it with the owner of its image, if that has to be imported.
+async fn open_for(
+    server: &Server,
+    access: &Access,
+    target: &TargetName,
+    id: PointId,
+) -> Result<(OpenBackup, Option<ProjectName>), Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let raft = &server.inner.raft;
+    raft.read(|state| check_target(state, access, target))?;
+    let backup = open(server, target, id).await?;
+
+    let project = backup.manifest.vm.name.project_name();
+    if access.rights().in_project(project.as_str()).is_none() {
+        return Err(no_backup(target, id));
+    }
+    let owner = access.image_owner(&project)?;
+    raft.read(|state| {
+        state.check_project(&project)?;
+        state.check_target_in(project.as_str(), target)
+    })?;
+    Ok((backup, owner))
+}
+
+/// Returns the name for the new VM of a backup, in the project of the backup.
+fn new_name(backup: &OpenBackup, name: Option<VmName>) -> Result<Option<VmName>, Fault> {
+    let original = &backup.manifest.vm.name;
+    let Some(name) = name else { return Ok(None) };
+    let name = name.in_project(&original.project_name());
+    original.check_same_project(&name)?;
+    Ok(Some(name))
+}
+
 /// Begins the operation that restores a backup.
 pub(crate) async fn begin(
     server: &Server,
     context: RequestContext,
+    access: &Access,
     id: OperationId,
-    request: BackupRestore,
+    mut request: BackupRestore,
 ) -> Result<(), Fault> {
     if request.take_over && request.name.is_none() {
         return Err(Fault::bad_request(
             "a restore that takes over creates a new VM: choose its name with --name",
         ));
     }
-    let backup = open(server, &request.target, request.backup).await?;
+    let (backup, owner) = open_for(server, access, &request.target, request.backup).await?;
+    request.name = new_name(&backup, request.name)?;
+    request.project = owner;
     if missing_image(server, &backup)?.is_none() {
         let restored = restore_vm(server, context, id, &request, backup.manifest);
         return restored.await.map(drop);
@@ -90,18 +127,26 @@ pub(crate) async fn import_and_restore(
 ) -> Result<(), Fault> {
     let backup = open(server, &request.target, request.backup).await?;
     if let Some(name) = missing_image(server, &backup)? {
-        import(server, context, &backup, name, progress).await?;
+        import(
+            server,
+            context,
+            &backup,
+            name,
+            request.project.clone(),
+            progress,
+        )
+        .await?;
     }
     let restored = restore_vm(server, context, id, request, backup.manifest);
     restored.await.map(drop)
 }
 
-/// Returns the image of the cluster with the content that a backup needs.
+/// Returns the image of the backup's project with the content that a backup needs.
 fn image_for<'a>(state: &'a blixard_core::State, subject: &Subject) -> Option<&'a Image> {
-    state
-        .images
-        .values()
-        .find(|image| subject.has_image(&image.manifest))
+    state.images.values().find(|image| {
+        subject.has_image(&image.manifest)
+            && state.teams.has_image(subject.name.project(), image.id)
+    })
 }
 
 /// Returns the name under which the image of a backup has to be imported, unless the cluster has a copy.
@@ -112,7 +157,12 @@ fn missing_image(server: &Server, backup: &OpenBackup) -> Result<Option<ImageNam
         Some(image) if !image.holders.is_empty() => None,
         // The last copy was lost with a node. The import brings it back.
         Some(image) => Some(image.name.clone()),
-        None if state.image_named(&wanted).is_none() => Some(wanted),
+        None if state
+            .image_named(&wanted)
+            .is_none_or(|it| subject.has_image(&it.manifest)) =>
+        {
+            Some(wanted)
+        }
         None => Some(with_suffix(&wanted, &subject.image)),
     };
     Ok(server.inner.raft.read(name_in))
@@ -120,14 +170,15 @@ fn missing_image(server: &Server, backup: &OpenBackup) -> Result<Option<ImageNam
 
 pub(crate) async fn import_image(
     State(server): State<Server>,
+    access: Access,
     context: RequestContext,
     Path((target, id)): Path<(TargetName, PointId)>,
 ) -> Result<Response, Fault> {
-    let backup = open(&server, &target, id).await?;
+    let (backup, owner) = open_for(&server, &access, &target, id).await?;
     let name = missing_image(&server, &backup)?;
     Ok(respond_with(|_, progress| async move {
         let Some(name) = name else { return Ok(()) };
-        import(&server, context, &backup, name, progress).await
+        import(&server, context, &backup, name, owner, progress).await
     }))
 }
 
@@ -136,6 +187,7 @@ async fn import(
     context: RequestContext,
     backup: &OpenBackup,
     name: ImageName,
+    owner: Option<ProjectName>,
     progress: Progress,
 ) -> Result<(), Fault> {
     backup.store.pace(server.pacing(&progress));
@@ -148,11 +200,11 @@ async fn import(
         source: source_of(&backup.manifest.vm.image),
     };
     // The image has served the VM before, so it need not prove that it boots.
-    let purpose = Query(images::Purpose {
+    let purpose = images::Purpose {
         data: true,
         architecture: Some(backup.manifest.vm.architecture),
-    });
-    let added = images::add(State(server.clone()), purpose, Body(context, request));
+    };
+    let added = images::add_for(server.clone(), context, owner, purpose, request);
     added.await.map(drop)
 }
 
@@ -231,16 +283,17 @@ async fn import_file(
 
 pub(crate) async fn restore(
     State(server): State<Server>,
+    access: Access,
     Path((target, id)): Path<(TargetName, PointId)>,
     Body(context, request): Body<RestoreBackup>,
 ) -> Result<Json<JobView>, Fault> {
-    let backup = open(&server, &target, id).await?;
+    let (backup, _) = open_for(&server, &access, &target, id).await?;
     if let Some(job) = server.earlier_new_vm(context)? {
         return Ok(Json(job));
     }
 
     let mut restore = BackupRestore::new(target, id);
-    restore.name = request.name;
+    restore.name = new_name(&backup, request.name)?;
     let operation = OperationId(new_id(context)?);
     let restored = restore_vm(&server, context, operation, &restore, backup.manifest);
     restored.await.map(Json)
@@ -348,17 +401,18 @@ fn definition_for(
     for drive in &mut definition.hardware.cds {
         drive
             .image
-            .take_if(|name| state.image_named(name).is_none());
+            .take_if(|name| state.image_in(subject.name.project(), name).is_none());
     }
     definition
         .placement
         .node
         .take_if(|node| !state.nodes.contains_key(node));
-    if let Some(policy) = definition
-        .backup
-        .as_mut()
-        .filter(|policy| state.target(&policy.target).is_err())
-    {
+    if let Some(policy) = definition.backup.as_mut().filter(|policy| {
+        state.target(&policy.target).is_err()
+            || state
+                .check_target_in(subject.name.project(), &policy.target)
+                .is_err()
+    }) {
         policy.target = request.target.clone();
     }
     Ok(definition)

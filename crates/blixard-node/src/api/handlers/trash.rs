@@ -10,12 +10,13 @@ use blixard_api::{
 };
 use blixard_core::{
     Change, DiskId, DiskOwner, EntryId, EventKind, FeatureLevel, NodeId, Original, OwningVm,
-    Promotion, Replica, Restoration, StorageEvent, StorageEventKind, TrashChange, VmName,
-    VolumeName,
+    ProjectName, Promotion, Replica, Restoration, StorageEvent, StorageEventKind, TrashChange,
+    VmName, VolumeName,
 };
 use futures::StreamExt;
 
 use super::{replicas, volumes};
+use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
 use crate::api::messages::response::Json;
@@ -32,9 +33,35 @@ fn conflict(text: String) -> Fault {
     Fault::new(FaultKind::Conflict, text)
 }
 
-pub(crate) async fn list(State(server): State<Server>) -> Result<Json<TrashView>, Fault> {
+pub(crate) async fn list(
+    State(server): State<Server>,
+    access: Access,
+) -> Result<Json<TrashView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    Ok(Json(gather(&server).await))
+    Ok(Json(gather_for(&server, &access, None).await))
+}
+
+/// Returns the entries that a caller sees. With a name or an id, it may be one of any of the caller's projects.
+async fn gather_for(server: &Server, access: &Access, named: Option<&str>) -> TrashView {
+    let is_visible = |disk: &TrashedDisk| match disk.name.as_deref().map(ProjectName::of_name) {
+        Some(project) if named.is_some() => access.may_use(project),
+        Some(project) => access.lists(project),
+        // A disk without a record may be of any project.
+        None => access.is_cluster_wide() && (named.is_some() || access.home().is_default()),
+    };
+    let mut view = gather(server).await;
+    view.entries
+        .retain(|entry| entry.disks.iter().all(is_visible));
+    view
+}
+
+/// Adds the caller's project to the name of a VM or volume. An id stays as it is.
+fn in_home(access: &Access, text: &str) -> String {
+    let is_id = text.parse::<EntryId>().is_ok() || text.parse::<DiskId>().is_ok();
+    match text.parse::<VmName>() {
+        Ok(name) if !is_id => name.in_project(access.home()).to_string(),
+        _ => text.to_owned(),
+    }
 }
 
 async fn gather(server: &Server) -> TrashView {
@@ -80,10 +107,12 @@ fn no_entry(text: &str, view: &TrashView) -> Fault {
 
 pub(crate) async fn empty(
     State(server): State<Server>,
-    Body(context, request): Body<EmptyTrash>,
+    access: Access,
+    Body(context, mut request): Body<EmptyTrash>,
 ) -> Result<Json<TrashView>, Fault> {
+    request.entry = request.entry.map(|text| in_home(&access, &text));
     server.read_barrier(Freshness::default()).await?;
-    let mut view = gather(&server).await;
+    let mut view = gather_for(&server, &access, request.entry.as_deref()).await;
     if let Some(text) = &request.entry {
         view.entries.retain(|entry| meant(entry, text).is_some());
         if view.entries.is_empty() && server.earlier_answer(context).is_none() {
@@ -182,15 +211,17 @@ async fn purge(
 
 pub(crate) async fn restore(
     State(server): State<Server>,
-    Body(context, request): Body<RestoreFromTrash>,
+    access: Access,
+    Body(context, mut request): Body<RestoreFromTrash>,
 ) -> Result<Json<RestoredView>, Fault> {
+    request.entry = in_home(&access, &request.entry);
     server.read_barrier(Freshness::default()).await?;
     if let Some(answer) = server.earlier_answer(context) {
         answer?;
         let earlier = server
             .inner
             .raft
-            .read(|state| last_restore(state, &request));
+            .read(|state| last_restore(state, &access, &request));
         return earlier.map(Json).ok_or_else(Fault::wrong_answer);
     }
     // A user may undo a deletion before its node has moved the files.
@@ -205,7 +236,7 @@ pub(crate) async fn restore(
             || request.entry.parse().is_ok_and(is_retired)
     })
     .await;
-    let view = gather(&server).await;
+    let view = gather_for(&server, &access, Some(&request.entry)).await;
     let raft = &server.inner.raft;
     let exists = |disk| raft.read(|state| state.original_of(disk)) != Original::Deleted;
     let (entry, disk) =
@@ -352,14 +383,25 @@ fn new_owner(
     let is_taken = match &mut owner {
         DiskOwner::Vm(vm) => {
             if let Some(name) = name {
-                vm.definition.name = name.parse().map_err(Fault::bad_request)?;
+                let old = &vm.definition.name;
+                let new = name.parse::<VmName>().map_err(Fault::bad_request)?;
+                let new = new.in_project(&old.project_name());
+                old.check_same_project(&new)?;
+                vm.definition.name = new;
             }
             adapt(state, vm, entry, disk)?;
             state.vm_named(&vm.definition.name).is_some()
         }
         DiskOwner::Volume(definition, _) => {
             if let Some(name) = name {
-                definition.name = name.parse().map_err(Fault::bad_request)?;
+                let project = definition.name.project_name();
+                let new = name.parse::<VolumeName>().map_err(Fault::bad_request)?;
+                definition.name = new.in_project(&project);
+                if definition.name.project() != project.as_str() {
+                    return Err(conflict(format!(
+                        "the volume stays in project {project}: choose a name without a dot"
+                    )));
+                }
             }
             state.volume_named(&definition.name).is_ok()
         }
@@ -388,6 +430,7 @@ fn adapt(
         ))
     })?;
     definition.image = image.name.clone();
+    let project = definition.name.project();
     definition.volumes.retain(|name| {
         state
             .volume_named(name)
@@ -396,23 +439,28 @@ fn adapt(
     for drive in &mut definition.hardware.cds {
         drive
             .image
-            .take_if(|name| state.image_named(name).is_none());
+            .take_if(|name| state.image_in(project, name).is_none());
     }
     definition
         .placement
         .node
         .take_if(|node| *node != entry.node);
-    definition
-        .backup
-        .take_if(|policy| state.target(&policy.target).is_err());
+    definition.backup.take_if(|policy| {
+        state.target(&policy.target).is_err()
+            || state.check_target_in(project, &policy.target).is_err()
+    });
     // The entry keeps this secret, which does not belong in the log.
     vm.login = None;
     Ok(())
 }
 
 /// Describes the restore that the first try of a request has made. Its entry is gone by now.
-fn last_restore(state: &blixard_core::State, request: &RestoreFromTrash) -> Option<RestoredView> {
-    let wanted = request.name.as_ref().unwrap_or(&request.entry);
+fn last_restore(
+    state: &blixard_core::State,
+    access: &Access,
+    request: &RestoreFromTrash,
+) -> Option<RestoredView> {
+    let wanted = in_home(access, request.name.as_ref().unwrap_or(&request.entry));
     let events = state.history.events.iter();
     let restores = events.filter_map(|event| match &event.what {
         EventKind::Storage(StorageEvent {
@@ -420,7 +468,7 @@ fn last_restore(state: &blixard_core::State, request: &RestoreFromTrash) -> Opti
             node,
             what: StorageEventKind::FailedOver(at),
             ..
-        }) => Some((of, (*node)?, *at)),
+        }) if access.may_use(ProjectName::of_name(of.as_str())) => Some((of, (*node)?, *at)),
         _ => None,
     });
     // A request that names an id gets the last restore of all.

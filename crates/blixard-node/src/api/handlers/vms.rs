@@ -12,12 +12,14 @@ use blixard_runtime::tasks;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
+use crate::api::messages::faults::no_vm;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::{CHUNKS_WAITING_MAX, EncodedJson, Json, streamed};
 use crate::api::services::outage::Source;
 use crate::api::services::view::vm_views;
-use crate::api::services::vm_lookup::{Labels, Page, VmFreshness, deleted, find, look_up, no_such};
+use crate::api::services::vm_lookup::{Labels, Page, VmFreshness, deleted, find, look_up};
 use crate::api::state::Server;
 use blixard_api::{CreateVm, ExplainView, Fault, FaultKind, StopVm, VerdictView, VmView};
 
@@ -30,6 +32,7 @@ const WATCH_EVERY: Duration = Duration::from_secs(2);
 
 pub(crate) async fn list(
     State(server): State<Server>,
+    access: Access,
     Query(freshness): Query<VmFreshness>,
     Query(labels): Query<Labels>,
     Query(page): Query<Page>,
@@ -39,7 +42,9 @@ pub(crate) async fn list(
     Ok((
         source,
         server
-            .long_response(move |state, _| Ok(vm_views(state, &seen, &page.of(state, &labels))))
+            .long_response(move |state, _| {
+                Ok(vm_views(state, &seen, &page.of(state, &labels, &access)))
+            })
             .await?,
     ))
 }
@@ -52,6 +57,7 @@ pub(crate) struct Since {
 
 pub(crate) async fn changes(
     State(server): State<Server>,
+    access: Access,
     Query(query): Query<Since>,
 ) -> Result<EncodedJson, Fault> {
     let seen = server.group_status().await;
@@ -62,9 +68,11 @@ pub(crate) async fn changes(
         .read_slowly(move |state, _| vm_views(state, &seen, &Vec::from_iter(state.vms.values())));
     let all = all.await.map_err(anyhow::Error::from)?;
     let encode = move || {
-        anyhow::Ok(EncodedJson::of(
-            &versions.changes(all, query.since.as_deref())?,
-        ))
+        anyhow::Ok(EncodedJson::of(&versions.changes(
+            all,
+            query.since.as_deref(),
+            |project| access.lists(project),
+        )?))
     };
     Ok(blixard_runtime::tasks::blocking(encode)
         .await
@@ -84,8 +92,10 @@ pub(crate) async fn show(
 /// Creates a VM from the request of release 0.1.0. Its first-boot data is not checked, as in that release.
 pub(crate) async fn create(
     State(server): State<Server>,
-    Body(context, request): Body<CreateVm>,
+    access: Access,
+    Body(context, mut request): Body<CreateVm>,
 ) -> Result<Json<VmView>, Fault> {
+    request.name = access.vm(&request.name)?;
     server.read_barrier(Freshness::default()).await?;
     if let Some(answer) = server.earlier_answer(context) {
         return changed(&server, answer?);
@@ -93,7 +103,7 @@ pub(crate) async fn create(
 
     let start = request.start;
     let mut command = server
-        .define_command(None, request.into(), &FirstBoot::default())
+        .define_command(context, None, request.into(), &FirstBoot::default())
         .await?;
     command.start = start;
     // Apply gives the other rejections, and records them in the audit trail.
@@ -117,7 +127,7 @@ async fn change(
         .inner
         .raft
         .read(|state| state.vm_named(name).map(|vm| vm.id))
-        .ok_or_else(|| no_such(name))?;
+        .ok_or_else(|| no_vm(name))?;
     server.change(context, change(id)).await
 }
 
@@ -206,8 +216,9 @@ pub(crate) async fn suspend(
 pub(crate) async fn alter(
     State(server): State<Server>,
     Path(name): Path<VmName>,
-    Body(context, request): Body<VmChange>,
+    Body(context, mut request): Body<VmChange>,
 ) -> Result<Json<VmView>, Fault> {
+    request.name = request.name.map(|new| new.in_project(&name.project_name()));
     server.read_barrier(Freshness::default()).await?;
     if let Some(answer) = server.earlier_answer(context) {
         return changed(&server, answer?);
@@ -218,7 +229,7 @@ pub(crate) async fn alter(
             .vm_named(&name)
             .map(|vm| (vm.id, state.definition(vm).into_owned()))
     });
-    let (id, mut definition) = found.ok_or_else(|| no_such(&name))?;
+    let (id, mut definition) = found.ok_or_else(|| no_vm(&name))?;
     // Apply gives the other rejections, and records them in the audit trail.
     if request.edit(&mut definition).is_ok() {
         let _ = server.check_definition(&DefineVm::change(id, definition))?;

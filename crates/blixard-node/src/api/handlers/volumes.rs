@@ -3,12 +3,14 @@
 use axum::extract::State;
 use blixard_api::{BeginDetach, Fault, FaultKind, MountsView, PutVolume, VolumeState, VolumeView};
 use blixard_core::{
-    Change, DiskId, EndpointId, OperationChange, OperationId, VmId, VolumeDefinition, VolumeName,
+    Change, DiskId, EndpointId, OperationChange, OperationId, Rejection, VmId, VolumeDefinition,
+    VolumeName,
 };
 use blixard_runtime::clock;
 use http::Method;
 
 use super::guests::fault;
+use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext, new_id};
 use crate::api::messages::response::Json;
@@ -18,13 +20,17 @@ use crate::api::services::view::volume_view;
 use crate::api::state::Server;
 use crate::api::state::server::endpoint_of;
 
-pub(crate) async fn list(State(server): State<Server>) -> Result<Json<Vec<VolumeView>>, Fault> {
+pub(crate) async fn list(
+    State(server): State<Server>,
+    access: Access,
+) -> Result<Json<Vec<VolumeView>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let mut views: Vec<VolumeView> = server.inner.raft.read(|state| {
         state
             .storage
             .volumes
             .iter()
+            .filter(|(_, it)| access.lists(it.definition.name.project()))
             .map(|(id, it)| volume_view(state, (*id, it)))
             .collect()
     });
@@ -123,13 +129,30 @@ pub(crate) struct VolumeQuery {
     volume: VolumeName,
 }
 
+/// Returns a volume in the project of a VM.
+fn find_beside(server: &Server, vm: VmId, name: &VolumeName) -> Result<DiskId, Rejection> {
+    server.inner.raft.read(|state| {
+        let project = state
+            .vms
+            .get(&vm)
+            .ok_or(Rejection::UnknownVm)?
+            .name
+            .project_name();
+        let name = name.in_project(&project);
+        if name.project() != project.as_str() {
+            return Err(Rejection::UnknownVolume(name));
+        }
+        Ok(state.volume_named(&name)?.0)
+    })
+}
+
 pub(crate) async fn mounts(
     State(server): State<Server>,
     ById(vm): ById<VmId>,
     Query(query): Query<VolumeQuery>,
 ) -> Result<Json<MountsView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let volume = find(&server, &query.volume)?.id;
+    let volume = find_beside(&server, vm, &query.volume)?;
     local_mounts(&server, vm, volume).await.map(Json)
 }
 
@@ -185,7 +208,7 @@ pub(crate) async fn unplug(
     Query(query): Query<VolumeQuery>,
 ) -> Result<Json<()>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let volume = find(&server, &query.volume)?.id;
+    let volume = find_beside(&server, vm, &query.volume)?;
     let is_released = server
         .inner
         .agent

@@ -11,6 +11,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::replicas::replicas;
+use crate::api::messages::access::Access;
 use crate::api::messages::request::{Freshness, Query};
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
@@ -46,6 +47,7 @@ fn nodes_named(state: &blixard_core::State, name: &str) -> Result<BTreeSet<NodeI
 
 pub(crate) async fn show(
     State(server): State<Server>,
+    access: Access,
     Query(loss): Query<Loss>,
 ) -> Result<Json<WhatIfView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
@@ -84,6 +86,9 @@ pub(crate) async fn show(
     let has_majority = left.count() * 2 > seen.group.voters.len();
     let vms = raft.read(|state| {
         let row = |vm: &Vm, to| {
+            if !access.lists(vm.name.project()) {
+                return None;
+            }
             Some(WhatIfVm::new(
                 vm.name.clone(),
                 vm.placement?.node,

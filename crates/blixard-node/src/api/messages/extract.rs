@@ -10,6 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::access::Access;
 use super::body::Body;
 use super::handler::BoxedHandler;
 use super::request::{Path, Query, RequestContext};
@@ -99,6 +100,14 @@ async fn read_from_head<T: FromRequestParts<(), Rejection = Fault>>(
 }
 
 impl<S> Input for State<S> {
+    fn describe(_: &mut Operation, _: &mut SchemaGenerator) {}
+
+    async fn read(request: Request) -> Result<Request, Fault> {
+        Ok(request)
+    }
+}
+
+impl Input for Access {
     fn describe(_: &mut Operation, _: &mut SchemaGenerator) {}
 
     async fn read(request: Request) -> Result<Request, Fault> {
@@ -197,3 +206,4 @@ inputs!(A, B);
 inputs!(A, B, C);
 inputs!(A, B, C, D);
 inputs!(A, B, C, D, E);
+inputs!(A, B, C, D, E, F);

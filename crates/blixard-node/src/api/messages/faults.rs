@@ -2,11 +2,16 @@
 
 use crate::catalogs::PullError;
 use blixard_api::{ErrorCode, Fault, FaultKind};
-use blixard_core::ImageName;
+use blixard_core::{ImageName, VmName};
 
 pub(crate) fn no_image(name: &ImageName) -> Fault {
     let text = format!("there is no image named {name}");
     Fault::with_code(FaultKind::NotFound, ErrorCode::ImageNotFound, text)
+}
+
+pub(crate) fn no_vm(name: &VmName) -> Fault {
+    let text = format!("there is no vm named {name}");
+    Fault::with_code(FaultKind::NotFound, ErrorCode::VmNotFound, text)
 }
 
 impl From<PullError> for Fault {

@@ -1,5 +1,6 @@
 //! Requests and responses. These modules do not use the state of the server.
 
+pub(super) mod access;
 pub(super) mod body;
 pub(super) mod decode;
 pub(super) mod extract;

@@ -65,7 +65,7 @@ impl Document {
     /// Adds a request.
     pub(crate) fn add(
         &mut self,
-        (method, path, least): (&str, &str, &str),
+        (method, path, requirement): (&str, &str, &str),
         summary: &str,
         describe: impl FnOnce(&mut Operation, &mut SchemaGenerator),
         answer: DescribeResponse,
@@ -94,7 +94,7 @@ impl Document {
         }
         let mut described = json!({
             "summary": summary,
-            "description": format!("Requires the role {least} or a higher one."),
+            "description": requirement,
             "operationId": operation_id(method, path),
             "parameters": parameters,
             "responses": responses,

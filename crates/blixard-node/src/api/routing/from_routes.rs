@@ -1,16 +1,13 @@
 //! Derives the router with its checks of roles, the members' routes and the OpenAPI document from the table in `routes.rs`.
 
 use axum::Router;
-use axum::extract::{Request, State};
-use axum::middleware::{Next, from_fn_with_state};
-use axum::response::Response;
+use axum::middleware::from_fn_with_state;
 use axum::routing::MethodRouter;
-use blixard_api::{Fault, FaultKind};
-use blixard_core::ClientRole;
-use blixard_transport::http::Caller;
+use blixard_api::headers::PROJECT_HEADER;
 use schemars::SchemaGenerator;
 
-use super::route::{MemberRoute, Route, Rule};
+use super::authorize;
+use super::route::{MemberRoute, Route, Rule, Scope};
 use super::routes::table;
 use crate::api::messages::extract::Operation;
 use crate::api::messages::openapi::Document;
@@ -26,6 +23,7 @@ pub fn openapi() -> serde_json::Value {
     let mut document = Document::new();
     for Route {
         rule,
+        scope,
         summary,
         inputs,
         answer,
@@ -33,7 +31,7 @@ pub fn openapi() -> serde_json::Value {
         ..
     } in table()
     {
-        let least = rule.least.to_string();
+        let requirement = scope.describe(rule.least);
         let describe = |operation: &mut Operation, schemas: &mut SchemaGenerator| {
             if let Some(forwarding) = forwarding {
                 forwarding.subject.describe(operation, schemas);
@@ -41,9 +39,16 @@ pub fn openapi() -> serde_json::Value {
             for input in inputs {
                 (input.describe)(operation, schemas);
             }
+            if matches!(scope, Scope::Named | Scope::Listed) {
+                operation.parameters.push(serde_json::json!({
+                    "name": PROJECT_HEADER, "in": "header",
+                    "description": "Project of lists and of names without one, or `*` for lists of all projects.",
+                    "schema": { "type": "string", "pattern": r"^(\*|[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?)$" },
+                }));
+            }
         };
         document.add(
-            (rule.method.as_str(), rule.path, &least),
+            (rule.method.as_str(), rule.path, &requirement),
             summary,
             describe,
             answer,
@@ -64,6 +69,7 @@ pub(crate) fn forwarded() -> impl Iterator<Item = MemberRoute> {
     table().into_iter().filter_map(
         |Route {
              rule,
+             scope,
              handler,
              reader,
              forwarding,
@@ -72,6 +78,7 @@ pub(crate) fn forwarded() -> impl Iterator<Item = MemberRoute> {
             Some(MemberRoute {
                 path: forwarding?.member_path,
                 least: Some(rule.least),
+                scope,
                 handler,
                 reader,
             })
@@ -86,6 +93,7 @@ pub(crate) fn all(server: &Server) -> Router<Server> {
         |router,
          Route {
              rule,
+             scope,
              handler,
              forwarding,
              ..
@@ -94,24 +102,9 @@ pub(crate) fn all(server: &Server) -> Router<Server> {
                 Some(forwarding) => forwarding.layer(server, handler),
                 None => handler,
             };
-            let authorize = from_fn_with_state((server.clone(), rule.least), authorize);
+            let authorize =
+                from_fn_with_state((server.clone(), rule.least, scope), authorize::for_client);
             router.route(rule.path, handler.route_layer(authorize))
         },
     )
-}
-
-/// Calls the handler if the caller has the required role.
-async fn authorize(
-    State((server, least)): State<(Server, ClientRole)>,
-    request: Request,
-    next: Next,
-) -> Result<Response, Fault> {
-    let caller = request.extensions().get::<Caller>().copied();
-    let caller = caller.ok_or_else(|| Fault::new(FaultKind::Forbidden, "the caller is unknown"))?;
-    if let Err(fault) = server.check_role(caller.0, least).await {
-        let path = request.uri().path();
-        tracing::info!(client = %caller.0.short(), method = %request.method(), path, "request forbidden");
-        return Err(fault);
-    }
-    Ok(next.run(request).await)
 }

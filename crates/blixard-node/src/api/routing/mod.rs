@@ -1,5 +1,6 @@
 //! Routers, and the tables of the requests of clients and of members.
 
+mod authorize;
 pub(super) mod from_routes;
 mod peer;
 pub(super) mod route;

@@ -6,17 +6,17 @@
 //! sufficient.
 
 use axum::body::Body as RawBody;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::handler::Handler;
-use axum::middleware::{Next, from_fn_with_state};
+use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, on};
 use blixard_core::ClientRole::{self, Admin, Operator, Viewer};
-use blixard_core::{BlobHash, EndpointId, ImageId, VmId};
+use blixard_core::{BlobHash, ImageId, VmId};
 use serde::Deserialize;
 
-use super::from_routes;
-use super::route::MemberRoute;
+use super::route::{MemberRoute, Scope};
+use super::{authorize, from_routes};
 use crate::api::handlers::{cache, changes, monitoring, operations, queue, recovery, shares};
 use crate::api::messages::extract::{Inputs, reader};
 use crate::api::messages::handler::BoxedHandler;
@@ -24,10 +24,8 @@ use crate::api::messages::request::{Path, Query};
 use crate::api::messages::response::Json;
 use crate::api::services::peer_client::ProbeAnswer;
 use crate::api::state::Server;
-use blixard_api::headers::CLIENT_HEADER;
 use blixard_api::{Fault, LiveView};
 use blixard_runtime::clock;
-use blixard_transport::http::Caller;
 
 fn route<T: Inputs + 'static>(
     least: Option<ClientRole>,
@@ -38,8 +36,19 @@ fn route<T: Inputs + 'static>(
     MemberRoute {
         path,
         least,
+        scope: Scope::Cluster,
         handler: on(method, BoxedHandler::new(handler)),
         reader: reader(method, T::TYPES),
+    }
+}
+
+impl MemberRoute {
+    /// Lets a member make the request for the client of a project. That member leaves out what the client may not see.
+    fn for_projects(self) -> Self {
+        Self {
+            scope: Scope::Open,
+            ..self
+        }
     }
 }
 
@@ -60,7 +69,7 @@ fn table() -> impl Iterator<Item = MemberRoute> {
         route(Some(Admin), POST, "/recovery", recovery::recover_for_member),
         route(None, GET, "/probe", answer_probe),
         route(None, GET, "/vms/{vm}/live", serve_live),
-        route(Some(Operator), GET, "/blobs/{hash}", serve_blob),
+        route(Some(Operator), GET, "/blobs/{hash}", serve_blob).for_projects(),
         route(
             Some(Viewer),
             GET,
@@ -78,14 +87,16 @@ fn table() -> impl Iterator<Item = MemberRoute> {
             GET,
             "/usage",
             async |State(server): State<Server>| Json(monitoring::local_usage(&server).await),
-        ),
+        )
+        .for_projects(),
         route(
             Some(Viewer),
             GET,
             "/operations/{id}/progress",
             operations::progress_here,
-        ),
-        route(Some(Viewer), GET, "/changes", changes::watch_here),
+        )
+        .for_projects(),
+        route(Some(Viewer), GET, "/changes", changes::watch_here).for_projects(),
         route(None, GET, "/clock", async |State(_): State<Server>| {
             Json(clock::now())
         }),
@@ -111,38 +122,21 @@ pub(crate) fn router(server: Server) -> axum::Router {
          MemberRoute {
              path,
              least,
+             scope,
              handler,
              ..
          }| {
             let handler = match least {
-                Some(least) => {
-                    handler.route_layer(from_fn_with_state((server.clone(), least), authorize))
-                }
+                Some(least) => handler.route_layer(from_fn_with_state(
+                    (server.clone(), least, scope),
+                    authorize::for_member,
+                )),
                 None => handler,
             };
             router.route(path, handler)
         },
     );
     router.with_state(server)
-}
-
-/// Forwards a request to its handler if the client has the role for it. The handler sees the client as the caller.
-async fn authorize(
-    State((server, least)): State<(Server, ClientRole)>,
-    mut request: Request,
-    next: Next,
-) -> Result<Response, Fault> {
-    // This node trusts the member about the client that made the request.
-    let client = request
-        .headers()
-        .get(CLIENT_HEADER)
-        .and_then(|text| text.to_str().ok()?.parse().ok());
-    let client: EndpointId = client.ok_or_else(|| {
-        Fault::bad_request(format!("{CLIENT_HEADER} must have the key of the client"))
-    })?;
-    server.check_role(client, least).await?;
-    request.extensions_mut().insert(Caller(client));
-    Ok(next.run(request).await)
 }
 
 async fn answer_probe(State(server): State<Server>) -> Json<ProbeAnswer> {

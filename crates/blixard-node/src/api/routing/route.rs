@@ -15,6 +15,7 @@ use crate::api::state::Server;
 /// Row of the table.
 pub(crate) struct Route {
     pub(crate) rule: Rule,
+    pub(crate) scope: Scope,
     pub(crate) handler: MethodRouter<Server>,
     pub(crate) reader: MethodRouter,
     pub(crate) summary: &'static str,
@@ -29,8 +30,35 @@ pub(crate) struct MemberRoute {
     pub(crate) path: &'static str,
     /// Least role of the client for which the request is made; `None` if a node makes it for itself.
     pub(crate) least: Option<ClientRole>,
+    pub(crate) scope: Scope,
     pub(crate) handler: MethodRouter<Server>,
     pub(crate) reader: MethodRouter,
+}
+
+/// Part of the cluster in which a request needs its role.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// The whole cluster. Each route has this scope unless its row names another.
+    Cluster,
+    /// The project of the VM or volume in its path.
+    Named,
+    /// Any project. The handler leaves out and refuses the objects of projects without the role.
+    Listed,
+    /// Any project. The project that the request has chosen does not matter.
+    Open,
+}
+
+impl Scope {
+    /// Describes the role that a request needs, for the OpenAPI document.
+    pub(crate) fn describe(self, least: ClientRole) -> String {
+        let scope = match self {
+            Self::Cluster => "",
+            Self::Named => " A role in the project of the name is enough.",
+            Self::Listed => " A role in a project is enough for that project's objects.",
+            Self::Open => " A role in any project is enough.",
+        };
+        format!("Requires the role {least} or a higher one.{scope}")
+    }
 }
 
 /// Role that a request needs.
@@ -75,12 +103,18 @@ impl Route {
         Self {
             rule,
             handler: on(filter, handler),
+            scope: Scope::Cluster,
             reader: reader(filter, inputs),
             summary,
             inputs,
             answer,
             forwarding: None,
         }
+    }
+
+    /// Lets keys that have the role only in a project make the request.
+    pub(crate) fn scoped(self, scope: Scope) -> Self {
+        Self { scope, ..self }
     }
 
     /// Has the node that the request concerns call the handler. Members forward the request to each other at

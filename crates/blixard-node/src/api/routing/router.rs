@@ -10,7 +10,7 @@ use axum::response::Response;
 use http::StatusCode;
 use tracing::{Instrument, info_span};
 
-use super::{from_routes, peer};
+use super::{authorize, from_routes, peer};
 use crate::api::messages::body::body_limit;
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
@@ -51,7 +51,7 @@ impl Server {
 
     fn routes(&self) -> Router {
         let metrics = self.inner.metrics.clone();
-        from_routes::all(self)
+        let routes = from_routes::all(self)
             // Applies to bodies that are read whole. An upload is a stream that goes straight into the blob store.
             .layer(body_limit())
             // A client of a later release asks for it. Those of release 0.3.0 recognize the text.
@@ -68,7 +68,10 @@ impl Server {
             .layer(axum::middleware::from_fn(move |request, next| {
                 with_metrics(metrics.clone(), request, next)
             }))
-            .with_state(self.clone())
+            .with_state(self.clone());
+        // A layer of the routes themselves would run after they have read the path.
+        let qualify = axum::middleware::from_fn_with_state(self.clone(), authorize::qualify_path);
+        Router::new().fallback_service(routes).layer(qualify)
     }
 }
 

@@ -5,6 +5,8 @@
 //! changes vms and images, and accesses their content. An admin also changes the cluster itself, its nodes and its
 //! clients.
 //!
+//! A key that has its role only in a project is refused, unless the row is `scoped`.
+//!
 //! A route with `about` concerns one node. That node calls the handler, and the others forward the request to it.
 //!
 //! Long because it is a table with a row for each request.
@@ -13,12 +15,14 @@ use blixard_core::ClientRole::{Admin, Operator, Viewer};
 use blixard_core::{NodeId, PlannedMove};
 use http::Method;
 
+use super::route::Scope::{Listed, Named, Open};
 use super::route::{Route, route};
 use crate::api::handlers::{
     audit, backups, batches, cache, catalogs, changes, clients, cluster, compare, console,
     defaults, definitions, doctor, documents, events, guests, images, labels, leadership, logins,
-    logs, monitoring, moves, network, notifications, operations, peers, points, queue, rate_limits,
-    reach, recovery, relays, replicas, restores, shares, tokens, trash, vms, volumes, what_if,
+    logs, monitoring, moves, network, notifications, operations, peers, points, projects, queue,
+    rate_limits, reach, recovery, relays, replicas, restores, shares, sign_on, tokens, trash, vms,
+    volumes, what_if,
 };
 use crate::api::messages::openapi::{bytes, json, lines, stream};
 use crate::api::services::forward::Subject::{Image, Leader, Node, Transfer, Vm};
@@ -30,15 +34,18 @@ use blixard_api::{
     DrainView, EntryView, EventView, ExplainView, FailoverView, HistoryView, ImageView, JobView,
     LanView, LevelView, LimitsView, LogPage, LoginView, MountsView, MovePlan, MoveView,
     NodeCacheView, NodeNameView, NodeSharesView, NodeTransfersView, OperationView, PathsView,
-    PeerView, PingView, PointsView, ProbeView, ProgressView, PullView, RecipientView, RecoveryView,
-    RelayedView, ReplicaView, RestoredView, RotationView, TargetKeyView, TargetView, TokenView,
-    TrashView, VerificationView, VmView, VolumeView, WhatIfView,
+    PeerView, PingView, PointsView, ProbeView, ProgressView, ProjectView, PullView, RecipientView,
+    RecoveryView, RelayedView, ReplicaView, RestoredView, RotationView, RuleView, SignOnView,
+    TargetKeyView, TargetView, TokenView, TrashView, VerificationView, VmView, VolumeView,
+    WhatIfView,
 };
 
 pub(crate) fn table() -> Vec<Route> {
     vec![
-        route(Viewer, Method::GET, "/v1/cluster", cluster::show, "Show the cluster.", json::<ClusterView>),
-        route(Viewer, Method::GET, "/v1/cluster/level", cluster::level, "Show the feature level.", json::<LevelView>),
+        route(Viewer, Method::GET, "/v1/cluster", cluster::show, "Show the cluster.", json::<ClusterView>)
+            .scoped(Open),
+        route(Viewer, Method::GET, "/v1/cluster/level", cluster::level, "Show the feature level.", json::<LevelView>)
+            .scoped(Open),
         route(
             Admin,
             Method::PUT,
@@ -103,7 +110,8 @@ pub(crate) fn table() -> Vec<Route> {
             labels::names,
             "List the names of the nodes, as the queried node knows them.",
             json::<Vec<NodeNameView>>,
-        ),
+        )
+        .scoped(Open),
         route(
             Viewer,
             Method::GET,
@@ -137,10 +145,12 @@ pub(crate) fn table() -> Vec<Route> {
             monitoring::usage,
             "List the resources that VMs use now.",
             json::<Vec<blixard_api::UsageView>>,
-        ),
+        )
+        .scoped(Listed),
         route(Operator, Method::GET, "/v1/logs", monitoring::log, "Search a node's log.", json::<LogPage>)
             .about(Node, "/logs"),
-        route(Viewer, Method::GET, "/v1/changes", changes::watch, "Follow notices of changes.", lines::<ChangeView>),
+        route(Viewer, Method::GET, "/v1/changes", changes::watch, "Follow notices of changes.", lines::<ChangeView>)
+            .scoped(Open),
         route(
             Viewer,
             Method::POST,
@@ -149,7 +159,8 @@ pub(crate) fn table() -> Vec<Route> {
             "Create a link that logs in to a node's dashboard.",
             json::<DashboardLinkView>,
         )
-        .about(Node, "/dashboard/links"),
+        .about(Node, "/dashboard/links")
+        .scoped(Open),
         route(
             Viewer,
             Method::GET,
@@ -158,12 +169,15 @@ pub(crate) fn table() -> Vec<Route> {
             "Show the keys that relays of the cluster accept.",
             json::<RelayedView>,
         ),
-        route(Viewer, Method::GET, "/v1/events", events::list, "List events.", json::<Vec<EventView>>),
-        route(Viewer, Method::GET, "/v1/events/watch", events::watch, "Follow events.", lines::<EventView>),
+        route(Viewer, Method::GET, "/v1/events", events::list, "List events.", json::<Vec<EventView>>)
+            .scoped(Listed),
+        route(Viewer, Method::GET, "/v1/events/watch", events::watch, "Follow events.", lines::<EventView>)
+            .scoped(Listed),
         route(Admin, Method::GET, "/v1/tokens", tokens::list, "List the join tokens.", json::<Vec<TokenView>>),
         route(Admin, Method::POST, "/v1/tokens", tokens::create, "Create a join token.", json::<CreatedToken>),
         route(Admin, Method::DELETE, "/v1/tokens/{token}", tokens::revoke, "Revoke a join token.", json::<()>),
-        route(Viewer, Method::GET, "/v1/caller", clients::caller, "Show the client that asks.", json::<ClientView>),
+        route(Viewer, Method::GET, "/v1/caller", clients::caller, "Show the client that asks.", json::<ClientView>)
+            .scoped(Open),
         route(Admin, Method::GET, "/v1/clients", clients::list, "List the clients.", json::<Vec<ClientView>>),
         route(
             Admin,
@@ -174,6 +188,47 @@ pub(crate) fn table() -> Vec<Route> {
             json::<ClientView>,
         ),
         route(Admin, Method::DELETE, "/v1/clients/{client}", clients::revoke, "Revoke a client.", json::<()>),
+        route(
+            Admin,
+            Method::PUT,
+            "/v1/clients/{client}/grants",
+            clients::put_grant,
+            "Grant a role that may end, or hold for one project.",
+            json::<ClientView>,
+        ),
+        route(
+            Admin,
+            Method::DELETE,
+            "/v1/clients/{client}/grants",
+            clients::delete_grant,
+            "Revoke the roles of a client in one project, or those for the whole cluster.",
+            json::<()>,
+        ),
+        route(Viewer, Method::GET, "/v1/projects", projects::list, "List the projects.", json::<Vec<ProjectView>>)
+            .scoped(Open),
+        route(Viewer, Method::GET, "/v1/projects/{project}", projects::show, "Show a project.", json::<ProjectView>)
+            .scoped(Open),
+        route(
+            Admin,
+            Method::PUT,
+            "/v1/projects/{project}",
+            projects::put,
+            "Create a project, or replace its definition.",
+            json::<ProjectView>,
+        ),
+        route(Admin, Method::DELETE, "/v1/projects/{project}", projects::delete, "Delete an empty project.", json::<()>),
+        route(Admin, Method::GET, "/v1/sign-on", sign_on::show, "Show the identity provider and its rules.", json::<SignOnView>),
+        route(Admin, Method::PUT, "/v1/sign-on", sign_on::set, "Set the identity provider.", json::<SignOnView>),
+        route(Admin, Method::DELETE, "/v1/sign-on", sign_on::unset, "Remove the identity provider.", json::<SignOnView>),
+        route(Admin, Method::POST, "/v1/sign-on/rules", sign_on::add_rule, "Add a rule of single sign-on.", json::<RuleView>),
+        route(
+            Admin,
+            Method::DELETE,
+            "/v1/sign-on/rules/{rule}",
+            sign_on::remove_rule,
+            "Remove a rule of single sign-on, and the roles that it has given.",
+            json::<()>,
+        ),
         route(
             Admin,
             Method::GET,
@@ -199,7 +254,8 @@ pub(crate) fn table() -> Vec<Route> {
         route(Admin, Method::POST, "/v1/logins/report", logins::report, "Report a guest's new secret.", json::<()>),
         route(Viewer, Method::GET, "/v1/audit", audit::list, "List the audit trail.", json::<Vec<AuditView>>),
         route(Viewer, Method::GET, "/v1/audit/watch", audit::watch, "Follow the audit trail.", lines::<AuditView>),
-        route(Operator, Method::POST, "/v1/blobs", images::upload, "Upload a blob for an image.", json::<BlobView>),
+        route(Operator, Method::POST, "/v1/blobs", images::upload, "Upload a blob for an image.", json::<BlobView>)
+            .scoped(Open),
         route(
             Operator,
             Method::POST,
@@ -207,8 +263,10 @@ pub(crate) fn table() -> Vec<Route> {
             images::upload_file,
             "Read a blob from an open file on the node's host.",
             json::<BlobView>,
-        ),
-        route(Viewer, Method::GET, "/v1/images", images::list, "List the images.", json::<Vec<ImageView>>),
+        )
+        .scoped(Open),
+        route(Viewer, Method::GET, "/v1/images", images::list, "List the images.", json::<Vec<ImageView>>)
+            .scoped(Listed),
         route(
             Operator,
             Method::POST,
@@ -216,8 +274,10 @@ pub(crate) fn table() -> Vec<Route> {
             images::add,
             "Create an image from uploaded blobs.",
             json::<ImageView>,
-        ),
-        route(Viewer, Method::GET, "/v1/images/{name}", images::show, "Show an image.", json::<ImageView>),
+        )
+        .scoped(Listed),
+        route(Viewer, Method::GET, "/v1/images/{name}", images::show, "Show an image.", json::<ImageView>)
+            .scoped(Listed),
         route(
             Operator,
             Method::DELETE,
@@ -225,7 +285,8 @@ pub(crate) fn table() -> Vec<Route> {
             images::delete,
             "Remove an image from the catalog.",
             json::<()>,
-        ),
+        )
+        .scoped(Listed),
         route(
             Operator,
             Method::GET,
@@ -241,7 +302,8 @@ pub(crate) fn table() -> Vec<Route> {
             images::export,
             "Read a part of an image.",
             bytes,
-        ),
+        )
+        .scoped(Listed),
         route(
             Operator,
             Method::POST,
@@ -496,7 +558,8 @@ pub(crate) fn table() -> Vec<Route> {
             definitions::list,
             "List the definitions of the VMs.",
             json::<Vec<DefinitionView>>,
-        ),
+        )
+        .scoped(Listed),
         route(
             Viewer,
             Method::GET,
@@ -504,7 +567,8 @@ pub(crate) fn table() -> Vec<Route> {
             definitions::show,
             "Show the definition of a VM.",
             json::<DefinitionView>,
-        ),
+        )
+        .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -512,7 +576,8 @@ pub(crate) fn table() -> Vec<Route> {
             defaults::show,
             "Show the definition that a new VM of an image gets.",
             json::<blixard_core::VmDefinition>,
-        ),
+        )
+        .scoped(Listed),
         route(
             Operator,
             Method::POST,
@@ -520,7 +585,8 @@ pub(crate) fn table() -> Vec<Route> {
             defaults::create,
             "Create a VM with the defaults for its image and system.",
             json::<DefinedView>,
-        ),
+        )
+        .scoped(Listed),
         route(
             Operator,
             Method::PUT,
@@ -528,7 +594,8 @@ pub(crate) fn table() -> Vec<Route> {
             definitions::put,
             "Create a VM, or replace its definition.",
             json::<DefinedView>,
-        ),
+        )
+        .scoped(Named),
         route(
             Operator,
             Method::DELETE,
@@ -536,7 +603,8 @@ pub(crate) fn table() -> Vec<Route> {
             definitions::delete,
             "Delete a VM with its disk, if it has the expected id and revision.",
             json::<()>,
-        ),
+        )
+        .scoped(Named),
         route(
             Operator,
             Method::POST,
@@ -544,8 +612,10 @@ pub(crate) fn table() -> Vec<Route> {
             batches::run,
             "Create, change, start, stop or delete many VMs.",
             json::<Vec<blixard_api::VmStepView>>,
-        ),
-        route(Viewer, Method::GET, "/v1/vms", vms::list, "List the vms.", json::<Vec<VmView>>),
+        )
+        .scoped(Listed),
+        route(Viewer, Method::GET, "/v1/vms", vms::list, "List the vms.", json::<Vec<VmView>>)
+            .scoped(Listed),
         route(
             Viewer,
             Method::GET,
@@ -553,13 +623,20 @@ pub(crate) fn table() -> Vec<Route> {
             vms::changes,
             "List the VMs that have changed, as the queried node knows them.",
             json::<blixard_api::VmChangesView>,
-        ),
-        route(Operator, Method::POST, "/v1/vms", vms::create, "Create a vm.", json::<VmView>),
-        route(Viewer, Method::GET, "/v1/vms/{name}", vms::show, "Show a vm.", json::<VmView>),
-        route(Operator, Method::DELETE, "/v1/vms/{name}", vms::delete, "Delete a vm with its disk.", json::<()>),
-        route(Operator, Method::POST, "/v1/vms/{name}/start", vms::start, "Start a vm.", json::<VmView>),
-        route(Operator, Method::POST, "/v1/vms/{name}/stop", vms::stop, "Stop a vm.", json::<VmView>),
-        route(Operator, Method::POST, "/v1/vms/{name}/restart", vms::restart, "Restart a vm.", json::<VmView>),
+        )
+        .scoped(Listed),
+        route(Operator, Method::POST, "/v1/vms", vms::create, "Create a vm.", json::<VmView>)
+            .scoped(Listed),
+        route(Viewer, Method::GET, "/v1/vms/{name}", vms::show, "Show a vm.", json::<VmView>)
+            .scoped(Named),
+        route(Operator, Method::DELETE, "/v1/vms/{name}", vms::delete, "Delete a vm with its disk.", json::<()>)
+            .scoped(Named),
+        route(Operator, Method::POST, "/v1/vms/{name}/start", vms::start, "Start a vm.", json::<VmView>)
+            .scoped(Named),
+        route(Operator, Method::POST, "/v1/vms/{name}/stop", vms::stop, "Stop a vm.", json::<VmView>)
+            .scoped(Named),
+        route(Operator, Method::POST, "/v1/vms/{name}/restart", vms::restart, "Restart a vm.", json::<VmView>)
+            .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -567,7 +644,8 @@ pub(crate) fn table() -> Vec<Route> {
             vms::explain,
             "Explain for each node why the vm can run there or not.",
             json::<ExplainView>,
-        ),
+        )
+        .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -575,7 +653,8 @@ pub(crate) fn table() -> Vec<Route> {
             vms::watch,
             "Follow a vm until it is deleted.",
             lines::<VmView>,
-        ),
+        )
+        .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -584,7 +663,8 @@ pub(crate) fn table() -> Vec<Route> {
             "Read the output of the guest's serial console. `x-blixard-log-position` is where it begins.",
             bytes,
         )
-        .about(Vm, "/vms/{id}/logs"),
+        .about(Vm, "/vms/{id}/logs")
+        .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -593,10 +673,13 @@ pub(crate) fn table() -> Vec<Route> {
             "Show a vm's figures over time.",
             json::<HistoryView>,
         )
-        .about(Vm, "/vms/{id}/history"),
+        .about(Vm, "/vms/{id}/history")
+        .scoped(Named),
         route(Operator, Method::GET, "/v1/vms/{name}/console", console::show, "Open the serial console.", stream)
-            .about(Vm, "/vms/{id}/console"),
-        route(Operator, Method::POST, "/v1/vms/{name}/change", vms::alter, "Change a vm.", json::<VmView>),
+            .about(Vm, "/vms/{id}/console")
+            .scoped(Named),
+        route(Operator, Method::POST, "/v1/vms/{name}/change", vms::alter, "Change a vm.", json::<VmView>)
+            .scoped(Named),
         route(
             Operator,
             Method::POST,
@@ -605,12 +688,16 @@ pub(crate) fn table() -> Vec<Route> {
             "Apply changes to the guest.",
             json::<AdjustedView>,
         )
-        .about(Vm, "/vms/{id}/adjust"),
-        route(Operator, Method::POST, "/v1/vms/{name}/login", guests::log_in, "Sign an ssh login.", json::<LoginView>),
+        .about(Vm, "/vms/{id}/adjust")
+        .scoped(Named),
+        route(Operator, Method::POST, "/v1/vms/{name}/login", guests::log_in, "Sign an ssh login.", json::<LoginView>)
+            .scoped(Named),
         route(Operator, Method::GET, "/v1/vms/{name}/tunnel", guests::port, "Connect to a port of the guest.", stream)
-            .about(Vm, "/vms/{id}/tunnel"),
+            .about(Vm, "/vms/{id}/tunnel")
+            .scoped(Named),
         route(Operator, Method::GET, "/v1/vms/{name}/screen", guests::screen, "Connect to the screen by VNC.", stream)
-            .about(Vm, "/vms/{id}/screen"),
+            .about(Vm, "/vms/{id}/screen")
+            .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -618,7 +705,8 @@ pub(crate) fn table() -> Vec<Route> {
             points::show,
             "List the snapshots and jobs of a VM.",
             json::<PointsView>,
-        ),
+        )
+        .scoped(Named),
         route(
             Operator,
             Method::DELETE,
@@ -626,7 +714,8 @@ pub(crate) fn table() -> Vec<Route> {
             points::cancel,
             "Cancel the snapshots and backups of a VM that are in progress.",
             json::<()>,
-        ),
+        )
+        .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -635,7 +724,8 @@ pub(crate) fn table() -> Vec<Route> {
             "Show the progress of a VM's job.",
             json::<ProgressView>,
         )
-        .about(Vm, "/vms/{id}/progress"),
+        .about(Vm, "/vms/{id}/progress")
+        .scoped(Named),
         route(
             Operator,
             Method::PUT,
@@ -643,7 +733,8 @@ pub(crate) fn table() -> Vec<Route> {
             points::create,
             "Begin a snapshot.",
             json::<JobView>,
-        ),
+        )
+        .scoped(Named),
         route(
             Operator,
             Method::DELETE,
@@ -651,7 +742,8 @@ pub(crate) fn table() -> Vec<Route> {
             points::delete,
             "Delete a snapshot. The job frees its space.",
             json::<JobView>,
-        ),
+        )
+        .scoped(Named),
         route(
             Operator,
             Method::POST,
@@ -659,7 +751,8 @@ pub(crate) fn table() -> Vec<Route> {
             points::restore,
             "Begin to replace the disk of a stopped VM by a snapshot.",
             json::<JobView>,
-        ),
+        )
+        .scoped(Named),
         route(
             Operator,
             Method::POST,
@@ -667,7 +760,8 @@ pub(crate) fn table() -> Vec<Route> {
             points::clone,
             "Create a stopped copy of a VM.",
             json::<JobView>,
-        ),
+        )
+        .scoped(Named),
         route(
             Operator,
             Method::GET,
@@ -676,8 +770,10 @@ pub(crate) fn table() -> Vec<Route> {
             "Read the parts of a VM's disk or volume that differ from its image, as frames.",
             bytes,
         )
-        .about(Vm, "/vms/{id}/disk"),
-        route(Operator, Method::POST, "/v1/vms/{name}/backups", backups::create, "Begin a backup.", json::<JobView>),
+        .about(Vm, "/vms/{id}/disk")
+        .scoped(Named),
+        route(Operator, Method::POST, "/v1/vms/{name}/backups", backups::create, "Begin a backup.", json::<JobView>)
+            .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -685,7 +781,8 @@ pub(crate) fn table() -> Vec<Route> {
             backups::targets,
             "List the targets for backups.",
             json::<Vec<TargetView>>,
-        ),
+        )
+        .scoped(Listed),
         route(
             Admin,
             Method::PUT,
@@ -725,7 +822,8 @@ pub(crate) fn table() -> Vec<Route> {
             backups::list,
             "List the backups on a target.",
             lines::<BackupLine>,
-        ),
+        )
+        .scoped(Listed),
         route(
             Operator,
             Method::POST,
@@ -733,7 +831,8 @@ pub(crate) fn table() -> Vec<Route> {
             backups::verify,
             "Read all content of backups, and report their damage.",
             lines::<BackupLine>,
-        ),
+        )
+        .scoped(Listed),
         route(
             Admin,
             Method::DELETE,
@@ -749,7 +848,8 @@ pub(crate) fn table() -> Vec<Route> {
             restores::import_image,
             "Import the image of a backup, unless the cluster has it.",
             lines::<BackupLine>,
-        ),
+        )
+        .scoped(Listed),
         route(
             Operator,
             Method::POST,
@@ -757,8 +857,10 @@ pub(crate) fn table() -> Vec<Route> {
             restores::restore,
             "Begin to restore a backup whose image the cluster has.",
             json::<JobView>,
-        ),
-        route(Viewer, Method::GET, "/v1/operations", operations::list, "List operations.", json::<Vec<OperationView>>),
+        )
+        .scoped(Listed),
+        route(Viewer, Method::GET, "/v1/operations", operations::list, "List operations.", json::<Vec<OperationView>>)
+            .scoped(Listed),
         route(
             Operator,
             Method::POST,
@@ -766,7 +868,8 @@ pub(crate) fn table() -> Vec<Route> {
             operations::begin,
             "Begin a restore, a rebalancing, the detachment of a volume, or the download of an image.",
             json::<OperationView>,
-        ),
+        )
+        .scoped(Listed),
         route(
             Viewer,
             Method::GET,
@@ -774,7 +877,8 @@ pub(crate) fn table() -> Vec<Route> {
             operations::show,
             "Show an operation with its progress.",
             json::<OperationView>,
-        ),
+        )
+        .scoped(Listed),
         route(
             Operator,
             Method::POST,
@@ -782,8 +886,10 @@ pub(crate) fn table() -> Vec<Route> {
             operations::cancel,
             "Cancel an operation. That of a drain needs the role admin.",
             json::<OperationView>,
-        ),
-        route(Viewer, Method::GET, "/v1/trash", trash::list, "List the trash of all nodes.", json::<TrashView>),
+        )
+        .scoped(Listed),
+        route(Viewer, Method::GET, "/v1/trash", trash::list, "List the trash of all nodes.", json::<TrashView>)
+            .scoped(Listed),
         route(
             Operator,
             Method::POST,
@@ -791,9 +897,12 @@ pub(crate) fn table() -> Vec<Route> {
             trash::restore,
             "Restore a VM or volume from the trash.",
             json::<RestoredView>,
-        ),
-        route(Operator, Method::POST, "/v1/trash/empty", trash::empty, "Delete entries of the trash.", json::<TrashView>),
-        route(Operator, Method::POST, "/v1/vms/{name}/purge", trash::purge_vm, "Delete a VM without the trash.", json::<()>),
+        )
+        .scoped(Listed),
+        route(Operator, Method::POST, "/v1/trash/empty", trash::empty, "Delete entries of the trash.", json::<TrashView>)
+            .scoped(Listed),
+        route(Operator, Method::POST, "/v1/vms/{name}/purge", trash::purge_vm, "Delete a VM without the trash.", json::<()>)
+            .scoped(Named),
         route(
             Operator,
             Method::POST,
@@ -801,7 +910,8 @@ pub(crate) fn table() -> Vec<Route> {
             trash::purge_volume,
             "Delete a volume that no VM has, without the trash.",
             json::<()>,
-        ),
+        )
+        .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -810,8 +920,10 @@ pub(crate) fn table() -> Vec<Route> {
             "Say what the forced removal of a node would give up.",
             json::<Vec<String>>,
         ),
-        route(Viewer, Method::GET, "/v1/volumes", volumes::list, "List the volumes.", json::<Vec<VolumeView>>),
-        route(Viewer, Method::GET, "/v1/volumes/{volume}", volumes::show, "Show a volume.", json::<VolumeView>),
+        route(Viewer, Method::GET, "/v1/volumes", volumes::list, "List the volumes.", json::<Vec<VolumeView>>)
+            .scoped(Listed),
+        route(Viewer, Method::GET, "/v1/volumes/{volume}", volumes::show, "Show a volume.", json::<VolumeView>)
+            .scoped(Named),
         route(
             Operator,
             Method::PUT,
@@ -819,7 +931,8 @@ pub(crate) fn table() -> Vec<Route> {
             volumes::put,
             "Create or change a volume.",
             json::<VolumeView>,
-        ),
+        )
+        .scoped(Named),
         route(
             Operator,
             Method::DELETE,
@@ -827,7 +940,8 @@ pub(crate) fn table() -> Vec<Route> {
             volumes::delete,
             "Delete a volume that no VM has.",
             json::<()>,
-        ),
+        )
+        .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -836,7 +950,8 @@ pub(crate) fn table() -> Vec<Route> {
             "Ask a guest where it has mounted a volume.",
             json::<MountsView>,
         )
-        .about(Vm, "/vms/{id}/mounts"),
+        .about(Vm, "/vms/{id}/mounts")
+        .scoped(Named),
         route(
             Operator,
             Method::POST,
@@ -845,7 +960,8 @@ pub(crate) fn table() -> Vec<Route> {
             "Take a volume that the VM no longer lists from its guest, even while it is mounted.",
             json::<()>,
         )
-        .about(Vm, "/vms/{id}/unplug"),
+        .about(Vm, "/vms/{id}/unplug")
+        .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -853,7 +969,8 @@ pub(crate) fn table() -> Vec<Route> {
             replicas::of_vm,
             "Show the ages of a VM's replicas.",
             json::<Vec<ReplicaView>>,
-        ),
+        )
+        .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -861,7 +978,8 @@ pub(crate) fn table() -> Vec<Route> {
             replicas::of_volume,
             "Show the ages of a volume's replicas.",
             json::<Vec<ReplicaView>>,
-        ),
+        )
+        .scoped(Named),
         route(
             Operator,
             Method::POST,
@@ -869,7 +987,8 @@ pub(crate) fn table() -> Vec<Route> {
             replicas::fail_over_vm,
             "Continue a VM from one of its replicas.",
             json::<FailoverView>,
-        ),
+        )
+        .scoped(Named),
         route(
             Operator,
             Method::POST,
@@ -877,7 +996,8 @@ pub(crate) fn table() -> Vec<Route> {
             replicas::fail_over_volume,
             "Continue a detached volume from one of its replicas.",
             json::<FailoverView>,
-        ),
+        )
+        .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -893,9 +1013,12 @@ pub(crate) fn table() -> Vec<Route> {
             moves::begin,
             "Move a VM to another node.",
             json::<MovePlan>,
-        ),
-        route(Viewer, Method::GET, "/v1/vms/{name}/move", moves::show, "Show the move of a VM.", json::<MoveView>),
-        route(Operator, Method::DELETE, "/v1/vms/{name}/move", moves::cancel, "Cancel the move of a VM.", json::<()>),
+        )
+        .scoped(Named),
+        route(Viewer, Method::GET, "/v1/vms/{name}/move", moves::show, "Show the move of a VM.", json::<MoveView>)
+            .scoped(Named),
+        route(Operator, Method::DELETE, "/v1/vms/{name}/move", moves::cancel, "Cancel the move of a VM.", json::<()>)
+            .scoped(Named),
         route(
             Operator,
             Method::POST,
@@ -903,7 +1026,8 @@ pub(crate) fn table() -> Vec<Route> {
             vms::suspend,
             "Save the memory of a guest, and end it. The next start continues it.",
             json::<VmView>,
-        ),
+        )
+        .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -911,7 +1035,8 @@ pub(crate) fn table() -> Vec<Route> {
             moves::cordons,
             "List the cordoned nodes, as the queried node knows them.",
             json::<Vec<CordonView>>,
-        ),
+        )
+        .scoped(Open),
         route(Admin, Method::PUT, "/v1/nodes/{node}/cordon", moves::cordon, "Cordon or drain a node.", json::<()>),
         route(
             Admin,
@@ -944,7 +1069,8 @@ pub(crate) fn table() -> Vec<Route> {
             network::reach,
             "Say whether a VM may connect to another.",
             json::<blixard_core::Reachability>,
-        ),
+        )
+        .scoped(Named),
         route(
             Viewer,
             Method::GET,
@@ -963,9 +1089,11 @@ pub(crate) fn table() -> Vec<Route> {
             json::<NodeId>,
         )
         .about(Node, "/net/restart"),
-        route(Viewer, Method::GET, "/v1/subnet", network::subnet, "Show the guests' subnet.", json::<blixard_api::SubnetView>),
+        route(Viewer, Method::GET, "/v1/subnet", network::subnet, "Show the guests' subnet.", json::<blixard_api::SubnetView>)
+            .scoped(Open),
         route(Admin, Method::PUT, "/v1/subnet", network::put_subnet, "Choose the guests' subnet.", json::<blixard_api::SubnetView>),
-        route(Viewer, Method::GET, "/v1/lans", network::list_lans, "List the LANs.", json::<Vec<LanView>>),
+        route(Viewer, Method::GET, "/v1/lans", network::list_lans, "List the LANs.", json::<Vec<LanView>>)
+            .scoped(Listed),
         route(Admin, Method::PUT, "/v1/lans/{name}", network::put_lan, "Create or change a LAN.", json::<LanView>),
         route(Admin, Method::DELETE, "/v1/lans/{name}", network::delete_lan, "Delete a LAN.", json::<()>),
         route(
@@ -975,7 +1103,9 @@ pub(crate) fn table() -> Vec<Route> {
             network::join,
             "Place the client in the private network.",
             json::<blixard_api::JoinedNetworkView>,
-        ),
-        route(Operator, Method::GET, "/v1/net/tunnel", network::tunnel, "Carry the client's packets.", stream),
+        )
+        .scoped(Open),
+        route(Operator, Method::GET, "/v1/net/tunnel", network::tunnel, "Carry the client's packets.", stream)
+            .scoped(Open),
     ]
 }

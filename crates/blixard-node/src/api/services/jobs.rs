@@ -7,7 +7,8 @@ use blixard_core::{
     VmId, VmName,
 };
 
-use super::vm_lookup::{deleted, no_such};
+use super::vm_lookup::deleted;
+use crate::api::messages::faults::no_vm;
 use crate::api::messages::request::{Freshness, RequestContext, new_id};
 use crate::api::state::Server;
 
@@ -36,7 +37,7 @@ impl Server {
             .inner
             .raft
             .read(|state| state.vm_named(name).map(|vm| (vm.id, task(state, vm))));
-        let (id, task) = found.ok_or_else(|| no_such(name))?;
+        let (id, task) = found.ok_or_else(|| no_vm(name))?;
         // The first try of a deletion has already removed the snapshot.
         if let Some(answer) = self.earlier_answer(context) {
             return answer.and_then(|_| self.job_view(PointId(new_id(context)?), id));
@@ -130,7 +131,9 @@ impl Server {
         definition.volumes.clear();
         // The files keep the values that the original has, so none is read from a document.
         let known = definition.first_boot.clone();
-        let mut command: DefineVm = self.define_command(None, definition, &known).await?;
+        let mut command: DefineVm = self
+            .define_command(context, None, definition, &known)
+            .await?;
         command.id = id.unwrap_or(command.id);
         command.files = files;
         // Apply gives the other rejections, and records them in the audit trail.

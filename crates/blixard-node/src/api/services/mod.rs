@@ -1,4 +1,4 @@
-//! Work that several handlers share: views of the state, checks of roles, and requests to other members.
+//! Work that several handlers share: views of the state, single sign-on, and requests to other members.
 
 pub(super) mod clocks;
 pub(super) mod forward;
@@ -7,7 +7,7 @@ pub(super) mod operation_view;
 pub(super) mod outage;
 pub(super) mod peer_client;
 mod relay;
-pub(super) mod roles;
+pub(super) mod sign_in;
 pub(super) mod targets;
 pub(super) mod view;
 pub(super) mod vm_commands;

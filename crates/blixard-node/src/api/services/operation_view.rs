@@ -28,8 +28,8 @@ pub(crate) fn view(state: &State, operation: &Operation) -> OperationView {
 pub(crate) fn name_of_actor(state: &State, actor: Actor) -> String {
     match actor {
         Actor::Node(node) => format!("node {node}"),
-        Actor::Client(key) => match state.clients.get(&key) {
-            Some(client) => client.name.clone(),
+        Actor::Client(key) => match state.name_of_client(key) {
+            Some(name) => name.to_owned(),
             None => key.short(),
         },
     }

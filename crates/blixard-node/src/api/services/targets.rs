@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use axum::response::Response;
 use blixard_api::{BackupLine, Fault, FaultKind, ProgressView};
-use blixard_core::{Backup, BackupTarget, PointId, TargetName};
+use blixard_core::{Backup, BackupTarget, PointId, ProjectName, Rejection, State, TargetName};
 use blixard_repository::{Entry, Pacing, Progress, Repository};
 use blixard_runtime::tasks;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use crate::api::messages::access::Access;
 use crate::api::messages::request::Freshness;
 use crate::api::messages::response::{CHUNKS_WAITING_MAX, streamed};
 use crate::api::state::Server;
@@ -19,6 +20,27 @@ use crate::api::state::Server;
 const CALL_TIMEOUT: Duration = Duration::from_secs(25);
 /// Interval of the lines with the progress of long work.
 const PROGRESS_EVERY: Duration = Duration::from_millis(250);
+
+pub(crate) fn no_backup(target: &TargetName, id: PointId) -> Fault {
+    Fault::not_found(format!(
+        "target {target} has no backup {id}: see `blixard backup list`"
+    ))
+}
+
+/// Checks that the caller has a project that may use a target. To other callers, the target does not exist.
+pub(crate) fn check_target(
+    state: &State,
+    access: &Access,
+    target: &TargetName,
+) -> Result<(), Rejection> {
+    let mut projects = access.rights().projects().map(ProjectName::as_str);
+    let is_allowed =
+        |project| access.may_use(project) && state.check_target_in(project, target).is_ok();
+    if access.is_cluster_wide() || projects.any(is_allowed) {
+        return Ok(());
+    }
+    Err(Rejection::UnknownTarget(target.clone()))
+}
 
 impl Server {
     pub(crate) async fn current_target(&self, name: &TargetName) -> Result<BackupTarget, Fault> {
@@ -74,11 +96,7 @@ impl Server {
         let entry = self
             .call_target(name, move || Repository::open(&target)?.find(id))
             .await?;
-        entry.ok_or_else(|| {
-            Fault::not_found(format!(
-                "target {name} has no backup {id}: see `blixard backup list`"
-            ))
-        })
+        entry.ok_or_else(|| no_backup(name, id))
     }
 }
 

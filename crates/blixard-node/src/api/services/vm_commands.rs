@@ -2,17 +2,21 @@
 
 use blixard_core::limits::CONFIG_FILES_MAX;
 use blixard_core::{
-    ConfigFile, ConfigSource, DefineVm, DefinitionPlan, FirstBoot, Rejection, VmDefinition, VmId,
+    ClientRole, ConfigFile, ConfigSource, DefineVm, DefinitionPlan, FirstBoot, Rejection, State,
+    VmDefinition, VmId,
 };
 
+use crate::api::messages::request::RequestContext;
 use crate::api::state::Server;
 use blixard_agent::agent;
 use blixard_api::{Fault, FaultKind};
+use blixard_runtime::clock;
 
 impl Server {
     /// Returns the command for the definition of a VM, or of a new one. Reads the files that `old` does not have.
     pub(crate) async fn define_command(
         &self,
+        context: RequestContext,
         id: Option<VmId>,
         definition: VmDefinition,
         old: &FirstBoot,
@@ -22,10 +26,11 @@ impl Server {
             policy.check_zones().map_err(invalid)?;
         }
         if id.is_none()
-            && self
-                .inner
-                .raft
-                .read(|state| state.image_named(&definition.image).is_none())
+            && self.inner.raft.read(|state| {
+                state
+                    .image_in(definition.name.project(), &definition.image)
+                    .is_none()
+            })
         {
             return Err(crate::api::messages::faults::no_image(&definition.image));
         }
@@ -34,7 +39,13 @@ impl Server {
             .files
             .iter()
             .filter(|source| !old.files.contains(source));
-        let files = self.config_files(added.cloned().collect()).await?;
+        let added = Vec::from_iter(added.cloned());
+        let role = |state: &State| state.rights_of(context.caller.0, clock::now()).in_cluster();
+        if !added.is_empty() && self.inner.raft.read(role) < Some(ClientRole::Operator) {
+            let text = "documents belong to the whole cluster, so a project cannot use them: put the files into the user data";
+            return Err(Fault::new(FaultKind::Forbidden, text));
+        }
+        let files = self.config_files(added).await?;
 
         let mut command = match id {
             Some(id) => DefineVm::change(id, definition),

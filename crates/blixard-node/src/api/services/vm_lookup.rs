@@ -7,14 +7,11 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Deserialize;
 
 use super::outage::Source;
+use crate::api::messages::access::Access;
+use crate::api::messages::faults::no_vm;
 use crate::api::messages::request::Freshness;
 use crate::api::state::Server;
 use blixard_api::{ErrorCode, Fault, FaultKind, LabelFilter};
-
-pub(crate) fn no_such(name: &VmName) -> Fault {
-    let text = format!("there is no vm named {name}");
-    Fault::with_code(FaultKind::NotFound, ErrorCode::VmNotFound, text)
-}
 
 pub(crate) fn deleted() -> Fault {
     let text = "the vm was deleted";
@@ -58,7 +55,7 @@ pub(crate) fn look_up(server: &Server, name: &VmName, source: Source) -> Result<
         .raft
         .read(|state| state.vm_named(name).cloned())
         .ok_or_else(|| match source {
-            Source::AsRequested => no_such(name),
+            Source::AsRequested => no_vm(name),
             // The VM may exist, so this is not "not found".
             Source::LastKnown(node) => Fault::new(
                 FaultKind::NoLeader,
@@ -79,12 +76,21 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Returns the VMs of this page among those with the labels.
-    pub(crate) fn of<'a>(&self, state: &'a blixard_core::State, labels: &Labels) -> Vec<&'a Vm> {
-        let selected = state
-            .vms_by_name(self.after.as_ref())
-            .filter(|vm| labels.select(state, vm));
-        selected
+    /// Returns the VMs of this page among those with the labels that the caller sees.
+    pub(crate) fn of<'a>(
+        &self,
+        state: &'a blixard_core::State,
+        labels: &Labels,
+        access: &Access,
+    ) -> Vec<&'a Vm> {
+        let after = self.after.as_ref();
+        // The list of one project must not take longer as other projects grow.
+        let candidates: Box<dyn Iterator<Item = &Vm>> = match access.listed_projects().as_deref() {
+            Some([only]) => Box::new(state.vms_of_project(only.as_str(), after)),
+            _ => Box::new(state.vms_by_name(after)),
+        };
+        candidates
+            .filter(|vm| access.lists(vm.name.project()) && labels.select(state, vm))
             .take(self.limit.map_or(usize::MAX, |limit| limit.get() as usize))
             .collect()
     }

@@ -3,16 +3,22 @@
 use std::fmt;
 
 use blixard_api::first_boot::has_header;
-use blixard_core::{LanDefinition, VmDefinition, VolumeDefinition};
-use serde::Deserialize;
+use blixard_core::{
+    ClientRole, EndpointId, LanDefinition, Project, ProjectName, SignOnRule, VmDefinition,
+    VolumeDefinition,
+};
+use schemars::JsonSchema;
 use serde::de::{self, Deserializer, IgnoredAny, MapAccess, Visitor};
+use serde::{Deserialize, Serialize};
 use serde_saphyr::Spanned;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 
 use super::file::ImageEntry;
 use super::names::Translated;
 
-const KEYS: &[&str] = &["project", "images", "networks", "volumes", "vms"];
+const KEYS: &[&str] = &[
+    "project", "images", "networks", "volumes", "vms", "projects", "grants", "sso",
+];
 /// Beginning of the keys that only hold anchors, as in the files of Docker Compose.
 const EXTENSION: &str = "x-";
 
@@ -24,6 +30,25 @@ pub(super) struct Document {
     pub(super) networks: Option<Vec<Spanned<LanDefinition>>>,
     pub(super) volumes: Option<Vec<Spanned<VolumeDefinition>>>,
     pub(super) vms: Option<Vec<Spanned<VmDefinition>>>,
+    pub(super) projects: Option<Vec<Spanned<Project>>>,
+    pub(super) grants: Option<Vec<Spanned<GrantEntry>>>,
+    pub(super) sso: Option<Vec<Spanned<SignOnRule>>>,
+}
+
+/// Role that a key must have. It does not end.
+#[derive(Debug, Clone, PartialEq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct GrantEntry {
+    /// Id of the key, from `blixard client id`.
+    pub(super) client: EndpointId,
+    /// The role.
+    pub(super) role: ClientRole,
+    /// Project in which it holds. Without a value, the whole cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) project: Option<ProjectName>,
+    /// Display name of the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) name: Option<String>,
 }
 
 /// One of [`KEYS`], or an extension. Any other key fails while it is read, so that the error has its position.
@@ -59,6 +84,9 @@ impl<'de> Visitor<'de> for Document {
         while let Some(Key(key)) = entries.next_key()? {
             match key.as_str() {
                 "project" => self.project = entries.next_value()?,
+                "projects" => self.projects = entries.next_value()?,
+                "grants" => self.grants = entries.next_value()?,
+                "sso" => self.sso = entries.next_value()?,
                 "images" => self.images = entries.next_value()?,
                 "networks" => self.networks = entries.next_value()?,
                 "volumes" => self.volumes = entries.next_value()?,

@@ -89,6 +89,9 @@ pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyho
     lans.retain(|lan| is_everything || vms.iter().any(|vm| lan.vms.contains(&vm.name)));
     let networks = (!lans.is_empty()).then(|| lans.iter().map(LanView::definition).collect());
     let content = Plain {
+        projects: Vec::new(),
+        grants: Vec::new(),
+        sso: Vec::new(),
         project: None,
         images: Some(images.collect()),
         networks,

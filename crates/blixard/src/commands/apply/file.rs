@@ -9,13 +9,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use blixard_core::limits::{LABEL_VALUE_CHARS_MAX, TEXT_PATTERN};
-use blixard_core::{ImageId, ImageName, LanDefinition, VmDefinition, VolumeDefinition};
+use blixard_core::{
+    ImageId, ImageName, LanDefinition, Project, ProjectName, SignOnRule, VmDefinition,
+    VolumeDefinition,
+};
 use blixard_runtime::text::decode_text;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_saphyr::{Location, Spanned};
 
-use super::document::{Document, line_of_folded_script};
+use super::document::{Document, GrantEntry, line_of_folded_script};
 use super::names;
 use crate::failure::{Exit, Failure};
 use crate::support::{files, output};
@@ -44,6 +47,15 @@ pub(super) struct Content<Image, Network, Volume, Vm> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = LABEL_VALUE_CHARS_MAX), regex(pattern = TEXT_PATTERN))]
     pub(super) project: Option<String>,
+    /// Projects that the cluster must have. `--prune` never deletes one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) projects: Vec<Project>,
+    /// Roles that keys must have. `--prune` never revokes one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) grants: Vec<GrantEntry>,
+    /// Rules of single sign-on that the cluster must have. `--prune` never deletes one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) sso: Vec<SignOnRule>,
     /// Images that the cluster must have. Others that it has need not be listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) images: Option<Vec<Image>>,
@@ -87,6 +99,9 @@ pub(super) struct Source {
     pub(super) folder: PathBuf,
     /// Value of the project label; `None` for standard input without a `project`.
     pub(super) project: Option<String>,
+    pub(super) projects: Vec<Spanned<Project>>,
+    pub(super) grants: Vec<Spanned<GrantEntry>>,
+    pub(super) sso: Vec<Spanned<SignOnRule>>,
     pub(super) images: Vec<Spanned<ImageEntry>>,
     pub(super) networks: Vec<Spanned<LanDefinition>>,
     pub(super) volumes: Vec<Spanned<VolumeDefinition>>,
@@ -128,6 +143,20 @@ impl Source {
         Ok(())
     }
 
+    /// Gives the names of VMs and volumes their project, so that they compare with those of the cluster.
+    pub(super) fn qualify(&mut self, home: &ProjectName) -> anyhow::Result<()> {
+        for volume in self.volumes.iter_mut().map(|it| &mut it.value) {
+            volume.name = volume.name.in_project(home);
+        }
+        for vm in self.vms.iter_mut().map(|it| &mut it.value) {
+            vm.name = vm.name.in_project(home);
+            for volume in &mut vm.volumes {
+                *volume = volume.in_project(&vm.name.project_name());
+            }
+        }
+        self.check_names()
+    }
+
     fn parse(name: &str, original: &str) -> anyhow::Result<Self> {
         let (text, tabs) = normalized(original);
         let name = name.to_owned();
@@ -136,6 +165,9 @@ impl Source {
             name,
             folder,
             project: None,
+            projects: Vec::new(),
+            grants: Vec::new(),
+            sso: Vec::new(),
             images: Vec::new(),
             networks: Vec::new(),
             volumes: Vec::new(),
@@ -158,36 +190,41 @@ impl Source {
         let documents = documents.map_err(|error| source.syntax_error(&error, &text))?;
         source.add_documents(documents)?;
         source.check_scripts(&text)?;
+        source.check_names()?;
+        Ok(source)
+    }
 
-        source.check_unique(
+    fn check_names(&self) -> anyhow::Result<()> {
+        let projects = self.projects.iter();
+        self.check_unique(
+            "project",
+            projects.map(|it| (it.value.name.as_str(), it.referenced)),
+        )?;
+        self.check_unique(
             "image",
-            source
-                .images
+            self.images
                 .iter()
                 .map(|image| (image.value.name.as_str(), image.referenced)),
         )?;
-        source.check_unique(
+        self.check_unique(
             "network",
-            source
-                .networks
+            self.networks
                 .iter()
                 .map(|it| (it.value.name.as_str(), it.referenced)),
         )?;
-        source.check_unique(
+        self.check_unique(
             "volume",
-            source
-                .volumes
+            self.volumes
                 .iter()
                 .map(|it| (it.value.name.as_str(), it.referenced)),
         )?;
-        source.check_unique(
+        self.check_unique(
             "VM",
-            source
-                .vms
+            self.vms
                 .iter()
                 .map(|vm| (vm.value.name.as_str(), vm.referenced)),
         )?;
-        Ok(source)
+        Ok(())
     }
 
     /// Joins the lists of all documents of the file.
@@ -201,6 +238,9 @@ impl Source {
             if let Some(project) = document.project {
                 self.set_project(project)?;
             }
+            self.projects.extend(document.projects.unwrap_or_default());
+            self.grants.extend(document.grants.unwrap_or_default());
+            self.sso.extend(document.sso.unwrap_or_default());
             self.images.extend(document.images.unwrap_or_default());
             self.networks.extend(document.networks.unwrap_or_default());
             self.volumes.extend(document.volumes.unwrap_or_default());
@@ -406,22 +446,12 @@ pub(super) fn encode(content: &Plain) -> anyhow::Result<String> {
         let (text, _) = normalized(text);
         let read = serde_saphyr::from_str_with_options::<Written>(&text, options_for(&text));
         let is_same = |read: Written| {
-            let Content {
-                project,
-                images,
-                networks,
-                volumes,
-                vms,
-            } = read;
-            let vms = vms.into_iter().map(|vm| vm.0).collect();
-            *content
-                == Content {
-                    project,
-                    images,
-                    networks,
-                    volumes,
-                    vms,
-                }
+            let vms = read.vms.iter().map(|vm| &vm.0);
+            vms.eq(&content.vms)
+                && read.project == content.project
+                && read.images == content.images
+                && read.networks == content.networks
+                && read.volumes == content.volumes
         };
         read.is_ok_and(is_same) && line_of_folded_script(&text).is_none()
     };
@@ -643,6 +673,9 @@ mod tests {
             vm.first_boot.user_data = Some(text.clone());
             vm.labels.insert(text.clone(), text.clone());
             let content = Plain {
+                projects: Vec::new(),
+                grants: Vec::new(),
+                sso: Vec::new(),
                 project: None,
                 images: None,
                 networks: None,

@@ -10,6 +10,7 @@ mod file;
 mod names;
 mod networks;
 mod plan;
+mod teams;
 mod text;
 mod volumes;
 mod write;
@@ -63,7 +64,7 @@ pub(super) struct Apply {
     output: Output,
 }
 
-pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
+pub(super) async fn run(node: NodeAddress, mut apply: Apply) -> anyhow::Result<()> {
     let Some(path) = &apply.file else {
         return output::print(file::schema().as_bytes());
     };
@@ -74,11 +75,12 @@ pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
             .next_step("give the file a name with `project: NAME`")
             .into());
     }
-    if let Some(name) = apply
-        .replace
-        .iter()
-        .find(|name| source.vms.iter().all(|vm| vm.value.name != **name))
-    {
+    if let Some(name) = apply.replace.iter().find(|name| {
+        source
+            .vms
+            .iter()
+            .all(|vm| vm.value.name.base() != name.base())
+    }) {
         return Err(
             Failure::usage(format!("--replace: {} has no VM named {name}", source.name)).into(),
         );
@@ -91,7 +93,12 @@ pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
             hosts::load(client).await?;
             source.resolve_hosts()?;
         }
-        let mut plan = plan::make(client, &source, &apply).await?;
+        let home = client.home_project().await?;
+        source.qualify(&home)?;
+        for name in &mut apply.replace {
+            *name = name.in_project(&home);
+        }
+        let mut plan = plan::make(client, &source, &home, &apply).await?;
         if apply.dry_run {
             return apply
                 .output
@@ -104,11 +111,12 @@ pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
                 .ask(&format!("This deletes the disk of {names}. The trash keeps it for a limited time. Continue?"))
                 .await?;
         }
-        if !plan.images.is_empty() || !plan.networks.is_empty() || !plan.volumes.is_empty() {
+        if !plan.images.is_empty() || !plan.networks.is_empty() || !plan.volumes.is_empty() || !plan.teams.is_empty() {
+            networks::write(&client.clone().in_project(None), &plan.networks, false).await?;
+            plan.teams.write(client).await?;
             write::import_images(client, &source, &plan).await?;
-            networks::write(client, &plan.networks, false).await?;
             volumes::write(client, &plan.volumes, false).await?;
-            // The node can check the VMs of these images, networks and volumes only now.
+            // The node can check the VMs of these projects, images, networks and volumes only now.
             plan.check_unchecked(client, &source).await?;
         }
 

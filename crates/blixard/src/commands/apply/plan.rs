@@ -6,14 +6,17 @@ use blixard_api::{
     Client, ClientError, DefinitionView, DeleteDefinition, Effect, ErrorCode, Fault, FaultKind,
     PutDefinition,
 };
-use blixard_core::{Difference, ImageId, ImageName, LanName, VmDefinition, VmName, VolumeName};
+use blixard_core::{
+    Difference, ImageId, ImageName, LanName, ProjectName, VmDefinition, VmName, VolumeName,
+};
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde_saphyr::{Location, Spanned};
 
-use super::super::vm::retry::{RETRY_TIMEOUT, retry};
+use super::super::vm::retry::patiently;
 use super::file::{ImageEntry, Source};
 use super::networks::{self, NetworkStep};
+use super::teams::TeamSteps;
 use super::volumes::{self, VolumeStep};
 use super::{Apply, PROJECT_LABEL};
 use crate::failure::{Exit, Failure};
@@ -22,12 +25,20 @@ use crate::support::output;
 /// Dry runs that wait for their answers at the same time.
 const DRY_RUNS_MAX: usize = 16;
 
-/// Images, LANs and volumes that the cluster does not have yet.
-type Missing = (BTreeSet<ImageName>, BTreeSet<LanName>, BTreeSet<VolumeName>);
+/// Objects that the cluster does not have yet, or not as the file describes them.
+#[derive(Default)]
+struct Missing {
+    images: BTreeSet<ImageName>,
+    lans: BTreeSet<LanName>,
+    volumes: BTreeSet<VolumeName>,
+    projects: BTreeSet<ProjectName>,
+}
 
 /// What `apply` does, or has done.
 #[derive(Debug, Serialize)]
 pub(super) struct Plan {
+    #[serde(flatten)]
+    pub(super) teams: TeamSteps,
     /// Images to import.
     pub(super) images: Vec<ImageName>,
     /// LANs to create or change.
@@ -69,20 +80,19 @@ pub(super) struct Step {
     pub(super) request: Option<(PutDefinition, Location)>,
 }
 
-/// Repeats a request while the cluster has no leader, or the node that was asked is lost.
-pub(super) async fn patiently<T>(
-    client: &Client,
-    request: impl AsyncFn(&Client) -> Result<T, ClientError>,
-) -> Result<T, ClientError> {
-    retry(&mut client.clone(), RETRY_TIMEOUT, "the cluster", request).await
-}
-
 /// Makes the plan.
 ///
 /// # Errors
 /// When the cluster cannot be read, or refuses a part of the plan. All refusals are printed.
-pub(super) async fn make(client: &Client, source: &Source, apply: &Apply) -> anyhow::Result<Plan> {
-    let present = patiently(client, async |client| client.definitions(&[]).await).await?;
+pub(super) async fn make(
+    client: &Client,
+    source: &Source,
+    home: &ProjectName,
+    apply: &Apply,
+) -> anyhow::Result<Plan> {
+    // A file may name objects of several projects, and its own project may not exist yet.
+    let everywhere = &client.clone().in_project(None);
+    let present = patiently(everywhere, async |client| client.definitions(&[]).await).await?;
     let mut present: BTreeMap<VmName, DefinitionView> = present
         .into_iter()
         .map(|view| (view.definition.name.clone(), view))
@@ -91,9 +101,13 @@ pub(super) async fn make(client: &Client, source: &Source, apply: &Apply) -> any
 
     let step =
         |vm: &Spanned<VmDefinition>| Step::of(vm, present.remove(&vm.value.name), source, apply);
+    let networks = networks::plan(everywhere, source).await?;
+    let lans = Vec::from_iter(networks.iter().map(|step| &step.definition.name));
+    let teams = TeamSteps::plan(client, source, &lans).await?;
     let mut plan = Plan {
-        networks: networks::plan(client, source).await?,
-        volumes: volumes::plan(client, source, &images).await?,
+        networks,
+        volumes: volumes::plan(client, source, &images, &teams).await?,
+        teams,
         images,
         vms: source.vms.iter().map(step).collect(),
         left_over: Vec::new(),
@@ -101,6 +115,7 @@ pub(super) async fn make(client: &Client, source: &Source, apply: &Apply) -> any
 
     let is_own = |view: &DefinitionView| {
         !view.deleting
+            && view.definition.name.project() == home.as_str()
             && source.project.is_some()
             && view.definition.labels.get(PROJECT_LABEL) == source.project.as_ref()
     };
@@ -123,11 +138,17 @@ pub(super) async fn make(client: &Client, source: &Source, apply: &Apply) -> any
         .networks
         .iter()
         .map(|step| step.definition.name.clone());
-    let missing = (
-        plan.images.iter().cloned().collect(),
-        lans.collect(),
-        new_volumes.collect(),
-    );
+    let projects = plan
+        .teams
+        .projects
+        .iter()
+        .map(|step| step.entry.name.clone());
+    let missing = Missing {
+        images: plan.images.iter().cloned().collect(),
+        lans: lans.collect(),
+        volumes: new_volumes.collect(),
+        projects: projects.collect(),
+    };
     plan.check(client, source, &missing).await?;
 
     // No node can check a VM whose image or volume does not exist yet.
@@ -147,7 +168,18 @@ pub(super) async fn missing_images(
     client: &Client,
     source: &Source,
 ) -> anyhow::Result<Vec<ImageName>> {
-    let present = patiently(client, async |client| client.images().await).await?;
+    let list = async |client: &Client| client.images().await;
+    let present = match patiently(client, list).await {
+        // The file is going to create the chosen project, which then has only the shared images.
+        Err(error) if error.code() == ErrorCode::NotFound && !source.projects.is_empty() => {
+            patiently(
+                &client.clone().in_project(Some(&ProjectName::default())),
+                list,
+            )
+            .await?
+        }
+        present => present?,
+    };
     let present: BTreeMap<ImageName, ImageId> = present
         .into_iter()
         .map(|image| (image.name, image.id))
@@ -326,7 +358,12 @@ impl Step {
     async fn check(
         &mut self,
         client: &Client,
-        (images, lans, volumes): &Missing,
+        Missing {
+            images,
+            lans,
+            volumes,
+            projects,
+        }: &Missing,
     ) -> Result<(), ClientError> {
         if let Some(old) = self.old.as_ref().filter(|old| !old.deleting) {
             let mut conditions = DeleteDefinition::expecting(old);
@@ -353,6 +390,7 @@ impl Step {
                 .cd_images()
                 .any(|name| images.contains(name));
             if lacks_lan
+                || projects.contains(self.name.project())
                 || lacks_volume
                 || lacks_cd
                 || request.only_new && images.contains(&request.definition.image)
@@ -372,14 +410,22 @@ impl Step {
                     .definition
                     .volumes
                     .retain(|name| !old.definition.volumes.contains(name));
-                request.definition.name = old
+                let name: VmName = old
                     .id
                     .to_string()
                     .parse()
                     .expect("hexadecimal digits are a name");
+                request.definition.name = name.in_project(&self.name.project_name());
             }
 
-            let defined = super::write::put(client, &request).await?;
+            let defined = match super::write::put(client, &request).await {
+                // The old VM still counts, and the quota is the last of the checks.
+                Err(error) if self.old.is_some() && error.code() == ErrorCode::OverQuota => {
+                    self.checked = true;
+                    return Ok(());
+                }
+                defined => defined?,
+            };
             if defined.effect == Effect::Unchanged {
                 self.action = Action::None;
             }

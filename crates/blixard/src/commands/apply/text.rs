@@ -50,6 +50,29 @@ fn describe(
         let verb = if step.is_new { create } else { change };
         lines.push(format!("network {}: {verb} ({lan})", lan.name));
     }
+    let verb_for = |is_new| if is_new { create } else { change };
+    for step in &plan.teams.projects {
+        let project = &step.entry;
+        lines.push(format!(
+            "project {}: {} ({project})",
+            project.name,
+            verb_for(step.is_new)
+        ));
+    }
+    for step in &plan.teams.grants {
+        let grant = &step.entry;
+        let scope = grant.project.as_ref().map(|it| format!(" in {it}"));
+        let role = format!("{}{}", grant.role, scope.unwrap_or_default());
+        lines.push(format!(
+            "grant for {}: {} ({role})",
+            grant.client.short(),
+            verb_for(step.is_new)
+        ));
+    }
+    for step in &plan.teams.sso {
+        let rule = output::clean(&step.entry.to_string());
+        lines.push(format!("rule {}: {create} ({rule})", step.entry.id()));
+    }
     for step in &plan.volumes {
         let VolumeDefinition {
             name,

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::super::vm::retry::{RETRY_TIMEOUT, retry};
 use super::file::Source;
+use super::teams::TeamSteps;
 
 /// A volume that has to be created or changed.
 #[derive(Debug, Serialize)]
@@ -24,12 +25,13 @@ pub(super) async fn plan(
     client: &Client,
     source: &Source,
     missing: &[ImageName],
+    teams: &TeamSteps,
 ) -> anyhow::Result<Vec<VolumeStep>> {
     if source.volumes.is_empty() {
         return Ok(Vec::new());
     }
     let present = retry(
-        &mut client.clone(),
+        &mut client.clone().in_project(None),
         RETRY_TIMEOUT,
         "the cluster",
         async |client| client.volumes().await,
@@ -55,6 +57,7 @@ pub(super) async fn plan(
                 .image
                 .as_ref()
                 .is_none_or(|image| !missing.contains(image))
+                && !teams.changes_project(step.definition.name.project())
             {
                 write(client, std::slice::from_ref(&step), true).await?;
             }

@@ -9,9 +9,10 @@ use blixard_core::VmId;
 
 use super::super::image;
 use super::super::vm::Waiting;
+use super::super::vm::retry::patiently;
 use super::super::vm::wait::{Goal, Wait};
 use super::file::{ImageEntry, Source};
-use super::plan::{Action, Plan, Step, missing_images, patiently};
+use super::plan::{Action, Plan, Step, missing_images};
 use crate::support::output;
 
 /// Imports the images of a plan, and checks their ids.

@@ -47,6 +47,9 @@ impl Surroundings {
 
     /// Keeps the backups that one cluster has made of one VM.
     fn keep_one_series(&self, name: &VmName, found: &mut Vec<Listed>) -> anyhow::Result<()> {
+        // The node has chosen the backups of one project, in which the name is meant.
+        let listed = found.iter().find_map(|it| it.backup.vm.as_ref());
+        let name = &listed.map_or(name.clone(), |it| name.in_project(&it.project_name()));
         let present = self.vms.iter().find(|(_, own)| own == name);
         let present = present.map(|(id, _)| *id);
         prefer(found, |backup| Some(backup.vm_id) == present);

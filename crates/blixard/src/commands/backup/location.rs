@@ -135,7 +135,7 @@ fn read_text(path: &Path) -> anyhow::Result<String> {
 }
 
 /// Reads the certificates of a PEM file. The file of a server may have its private key too, which must stay here.
-fn read_certificates(path: &Path) -> anyhow::Result<String> {
+pub(in crate::commands) fn read_certificates(path: &Path) -> anyhow::Result<String> {
     let mut certificates = String::new();
     let mut is_inside = false;
     for line in read_text(path)?.lines().map(str::trim) {

@@ -13,6 +13,7 @@ use anyhow::bail;
 use blixard_api::{BackupFilter, BeginOperation, Client, CreateBackup, PointsView};
 use blixard_core::{Backup, BackupRestore, PointId, TargetName, VmName};
 use clap::{Args, Subcommand};
+pub(super) use location::read_certificates;
 
 use super::operation::jobs::{self, JobArgs};
 use super::vm::snapshot::point_text;

@@ -209,6 +209,7 @@ mod tests {
             unreachable: vec![NodeId(2)],
             wanted: vec![NodeId(3), NodeId(5)],
             prefetches: vec![ahead(6, false), ahead(7, true), ahead(8, false)],
+            projects: Vec::new(),
             used_by: vec![],
             added_at: UnixMs(0),
             boot: None,

@@ -136,7 +136,10 @@ impl Creation {
             let nodes = vec![ticket.to_string()];
             // A repeated command keeps the hosts that were added meanwhile.
             let entry = contexts.contexts.entry(self.name.clone());
-            entry.or_insert(Entry { nodes });
+            entry.or_insert(Entry {
+                nodes,
+                project: None,
+            });
             contexts.current = Some(self.name.clone());
             Ok(())
         })?;

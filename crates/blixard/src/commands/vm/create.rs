@@ -192,9 +192,10 @@ impl Create {
         };
         let numbered = |number| {
             let mut vm = vm.clone();
-            vm.definition.name = format!("{}-{number}", self.name)
-                .parse()
-                .map_err(Failure::usage)?;
+            let name = format!("{}-{number}", self.name.base()).parse::<VmName>();
+            vm.definition.name = name
+                .map_err(Failure::usage)?
+                .in_project(&self.name.project_name());
             Ok(vm)
         };
         (1..=count).map(numbered).collect()

@@ -281,30 +281,39 @@ fn name_for(given: Option<&str>, file: &Path) -> anyhow::Result<VmName> {
 
 /// Returns the name of the volume for a VM's further disk. It has as much of the VM's name as fits.
 fn volume_name(vm: &VmName, index: usize) -> VolumeName {
+    let project = vm.project_name();
+    let vm = vm.base();
     let name = |length| {
         format!(
             "{}-disk{index}",
             vm.as_str()[..length].trim_end_matches('-')
         )
-        .parse()
+        .parse::<VolumeName>()
         .ok()
     };
     (1..=vm.as_str().len())
         .rev()
         .find_map(name)
         .expect("one letter and a number are a name")
+        .in_project(&project)
 }
 
 /// Fails before the uploads if a name is taken.
 async fn check_names(client: &Client, name: &VmName, disks: &[PlannedDisk]) -> anyhow::Result<()> {
+    let home = client.home_project().await?;
     let vm = client
         .vms(false)
         .await?
         .into_iter()
-        .find(|vm| vm.name == *name)
+        .find(|vm| vm.name == name.in_project(&home))
         .map(|vm| format!("VM named {}", vm.name));
-    let is_planned =
-        |name: &VolumeName| disks.iter().any(|disk| disk.volume.as_ref() == Some(name));
+    let is_planned = |name: &VolumeName| {
+        disks.iter().any(|disk| {
+            disk.volume
+                .as_ref()
+                .is_some_and(|it| it.in_project(&home) == *name)
+        })
+    };
     let volume = client
         .volumes()
         .await?

@@ -44,3 +44,11 @@ pub(in crate::commands) async fn retry<T>(
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
+
+/// Repeats a request while the cluster has no leader, or the node that was asked is lost.
+pub(in crate::commands) async fn patiently<T>(
+    client: &Client,
+    request: impl AsyncFn(&Client) -> Result<T, ClientError>,
+) -> Result<T, ClientError> {
+    retry(&mut client.clone(), RETRY_TIMEOUT, "the cluster", request).await
+}

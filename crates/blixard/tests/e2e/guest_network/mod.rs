@@ -4,6 +4,7 @@ pub(crate) mod bench;
 mod lan;
 mod laptop;
 mod names;
+mod projects;
 mod subnet;
 
 use std::io::{Read, Write};

@@ -87,7 +87,7 @@ pub(super) fn folder(node: &NodeAddress) -> anyhow::Result<PathBuf> {
 }
 
 async fn fetch_certificate(client: &Client, folder: &Path, vm: &VmName) -> anyhow::Result<()> {
-    let key = ssh::Key::of_client(&UserState::locate()?.client_key()?.to_bytes());
+    let key = ssh::Key::of_client(&crate::support::connect::client_key()?.to_bytes());
     let login = client
         .log_in(
             vm,

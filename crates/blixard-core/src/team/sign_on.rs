@@ -1,0 +1,274 @@
+//! Single sign-on: the identity provider of a cluster, and the rules that turn the claims of a user into grants.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::limits::{self, Checked, LABELS_MAX, SIGN_ON_TEXT_BYTES_MAX, SIGN_ON_TTL_S_MAX};
+use crate::{ClientRole, EndpointId, ProjectName, RuleId};
+
+/// Time for which the grants of a user hold, unless the provider has another: a working day.
+const USER_TTL_S: u64 = 12 * 60 * 60;
+/// Time for which the grants of a CI job hold, unless its rule has another.
+const JOB_TTL_S: u64 = 60 * 60;
+/// Length of the certificates of a provider. One takes up to 2 KiB.
+const CERTIFICATES_BYTES_MAX: usize = 16 << 10;
+/// Claims that all tokens of an issuer may share, so that they name no user or job.
+const GENERAL_CLAIMS: [&str; 3] = ["iss", "aud", "azp"];
+
+/// Provider of OpenID Connect at which users sign in.
+#[derive(Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct IdentityProvider {
+    /// URL of the issuer, as its tokens have it.
+    pub issuer: String,
+    /// Id of the cluster's client at the provider.
+    pub client_id: String,
+    /// Secret of that client, unless it is a public one. The API never returns it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_secret: Option<String>,
+    /// Scopes to ask for, besides `openid`. Without any, those of `profile`, `email` and `groups` that the provider has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub scopes: Vec<String>,
+    /// Seconds for which the grants of a login hold. Without a value, 12 hours.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = SIGN_ON_TTL_S_MAX))]
+    pub ttl_s: Option<u64>,
+    /// Certificates in PEM that replace the host's authorities for this issuer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificates: Option<String>,
+}
+
+impl fmt::Debug for IdentityProvider {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "IdentityProvider({})", self.issuer)
+    }
+}
+
+impl IdentityProvider {
+    /// Creates a provider with a public client.
+    pub fn new(issuer: String, client_id: String) -> Self {
+        Self {
+            issuer,
+            client_id,
+            client_secret: None,
+            scopes: Vec::new(),
+            ttl_s: None,
+            certificates: None,
+        }
+    }
+
+    /// Returns the seconds for which the grants of a login hold.
+    pub fn login_ttl_s(&self) -> u64 {
+        self.ttl_s.unwrap_or(USER_TTL_S)
+    }
+
+    /// Checks its values against their limits.
+    ///
+    /// # Errors
+    /// The first limit that it exceeds.
+    pub fn check(&self) -> Checked {
+        check_text("the issuer", &self.issuer)?;
+        check_text("the id of the client", &self.client_id)?;
+        if let Some(secret) = &self.client_secret {
+            check_text("the secret of the client", secret)?;
+        }
+        limits::at_most("scopes", self.scopes.len(), LABELS_MAX)?;
+        for scope in &self.scopes {
+            check_text("a scope", scope)?;
+        }
+        let bytes = self.certificates.as_ref().map_or(0, String::len);
+        limits::at_most("bytes of certificates", bytes, CERTIFICATES_BYTES_MAX)?;
+        check_ttl(self.ttl_s)
+    }
+}
+
+fn check_text(what: &str, text: &str) -> Checked {
+    limits::text(what, text, SIGN_ON_TEXT_BYTES_MAX)
+}
+
+fn check_ttl(ttl_s: Option<u64>) -> Checked {
+    if ttl_s.is_none_or(|ttl_s| (1..=SIGN_ON_TTL_S_MAX).contains(&ttl_s)) {
+        return Ok(());
+    }
+    limits::invalid(
+        "a login holds for 1 second to 30 days: `blixard client create` makes keys that hold longer"
+            .to_owned(),
+    )
+}
+
+/// Rule that gives a role to each user or CI job whose token has some claims.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct SignOnRule {
+    /// Values that the claims must have or contain, such as `groups: shop`. A `*` at the end stands for any rest.
+    pub claims: BTreeMap<String, String>,
+    /// Role to give.
+    pub role: ClientRole,
+    /// Project in which the role holds. Without a value, the whole cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<ProjectName>,
+    /// Issuer of the tokens of CI jobs. Without a value, the rule is for the users of the cluster's provider.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<String>,
+    /// Seconds for which the role holds. Without a value, the time of the provider, or an hour for a CI job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = SIGN_ON_TTL_S_MAX))]
+    pub ttl_s: Option<u64>,
+}
+
+impl SignOnRule {
+    /// Creates a rule for the users of the cluster's provider, in the whole cluster.
+    pub fn new(claims: BTreeMap<String, String>, role: ClientRole) -> Self {
+        Self {
+            claims,
+            role,
+            project: None,
+            issuer: None,
+            ttl_s: None,
+        }
+    }
+
+    /// Returns the hash of the rule. Equal rules are one rule.
+    pub fn id(&self) -> RuleId {
+        let json = serde_json::to_vec(self).expect("plain data always encodes into memory");
+        let mut id = RuleId([0; 8]);
+        blake3::Hasher::new()
+            .update(&json)
+            .finalize_xof()
+            .fill(&mut id.0);
+        id
+    }
+
+    /// Returns true if verified claims meet all conditions.
+    pub fn matches(&self, claims: &Map<String, Value>) -> bool {
+        self.claims
+            .iter()
+            .all(|(name, wanted)| claim(claims, name).is_some_and(|it| has_value(it, wanted)))
+    }
+
+    /// Returns the seconds for which its grants hold.
+    pub(crate) fn grant_ttl_s(&self, provider: Option<&IdentityProvider>) -> u64 {
+        let usual = match (&self.issuer, provider) {
+            (None, Some(provider)) => provider.login_ttl_s(),
+            _ => JOB_TTL_S,
+        };
+        self.ttl_s.unwrap_or(usual)
+    }
+
+    pub(crate) fn check(&self) -> Checked {
+        limits::at_most("claims", self.claims.len(), LABELS_MAX)?;
+        for (name, value) in &self.claims {
+            check_text("the name of a claim", name)?;
+            check_text("the value of a claim", value)?;
+        }
+        if let Some(issuer) = &self.issuer {
+            check_text("the issuer", issuer)?;
+        }
+
+        // Any customer of a public issuer can get a token from it.
+        let is_specific = |(name, value): (&String, &String)| {
+            !GENERAL_CLAIMS.contains(&name.as_str()) && value != "*"
+        };
+        if !self.claims.iter().any(is_specific) {
+            return limits::invalid(
+                "the rule would admit each user of the issuer: name a claim, such as groups=shop"
+                    .to_owned(),
+            );
+        }
+        check_ttl(self.ttl_s)
+    }
+}
+
+/// Returns a claim by its name, or by a path such as `realm_access.roles`.
+fn claim<'a>(claims: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
+    // At many providers, users enter their address themselves.
+    let is_unverified = |it: &Value| *it == false || *it == "false";
+    if name == "email" && claims.get("email_verified").is_some_and(is_unverified) {
+        return None;
+    }
+    if let Some(value) = claims.get(name) {
+        return Some(value);
+    }
+    let (first, rest) = name.split_once('.')?;
+    rest.split('.')
+        .try_fold(claims.get(first)?, |value, key| value.get(key))
+}
+
+fn has_value(value: &Value, wanted: &str) -> bool {
+    let fits = |text: &str| match wanted.strip_suffix('*') {
+        Some(start) => text.starts_with(start),
+        None => text == wanted,
+    };
+    match value {
+        Value::String(text) => fits(text),
+        Value::Bool(_) | Value::Number(_) => fits(&value.to_string()),
+        Value::Array(items) => items.iter().any(|item| has_value(item, wanted)),
+        Value::Null | Value::Object(_) => false,
+    }
+}
+
+impl fmt::Display for SignOnRule {
+    /// Writes its conditions and its grant, each as `KEY=VALUE`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (name, value) in &self.claims {
+            write!(f, "{name}={value} ")?;
+        }
+        write!(f, "role={}", self.role)?;
+        if let Some(project) = &self.project {
+            write!(f, " project={project}")?;
+        }
+        if let Some(issuer) = &self.issuer {
+            write!(f, " issuer={issuer}")?;
+        }
+        Ok(())
+    }
+}
+
+/// User or CI job, as its issuer knows it.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Identity {
+    /// URL of the issuer.
+    pub issuer: String,
+    /// The claim `sub`.
+    pub subject: String,
+}
+
+impl Identity {
+    /// Creates an identity.
+    pub fn new(issuer: String, subject: String) -> Self {
+        Self { issuer, subject }
+    }
+}
+
+/// Report of a node that has verified the token of a user or CI job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SignIn {
+    /// Key that gets the grants.
+    pub key: EndpointId,
+    /// Name for people.
+    pub name: String,
+    /// Owner of the token.
+    pub identity: Identity,
+    /// Rules that its claims match.
+    pub rules: BTreeSet<RuleId>,
+}
+
+impl SignIn {
+    /// Creates the report.
+    pub fn new(key: EndpointId, name: String, identity: Identity, rules: BTreeSet<RuleId>) -> Self {
+        Self {
+            key,
+            name,
+            identity,
+            rules,
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! What the caller of a request may see: its roles, and the project that the request has chosen.
+
+use axum::extract::FromRequestParts;
+use blixard_api::headers::{ALL_PROJECTS, PROJECT_HEADER};
+use blixard_api::{Fault, FaultKind};
+use blixard_core::{ClientRole, ImageId, ProjectName, Rights, State, VmName, VolumeName};
+use http::HeaderMap;
+use http::request::Parts;
+
+/// Projects that a request has chosen by its header.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Choice {
+    /// It has no header. Its client may be of a release that refuses names with a project.
+    Unaware,
+    All,
+    One(ProjectName),
+}
+
+/// Rights of a caller for one request. The layer that checks the role of the route adds it to the request.
+#[derive(Debug, Clone)]
+pub(crate) struct Access {
+    rights: Rights,
+    /// Role that the route needs.
+    least: ClientRole,
+    choice: Choice,
+    home: ProjectName,
+}
+
+impl Access {
+    pub(crate) fn new(
+        headers: &HeaderMap,
+        rights: Rights,
+        least: ClientRole,
+    ) -> Result<Self, Fault> {
+        let text = headers
+            .get(PROJECT_HEADER)
+            .map(|it| String::from_utf8_lossy(it.as_bytes()));
+        let choice = match text.as_deref() {
+            None => Choice::Unaware,
+            Some(ALL_PROJECTS) => Choice::All,
+            Some(name) => Choice::One(
+                name.parse()
+                    .map_err(|error| Fault::invalid_field(PROJECT_HEADER, error))?,
+            ),
+        };
+        let home = match &choice {
+            Choice::One(project) => project.clone(),
+            Choice::Unaware | Choice::All => rights.only_project().cloned().unwrap_or_default(),
+        };
+        Ok(Self {
+            rights,
+            least,
+            choice,
+            home,
+        })
+    }
+
+    pub(crate) fn rights(&self) -> &Rights {
+        &self.rights
+    }
+
+    /// Returns the project of names without one.
+    pub(crate) fn home(&self) -> &ProjectName {
+        &self.home
+    }
+
+    /// Returns true if the response must have no name with a project other than the caller's only one.
+    pub(crate) fn is_unaware(&self) -> bool {
+        self.choice == Choice::Unaware
+    }
+
+    /// Returns true if the caller has the role of the route for the whole cluster.
+    pub(crate) fn is_cluster_wide(&self) -> bool {
+        self.rights.in_cluster() >= Some(self.least)
+    }
+
+    /// Returns true if the caller has the role of the route in a project.
+    pub(crate) fn may_use(&self, project: &str) -> bool {
+        self.rights.in_project(project) >= Some(self.least)
+    }
+
+    /// Returns true if lists have the objects of a project.
+    pub(crate) fn lists(&self, project: &str) -> bool {
+        self.may_use(project) && (self.choice == Choice::All || project == self.home.as_str())
+    }
+
+    /// Returns the projects whose objects lists have, or `None` for all.
+    pub(crate) fn listed_projects(&self) -> Option<Vec<&ProjectName>> {
+        let mut projects = match self.choice {
+            Choice::All if self.is_cluster_wide() => return None,
+            Choice::All => Vec::from_iter(self.rights.projects()),
+            Choice::Unaware | Choice::One(_) => vec![&self.home],
+        };
+        projects.retain(|project| self.may_use(project.as_str()));
+        Some(projects)
+    }
+
+    /// Returns the names that lists have among these.
+    pub(crate) fn listed_vms<'a>(&self, names: impl Iterator<Item = &'a VmName>) -> Vec<VmName> {
+        names
+            .filter(|name| self.lists(name.project()))
+            .cloned()
+            .collect()
+    }
+
+    /// Returns true if the caller sees an image: a shared one, or one of a listed project.
+    pub(crate) fn sees_image(&self, state: &State, image: ImageId) -> bool {
+        let owners = state.teams.image_projects.get(&image);
+        owners.is_none_or(|owners| owners.iter().any(|it| self.lists(it.as_str())))
+    }
+
+    /// Checks that the caller has the role of the route in a project. The fault tells nothing about its objects.
+    pub(crate) fn check_project(&self, project: &str) -> Result<(), Fault> {
+        if self.may_use(project) {
+            return Ok(());
+        }
+        let text = match self.rights.in_project(project) {
+            Some(role) => format!(
+                "this needs the role {} in project {project}, and your key has the role {role} there: ask an admin",
+                self.least
+            ),
+            None => format!(
+                "your key has no role in project {project}: choose one of `blixard project list` with --project"
+            ),
+        };
+        Err(Fault::new(FaultKind::Forbidden, text))
+    }
+
+    /// Checks the role for an object that a request names. One of a project without any role is `missing`.
+    pub(crate) fn check_named(
+        &self,
+        project: &str,
+        missing: impl FnOnce() -> Fault,
+    ) -> Result<(), Fault> {
+        if self.rights.in_project(project).is_none() && project != self.home.as_str() {
+            return Err(missing());
+        }
+        self.check_project(project)
+    }
+
+    /// Returns the full name of a VM that the caller may use.
+    pub(crate) fn vm(&self, name: &VmName) -> Result<VmName, Fault> {
+        let name = name.in_project(&self.home);
+        self.check_named(name.project(), || super::faults::no_vm(&name))?;
+        Ok(name)
+    }
+
+    /// Returns the full name of a volume that the caller may use.
+    pub(crate) fn volume(&self, name: &VolumeName) -> Result<VolumeName, Fault> {
+        let name = name.in_project(&self.home);
+        let missing = || blixard_core::Rejection::UnknownVolume(name.clone()).into();
+        self.check_named(name.project(), missing)?;
+        Ok(name)
+    }
+
+    /// Returns the owner of the images that the caller imports for a project, or `None` if all projects share them.
+    pub(crate) fn image_owner(&self, project: &ProjectName) -> Result<Option<ProjectName>, Fault> {
+        self.check_project(project.as_str())?;
+        let is_shared = project.is_default() && self.is_cluster_wide();
+        Ok((!is_shared).then(|| project.clone()))
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Access {
+    type Rejection = Fault;
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Fault> {
+        let access = parts.extensions.get::<Self>().cloned();
+        access.ok_or_else(|| Fault::new(FaultKind::Forbidden, "the caller is unknown"))
+    }
+}

@@ -1,0 +1,253 @@
+//! The flows by which a user signs in: the device flow for a terminal, and the code flow for a browser.
+
+use std::time::Duration;
+
+use data_encoding::BASE64URL_NOPAD;
+use reqwest::{RequestBuilder, Url};
+use ring::digest::{SHA256, digest};
+use serde::Deserialize;
+use tokio::time::Instant;
+
+use crate::issuer::call;
+use crate::{Claims, Issuer, LoginError, Token, check_url, quoted};
+
+/// Scopes that are asked for unless an admin has chosen some, as far as the issuer has them.
+const USUAL_SCOPES: [&str; 3] = ["profile", "email", "groups"];
+/// Longest time that a user gets to confirm a device.
+const DEVICE_S_MAX: u64 = 15 * 60;
+/// Wait between two polls unless the issuer names one, and its rise when the issuer asks for less.
+const POLL_S: u64 = 5;
+
+/// The cluster as a client of its identity provider.
+pub struct RelyingParty<'a> {
+    /// The provider.
+    pub issuer: Issuer,
+    /// Id of the client.
+    pub client_id: &'a str,
+    /// Its secret, unless it is a public client.
+    pub client_secret: Option<&'a str>,
+    /// Scopes that an admin has chosen.
+    pub scopes: &'a [String],
+}
+
+/// Device flow that waits for its user.
+#[derive(Deserialize)]
+pub struct DeviceCode {
+    device_code: String,
+    /// Code that the user enters or compares.
+    pub user_code: String,
+    /// Page at which the user does that.
+    #[serde(alias = "verification_url")]
+    pub verification_uri: String,
+    /// The same with the code filled in.
+    pub verification_uri_complete: Option<String>,
+    expires_in: u64,
+    interval: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct Tokens {
+    id_token: String,
+    access_token: Option<String>,
+}
+
+/// Code flow of one browser. All its values follow from one secret, which only a cookie of that browser has.
+#[derive(Clone, Copy)]
+pub struct CodeFlow<'a> {
+    /// The secret.
+    pub secret: &'a str,
+    /// Page to which the issuer sends the browser back.
+    pub redirect_uri: &'a str,
+}
+
+fn hash(text: &str) -> String {
+    BASE64URL_NOPAD.encode(digest(&SHA256, text.as_bytes()).as_ref())
+}
+
+impl CodeFlow<'_> {
+    fn derive(&self, purpose: &str) -> String {
+        hash(&format!("{purpose} {}", self.secret))
+    }
+
+    /// Returns the code in the query with which the browser has come back.
+    ///
+    /// # Errors
+    /// When the query belongs to the login of another browser, or has an error.
+    pub fn code_in(&self, query: &str) -> Result<String, LoginError> {
+        let value = |name: &str| {
+            let mut pairs = form_urlencoded::parse(query.as_bytes());
+            pairs
+                .find(|(key, _)| key == name)
+                .map(|(_, it)| it.into_owned())
+        };
+        if value("state") != Some(self.derive("state")) {
+            return Err(LoginError::BadToken(
+                "its state belongs to another login".to_owned(),
+            ));
+        }
+        value("code").ok_or_else(|| {
+            let code = value("error").unwrap_or_else(|| "no code".to_owned());
+            LoginError::refused(&code, value("error_description").as_deref())
+        })
+    }
+}
+
+fn endpoint(url: Option<&String>, flow: &str) -> Result<Url, LoginError> {
+    let missing = || {
+        LoginError::Unusable(format!(
+            "the identity provider does not offer the {flow}: an admin has to enable it there"
+        ))
+    };
+    check_url(url.ok_or_else(missing)?)
+}
+
+impl RelyingParty<'_> {
+    fn scope(&self) -> String {
+        let supported = &self.issuer.metadata.scopes_supported;
+        let mut scopes = vec!["openid"];
+        if self.scopes.is_empty() {
+            let is_supported = |scope: &&str| supported.iter().any(|it| it == scope);
+            scopes.extend(USUAL_SCOPES.into_iter().filter(is_supported));
+        }
+        scopes.extend(
+            self.scopes
+                .iter()
+                .map(String::as_str)
+                .filter(|it| *it != "openid"),
+        );
+        scopes.join(" ")
+    }
+
+    /// Returns a request with a form, in the name of the client.
+    fn post(&self, url: Url, fields: &[(&str, &str)]) -> RequestBuilder {
+        let mut request = self.issuer.http.post(url);
+        let mut form = form_urlencoded::Serializer::new(String::new());
+        form.extend_pairs(fields)
+            .append_pair("client_id", self.client_id);
+        if let Some(secret) = self.client_secret {
+            let methods = &self.issuer.metadata.token_endpoint_auth_methods_supported;
+            if methods.is_empty() || methods.iter().any(|it| it == "client_secret_basic") {
+                let encoded = |text: &str| {
+                    String::from_iter(form_urlencoded::byte_serialize(text.as_bytes()))
+                };
+                request = request.basic_auth(encoded(self.client_id), Some(encoded(secret)));
+            } else {
+                form.append_pair("client_secret", secret);
+            }
+        }
+        request
+            .header("content-type", "application/x-www-form-urlencoded")
+            .body(form.finish())
+    }
+
+    /// Begins a device flow.
+    ///
+    /// # Errors
+    /// When the issuer does not offer or refuses it.
+    pub async fn begin_device_flow(&self) -> Result<DeviceCode, LoginError> {
+        let url = self.issuer.metadata.device_authorization_endpoint.as_ref();
+        let request = self.post(endpoint(url, "device flow")?, &[("scope", &self.scope())]);
+        let mut code: DeviceCode = call(request, "a device code").await?;
+        code.user_code = quoted(&code.user_code);
+        Ok(code)
+    }
+
+    /// Waits until the user has confirmed a device, and returns the user's claims.
+    ///
+    /// # Errors
+    /// When the user refuses, or the code expires.
+    pub async fn await_device(&self, code: &DeviceCode) -> Result<Claims, LoginError> {
+        let fields = [
+            ("grant_type", "urn:ietf:params:oauth:grant-type:device_code"),
+            ("device_code", &code.device_code),
+        ];
+        let deadline = Instant::now() + Duration::from_secs(code.expires_in.min(DEVICE_S_MAX));
+        let mut wait_s = code.interval.unwrap_or(POLL_S).clamp(1, 60);
+        while Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_secs(wait_s)).await;
+            match self.tokens_for(&fields).await {
+                Ok(tokens) => return self.claims_of(tokens, None).await,
+                Err(LoginError::Refused { code, .. }) if code == "authorization_pending" => {}
+                Err(LoginError::Refused { code, .. }) if code == "slow_down" => wait_s += POLL_S,
+                Err(LoginError::Unreachable(_)) => wait_s += POLL_S,
+                Err(error) => return Err(error),
+            }
+        }
+        Err(LoginError::refused(
+            "expired_token",
+            Some("the code was not confirmed in time"),
+        ))
+    }
+
+    /// Returns the page of the issuer at which a browser signs in.
+    ///
+    /// # Errors
+    /// When the issuer has none.
+    pub fn authorization_url(&self, flow: CodeFlow<'_>) -> Result<String, LoginError> {
+        let mut url = endpoint(
+            self.issuer.metadata.authorization_endpoint.as_ref(),
+            "code flow",
+        )?;
+        url.query_pairs_mut()
+            .append_pair("response_type", "code")
+            .append_pair("client_id", self.client_id)
+            .append_pair("redirect_uri", flow.redirect_uri)
+            .append_pair("scope", &self.scope())
+            .append_pair("state", &flow.derive("state"))
+            .append_pair("nonce", &flow.derive("nonce"))
+            .append_pair("code_challenge", &hash(&flow.derive("verifier")))
+            .append_pair("code_challenge_method", "S256");
+        Ok(url.into())
+    }
+
+    /// Exchanges the code of a browser for the claims of its user.
+    ///
+    /// # Errors
+    /// When the issuer refuses the code, or its token belongs to another login.
+    pub async fn redeem(&self, flow: CodeFlow<'_>, code: &str) -> Result<Claims, LoginError> {
+        let fields = [
+            ("grant_type", "authorization_code"),
+            ("code", code),
+            ("redirect_uri", flow.redirect_uri),
+            ("code_verifier", &flow.derive("verifier")),
+        ];
+        let tokens = self.tokens_for(&fields).await?;
+        self.claims_of(tokens, Some(&flow.derive("nonce"))).await
+    }
+
+    async fn tokens_for(&self, fields: &[(&str, &str)]) -> Result<Tokens, LoginError> {
+        let url = endpoint(
+            self.issuer.metadata.token_endpoint.as_ref(),
+            "token endpoint",
+        )?;
+        call(self.post(url, fields), "an ID token").await
+    }
+
+    /// Verifies the ID token, and adds the claims that the issuer gives only on request, as many do with groups.
+    async fn claims_of(&self, tokens: Tokens, nonce: Option<&str>) -> Result<Claims, LoginError> {
+        let token = Token::decode(&tokens.id_token)?;
+        let mut claims = self.issuer.verify(token, self.client_id, nonce).await?;
+        let (Some(url), Some(access)) =
+            (&self.issuer.metadata.userinfo_endpoint, tokens.access_token)
+        else {
+            return Ok(claims);
+        };
+
+        let request = self.issuer.http.get(check_url(url)?).bearer_auth(access);
+        match call::<Claims>(request, "the claims of the user").await {
+            Ok(more) if more.get("sub") == claims.get("sub") => {
+                for (name, value) in more {
+                    claims.entry(name).or_insert(value);
+                }
+            }
+            Ok(_) => {
+                let reason =
+                    "the identity provider describes another user than the token".to_owned();
+                return Err(LoginError::BadToken(reason));
+            }
+            // Rules only add roles, so fewer claims never give more.
+            Err(_) => {}
+        }
+        Ok(claims)
+    }
+}

@@ -1,0 +1,147 @@
+//! Plans and writes the projects, grants and rules of single sign-on of a file. `--prune` never removes one.
+
+use anyhow::Context;
+use blixard_api::{Client, PutGrant, PutProject};
+use blixard_core::{LanName, Project, SignOnRule};
+use serde::Serialize;
+
+use super::super::vm::retry::patiently;
+use super::document::GrantEntry;
+use super::file::Source;
+
+/// Projects, grants and rules that have to be written.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct TeamSteps {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) projects: Vec<TeamStep<Project>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) grants: Vec<TeamStep<GrantEntry>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) sso: Vec<TeamStep<SignOnRule>>,
+}
+
+/// Entry that has to be created or changed.
+#[derive(Debug, Serialize)]
+pub(super) struct TeamStep<Entry> {
+    #[serde(flatten)]
+    pub(super) entry: Entry,
+    pub(super) is_new: bool,
+    #[serde(skip)]
+    position: String,
+}
+
+impl TeamSteps {
+    /// Compares a file with the cluster. The node checks the projects that need none of the `missing` LANs.
+    pub(super) async fn plan(
+        client: &Client,
+        source: &Source,
+        missing: &[&LanName],
+    ) -> anyhow::Result<Self> {
+        let mut steps = Self::default();
+        if !source.projects.is_empty() {
+            let present = patiently(client, async |client| client.projects().await).await?;
+            for wanted in &source.projects {
+                let mut definitions = present.iter().map(|view| &view.definition);
+                let known = definitions.find(|it| it.name == wanted.value.name);
+                if known == Some(&wanted.value) {
+                    continue;
+                }
+                let step = TeamStep::new(source, wanted, known.is_none());
+                if !missing.iter().any(|lan| step.entry.lans.contains(lan)) {
+                    step.write(client, true).await?;
+                }
+                steps.projects.push(step);
+            }
+        }
+
+        if !source.grants.is_empty() {
+            let present = patiently(client, async |client| client.clients().await).await?;
+            for wanted in &source.grants {
+                let GrantEntry {
+                    role,
+                    project,
+                    name,
+                    ..
+                } = &wanted.value;
+                let view = present.iter().find(|view| view.id == wanted.value.client);
+                let mut grants = view.into_iter().flat_map(|view| &view.grants);
+                let known = grants.find(|it| it.project == *project && it.rule.is_none());
+                let has_name = name
+                    .as_ref()
+                    .is_none_or(|name| view.is_some_and(|it| it.name == *name));
+                if !has_name || known.is_none_or(|it| it.role != *role || it.expires_at.is_some()) {
+                    steps
+                        .grants
+                        .push(TeamStep::new(source, wanted, known.is_none()));
+                }
+            }
+        }
+
+        if !source.sso.is_empty() {
+            let present = patiently(client, async |client| client.sign_on().await).await?;
+            for wanted in &source.sso {
+                if present.rules.iter().all(|view| view.rule != wanted.value) {
+                    steps.sso.push(TeamStep::new(source, wanted, true));
+                }
+            }
+        }
+        Ok(steps)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.projects.is_empty() && self.grants.is_empty() && self.sso.is_empty()
+    }
+
+    /// Returns true if a project is going to be created or changed, so that no node can check its VMs and volumes yet.
+    pub(super) fn changes_project(&self, name: &str) -> bool {
+        self.projects
+            .iter()
+            .any(|it| it.entry.name.as_str() == name)
+    }
+
+    pub(super) async fn write(&self, client: &Client) -> anyhow::Result<()> {
+        for step in &self.projects {
+            step.write(client, false).await?;
+        }
+        for TeamStep {
+            entry, position, ..
+        } in &self.grants
+        {
+            let mut request = PutGrant::new(entry.role, entry.project.clone());
+            request.name.clone_from(&entry.name);
+            let written = patiently(client, async |client| {
+                client.put_grant(entry.client, &request).await
+            })
+            .await;
+            written.with_context(|| format!("{position}: grant for {}", entry.client.short()))?;
+        }
+        for TeamStep {
+            entry, position, ..
+        } in &self.sso
+        {
+            let written = patiently(client, async |client| client.add_rule(entry).await).await;
+            written.with_context(|| format!("{position}: rule"))?;
+        }
+        Ok(())
+    }
+}
+
+impl<Entry: Clone> TeamStep<Entry> {
+    fn new(source: &Source, wanted: &serde_saphyr::Spanned<Entry>, is_new: bool) -> Self {
+        Self {
+            entry: wanted.value.clone(),
+            is_new,
+            position: source.position(wanted.referenced),
+        }
+    }
+}
+
+impl TeamStep<Project> {
+    async fn write(&self, client: &Client, dry_run: bool) -> anyhow::Result<()> {
+        let mut request = PutProject::new(self.entry.clone());
+        request.dry_run = dry_run;
+        let written = patiently(client, async |client| client.put_project(&request).await).await;
+        written.with_context(|| format!("{}: project {}", self.position, self.entry.name))?;
+        Ok(())
+    }
+}

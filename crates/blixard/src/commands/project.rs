@@ -1,0 +1,236 @@
+//! `blixard project`: groups of VMs with their own keys and limits.
+
+use blixard_api::{Client, ProjectView, PutProject};
+use blixard_core::{LanName, Mebibytes, Outbound, PortRange, Project, ProjectName, TargetName};
+use clap::{Args, Subcommand, ValueEnum};
+
+use crate::support::connect::NodeAddress;
+use crate::support::listing;
+use crate::support::output::{self, Output, Table};
+
+/// Commands of `blixard project`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// Create a project. Its VMs reach only each other and the internet.
+    #[command(after_help = "Examples:
+  blixard project create shop --vms 20 --vcpus 40 --memory 64G --disk 1T
+  blixard vm create web --image debian --project shop")]
+    Create(Definition),
+    /// Change the limits of a project, or allow it LANs, ports and targets.
+    #[command(after_help = "Examples:
+  blixard project set shop --lan office --target offsite --ports 8000-8099
+  blixard project set shop --unset memory
+  blixard project set shop --unset ports --ports 8000-8009")]
+    Set {
+        #[command(flatten)]
+        definition: Definition,
+        /// Remove a limit, or empty a list, before the other flags apply. May be repeated.
+        #[arg(long, value_name = "PROPERTY")]
+        unset: Vec<Property>,
+    },
+    /// List your projects, with their use beside their limits.
+    #[command(after_help = "Examples:
+  blixard project list")]
+    List(Output),
+    /// Show a project, with what it may use.
+    #[command(after_help = "Examples:
+  blixard project show shop")]
+    Show {
+        /// The name of the project.
+        #[arg(value_name = "NAME")]
+        name: ProjectName,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Delete empty projects, with their roles and their rules of single sign-on.
+    #[command(after_help = "Examples:
+  blixard project delete shop")]
+    Delete {
+        /// The names of the projects.
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<ProjectName>,
+        #[command(flatten)]
+        output: Output,
+    },
+}
+
+/// Arguments that define a project.
+#[derive(Debug, Args)]
+pub(super) struct Definition {
+    /// The name of the project.
+    #[arg(value_name = "NAME")]
+    name: ProjectName,
+    /// Limit the number of its VMs, stopped ones included.
+    #[arg(long, value_name = "N")]
+    vms: Option<u32>,
+    /// Limit the virtual processors of all its VMs.
+    #[arg(long, value_name = "N")]
+    vcpus: Option<u32>,
+    /// Limit the memory of all its VMs, as in 64G.
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<Mebibytes>,
+    /// Limit the size of its disks and volumes, as in 1T. Each counts once more for each replica.
+    #[arg(long, value_name = "SIZE")]
+    disk: Option<Mebibytes>,
+    /// Allow its VMs cards in this LAN. May be repeated.
+    #[arg(long, value_name = "NAME")]
+    lan: Vec<LanName>,
+    /// Allow it backups on this target. May be repeated.
+    #[arg(long, value_name = "TARGET")]
+    target: Vec<TargetName>,
+    /// Allow its VMs to publish at these ports of hosts, as in 8000-8099. May be repeated.
+    #[arg(long, value_name = "PORT[-PORT]", value_delimiter = ',')]
+    ports: Vec<PortRange>,
+    /// Set the most that its guests reach outside. `all` includes the networks of their hosts. Default: internet.
+    #[arg(long, value_name = "all|internet|none")]
+    outbound: Option<Outbound>,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// Property that a project need not have.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(super) enum Property {
+    Vms,
+    Vcpus,
+    Memory,
+    Disk,
+    Lans,
+    Targets,
+    Ports,
+}
+
+impl Property {
+    fn unset(self, project: &mut Project) {
+        match self {
+            Self::Vms => project.vms = None,
+            Self::Vcpus => project.vcpus = None,
+            Self::Memory => project.memory = None,
+            Self::Disk => project.disk = None,
+            Self::Lans => project.lans.clear(),
+            Self::Targets => project.targets.clear(),
+            Self::Ports => project.ports.clear(),
+        }
+    }
+}
+
+impl Definition {
+    /// Adds the flags to a project, and writes it.
+    async fn write(
+        self,
+        client: &Client,
+        mut project: Project,
+        only_new: bool,
+    ) -> anyhow::Result<()> {
+        project.vms = self.vms.or(project.vms);
+        project.vcpus = self.vcpus.or(project.vcpus);
+        project.memory = self.memory.or(project.memory);
+        project.disk = self.disk.or(project.disk);
+        project.lans.extend(self.lan);
+        project.targets.extend(self.target);
+        project.ports.extend(self.ports);
+        project.outbound = self.outbound.unwrap_or(project.outbound);
+
+        let mut request = PutProject::new(project);
+        request.only_new = only_new;
+        let view = client.put_project(&request).await?;
+        let name = &self.name;
+        self.output.show(&view, details, |_| vec![name])?;
+        if only_new {
+            output::note(&format!(
+                "give it a user: `blixard client grant KEY --role operator --project {name}`"
+            ));
+        }
+        Ok(())
+    }
+}
+
+pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
+    node.ask(async |client| match verb {
+        Verb::Create(definition) => {
+            let project = Project::new(definition.name.clone());
+            definition.write(client, project, true).await
+        }
+        Verb::Set { definition, unset } => {
+            let mut project = client.project(&definition.name).await?.definition;
+            unset
+                .iter()
+                .for_each(|property| property.unset(&mut project));
+            definition.write(client, project, false).await
+        }
+        Verb::List(output) => {
+            let views = listing::sorted(client.projects().await?, |it| it.definition.name.as_str());
+            output.show(
+                &views,
+                |views| table(views).render(),
+                |views| views.iter().map(|it| it.definition.name.clone()).collect(),
+            )
+        }
+        Verb::Show { name, output } => {
+            output.show(&client.project(&name).await?, details, |_| vec![&name])
+        }
+        Verb::Delete { names, output } => {
+            let delete = async |name: &ProjectName| {
+                client.delete_project(name).await?;
+                output.show(
+                    name,
+                    |_| format!("project {name} is deleted\n"),
+                    |_| vec![name],
+                )
+            };
+            listing::for_each(&names, delete).await
+        }
+    })
+    .await
+}
+
+/// Returns the four sums of a project, each with its limit if it has one.
+fn sums(
+    ProjectView {
+        definition, used, ..
+    }: &ProjectView,
+) -> [String; 4] {
+    let beside = |sum: String, limit: Option<String>| match limit {
+        Some(limit) => format!("{sum} of {limit}"),
+        None => sum,
+    };
+    let count =
+        |sum: u64, limit: Option<u32>| beside(sum.to_string(), limit.map(|it| it.to_string()));
+    let size = |mib, limit: Option<Mebibytes>| {
+        beside(
+            output::mebibytes(mib),
+            limit.map(|it| output::mebibytes(it.0)),
+        )
+    };
+    [
+        count(used.vms, definition.vms),
+        count(used.vcpus, definition.vcpus),
+        size(used.memory_mib, definition.memory),
+        size(used.disk_mib, definition.disk),
+    ]
+}
+
+fn table(views: &[ProjectView]) -> Table {
+    let mut table = Table::new(&["NAME", "VMS", "VCPUS", "MEMORY", "DISK"]);
+    for view in views {
+        let [vms, vcpus, memory, disk] = sums(view);
+        table.row([&view.definition.name, &vms, &vcpus, &memory, &disk]);
+    }
+    table
+}
+
+fn details(view: &ProjectView) -> String {
+    let project = &view.definition;
+    let mut table = Table::of_pairs();
+    table.row([&"name", &project.name]);
+    for (name, sum) in ["VMs", "vcpus", "memory", "disk"].iter().zip(sums(view)) {
+        table.row([name, &sum]);
+    }
+    if !project.name.is_default() {
+        table.row([&"LANs", &output::list(&project.lans)]);
+        table.row([&"targets", &output::list(&project.targets)]);
+        table.row([&"ports", &output::list(&project.ports)]);
+        table.row([&"outbound", &project.outbound]);
+    }
+    table.render()
+}

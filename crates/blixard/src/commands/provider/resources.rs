@@ -1,0 +1,526 @@
+//! The kinds of resources: their attributes, and the requests that read, write and delete one.
+//!
+//! A resource is JSON here: its definition in the form of the API, beside the attributes that only the provider sets.
+
+use anyhow::Context;
+use blixard_api::{
+    Client, ClientError, ClientView, ErrorCode, Fault, FaultKind, PutGrant, PutLan, PutProject,
+    PutVolume,
+};
+use blixard_core::{
+    ClientRole, EndpointId, ImageName, LanDefinition, Project, ProjectName, VmDefinition,
+    VolumeDefinition, VolumeName,
+};
+use blixard_provider::{Attribute, Mode, Value};
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::super::image::{Purpose, import_source};
+use super::super::vm::retry::patiently;
+use super::vms;
+use crate::failure::Failure;
+
+pub(super) type Json = serde_json::Value;
+
+/// Kind of a resource.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Resource {
+    Vm,
+    Volume,
+    Image,
+    Network,
+    Project,
+    Grant,
+}
+
+/// Result of a write, or of its dry run.
+#[derive(Default)]
+pub(super) struct Written {
+    pub(super) fields: Json,
+    pub(super) is_unchanged: bool,
+    /// Remarks for a plan.
+    pub(super) warnings: Vec<String>,
+    /// Problem that came after the write.
+    pub(super) later_problem: Option<String>,
+}
+
+/// Image to import.
+#[derive(JsonSchema, Serialize, Deserialize)]
+struct ImageSpec {
+    /// Name of the image.
+    name: ImageName,
+    /// Disk to import: a path, a URL, or a name that `blixard image search` lists.
+    from: String,
+    /// SHA-256 or SHA-512 hash of the download, or the URL of a list of hashes.
+    checksum: Option<String>,
+    /// True for a CD or disk that need not boot.
+    data: Option<bool>,
+    /// Project that gets the image. Without a value, that of the provider.
+    project: Option<ProjectName>,
+}
+
+/// Role of a key.
+#[derive(JsonSchema, Serialize, Deserialize)]
+struct GrantSpec {
+    /// Id of the key, from `blixard client id`.
+    client: EndpointId,
+    /// The role: viewer, operator or admin.
+    role: ClientRole,
+    /// Project in which it holds. Without a value, the whole cluster.
+    project: Option<ProjectName>,
+    /// Display name of the key.
+    name: Option<String>,
+    /// Seconds after which the role ends. The next apply then grants it again.
+    ttl_s: Option<u64>,
+}
+
+/// Attributes that each resource has.
+#[derive(JsonSchema, Serialize)]
+struct Identifiers {
+    /// Text that identifies the resource.
+    id: String,
+    /// Hash of the definition, as the node has it.
+    revision: String,
+}
+
+/// Attributes of a volume that only the provider sets.
+#[derive(JsonSchema, Serialize)]
+struct VolumeStatus {
+    /// Name with the project.
+    full_name: VolumeName,
+    /// Serial number under which a guest finds it in /dev/disk/by-id.
+    serial: VolumeName,
+}
+
+/// Returns the attributes for the fields of a type.
+pub(super) fn attributes_of<T: JsonSchema>() -> Vec<Attribute> {
+    let settings =
+        schemars::generate::SchemaSettings::draft07().with(|it| it.inline_subschemas = true);
+    let schema = settings.into_generator().into_root_schema_for::<T>();
+    let mut attributes = Attribute::all_of(schema.as_value());
+    for attribute in &mut attributes {
+        attribute.change_all(&|it| it.is_sensitive = it.name == "user_data");
+    }
+    attributes
+}
+
+/// Returns them as attributes that only the provider sets.
+pub(super) fn computed_of<T: JsonSchema>() -> Vec<Attribute> {
+    let mut attributes = attributes_of::<T>();
+    for attribute in &mut attributes {
+        attribute.change_all(&|it| it.mode = Mode::Computed);
+    }
+    attributes
+}
+
+pub(super) fn decode<T: DeserializeOwned>(value: &Json) -> anyhow::Result<T> {
+    serde_path_to_error::deserialize(value).map_err(|error| Failure::usage(error).into())
+}
+
+/// Joins the fields of objects.
+pub(super) fn joined(parts: impl IntoIterator<Item = Json>) -> Json {
+    let mut all = serde_json::Map::new();
+    for part in parts {
+        if let Json::Object(fields) = part {
+            all.extend(fields);
+        }
+    }
+    all.into()
+}
+
+/// Returns the fields of a resource whose node has no revision for it.
+fn fields_of(id: impl ToString, definition: &impl Serialize) -> Json {
+    let definition = json!(definition);
+    let identifiers = Identifiers {
+        id: id.to_string(),
+        revision: blake3::hash(definition.to_string().as_bytes()).to_hex()[..32].to_owned(),
+    };
+    joined([definition, json!(identifiers)])
+}
+
+/// Returns `None` for an object that does not exist.
+pub(super) fn existing<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
+    match result {
+        Err(ClientError::Fault(fault))
+            if fault.kind == FaultKind::NotFound && fault.code != ErrorCode::NeedsUpgrade =>
+        {
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}
+
+/// Checks that the caller would see an object of a project if it existed. Nodes answer "not found" in both cases.
+pub(super) async fn check_sees(client: &Client, project: &str) -> anyhow::Result<()> {
+    let caller = patiently(client, async |client| client.caller().await).await?;
+    let covers = |grant: &blixard_core::RoleGrant| {
+        grant
+            .project
+            .as_ref()
+            .is_none_or(|it| it.as_str() == project)
+    };
+    anyhow::ensure!(
+        caller.grants.iter().any(covers) || caller.grants.is_empty(),
+        "your key has no role in project {project}"
+    );
+    Ok(())
+}
+
+fn name_taken(what: String) -> anyhow::Error {
+    let text = format!("{what} exists already");
+    ClientError::from(Fault::with_code(
+        FaultKind::Conflict,
+        ErrorCode::NameTaken,
+        text,
+    ))
+    .into()
+}
+
+impl Resource {
+    pub(super) const ALL: [Self; 6] = [
+        Self::Vm,
+        Self::Volume,
+        Self::Image,
+        Self::Network,
+        Self::Project,
+        Self::Grant,
+    ];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Vm => "blixard_vm",
+            Self::Volume => "blixard_volume",
+            Self::Image => "blixard_image",
+            Self::Network => "blixard_network",
+            Self::Project => "blixard_project",
+            Self::Grant => "blixard_grant",
+        }
+    }
+
+    pub(super) fn named(name: &str) -> anyhow::Result<Self> {
+        let found = Self::ALL.into_iter().find(|it| it.name() == name);
+        found.with_context(|| format!("the provider has no resource {name}"))
+    }
+
+    pub(super) fn attributes(self) -> Vec<Attribute> {
+        let own = match self {
+            Self::Vm => [
+                attributes_of::<VmDefinition>(),
+                attributes_of::<vms::Creation>(),
+                computed_of::<vms::Status>(),
+            ]
+            .concat(),
+            Self::Volume => [
+                attributes_of::<VolumeDefinition>(),
+                computed_of::<VolumeStatus>(),
+            ]
+            .concat(),
+            Self::Image => attributes_of::<ImageSpec>(),
+            Self::Network => attributes_of::<LanDefinition>(),
+            Self::Project => attributes_of::<Project>(),
+            Self::Grant => attributes_of::<GrantSpec>(),
+        };
+        [own, computed_of::<Identifiers>()].concat()
+    }
+
+    /// Returns the attributes that matter only for a write, so that no node reports them.
+    pub(super) fn unreadable(self) -> &'static [&'static str] {
+        match self {
+            Self::Vm => &["start"],
+            Self::Volume => &["image"],
+            Self::Image => &["from", "checksum", "data", "project"],
+            Self::Grant => &["ttl_s"],
+            Self::Network | Self::Project => &[],
+        }
+    }
+
+    /// Returns the attributes whose change needs a new resource. A VM has none: its disk is lost only on request.
+    pub(super) async fn replacing(
+        self,
+        client: &Client,
+        prior: &Value,
+        config: &Value,
+    ) -> anyhow::Result<Vec<&'static str>> {
+        let mut names = match self {
+            _ if *prior == Value::Null => vec![],
+            Self::Vm => vec![],
+            Self::Volume | Self::Network | Self::Project => vec!["name"],
+            // The state of an import has no origin to compare.
+            Self::Image if *prior.get("from") == Value::Null => vec!["name"],
+            Self::Image => vec!["name", "from", "checksum", "project"],
+            Self::Grant => vec!["client", "project"],
+        };
+        names.retain(|name| prior.get(name) != config.get(name));
+
+        // A volume is not deleted because its name is written with or without its project.
+        if let (Self::Volume, [_], Some(name)) = (self, &names[..], config.get("name").to_json()) {
+            let name = decode::<VolumeName>(&name)?.in_project(&client.home_project().await?);
+            names.retain(|_| *prior.get("full_name") != json!(name).into());
+        }
+        Ok(names)
+    }
+
+    /// Returns the part of a state by which [`Self::read`] finds what `tofu import` names.
+    pub(super) fn key_of_import(self, text: &str) -> Json {
+        match self {
+            Self::Grant => {
+                let (client, project) = text.split_once('/').unzip();
+                json!({ "client": client.unwrap_or(text), "project": project })
+            }
+            _ => json!({ "name": text, "full_name": text }),
+        }
+    }
+
+    /// Returns a resource as it is now, or `None` if it is gone.
+    pub(super) async fn read(self, client: &Client, stored: &Json) -> anyhow::Result<Option<Json>> {
+        match self {
+            Self::Vm => vms::read(client, stored).await,
+            Self::Volume => {
+                let name: VolumeName = decode(&stored["full_name"])?;
+                let found =
+                    existing(patiently(client, async |client| client.volume(&name).await).await)?;
+                let found =
+                    found.filter(|view| stored["id"].is_null() || stored["id"] == json!(view.id));
+                if found.is_none() && !stored["id"].is_null() {
+                    check_sees(client, name.project()).await?;
+                }
+                Ok(found.map(|view| volume_fields(&view, &stored["name"])))
+            }
+            Self::Image => {
+                let name = decode(&stored["name"])?;
+                let client = &image_client(client, decode(&stored["project"])?);
+                let found =
+                    existing(patiently(client, async |client| client.image(&name).await).await)?;
+                Ok(found.map(|view| fields_of(view.id, &json!({ "name": view.name }))))
+            }
+            Self::Network => {
+                let all = patiently(client, async |client| client.lans().await).await?;
+                let found = all.iter().find(|view| stored["name"] == view.name.as_str());
+                Ok(found.map(|view| fields_of(&view.name, &view.definition())))
+            }
+            Self::Project => {
+                let name: ProjectName = decode(&stored["name"])?;
+                let found =
+                    existing(patiently(client, async |client| client.project(&name).await).await)?;
+                if found.is_none() {
+                    check_sees(client, name.as_str()).await?;
+                }
+                Ok(found.map(|view| fields_of(&name, &view.definition)))
+            }
+            Self::Grant => {
+                let key: EndpointId = decode(&stored["client"])?;
+                let project = decode(&stored["project"])?;
+                let all = patiently(client, async |client| client.clients().await).await?;
+                let found = all.iter().find(|view| view.id == key);
+                Ok(found.and_then(|view| grant_fields(view, project)))
+            }
+        }
+    }
+
+    /// Creates a resource, or changes the one that was stored.
+    pub(super) async fn write(
+        self,
+        client: &Client,
+        wanted: &Json,
+        stored: Option<&Json>,
+        dry_run: bool,
+    ) -> anyhow::Result<Written> {
+        let fields = match self {
+            Self::Vm => return vms::write(client, wanted, stored, dry_run).await,
+            Self::Volume => write_volume(client, wanted, stored.is_none(), dry_run).await?,
+            Self::Image => match stored {
+                Some(stored) => joined([stored.clone(), wanted.clone()]),
+                None => self.import_image(client, wanted, dry_run).await?,
+            },
+            Self::Network => {
+                let lan: LanDefinition = decode(wanted)?;
+                if stored.is_none() && self.read(client, wanted).await?.is_some() {
+                    return Err(name_taken(format!("a network named {}", lan.name)));
+                }
+                let request = PutLan::new(&lan, dry_run);
+                patiently(client, async |client| {
+                    client.put_lan(&lan.name, &request).await
+                })
+                .await?;
+                fields_of(&lan.name, &lan)
+            }
+            Self::Project => {
+                let mut request = PutProject::new(decode(wanted)?);
+                request.only_new = stored.is_none() && !request.definition.name.is_default();
+                request.dry_run = dry_run;
+                let view =
+                    patiently(client, async |client| client.put_project(&request).await).await?;
+                fields_of(&view.definition.name, &view.definition)
+            }
+            Self::Grant => return write_grant(client, wanted, stored, dry_run).await,
+        };
+        Ok(Written {
+            is_unchanged: stored.is_some_and(|stored| stored["revision"] == fields["revision"]),
+            fields,
+            ..Written::default()
+        })
+    }
+
+    async fn import_image(
+        self,
+        client: &Client,
+        wanted: &Json,
+        dry_run: bool,
+    ) -> anyhow::Result<Json> {
+        let spec: ImageSpec = decode(wanted)?;
+        if dry_run {
+            return Ok(wanted.clone());
+        }
+        let purpose = if spec.data == Some(true) {
+            Purpose::Data
+        } else {
+            Purpose::Boot
+        };
+        let importer = image_client(client, spec.project);
+        import_source(
+            &importer,
+            &spec.name,
+            &spec.from,
+            spec.checksum.as_deref(),
+            ".".as_ref(),
+            purpose,
+        )
+        .await?;
+        let imported = self.read(client, wanted).await?;
+        imported.context("the image was deleted right after its import")
+    }
+
+    /// Deletes a resource. One that is gone already counts as deleted.
+    pub(super) async fn delete(self, client: &Client, stored: &Json) -> anyhow::Result<()> {
+        let deleted = match self {
+            Self::Vm => return vms::delete(client, stored).await,
+            Self::Volume => {
+                // Another volume may have the name by now.
+                if self.read(client, stored).await?.is_none() {
+                    return Ok(());
+                }
+                let name = decode(&stored["full_name"])?;
+                patiently(client, async |client| client.delete_volume(&name).await).await
+            }
+            Self::Image => {
+                let name = decode(&stored["name"])?;
+                let client = &image_client(client, decode(&stored["project"])?);
+                patiently(client, async |client| client.delete_image(&name).await).await
+            }
+            Self::Network => {
+                let name = decode(&stored["name"])?;
+                patiently(client, async |client| client.delete_lan(&name).await).await
+            }
+            Self::Project => {
+                let name = decode(&stored["name"])?;
+                patiently(client, async |client| client.delete_project(&name).await).await
+            }
+            Self::Grant => {
+                let key = decode(&stored["client"])?;
+                let project: Option<ProjectName> = decode(&stored["project"])?;
+                patiently(client, async |client| {
+                    client.revoke_grant(key, project.as_ref()).await
+                })
+                .await
+            }
+        };
+        Ok(existing(deleted).map(drop)?)
+    }
+}
+
+fn image_client(client: &Client, project: Option<ProjectName>) -> Client {
+    let project = project.or(client.chosen_project());
+    client.clone().in_project(project.as_ref())
+}
+
+fn volume_fields(view: &blixard_api::VolumeView, name: &Json) -> Json {
+    let status = VolumeStatus {
+        full_name: view.name.clone(),
+        serial: view.serial.clone(),
+    };
+    joined([
+        fields_of(view.id, &view.definition()),
+        json!(status),
+        json!({ "name": name }),
+    ])
+}
+
+async fn write_volume(
+    client: &Client,
+    wanted: &Json,
+    is_new: bool,
+    dry_run: bool,
+) -> anyhow::Result<Json> {
+    let definition: VolumeDefinition = decode(wanted)?;
+    let name = &definition.name;
+    if is_new
+        && existing(patiently(client, async |client| client.volume(name).await).await)?.is_some()
+    {
+        return Err(name_taken(format!("a volume named {name}")));
+    }
+    let mut request = PutVolume::default();
+    request.size = Some(definition.size);
+    request.replicas = Some(definition.replicas);
+    request.image.clone_from(&definition.image);
+    request.only_new = is_new;
+    request.dry_run = dry_run;
+    let view = patiently(client, async |client| {
+        client.put_volume(name, &request).await
+    })
+    .await?;
+    Ok(volume_fields(&view, &wanted["name"]))
+}
+
+/// Returns the role that an admin has given a client in a project.
+fn grant_fields(view: &ClientView, project: Option<ProjectName>) -> Option<Json> {
+    let grant = view
+        .grants
+        .iter()
+        .find(|it| it.project == project && it.rule.is_none())?;
+    let id = match &project {
+        Some(project) => format!("{}/{project}", view.id),
+        None => view.id.to_string(),
+    };
+    let spec = GrantSpec {
+        client: view.id,
+        role: grant.role,
+        project,
+        name: Some(view.name.clone()),
+        ttl_s: None,
+    };
+    Some(fields_of(id, &spec))
+}
+
+async fn write_grant(
+    client: &Client,
+    wanted: &Json,
+    stored: Option<&Json>,
+    dry_run: bool,
+) -> anyhow::Result<Written> {
+    let spec: GrantSpec = decode(wanted)?;
+    let mut written = Written::default();
+    if dry_run {
+        let name = stored.map_or(json!(spec.client.short()), |stored| stored["name"].clone());
+        written.fields = joined([json!({ "name": name }), wanted.clone()]);
+        let is_same = |stored: &Json| {
+            ["role", "name", "ttl_s"]
+                .iter()
+                .all(|it| stored[it] == written.fields[it])
+        };
+        written.is_unchanged = stored.is_some_and(is_same);
+        return Ok(written);
+    }
+
+    let mut request = PutGrant::new(spec.role, spec.project.clone());
+    request.name = spec.name;
+    request.ttl_s = spec.ttl_s;
+    let view = patiently(client, async |client| {
+        client.put_grant(spec.client, &request).await
+    })
+    .await?;
+    written.fields =
+        grant_fields(&view, spec.project).context("the role has ended right after its grant")?;
+    Ok(written)
+}

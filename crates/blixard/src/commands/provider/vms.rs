@@ -1,0 +1,178 @@
+//! Reads, writes and deletes the VMs of the provider. Each write names the id and revision that the plan has read.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use blixard_api::{Client, DefinitionView, DeleteDefinition, Effect, PutDefinition, VmView};
+use blixard_core::{Applies, NodeId, VmDefinition, VmId, VmName};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::super::vm::retry::patiently;
+use super::super::vm::set::difference_text;
+use super::super::vm::wait::{Goal, Limit, Wait};
+use super::resources::{Json, Written, check_sees, decode, existing, joined};
+use crate::failure::Exit;
+
+/// Time for which an apply waits until a VM runs or is gone.
+const LIMIT: Limit = Limit {
+    time: Duration::from_secs(600),
+    exit: Exit::WaitFailed,
+};
+
+/// Attributes of a VM that matter only at its creation.
+#[derive(JsonSchema, Deserialize)]
+pub(super) struct Creation {
+    /// False to create the VM without starting it. An existing VM is neither started nor stopped.
+    start: Option<bool>,
+}
+
+/// Attributes of a VM that only the provider sets.
+#[derive(JsonSchema, Serialize)]
+pub(super) struct Status {
+    /// Name with the project.
+    full_name: VmName,
+    /// Number of its node.
+    node: Option<NodeId>,
+    /// Its address in the private network.
+    address: Option<Ipv4Addr>,
+    /// Its phase, such as `running`.
+    phase: String,
+}
+
+fn fields(definition: &VmDefinition, vm: &VmView) -> Json {
+    let status = Status {
+        full_name: vm.name.clone(),
+        node: vm.node,
+        address: vm.options.network.as_ref().map(|card| card.address),
+        phase: vm.phase.clone(),
+    };
+    let identifiers = json!({ "id": vm.id, "revision": definition.revision() });
+    joined([json!(definition), json!(status), identifiers])
+}
+
+/// Finds a VM by its name, or by its id if another client has renamed it.
+async fn find(client: &Client, stored: &Json) -> anyhow::Result<Option<DefinitionView>> {
+    let name: VmName = decode(&stored["full_name"])?;
+    let id: Option<VmId> = decode(&stored["id"])?;
+    if id.is_none() {
+        return Ok(existing(
+            patiently(client, async |client| client.definition(&name).await).await,
+        )?);
+    }
+
+    // The stored name is complete, also if it has no dot.
+    let client = &client.clone().in_project(Some(&name.project_name()));
+    let named = existing(patiently(client, async |client| client.definition(&name).await).await)?;
+    if let Some(view) = named.filter(|view| Some(view.id) == id) {
+        return Ok(Some(view));
+    }
+    check_sees(client, name.project()).await?;
+    let all = existing(patiently(client, async |client| client.definitions(&[]).await).await)?;
+    Ok(all.into_iter().flatten().find(|view| Some(view.id) == id))
+}
+
+pub(super) async fn read(client: &Client, stored: &Json) -> anyhow::Result<Option<Json>> {
+    let Some(view) = find(client, stored).await?.filter(|view| !view.deleting) else {
+        return Ok(None);
+    };
+    let name = &view.definition.name;
+    let client = &client.clone().in_project(Some(&name.project_name()));
+    let vm = patiently(client, async |client| client.vm(name).await).await?;
+    let mut fields = fields(&view.definition, &vm);
+    // The hash of a definition without its user data would differ.
+    fields["revision"] = json!(view.revision);
+    if stored["id"].is_null() {
+        fields["name"] = stored["name"].clone();
+    }
+    Ok(Some(fields))
+}
+
+pub(super) async fn write(
+    client: &Client,
+    wanted: &Json,
+    stored: Option<&Json>,
+    dry_run: bool,
+) -> anyhow::Result<Written> {
+    let creation: Creation = decode(wanted)?;
+    let mut definition = wanted.clone();
+    definition
+        .as_object_mut()
+        .map(|fields| fields.remove("start"));
+    let mut request = PutDefinition::new(decode(&definition)?);
+    request.dry_run = dry_run;
+    request.start = creation.start.unwrap_or(true);
+
+    let mut name = request.definition.name.clone();
+    let mut client = client.clone();
+    match stored {
+        Some(stored) => {
+            name = decode(&stored["full_name"])?;
+            client = client.in_project(Some(&name.project_name()));
+            request.id = decode(&stored["id"])?;
+            request.revision = decode(&stored["revision"])?;
+        }
+        None => request.only_new = true,
+    }
+    let defined = patiently(&client, async |client| {
+        client.put_definition(&name, &request).await
+    })
+    .await?;
+
+    let later = defined
+        .differences
+        .iter()
+        .filter(|it| it.applies != Applies::Now);
+    let later = later.map(|it| format!("VM {name}: {}", difference_text(it)));
+    let mut written = Written {
+        fields: json!(defined.definition),
+        is_unchanged: defined.effect == Effect::Unchanged,
+        warnings: later.chain(defined.warnings).collect(),
+        later_problem: None,
+    };
+    let Some(mut vm) = defined.vm else {
+        return Ok(written);
+    };
+    if request.only_new && request.start {
+        let wait = Wait {
+            name: vm.name.clone(),
+            id: vm.id,
+            goal: Goal::Settled(vm.desired),
+            limit: LIMIT,
+        };
+        match wait.run(&client).await {
+            Ok(running) => vm = running.unwrap_or(vm),
+            Err(error) => written.later_problem = Some(format!("{error:#}")),
+        }
+    }
+    written.fields = fields(&defined.definition, &vm);
+    Ok(written)
+}
+
+pub(super) async fn delete(client: &Client, stored: &Json) -> anyhow::Result<()> {
+    let Some(view) = find(client, stored).await? else {
+        return Ok(());
+    };
+    let name = view.definition.name.clone();
+    let client = &client.clone().in_project(Some(&name.project_name()));
+    if !view.deleting {
+        let mut conditions = DeleteDefinition::expecting(&view);
+        conditions.revision = decode(&stored["revision"])?;
+        existing(
+            patiently(client, async |client| {
+                client.delete_definition(&name, conditions).await
+            })
+            .await,
+        )?;
+    }
+
+    // Its volumes and its image can be deleted only afterwards.
+    let wait = Wait {
+        name,
+        id: view.id,
+        goal: Goal::Gone,
+        limit: LIMIT,
+    };
+    wait.run(client).await.map(drop)
+}
