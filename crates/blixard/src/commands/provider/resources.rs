@@ -20,7 +20,7 @@ use serde_json::json;
 use super::super::image::{Purpose, import_source};
 use super::super::vm::retry::patiently;
 use super::vms;
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 
 pub(super) type Json = serde_json::Value;
 
@@ -273,12 +273,39 @@ impl Resource {
         }
     }
 
+    /// Returns the text by which `tofu import` names a configured resource.
+    pub(super) fn name_for_import(self, wanted: &Json) -> String {
+        let text = |name: &str| wanted[name].as_str().unwrap_or_default();
+        match (self, text("project")) {
+            (Self::Grant, "") => text("client").to_owned(),
+            (Self::Grant, project) => format!("{}/{project}", text("client")),
+            _ => text("name").to_owned(),
+        }
+    }
+
+    /// Checks that no other client has changed a resource since the plan. For a VM, the node checks that with the write.
+    pub(super) async fn check_revision(self, client: &Client, stored: &Json) -> anyhow::Result<()> {
+        if !matches!(self, Self::Volume | Self::Network | Self::Project) {
+            return Ok(());
+        }
+        let present = self.read(client, stored).await?;
+        if present.is_some_and(|it| it["revision"] == stored["revision"]) {
+            return Ok(());
+        }
+        let name = self.name_for_import(stored);
+        let text = format!("{} {name} was changed since the plan", self.name());
+        Err(Failure::new(Exit::Conflict, text)
+            .next_step("plan again")
+            .into())
+    }
+
     /// Returns a resource as it is now, or `None` if it is gone.
     pub(super) async fn read(self, client: &Client, stored: &Json) -> anyhow::Result<Option<Json>> {
         match self {
             Self::Vm => vms::read(client, stored).await,
             Self::Volume => {
                 let name: VolumeName = decode(&stored["full_name"])?;
+                let client = &volume_client(client, Some(stored))?;
                 let found =
                     existing(patiently(client, async |client| client.volume(&name).await).await)?;
                 let found =
@@ -329,7 +356,10 @@ impl Resource {
     ) -> anyhow::Result<Written> {
         let fields = match self {
             Self::Vm => return vms::write(client, wanted, stored, dry_run).await,
-            Self::Volume => write_volume(client, wanted, stored.is_none(), dry_run).await?,
+            Self::Volume => {
+                let client = volume_client(client, stored)?;
+                write_volume(&client, wanted, stored.is_none(), dry_run).await?
+            }
             Self::Image => match stored {
                 Some(stored) => joined([stored.clone(), wanted.clone()]),
                 None => self.import_image(client, wanted, dry_run).await?,
@@ -354,7 +384,13 @@ impl Resource {
                     patiently(client, async |client| client.put_project(&request).await).await?;
                 fields_of(&view.definition.name, &view.definition)
             }
-            Self::Grant => return write_grant(client, wanted, stored, dry_run).await,
+            Self::Grant => {
+                // A later destroy would otherwise revoke a role that this configuration has not given.
+                if stored.is_none() && self.read(client, wanted).await?.is_some() {
+                    return Err(name_taken("a role of this key".to_owned()));
+                }
+                return write_grant(client, wanted, stored, dry_run).await;
+            }
         };
         Ok(Written {
             is_unchanged: stored.is_some_and(|stored| stored["revision"] == fields["revision"]),
@@ -402,6 +438,7 @@ impl Resource {
                     return Ok(());
                 }
                 let name = decode(&stored["full_name"])?;
+                let client = &volume_client(client, Some(stored))?;
                 patiently(client, async |client| client.delete_volume(&name).await).await
             }
             Self::Image => {
@@ -433,6 +470,15 @@ impl Resource {
 fn image_client(client: &Client, project: Option<ProjectName>) -> Client {
     let project = project.or(client.chosen_project());
     client.clone().in_project(project.as_ref())
+}
+
+/// Returns a client in the project of a stored volume, which stays there when the provider gets another project.
+fn volume_client(client: &Client, stored: Option<&Json>) -> anyhow::Result<Client> {
+    let Some(stored) = stored.filter(|it| !it["id"].is_null()) else {
+        return Ok(client.clone());
+    };
+    let name: VolumeName = decode(&stored["full_name"])?;
+    Ok(client.clone().in_project(Some(&name.project_name())))
 }
 
 fn volume_fields(view: &blixard_api::VolumeView, name: &Json) -> Json {

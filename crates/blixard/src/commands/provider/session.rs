@@ -4,6 +4,7 @@
 //! - A planned attribute has the value of the configuration, or its stored one. So the state keeps `2048M` where the node
 //!   says `2G`, and a read replaces it only when the revision has changed.
 //! - An apply gives each known value of its plan.
+//! - The apply plans each resource again, and that plan must keep the known values of the first.
 
 use std::cell::{Cell, OnceCell};
 
@@ -38,6 +39,8 @@ pub(super) struct Session {
     client: OnceCell<Client>,
     /// True if the plan changes something that other resources may need. No node can check those before the apply.
     has_pending_change: Cell<bool>,
+    /// True once an apply has begun. OpenTofu then plans a resource only after all that it needs.
+    is_applying: Cell<bool>,
 }
 
 fn fault_of(error: &anyhow::Error) -> Option<&blixard_api::Fault> {
@@ -107,6 +110,20 @@ fn computed_names(attributes: &[Attribute]) -> impl Iterator<Item = &str> {
     computed.map(|it| it.name.as_str())
 }
 
+/// Returns true if a change leaves a computed attribute as it is. Each other one makes OpenTofu plan its users too.
+fn outlasts_change(name: &str, prior: &Value, planned: &Value) -> bool {
+    let networks = |vm: &Value| match vm.get("network_cards") {
+        Value::List(cards) => Vec::from_iter(cards.iter().map(|it| it.get("network").clone())),
+        _ => Vec::new(),
+    };
+    match name {
+        "id" | "serial" => true,
+        "full_name" => prior.get("name") == planned.get("name"),
+        "address" => networks(prior) == networks(planned),
+        _ => false,
+    }
+}
+
 impl Session {
     pub(super) fn new() -> Self {
         let resources = Resource::ALL.map(|it| (it.name().to_owned(), it.attributes()));
@@ -118,6 +135,7 @@ impl Session {
             },
             client: OnceCell::new(),
             has_pending_change: Cell::new(false),
+            is_applying: Cell::new(false),
         }
     }
 
@@ -197,6 +215,7 @@ impl Session {
                 planned,
                 config,
             } => {
+                self.is_applying.set(true);
                 reply.value = prior.clone();
                 self.apply(Resource::named(&kind)?, &prior, &planned, &config, reply)
                     .await?;
@@ -253,6 +272,9 @@ impl Session {
                 .await
             {
                 Ok(written) => result = Some(written),
+                // The write that follows reports the refusal, with its next step.
+                Err(error) if self.is_applying.get() && stored.is_none() => drop(error),
+                Err(error) if self.is_applying.get() => return Err(error),
                 Err(error) => reply.warnings.extend(self.defer(error)?),
             }
         }
@@ -261,14 +283,12 @@ impl Session {
             is_unchanged: true, ..
         }) = result
         {
-            // The state of an import lacks what no node knows.
+            // OpenTofu accepts a stored value in place of a configured one, unless it is null.
             reply.value = prior.clone();
-            for name in resource
-                .unreadable()
-                .iter()
-                .filter(|it| *prior.get(it) == Value::Null)
-            {
-                reply.value.set(name, config.get(name).clone());
+            for Attribute { name, .. } in attributes {
+                if *prior.get(name) == Value::Null {
+                    reply.value.set(name, config.get(name).clone());
+                }
             }
             return Ok(());
         }
@@ -279,12 +299,15 @@ impl Session {
         let mut others = Value::Unknown;
         if let Some(written) = result {
             reply.warnings.extend(written.warnings);
-            others = self.state_of(resource, written.fields);
+            // The second dry run of a creation may fail, as when another VM has filled the quota.
+            if *prior != Value::Null {
+                others = self.state_of(resource, written.fields);
+            }
         }
         reply.value = merge(attributes, config, &others);
         let keeps_identity = *prior != Value::Null && reply.replaces.is_empty();
         for name in computed_names(attributes) {
-            let is_kept = keeps_identity && name == "id";
+            let is_kept = keeps_identity && outlasts_change(name, prior, &reply.value);
             reply.value.set(
                 name,
                 if is_kept {
@@ -339,12 +362,15 @@ impl Session {
         let wanted = config
             .to_json()
             .context("the configuration has unknown values")?;
+        if let Some(stored) = &stored {
+            resource.check_revision(client, stored).await?;
+        }
         let written = resource
             .write(client, &wanted, stored.as_ref(), false)
             .await;
         let written = written.map_err(|error| match fault_of(&error).map(|fault| fault.code) {
             Some(ErrorCode::NameTaken) if stored.is_none() => {
-                let name = wanted["name"].as_str().unwrap_or_default();
+                let name = resource.name_for_import(&wanted);
                 let import = format!("tofu import {}.RESOURCE {name}", resource.name());
                 let next_step = format!("an interrupted apply may have made it: `{import}` takes it over");
                 Failure::new(Exit::Conflict, error).next_step(next_step).into()

@@ -85,6 +85,8 @@ pub(super) async fn read(client: &Client, stored: &Json) -> anyhow::Result<Optio
     fields["revision"] = json!(view.revision);
     if stored["id"].is_null() {
         fields["name"] = stored["name"].clone();
+        // With any value in the state, the plan after an import is empty.
+        fields["start"] = json!(true);
     }
     Ok(Some(fields))
 }

@@ -1,0 +1,419 @@
+# Tests the provider with real OpenTofu, which TOFU names. EXAMPLE is the folder of the manual's example.
+# Three nodes have the fake driver. At the end, a node of another cluster runs QEMU, also with the tiny guest of
+# KERNEL and INITRD.
+mkdir bin
+ln -s "$PROGRAM" bin/blixard
+export PATH="$PWD/bin:$PATH" TF_CLI_CONFIG_FILE="$PWD/tofurc" TF_IN_AUTOMATION=1 TF_INPUT=0
+export BLIXARD_HYPERVISOR=fake BLIXARD_CAPACITY_VCPUS=64 BLIXARD_CAPACITY_MEMORY_MIB=65536 BLIXARD_CAPACITY_DISK_MIB=1000000
+: >tofurc
+
+# Runs OpenTofu in the folder `config`, and leaves its output in tofu.log. Checks its exit code, and that it shows
+# no password from user data.
+tofu_exits() {
+    expected=$1 verb=$2 && shift 2
+    "$TOFU" -chdir="$config" "$verb" -no-color "$@" >tofu.log 2>&1 && code=0 || code=$?
+    [ "$code" = "$expected" ] || { cat tofu.log; echo "tofu $verb $*: exit code $code, not $expected"; exit 1; } >&2
+    lacks 'bug in the provider'
+    lacks 'first-secret\|old-secret\|new-secret\|ExampleSecret'
+}
+# OpenTofu wraps its messages.
+has() { tr -s ' \n' ' ' <tofu.log | grep -q -- "$1"; }
+says() { has "$1" || { cat tofu.log; echo "tofu did not say: $1"; exit 1; } >&2; }
+lacks() { ! has "$1" || { cat tofu.log; echo "tofu said: $1"; exit 1; } >&2; }
+plan_is_empty() { tofu_exits 0 plan -detailed-exitcode; }
+apply() { tofu_exits 0 apply -auto-approve "$@" && plan_is_empty; }
+destroy() { tofu_exits 0 destroy -auto-approve; }
+output() { "$TOFU" -chdir="$config" output -raw "$1"; }
+edit() { grep -q -- "$1" "$config/main.tf" || { echo "main.tf lacks: $1" >&2; exit 1; }; sed -i "s|$1|$2|" "$config/main.tf"; }
+# Begins a configuration in a new folder, with the resources of standard input.
+configure() {
+    config=$1
+    mkdir "$config"
+    printf 'terraform {\n required_providers {\n blixard = { source = "localhost/blixard/blixard" }\n }\n}\n' >"$config/provider.tf"
+    cat >"$config/main.tf"
+    tofu_exits 0 init
+}
+vm_field() { blixard vm show "$1" -o json | sed -n "s/^  \"$2\": \"\{0,1\}\([^\",]*\).*/\1/p"; }
+runs_on() { [ "$(vm_field "$1" node) $(vm_field "$1" phase)" = "$2 running" ]; }
+names() { blixard "$@" list -o name | xargs; }
+# Writes a disk whose boot sector halts, and contains the name of the file.
+boot_disk() { { printf '\372\364%-508s' "$1" && printf '\125\252'; } >"$1" && truncate -s 1M "$1"; }
+
+start 1
+start 2 --peers 127.0.0.1:7001
+start 3 --peers 127.0.0.1:7001
+for disk in base other first second; do boot_disk $disk.raw; done
+blixard image import --name base base.raw
+mkdir backups
+blixard backup target add vault "$PWD/backups"
+blixard provider install
+ssh_key='ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA test'
+colleague=$(BLIXARD_STATE_DIR="$PWD/colleague" blixard client id -o name)
+echo hello | blixard doc set config motd -
+
+step "each kind of resource is created, and a VM with every property; no plan shows user data"
+configure all <<END
+resource "blixard_project" "lab" {
+  name     = "lab"
+  vms      = 5
+  vcpus    = 8
+  memory   = "4096M"
+  disk     = "1T"
+  lans     = [blixard_network.office.name]
+  targets  = ["vault"]
+  ports    = ["9000-9099", "8000"]
+  outbound = "none"
+}
+resource "blixard_grant" "ada" {
+  client  = "$colleague"
+  name    = "ada"
+  role    = "viewer"
+  project = blixard_project.lab.name
+}
+resource "blixard_network" "office" {
+  name   = "office"
+  bridge = "br0"
+}
+resource "blixard_network" "spare" {
+  name   = "spare"
+  bridge = "br0"
+  vlan   = 20
+}
+resource "blixard_image" "os" {
+  name = "os"
+  from = "../other.raw"
+}
+resource "blixard_volume" "data" {
+  name     = "data"
+  size     = "1024M"
+  replicas = 1
+}
+resource "blixard_vm" "full" {
+  name        = "full"
+  start       = false
+  image       = blixard_image.os.name
+  description = "Every property"
+  labels      = { team = "shop" }
+  vcpus       = 2
+  memory      = "2048M"
+  disks       = [{ size = "1.5G" }]
+  network_cards = [
+    { network = "private", publish = ["8443:443", "8053:53/udp"], isolate = true, allow = ["tier=app:5432"], outbound = "internet", model = "e1000e" },
+    { network = blixard_network.office.name, ip = "192.168.20.5/24", gateway = "192.168.20.1", mac = "52:54:00:12:34:56" },
+  ]
+  firmware = "uefi"
+  cdrom    = false
+  screen   = true
+  lazy     = false
+  first_boot = {
+    user_data = "#cloud-config\npassword: first-secret\n"
+    ssh_keys  = ["$ssh_key"]
+    files     = ["/etc/motd=doc:config/motd"]
+    login     = false
+    enabled   = true
+  }
+  placement        = { node = 2, require = { rack = "a" }, anti_affinity = "front", strategy = "pack" }
+  restart          = "on-failure:3"
+  protect          = false
+  backup           = { target = "vault", every = "daily@02:30", keep = "7d,4w", verify = "weekly" }
+  volumes          = [blixard_volume.data.name]
+  replicas         = 1
+  rpo              = "60s"
+  ha               = true
+  priority         = -3
+  max_loss         = "300s"
+  cpu              = "cluster"
+  on_host_shutdown = "shutdown"
+  hardware = {
+    disk_bus       = "scsi"
+    cds            = [{ image = "base" }, {}]
+    boot           = "cd"
+    uuid           = "01234567-89ab-cdef-0123-456789abcdef"
+    tpm            = true
+    secure_boot    = true
+    local_time     = true
+    hyperv         = true
+    balloon        = false
+    huge_pages     = true
+    disk_bandwidth = "100M"
+    disk_iops      = 500
+    nested         = true
+  }
+}
+resource "blixard_vm" "plain" {
+  name  = "plain"
+  image = data.blixard_image.base.name
+}
+data "blixard_image" "base" { name = "base" }
+data "blixard_vm" "full" { name = blixard_vm.full.full_name }
+data "blixard_nodes" "all" {}
+output "read" {
+  value = "\${data.blixard_vm.full.memory} \${data.blixard_image.base.architecture} \${join(",", data.blixard_nodes.all.nodes[*].id)}"
+}
+output "plain" { value = "\${blixard_vm.plain.id} \${blixard_vm.plain.phase} \${blixard_vm.plain.vcpus}" }
+END
+tofu_exits 2 plan -detailed-exitcode
+says '8 to add'
+says 'user_data = (sensitive value)'
+same "$(names vm)" ""
+apply
+same "$(names vm)" "full plain"
+same "$(output read)" "2G amd64 1,2,3"
+same "$(output plain)" "$(vm_field plain id) running 1"
+
+step "the configuration names each property of a VM's definition"
+tofu_exits 0 show
+sed -n '/^resource "blixard_vm" "full"/,/^}/s/^ *\([a-z_]*\) *= .*/\1/p' tofu.log | sort -u >attributes
+grep -qx disk_iops attributes
+for attribute in $(grep -vxE 'id|revision|full_name|address|phase' attributes); do
+    grep -q "\b$attribute *=" all/main.tf || { echo "the VM lacks $attribute" >&2; exit 1; }
+done
+
+step "after an import of each resource, the plan changes only the origin of the image"
+rm all/terraform.tfstate*
+for resource in project.lab=lab "grant.ada=$colleague/lab" network.office=office network.spare=spare \
+    image.os=os volume.data=data vm.full=full vm.plain=plain; do
+    tofu_exits 0 import "blixard_${resource%=*}" "${resource#*=}"
+done
+tofu_exits 0 apply -auto-approve -target blixard_image.os
+says '0 added, 1 changed, 0 destroyed'
+tofu_exits 0 apply -auto-approve -refresh-only
+plan_is_empty
+
+step "each resource is changed in place, and an omitted property returns to its default"
+full=$(vm_field full id)
+edit 'vms      = 5' 'vms = 6'
+edit '"viewer"' '"operator"'
+edit 'vlan   = 20' 'vlan = 30'
+edit '"1024M"' '"2G"'
+edit '^  vcpus       = 2' ''
+edit 'name  = "plain"' 'name = "renamed"'
+tofu_exits 0 apply -auto-approve
+says '0 added, 6 changed, 0 destroyed'
+plan_is_empty
+same "$(names vm) $(vm_field full id) $(vm_field full vcpus)" "full renamed $full 1"
+blixard project show lab -o json | grep -q '"vms": 6'
+blixard client list | grep -q 'ada .*operator in lab'
+blixard net list -o json | grep -q '"vlan": 30'
+blixard volume list | grep -q '^data .* 2\(\.0\)\? \?G'
+
+step "a plan undoes the changes of other clients"
+blixard vm set renamed --memory 1G
+blixard project set lab --vms 9
+blixard client revoke "$colleague"
+tofu_exits 0 apply -auto-approve
+says '1 added, 2 changed, 0 destroyed'
+plan_is_empty
+
+step "a change by another client after the plan is a conflict"
+edit 'Every property' 'Planned'
+edit 'vms = 6' 'vms = 7'
+tofu_exits 2 plan -detailed-exitcode -out saved
+blixard vm set full --label by=other
+blixard project set lab --vcpus 9
+tofu_exits 1 apply saved
+says 'VM full .*changed'
+says 'blixard_project lab .*changed'
+blixard export | grep -q 'by: other'
+same "$(blixard export | grep -c Planned)" 0
+apply
+
+step "one apply creates a volume and attaches it; a new name or origin replaces a resource"
+cat >all/more.tf <<END
+resource "blixard_volume" "logs" {
+  name = "logs"
+  size = "1G"
+}
+resource "blixard_image" "cd" {
+  name = "cd"
+  from = "../first.raw"
+  data = true
+}
+END
+edit 'blixard_volume.data.name' 'blixard_volume.data.name, blixard_volume.logs.name'
+apply
+blixard volume list | grep -q '^logs .* full'
+edit ', blixard_volume.logs.name' ''
+apply
+sed -i 's/name = "logs"/name = "cache"/; s/first.raw/second.raw/' all/more.tf
+edit 'name   = "spare"' 'name = "unused"'
+edit 'project = blixard_project.lab.name' 'ttl_s = 3600'
+tofu_exits 0 apply -auto-approve
+says '4 added, 0 changed, 4 destroyed'
+plan_is_empty
+same "$(names volume) $(names net)" "cache data office unused"
+blixard client list | grep -q 'ada .*operator for '
+rm all/more.tf
+apply
+
+step "another image needs -replace"
+old=$(vm_field renamed id)
+edit 'image = data.blixard_image.base.name' 'image = blixard_image.os.name'
+tofu_exits 1 apply -auto-approve
+says '-replace'
+same "$(vm_field renamed id)" "$old"
+apply -replace blixard_vm.plain
+[ "$(vm_field renamed id)" != "$old" ]
+
+step "a protected VM survives destroy, with its volume; without the protection, nothing is left"
+edit 'protect          = false' 'protect = true'
+apply
+tofu_exits 1 destroy -auto-approve
+says 'locked\|protected'
+same "$(names vm) $(names volume) $(vm_field full id)" "full data $full"
+edit 'protect = true' ''
+apply
+destroy
+same "$(names vm)$(names volume) $(names image) $(names project)" " base default"
+same "$(blixard net list | grep -c br0) $(blixard client list | grep -c ada)" "0 0"
+
+step "bad values fail the plan with a clear error"
+configure bad </dev/null
+refuses() {
+    printf 'resource "blixard_%s" "bad" {\n%b\n}\n' "$1" "$2" >bad/main.tf
+    tofu_exits 1 plan
+    says "$3"
+}
+vm='name = "bad"\nimage = "base"'
+refuses vm "$vm\nmemory = \"lots\"" 'memory: .*number with a unit'
+refuses vm "$vm\nvcpus = 0" '0 vcpus are not possible'
+refuses vm "$vm\nvcpus = 1.5" 'vcpus: .*1.5'
+refuses vm "$vm\nnetwork_cards = [{ publish = [\"http\"] }]" 'network_cards\[0\].publish'
+refuses vm "$vm\nfirst_boot = { user_data = \"password: bad-secret\" }" 'cloud-config'
+same "$(grep -c 'Error.*bad-secret' tofu.log)" 0
+refuses vm 'name = "Not a name"\nimage = "base"' 'name: '
+refuses vm 'name = "bad"\nimage = "missing"' 'image.* missing'
+refuses volume 'name = "bad"\nsize = "-1G"' 'size: '
+refuses network 'name = "bad"\nbridge = "br0"\nvlan = 5000' '4094'
+refuses project 'name = "bad"\nports = ["9-1"]' 'ports'
+refuses grant 'client = "me"\nrole = "viewer"' '"me" is not an endpoint id'
+refuses grant "client = \"$colleague\"\nrole = \"king\"" 'role: .*king'
+echo 'data "blixard_vm" "bad" { name = "missing" }' >bad/main.tf
+tofu_exits 1 plan
+says 'no VM named missing'
+
+step "a killed apply leaves no duplicate, and the next run names the VM to import"
+# OpenTofu stores a new resource only after its provisioners, and this one waits for the pipe.
+mkfifo pipe
+configure killed <<END
+resource "blixard_vm" "job" {
+  name  = "job"
+  image = "base"
+  provisioner "local-exec" { command = "touch ../created && cat ../pipe" }
+}
+END
+providers() { for file in /proc/[0-9]*/cmdline; do xargs -0 <"$file"; done 2>/dev/null | grep -cx 'blixard provider serve'; }
+has_no_provider() { [ "$(providers)" = 0 ]; }
+"$TOFU" -chdir=killed apply -auto-approve >killed.log 2>&1 &
+applying=$!
+soon test -e created
+same "$(providers)" 1
+kill -KILL $applying
+wait $applying || true
+soon has_no_provider
+: >pipe
+job=$(vm_field job id)
+tofu_exits 1 apply -auto-approve
+says 'tofu import blixard_vm.RESOURCE job'
+tofu_exits 0 import blixard_vm.job job
+plan_is_empty
+same "$(names vm) $(vm_field job id)" "job $job"
+destroy
+
+step "the plan is empty after a move, and after a failover"
+configure moving <<END
+resource "blixard_vm" "db" {
+  name  = "db"
+  image = "base"
+  ha    = true
+}
+END
+apply
+target=$(($(vm_field db node) == 2 ? 3 : 2))
+blixard vm migrate db --to $target
+soon runs_on db $target
+plan_is_empty
+is_protected() { blixard vm show db -o json | grep -q '"is_protected": true'; }
+soon is_protected
+kill_node $target
+has_failed_over() { runs_on db 1 || runs_on db $((5 - target)); }
+soon has_failed_over
+plan_is_empty
+
+step "a cluster without a majority, and one that is unreachable, is an error and deletes nothing from the state"
+cp moving/terraform.tfstate before.tfstate
+for node in $((5 - target)) 1; do
+    kill_node $node
+    tofu_exits 1 apply -auto-approve
+    says 'Error: .*\(leader\|reach\|answer\)'
+    lacks 'deleted\|will be created'
+    cmp moving/terraform.tfstate before.tfstate
+done
+
+# The fake driver has no disks.
+unset BLIXARD_HYPERVISOR
+export BLIXARD_NODE_ADDR="$PWD/node4/node-4-registry.json"
+start 4
+blixard image import --name base base.raw
+
+step "the example applies, hides its password, and lets only web reach db"
+config=example
+cp -r "$EXAMPLE" example
+export TF_VAR_debian="$PWD/other.raw" TF_VAR_db_password=ExampleSecret
+tofu_exits 0 init
+tofu_exits 0 apply -auto-approve
+says '5 added'
+plan_is_empty
+
+step "a key of that project in BLIXARD_KEY manages its VMs within the quota, and no others"
+key=$(blixard client create ci --role operator --project shop --ttl 1d)
+with_key() { (unset BLIXARD_NODE_ADDR && export BLIXARD_KEY="$key" BLIXARD_STATE_DIR="$PWD/no-state" && "$@"); }
+configure job <<END
+resource "blixard_vm" "worker" {
+  count = 2
+  name  = "worker-\${count.index}"
+  image = "base"
+}
+END
+with_key tofu_exits 0 apply -auto-approve
+lacks "$key"
+with_key plan_is_empty
+same "$(grep -c -- "$key" job/terraform.tfstate)" 0
+same "$(with_key names vm)" "db.shop web.shop worker-0.shop worker-1.shop"
+blixard net explain web.shop db.shop:5432
+same "$(exit_code blixard net explain worker-0.shop db.shop:5432)" 1
+with_key destroy
+# Each of the three fits by itself, so only the apply finds that one is too many.
+edit 'count = 2' 'count = 3'
+with_key tofu_exits 1 apply -auto-approve -parallelism 1
+says 'limit\|quota'
+with_key destroy
+printf 'resource "blixard_vm" "outside" {\nname = "outside.default"\nimage = "base"\n}\n' >job/main.tf
+with_key tofu_exits 1 apply -auto-approve
+says 'default'
+config=example
+destroy
+same "$(names vm) $(names project)" " default"
+
+step "edited user data keeps the id and the disk of a real guest"
+qemu-img create -q -f qcow2 root.qcow2 8M
+blixard image import --name tiny --kernel "$KERNEL" --initrd "$INITRD" --root root.qcow2 --cmdline 'quiet mitigations=off'
+configure real <<END
+resource "blixard_vm" "db" {
+  name       = "db"
+  image      = "tiny"
+  memory     = "256M"
+  first_boot = { user_data = "#cloud-config\npassword: old-secret\n" }
+}
+END
+apply
+db=$(vm_field db id)
+echo precious | blixard vm exec --timeout 10m db 'dd of=/dev/vda conv=fsync 2>/dev/null'
+edit old-secret new-secret
+tofu_exits 0 apply -auto-approve
+says '0 added, 1 changed, 0 destroyed'
+says 'first boot'
+plan_is_empty
+blixard export | grep -q new-secret
+same "$(vm_field db id) $(blixard vm exec -n db 'head -n 1 /dev/vda')" "$db precious"
+destroy
