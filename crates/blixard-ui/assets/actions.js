@@ -4,7 +4,7 @@ import { failureOf, request } from "./api.js";
 import { element, h, patch } from "./dom.js";
 import { quote, sentence } from "./format.js";
 import { icon } from "./icons.js";
-import { hasMajority, may, redraw, reloadAll, withHostNames } from "./state.js";
+import { hasMajority, may, projectOf, redraw, reloadAll, withHostNames } from "./state.js";
 
 /** Time for which the notice of a successful action stays. Warnings and errors stay until they are closed. */
 const NOTICE_MS = 12_000;
@@ -16,7 +16,8 @@ let clusterFlags = [];
 
 /** Sets the flags that make a command reach the cluster of this dashboard. @param {string[]} flags */
 export function setClusterFlags(flags) {
-  clusterFlags = flags;
+  // The pages write each name with its project, so the flag would change the meaning of a name without one.
+  clusterFlags = flags.filter((word, index) => word !== "--project" && flags[index - 1] !== "--project");
 }
 
 /**
@@ -66,6 +67,12 @@ export function notify(text, line, tone, undo) {
   if (tone === "good") setTimeout(expire, NOTICE_MS);
 }
 
+/** Returns the project of the VM whose page is open. */
+function projectOfPage() {
+  const name = /^#\/vms\/([^/?]+)/.exec(location.hash)?.[1];
+  return name && projectOf(name);
+}
+
 /**
  * Describes a button. It is disabled for a user without its role and while there is no majority, and shows why `onclick` has failed.
  * @param {string} label
@@ -73,14 +80,15 @@ export function notify(text, line, tone, undo) {
  * @param {object} [options]
  * @param {string} [options.subject] Completes the label for screen readers.
  * @param {Role} [options.role]
+ * @param {string} [options.project] Project in which the role suffices. On the page of a VM, the default is its project.
  * @param {"primary" | "risky" | false} [options.kind]
  * @param {import("./icons.js").IconName} [options.picture]
  * @param {string} [options.title]
  * @param {boolean} [options.worksAlone] True if one node can carry it out, without a majority.
  */
-export function button(label, onclick, { subject, role = "operator", kind, picture, title, worksAlone } = {}) {
+export function button(label, onclick, { subject, role = "operator", project, kind, picture, title, worksAlone } = {}) {
   let obstacle = "";
-  if (!may(role)) obstacle = `This needs the role ${role}.`;
+  if (!may(role, project ?? projectOfPage())) obstacle = `This needs the role ${role}.`;
   else if (!hasMajority() && !worksAlone) obstacle = "This needs a majority of the voters.";
   async function press() {
     if (obstacle) return;
@@ -114,6 +122,7 @@ export function actionButton(label, subject, action, picture) {
   return button(label, run, {
     subject,
     role: action.role,
+    project: action.project,
     title: action.command,
     picture,
     worksAlone: action.worksAlone,
@@ -126,8 +135,9 @@ export function actionButton(label, subject, action, picture) {
  */
 export function confirmButton(label, subject, text, action, isHarmless) {
   const form = { title: `${label} ${subject}?`, text, submit: label, isDestructive: !isHarmless, plan: () => action };
-  const { role, command: title, worksAlone } = action;
-  return button(label, () => openForm(form), { subject, role, title, worksAlone, kind: !isHarmless && "risky" });
+  const { role, project, command: title, worksAlone } = action;
+  const kind = !isHarmless && "risky";
+  return button(label, () => openForm(form), { subject, role, project, title, worksAlone, kind });
 }
 
 /** Describes a button that opens a list of further buttons. @type {(subject: string, ...buttons: Content[]) => Described} */
@@ -152,6 +162,7 @@ export const restoreFromTrash = (id, name) => ({
   command: command("trash", "restore", name),
   run: () => request("POST /v1/trash/restore", {}, { entry: id, is_confirmed: true }),
   done: `${name} is back from the trash.`,
+  project: projectOf(name),
 });
 
 /** Opens a dialog, and returns its element. @param {string} [kind] */

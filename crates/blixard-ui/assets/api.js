@@ -6,6 +6,8 @@ const RECONNECT_MS = 2000;
 const TRIES_MAX = 3;
 const SERVER = location.protocol === "https:" ? "its node" : "`blixard ui`";
 const UNAUTHORIZED = 401;
+/** Stands for all projects in which the user has a role. */
+export const ALL_PROJECTS = "*";
 
 /** Aborts when the server no longer knows this browser. Its reason is the server's fault. */
 export const login = new AbortController();
@@ -15,6 +17,9 @@ export const failure = ({ kind, code, message }) => Object.assign(new Error(mess
 const unreachable = () =>
   failure({ kind: "unavailable", message: `the dashboard's server does not answer: check that ${SERVER} runs` });
 const csrf = () => localStorage.getItem("csrf") ?? "none";
+
+/** Returns the header that chooses the project of a request. Names with a project need none. */
+export const forProject = (project = ALL_PROJECTS) => ({ "x-blixard-project": project });
 
 /** Returns what was thrown, with its type. @param {unknown} thrown */
 export const failureOf = (thrown) => /** @type {Failure} */ (thrown);
@@ -52,7 +57,7 @@ export async function send(method, address, body, headers = {}) {
   const isJson = typeof body === "object" && !(body instanceof Blob);
   const options = {
     method,
-    headers: { "x-blixard-csrf": csrf(), "x-blixard-request": id, ...headers },
+    headers: { "x-blixard-csrf": csrf(), "x-blixard-request": id, ...forProject(), ...headers },
     body: isJson ? JSON.stringify(body) : /** @type {BodyInit | undefined} */ (body),
   };
   if (isJson) Object.assign(options.headers, { "content-type": "application/json" });
@@ -80,9 +85,11 @@ export async function call(...parts) {
  * @param {R} route
  * @param {ParametersOf<R>} [parameters]
  * @param {BodyOf<R>} [body]
+ * @param {string} [project] Owner of an image that the request adds or deletes.
  * @returns {Promise<AnswerOf<R>>}
  */
-export const request = (route, parameters, body) => call(route.split(" ")[0], url(route, parameters), body);
+export const request = (route, parameters, body, project) =>
+  call(route.split(" ")[0], url(route, parameters), body, forProject(project));
 
 /** Returns a function that takes bytes, and passes on each complete line of JSON. @param {(item: any) => void} take */
 function lineReader(take) {
@@ -134,6 +141,9 @@ export async function logIn() {
   }
   return call("GET", "/session");
 }
+
+/** Returns true if the server lets browsers log in by single sign-on. @type {() => Promise<boolean>} */
+export const offersSignOn = async () => Boolean((await call("GET", "/login/offer").catch(() => null))?.is_offered);
 
 /** Ends the session of this browser. */
 export async function logOut() {

@@ -1,8 +1,9 @@
 // Logs in, and shows the page that the address names.
 
 import { problem, setClusterFlags } from "./actions.js";
-import { failureOf, logIn, login } from "./api.js";
+import { failureOf, logIn, login, offersSignOn } from "./api.js";
 import { h, patch } from "./dom.js";
+import { sentence } from "./format.js";
 import { followImports } from "./imports.js";
 import { closeMenu, side } from "./navigation.js";
 import { alarm } from "./overview/quorum.js";
@@ -16,6 +17,7 @@ import { lansPage } from "./pages/lans.js";
 import { logsPage } from "./pages/logs.js";
 import { networkPage } from "./pages/network.js";
 import { overviewPage } from "./pages/overview.js";
+import { projectsPage } from "./pages/projects.js";
 import { settingsPage } from "./pages/settings.js";
 import { tasksPage } from "./pages/tasks.js";
 import { trafficPage } from "./pages/traffic.js";
@@ -24,7 +26,7 @@ import { vmPage } from "./pages/vm.js";
 import { vmsPage } from "./pages/vms.js";
 import { volumesPage } from "./pages/volumes.js";
 import { openSearch } from "./search.js";
-import { start } from "./state.js";
+import { hasProjects, isConfined, start, state } from "./state.js";
 
 /** @typedef {[address: string, title: string, page: Page]} SectionTab */
 /** @typedef {import("./navigation.js").Entry & { tabs: SectionTab[] }} Section */
@@ -40,18 +42,19 @@ const HOSTS = section(
 );
 const VMS = section("VMs", "vm", ["vms", "VMs", vmsPage]);
 const DOCUMENTS = section("Documents", "document", ["documents", "Documents", documentsPage]);
+const PROJECTS = section("Projects", "project", ["projects", "Projects", projectsPage]);
+const TASKS = section("Tasks", "tasks", ["tasks", "Tasks", tasksPage]);
+const OF_GUESTS = [
+  VMS,
+  section("Images", "image", ["images", "Images", imagesPage]),
+  section("Volumes", "volume", ["volumes", "Volumes", volumesPage]),
+  section("Backups", "backup", ["backups", "Backups", backupsPage]),
+  section("Networks", "network", ["lans", "Networks", lansPage]),
+];
 const GROUPS = [
+  [section("Overview", "overview", ["nodes", "Overview", overviewPage]), HOSTS, PROJECTS, ...OF_GUESTS],
   [
-    section("Overview", "overview", ["nodes", "Overview", overviewPage]),
-    HOSTS,
-    VMS,
-    section("Images", "image", ["images", "Images", imagesPage]),
-    section("Volumes", "volume", ["volumes", "Volumes", volumesPage]),
-    section("Backups", "backup", ["backups", "Backups", backupsPage]),
-    section("Networks", "network", ["lans", "Networks", lansPage]),
-  ],
-  [
-    section("Tasks", "tasks", ["tasks", "Tasks", tasksPage]),
+    TASKS,
     section(
       "Logs",
       "logs",
@@ -64,7 +67,13 @@ const GROUPS = [
     section("Settings", "settings", ["settings", "Settings", settingsPage]),
   ],
 ];
-const SECTIONS = GROUPS.flat();
+/** Sections of a user who has roles only in projects. */
+const CONFINED_GROUPS = [
+  [PROJECTS, ...OF_GUESTS],
+  [TASKS, section("Logs", "logs", ["events", "Events", eventsPage])],
+];
+const allowedGroups = () => (isConfined() ? CONFINED_GROUPS : GROUPS);
+const listedGroups = () => allowedGroups().map((group) => group.filter((it) => it !== PROJECTS || hasProjects()));
 /** Pages of one item, with their sections, by the first part of the address. @type {Map<string, [Section, Page]>} */
 const ITEM_PAGES = new Map([
   ["nodes", [HOSTS, hostPage]],
@@ -75,16 +84,23 @@ const root = /** @type {HTMLElement} */ (document.getElementById("app"));
 const focusHeading = () => root.querySelector("h1")?.focus();
 const search = () =>
   openSearch(
-    SECTIONS.flatMap(({ tabs, picture }) => tabs.map(([to, name]) => ({ to, name, picture, detail: "page" }))),
+    listedGroups()
+      .flat()
+      .flatMap(({ tabs, picture }) => tabs.map(([to, name]) => ({ to, name, picture, detail: "page" }))),
   );
 /** @type {{ section: Section, tab?: SectionTab, controller: AbortController, key: string, view: () => Content } | undefined} */
 let current;
+/** Sections from which the open page was chosen. @type {Section[][] | undefined} */
+let openedFor;
 
 function open() {
   const [, first, ...rest] = location.hash.split("?")[0].split("/").filter(Boolean);
-  const item = rest.length > 0 ? ITEM_PAGES.get(first) : undefined;
+  openedFor = allowedGroups();
+  const sections = openedFor.flat();
+  const named = rest.length > 0 ? ITEM_PAGES.get(first) : undefined;
+  const item = named && sections.includes(named[0]) ? named : undefined;
   const isWanted = (/** @type {SectionTab} */ [address]) => address === first;
-  const section = item?.[0] ?? SECTIONS.find(({ tabs }) => tabs.some(isWanted)) ?? SECTIONS[0];
+  const section = item?.[0] ?? sections.find(({ tabs }) => tabs.some(isWanted)) ?? sections[0];
   const tab = section.tabs.find(isWanted) ?? section.tabs[0];
 
   current?.controller.abort();
@@ -104,13 +120,15 @@ function tabBar({ title, tabs }, shown) {
 }
 
 function draw() {
-  if (login.signal.aborted || !current) return;
+  // The roles of the user decide which pages exist, and which requests a page may send.
+  if (login.signal.aborted || !(state.caller.value ?? state.caller.error)) return;
+  if (!current || openedFor !== allowedGroups()) return open();
   const { section, tab, key, view } = current;
   const [header, ...content] = /** @type {Content[]} */ (view());
   patch(
     root,
     h("button.skip", { onclick: focusHeading }, "Skip to the content"),
-    side(GROUPS, section, search),
+    side(listedGroups(), section, search),
     h(
       "main",
       { key, "data-page": key },
@@ -122,11 +140,14 @@ function draw() {
   );
 }
 
-/** @type {(title: string, error: Failure) => void} */
-function showAlone(title, error) {
+/** @type {(title: string, error: Failure) => Promise<void>} */
+async function showAlone(title, error) {
   current?.controller.abort();
   document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
-  patch(root, h("main.alone", h("h1", title), problem(error)));
+  const show = (/** @type {Content} */ content) => patch(root, h("main.alone", h("h1", title), content));
+  show(problem(error));
+  if (!(await offersSignOn())) return;
+  show([h("p", h("a.sign-in", { href: "/login" }, "Sign in")), h("p.hint", sentence(error.message))]);
 }
 
 addEventListener("hashchange", () => {
@@ -148,7 +169,6 @@ try {
   login.signal.onabort = () => showAlone("Your login has ended", login.signal.reason);
   start(draw);
   followImports();
-  open();
 } catch (error) {
   showAlone("Blixard", failureOf(error));
 }

@@ -20,6 +20,7 @@ const STROKES = {
   transfer: "M4 8h16l-4-4M20 16H4l4 4",
   logs: "M4 5h16M4 10h11M4 15h16M4 20h8",
   shield: "M12 3l8 3v6c0 4-3 7.5-8 9-5-1.5-8-5-8-9V6zM9 12l2 2 4-4",
+  project: "M3 5h7l2 3h9v11H3z",
   document: "M6 3h8l5 5v13H6zM14 3v5h5",
   user: `${circle(12, 8, 4)}M4 21c0-8 16-8 16 0`,
   settings: `M3 7h9M18 7h3M3 17h3M12 17h9${circle(15, 7, 3)}${circle(9, 17, 3)}`,

@@ -1,10 +1,11 @@
 // Imports of images, and their form. A node downloads an image, and the dashboard's server what no node can.
 
 import { checkbox, choice, command, field, flag, openForm } from "./actions.js";
-import { call, failureOf, login, needsUpgrade, request } from "./api.js";
+import { call, failureOf, forProject, login, needsUpgrade, request } from "./api.js";
 import { h } from "./dom.js";
 import { runOperation } from "./operations.js";
-import { pause, reloadAll, resource } from "./state.js";
+import { loadOwnProjects } from "./projects.js";
+import { DEFAULT_PROJECT, may, pause, reloadAll, resource } from "./state.js";
 import { progress } from "./widgets.js";
 
 const POLL_MS = 500;
@@ -34,14 +35,15 @@ export function followImports() {
  * Has a node download an image.
  * @param {Api["BeginDownload"]} download
  * @param {(content: Content) => void} say
+ * @param {string} [project]
  * @returns {Promise<{ isDone: boolean, reason?: unknown }>} If it is not done, the dashboard's server may try.
  */
-async function downloadOnNode(download, say) {
+async function downloadOnNode(download, say, project) {
   // Only the server knows the list of images of its own user.
   const catalog = await loadCatalog();
   if (catalog.some((entry) => entry.name === download.source && !entry.built_in)) return { isDone: false };
   try {
-    await runOperation({ download }, say);
+    await runOperation({ download }, say, project);
     return { isDone: true };
   } catch (error) {
     if (needsUpgrade(error)) return { isDone: false };
@@ -55,14 +57,15 @@ async function downloadOnNode(download, say) {
  * @param {string} name
  * @param {File | { source: string, checksum?: string }} origin
  * @param {(content: Content) => void} say
- * @param {boolean} [isData]
+ * @param {{ isData?: boolean, project?: string }} [options] Without a project, all projects share the image.
  */
-export async function importImage(name, origin, say, isData) {
+export async function importImage(name, origin, say, { isData, project } = {}) {
   const images = () => request("GET /v1/images");
   if ((await images()).some((image) => image.name === name)) {
     throw new Error(`an image named ${name} exists: choose another name`);
   }
-  const onNode = origin instanceof File ? undefined : await downloadOnNode({ name, ...origin, data: isData }, say);
+  const onNode =
+    origin instanceof File ? undefined : await downloadOnNode({ name, ...origin, data: isData }, say, project);
   if (onNode?.isDone) return;
 
   const own = async () => (await listImports()).find((it) => it.name === name)?.status;
@@ -70,7 +73,8 @@ export async function importImage(name, origin, say, isData) {
 
   /** @type {{ error?: unknown } | undefined} */
   let begun;
-  call(origin instanceof File ? "PUT" : "POST", address(name) + (isData ? "?data=true" : ""), origin).then(
+  const method = origin instanceof File ? "PUT" : "POST";
+  call(method, address(name) + (isData ? "?data=true" : ""), origin, forProject(project)).then(
     () => (begun = {}),
     (error) => (begun = { error }),
   );
@@ -96,7 +100,9 @@ const nameAfter = (path) =>
     .replaceAll(/[^a-z0-9._-]/g, "-");
 
 export async function openImportForm() {
-  const catalog = await loadCatalog();
+  const [catalog, projects] = await Promise.all([loadCatalog(), loadOwnProjects()]);
+  /** @type {import("./actions.js").Choice[]} */
+  const owners = projects.map((name) => (name === DEFAULT_PROJECT && may("operator") ? ["", "all projects"] : name));
   /** @type {[string, string][]} */
   const sources = catalog.map(({ name, description }) => [name, `${name}: ${description}`]);
   const wide = (/** @type {string} */ kind, /** @type {Content[]} */ ...fields) =>
@@ -116,6 +122,7 @@ export async function openImportForm() {
         pattern: "[a-z0-9][a-z0-9._\\-]*",
         title: "Lower-case letters, digits, ., _ and -",
       }),
+      owners.length > 0 && choice("Project", "project", owners),
       checkbox("Only for a volume or a CD drive", "data"),
     ],
     submit: "Add",
@@ -128,14 +135,11 @@ export async function openImportForm() {
       ];
       async function run(/** @type {(content: Content) => void} */ say) {
         if (!source) throw new Error(values.source === ":url" ? "give a URL" : "choose a file");
-        await importImage(
-          name,
-          values.source === ":file" && file ? file : { source, checksum },
-          say,
-          Boolean(values.data),
-        );
+        const origin = values.source === ":file" && file ? file : { source, checksum };
+        await importImage(name, origin, say, { isData: Boolean(values.data), project: values.project || undefined });
       }
       const flags = [flag("--name", values.name), flag("--checksum", checksum), values.data && "--data"];
+      flags.push(flag("--project", values.project));
       return { command: command("image", "import", source || "FILE", flags), run, done: `Image ${name} is added.` };
     },
   });

@@ -3,8 +3,9 @@
 import { logOut } from "./api.js";
 import { h } from "./dom.js";
 import { icon } from "./icons.js";
+import { roleText } from "./pages/sign-on.js";
 import { taskCount } from "./pages/tasks.js";
-import { hostName, isOffline, nodes, redraw, state, stateOfHost, vmsOn } from "./state.js";
+import { hostName, isConfined, isOffline, nodes, redraw, state, stateOfHost, vmsOn } from "./state.js";
 import { natural } from "./table.js";
 import { vmState } from "./vm/state.js";
 import { badge, dot } from "./widgets.js";
@@ -46,13 +47,16 @@ function branch(node) {
 
 /** Describes the hosts, those with a problem first if not all fit. */
 function tree() {
-  const all = nodes();
+  const all = isConfined() ? [] : nodes();
   const shown = [...all.filter((node) => node.state !== "ready"), ...all.filter((node) => node.state === "ready")]
     .slice(0, HOSTS_MAX)
     .sort((a, b) => natural(hostName(a.id), hostName(b.id)));
   const more = all.length > HOSTS_MAX && h("li", h("a", { href: "#/hosts" }, `and ${all.length - HOSTS_MAX} more`));
   return h("nav.tree", { "aria-label": "Hosts and their VMs" }, h("ul", shown.map(branch), more));
 }
+
+/** @param {Api["ClientView"]} user */
+const rolesOf = ({ role, grants }) => [...new Set(grants?.map(roleText))].join(", ") || role;
 
 /** @type {(groups: Entry[][], current: Entry, search: () => void) => Described} */
 export function side(groups, current, search) {
@@ -86,7 +90,7 @@ export function side(groups, current, search) {
     tree(),
     h(
       "div.user",
-      user && h("div", h("strong", user.name), " ", h("span.hint", user.role)),
+      user && h("div", h("strong", user.name), " ", h("span.hint", rolesOf(user))),
       h("div.connection", { role: "status" }, badge(isOffline() ? "offline" : state.isLive ? "live" : "connecting")),
       h("button.leave", { onclick: () => logOut().catch(() => location.reload()) }, "Log out"),
     ),

@@ -1,9 +1,9 @@
 // Begins and follows operations. The cluster takes all their steps, so the page may be closed at any time.
 
 import { command, notify } from "./actions.js";
-import { failure, failureOf, needsUpgrade, request } from "./api.js";
+import { ALL_PROJECTS, failure, failureOf, needsUpgrade, request } from "./api.js";
 import { sentence } from "./format.js";
-import { pause, reloadAll } from "./state.js";
+import { pause, projectOf, reloadAll } from "./state.js";
 import { hint, progress } from "./widgets.js";
 
 const POLL_MS = 500;
@@ -50,9 +50,9 @@ export async function awaitOperation(id, say) {
   }
 }
 
-/** Begins an operation, and waits for its end. @type {(body: Api["BeginOperation"], say: (content: Content) => void) => Promise<void>} */
-export async function runOperation(body, say) {
-  const { id } = await request("POST /v1/operations", {}, body);
+/** Begins an operation, and waits for its end. @type {(body: Api["BeginOperation"], say: (content: Content) => void, project?: string) => Promise<void>} */
+export async function runOperation(body, say, project) {
+  const { id } = await request("POST /v1/operations", {}, body, project);
   await awaitOperation(id, say);
 }
 
@@ -65,9 +65,10 @@ export function announce(id, done, line) {
 }
 
 /** @type {(operation: Api["OperationView"]) => Action} */
-export const cancellation = ({ id, kind, description }) => ({
+export const cancellation = ({ id, kind, description, vm }) => ({
   command: command("operation", "cancel", id),
   run: () => request("POST /v1/operations/{operation}/cancel", { operation: id }),
   done: `The ${description} is cancelled.`,
   role: kind === "drain" ? "admin" : "operator",
+  project: vm ? projectOf(vm) : ALL_PROJECTS,
 });

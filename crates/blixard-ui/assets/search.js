@@ -5,7 +5,7 @@ import { request } from "./api.js";
 import { h, patch } from "./dom.js";
 import { labels } from "./format.js";
 import { icon } from "./icons.js";
-import { hostName, nodes, vms } from "./state.js";
+import { hostName, isConfined, nodes, vms } from "./state.js";
 import { natural } from "./table.js";
 import { vmAddresses, vmState } from "./vm/state.js";
 
@@ -22,7 +22,7 @@ async function otherEntries() {
     named("image", "image", "images?q=", request("GET /v1/images", { stale: true })),
     named("volume", "volume", "volumes?q=", request("GET /v1/volumes")),
     named("network", "network", "lans?q=", request("GET /v1/lans")),
-    named("document", "document", "documents/", request("GET /v1/documents")),
+    isConfined() ? [] : named("document", "document", "documents/", request("GET /v1/documents")),
   ];
   return (await Promise.all(lists)).flat();
 }
@@ -51,7 +51,8 @@ export function openSearch(pages) {
     const detail = [`host, node ${id}`, ...labels(own), ...addresses].join(" · ");
     return { picture: "host", name: hostName(id), detail, to: `nodes/${id}` };
   };
-  const [dialog, entries] = [openDialog("search"), [...pages, ...nodes().map(ofHost), ...vms().map(ofVm)]];
+  const hosts = isConfined() ? [] : nodes();
+  const [dialog, entries] = [openDialog("search"), [...pages, ...hosts.map(ofHost), ...vms().map(ofVm)]];
   let [text, position] = ["", 0];
 
   function find() {

@@ -2,7 +2,7 @@
 //
 // Events and notices of changes drive most loads. A hidden tab loads nothing.
 
-import { failureOf, followLines, login, needsUpgrade, request, url } from "./api.js";
+import { ALL_PROJECTS, failureOf, followLines, login, needsUpgrade, request, url } from "./api.js";
 
 /** Most events and audit entries that a page keeps. */
 export const ENTRIES_MAX = 1000;
@@ -13,6 +13,8 @@ const RETRY_MS = 3000;
 /** Time between two loads of the resources that VMs use. */
 const USAGE_EVERY_MS = 15_000;
 const ROLES = ["viewer", "operator", "admin"];
+/** Project of the VMs and volumes whose names have no dot. */
+export const DEFAULT_PROJECT = "default";
 
 const changes = new EventTarget();
 const announce = (/** @type {string | null} */ kind) =>
@@ -37,6 +39,8 @@ export const state = {
   operations: nothing(),
   /** The user. @type {Resource<Api["ClientView"]>} */
   caller: nothing(),
+  /** Projects as of the last action. @type {Resource<Api["ProjectView"][]>} */
+  projects: nothing(),
 };
 
 /** Draws the page again before the next frame. */
@@ -166,6 +170,10 @@ function vmLoader() {
 export const loadOperations = (running) =>
   request("GET /v1/operations", { running }).catch((error) => (needsUpgrade(error) ? [] : Promise.reject(error)));
 
+/** Loads the projects in which the user has a role. A node of an older release has none. */
+export const loadProjects = () =>
+  request("GET /v1/projects").catch((error) => (needsUpgrade(error) ? [] : Promise.reject(error)));
+
 /** Starts to follow the cluster. @param {() => void} onChange Is called whenever the page may have to change. */
 export function start(onChange) {
   const { signal } = login;
@@ -187,6 +195,8 @@ export function start(onChange) {
   state.cordons = resource(() => request("GET /v1/cluster/cordons"), signal, { on: /^state$/ });
   state.operations = resource(() => loadOperations(true), signal, { on: /^state$/ });
   state.caller = resource(() => request("GET /v1/caller"), signal, { on: /^state$/ });
+  // The node sums up all VMs for this list, so it does not follow each change of the state.
+  state.projects = resource(loadProjects, signal, { on: /^client / });
   followLines(url("GET /v1/events/watch", { stale: true, last: ENTRIES_MAX }), signal, {
     onOpen() {
       Object.assign(state, { events: [], isLive: true, error: null });
@@ -220,8 +230,30 @@ export const stateOfHost = (node) => (isOffline() ? "unknown" : node.state);
 /** Returns the site of a host, or else its zone. @param {Host} node */
 export const siteOf = (node) => node.labels.site ?? node.labels.zone ?? "";
 
-/** Returns false if the user lacks a role. Nodes of older releases do not tell. @param {Role} role */
-export const may = (role) => ROLES.indexOf(state.caller.value?.role ?? "admin") >= ROLES.indexOf(role);
+/** Returns the project of a VM or volume. @param {string} name */
+export const projectOf = (name) => name.split(".")[1] ?? DEFAULT_PROJECT;
+
+/**
+ * Returns false if the user lacks a role: in a project, in any of `ALL_PROJECTS`, or else for the whole cluster.
+ * Nodes of older releases tell only one role, or none.
+ * @type {(role: Role, project?: string) => boolean}
+ */
+export function may(role, project) {
+  const caller = state.caller.value;
+  const grants = caller?.grants?.length ? caller.grants : [{ role: caller?.role ?? "admin", project: null }];
+  const holding = grants.filter((it) => it.project == null || it.project === project || project === ALL_PROJECTS);
+  return holding.some((it) => ROLES.indexOf(it.role) >= ROLES.indexOf(role));
+}
+
+/** Returns true if the user has roles only in projects. Nodes then refuse all requests about hosts and the cluster. */
+export const isConfined = () => !may("viewer");
+
+/** Returns true if the cluster has a project besides `default`, or a quota. */
+export function hasProjects() {
+  const isInUse = (/** @type {Api["ProjectView"]} */ { definition: it }) =>
+    it.name !== DEFAULT_PROJECT || (it.vms ?? it.vcpus ?? it.memory ?? it.disk) != null;
+  return isConfined() || Boolean(state.projects.value?.some(isInUse)) || vms().some(({ name }) => name.includes("."));
+}
 
 /** Follows the resources that VMs use, by the id of each. @param {AbortSignal} signal */
 export function usageOfVms(signal) {

@@ -4,7 +4,7 @@ import { commandLine, problem } from "./actions.js";
 import { h } from "./dom.js";
 import { NONE, bytes, duration, sentence, time } from "./format.js";
 import { icon } from "./icons.js";
-import { hostName, nodes, withHostNames } from "./state.js";
+import { hostName, isConfined, nodes, withHostNames } from "./state.js";
 
 const TONES = {
   good: ["ready", "running", "valid", "done", "succeeded", "live", "HA", "attached", "whole"],
@@ -23,8 +23,11 @@ export const badge = (word) => h("span.badge", { class: toneOf(word) }, word);
 export const dot = (word) => h("span.dot", { class: toneOf(word), role: "img", "aria-label": word, title: word });
 /** @param {string[]} texts */
 export const tags = (texts) => (texts.length ? h("span.tags", ...texts.map((text) => h("span.tag", text))) : NONE);
+/** Describes a link to a host, or only its name for a user without that page. @type {(id: number, kind: string, text: string) => Described} */
+export const hostLink = (id, kind, text) =>
+  isConfined() ? h("span", { class: kind }, text) : h("a", { class: kind, href: `#/nodes/${id}` }, text);
 /** @param {number | null | undefined} id */
-export const nodeLink = (id) => (id == null ? NONE : h("a.whole", { href: `#/nodes/${id}` }, hostName(id)));
+export const nodeLink = (id) => (id == null ? NONE : hostLink(id, "whole", hostName(id)));
 /** @param {string} name */
 export const vmLink = (name) => h("a.name", { href: `#/vms/${name}` }, name);
 /** @type {(items: Content[]) => Content} */

@@ -69,5 +69,7 @@ declare global {
     check?: () => Promise<Content>;
     /** Least role. The default is operator. */
     role?: Role;
+    /** Project in which that role suffices. */
+    project?: string;
   };
 }

@@ -2,8 +2,9 @@
 
 use axum::body::Body;
 use axum::response::Response;
+use blixard_api::headers::{ALL_PROJECTS, PROJECT_HEADER};
 use blixard_api::{Client, ClientError, Fault, FaultKind, LocalApi, Proxy};
-use blixard_core::{EndpointId, VmName};
+use blixard_core::{EndpointId, ProjectName, VmName};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{Method, Request};
 use serde::de::DeserializeOwned;
@@ -61,10 +62,12 @@ impl Cluster {
         }
     }
 
-    /// Sends a request of the server itself, and returns the body of a successful answer.
+    /// Sends a request of the server itself, and returns the body of a successful answer. Without a project, it
+    /// concerns all that the user may see.
     pub(crate) async fn send(
         &self,
         user: EndpointId,
+        project: Option<&ProjectName>,
         method: Method,
         path: &str,
         body: Body,
@@ -78,6 +81,10 @@ impl Cluster {
             .method(method)
             .uri(path)
             .header(CONTENT_TYPE, kind)
+            .header(
+                PROJECT_HEADER,
+                project.map_or(ALL_PROJECTS, ProjectName::as_str),
+            )
             .body(body);
         let request =
             request.map_err(|error| Fault::new(FaultKind::BadRequest, error.to_string()))?;
@@ -102,7 +109,7 @@ impl Cluster {
         path: &str,
         body: impl Into<Body>,
     ) -> Result<T, Fault> {
-        json(self.send(user, method, path, body.into()).await?).await
+        json(self.send(user, None, method, path, body.into()).await?).await
     }
 
     pub(crate) async fn console(&self, user: EndpointId, vm: &VmName) -> Result<Duplex, Fault> {

@@ -9,14 +9,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::Json;
 use axum::body::Body;
+use blixard_api::headers::{ALL_PROJECTS, PROJECT_HEADER};
 use blixard_api::{BlobView, ClientView, Fault, FaultKind};
-use blixard_core::{ClientRole, EndpointId, ImageName};
+use blixard_core::{ClientRole, EndpointId, ImageName, ProjectName, Rights, UnixMs};
 use blixard_runtime::tasks;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
-use http::{Method, Request, header};
+use http::{HeaderMap, Method, Request, header};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio_util::io::ReaderStream;
@@ -119,6 +120,14 @@ struct Download {
     checksum: Option<String>,
 }
 
+/// Image that an import adds.
+struct NewImage<'a> {
+    name: &'a ImageName,
+    is_data: bool,
+    /// Its owner. Without one, it is the user's only project, or all projects share the image.
+    project: Option<ProjectName>,
+}
+
 type Listed = BTreeMap<(EndpointId, ImageName), (ImportProgress, CancellationToken)>;
 
 /// Imports of all users that run or have failed. Cheap to clone.
@@ -150,6 +159,7 @@ impl Imports {
         let name: ImageName = name
             .parse()
             .map_err(|error| Fault::new(FaultKind::BadRequest, format!("{error}")))?;
+        let project = project_of(&head.headers)?;
         let received = CancellationToken::new();
         let progress = ImportProgress::default();
         let origin = match head.method {
@@ -185,20 +195,18 @@ impl Imports {
             }
         };
 
-        check_role(cluster, user, origin.has_url()).await?;
+        check_role(cluster, user, project.as_ref(), origin.has_url()).await?;
         let cancelled = self.add(user, &name, &progress)?;
         let imports = self.clone();
         let cluster = cluster.clone();
         let is_data = head.uri.query() == Some("data=true");
         tasks::spawn(async move {
-            let work = import(
-                &cluster,
-                user,
-                (&name, is_data),
-                origin,
-                imports.tools,
-                &progress,
-            );
+            let image = NewImage {
+                name: &name,
+                is_data,
+                project,
+            };
+            let work = import(&cluster, user, image, origin, imports.tools, &progress);
             match cancelled.run_until_cancelled(work).await {
                 Some(Ok(())) => drop(imports.listed().remove(&(user, name))),
                 Some(Err(fault)) => progress.status().failure = Some(fault.message),
@@ -250,8 +258,24 @@ impl Imports {
     }
 }
 
+/// Returns the project that a request has chosen.
+fn project_of(headers: &HeaderMap) -> Result<Option<ProjectName>, Fault> {
+    let Some(value) = headers.get(PROJECT_HEADER).filter(|it| *it != ALL_PROJECTS) else {
+        return Ok(None);
+    };
+    let project = String::from_utf8_lossy(value.as_bytes()).parse();
+    project
+        .map(Some)
+        .map_err(|error| Fault::new(FaultKind::BadRequest, format!("{error}")))
+}
+
 /// Checks the role before the server works for a user. A node can reach servers that its operators cannot.
-async fn check_role(cluster: &Cluster, user: EndpointId, has_url: bool) -> Result<(), Fault> {
+async fn check_role(
+    cluster: &Cluster,
+    user: EndpointId,
+    project: Option<&ProjectName>,
+    has_url: bool,
+) -> Result<(), Fault> {
     let Cluster::Local(_) = cluster else {
         return Ok(());
     };
@@ -264,7 +288,10 @@ async fn check_role(cluster: &Cluster, user: EndpointId, has_url: bool) -> Resul
         (ClientRole::Operator, "an import needs the role operator")
     };
     let caller: ClientView = cluster.call(user, Method::GET, "/v1/caller", ()).await?;
-    if caller.role >= least {
+    // The node has left out the grants that have ended.
+    let rights = Rights::of(&caller.grants, UnixMs(0));
+    let project = project.or(rights.only_project());
+    if rights.in_project(project.map_or(ProjectName::DEFAULT, ProjectName::as_str)) >= Some(least) {
         Ok(())
     } else {
         Err(Fault::new(FaultKind::Forbidden, refusal))
@@ -274,7 +301,7 @@ async fn check_role(cluster: &Cluster, user: EndpointId, has_url: bool) -> Resul
 async fn import(
     cluster: &Cluster,
     user: EndpointId,
-    (name, is_data): (&ImageName, bool),
+    image: NewImage<'_>,
     origin: ImageOrigin,
     tools: Option<ImageTools>,
     progress: &ImportProgress,
@@ -304,14 +331,20 @@ async fn import(
 
     progress.set("checking", 0, None);
     let request =
-        json!({ "name": name, "source": { "kind": "disk", "disk": blob.hash } }).to_string();
-    let path = if is_data {
+        json!({ "name": image.name, "source": { "kind": "disk", "disk": blob.hash } }).to_string();
+    let path = if image.is_data {
         "/v1/images?data=true"
     } else {
         "/v1/images"
     };
     cluster
-        .call::<Value>(user, Method::POST, path, request)
+        .send(
+            user,
+            image.project.as_ref(),
+            Method::POST,
+            path,
+            request.into(),
+        )
         .await
         .map(drop)
 }

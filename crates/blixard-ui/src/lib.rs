@@ -7,6 +7,7 @@
 //! | `POST /session` | exchanges a one-time token for a session |
 //! | `GET /session` | checks the session, and returns the flags for equivalent commands |
 //! | `DELETE /session` | ends the session |
+//! | `GET /login`, `/login/callback`, `/login/offer` | begins and ends a single sign-on, and says if there is one |
 //! | `/v1/...` | the control API |
 //! | `/socket/v1/...` | a stream of the control API, as a WebSocket |
 //! | `/socket/guests/VM/console`, `shell`, `screen` | the picture of a terminal or screen, as a WebSocket |
@@ -36,11 +37,12 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use blixard_api::headers::REQUEST_HEADER;
+use blixard_api::headers::{PROJECT_HEADER, REQUEST_HEADER};
 use blixard_api::{Client, Fault, FaultKind, LocalApi, Proxy};
 use blixard_core::NodeId;
 use blixard_runtime::tasks;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use http::{HeaderName, HeaderValue, Method, Request, StatusCode, header};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::json;
@@ -59,6 +61,7 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 const HEAD_BYTES_MAX: usize = 64 << 10;
 /// Time after which a session with a node ends.
 const NODE_SESSION_MAX: Duration = Duration::from_secs(12 * 3600);
+const SIGN_ON_PATHS: [&str; 3] = ["/login", "/login/callback", "/login/offer"];
 /// Headers of every response. The policy allows only this server's own files, and no conversion of text to markup.
 const HEADERS: &[(&str, &str)] = &[
     (
@@ -73,6 +76,10 @@ const HEADERS: &[(&str, &str)] = &[
     ("x-content-type-options", "nosniff"),
 ];
 
+/// Function that answers the requests of single sign-on.
+#[doc(hidden)]
+pub type SignOnPages = Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Response> + Send + Sync>;
+
 /// Server of the dashboard. Cheap to clone.
 #[derive(Clone)]
 pub struct Dashboard {
@@ -81,12 +88,15 @@ pub struct Dashboard {
     flags: Arc<[String]>,
     session_max: Duration,
     imports: Imports,
+    sign_on: Option<SignOnPages>,
 }
 
 impl Dashboard {
     /// Creates a server for browsers that connect to a loopback port without TLS. It acts with the client's key. The
     /// pages append `flags` to each command that they show, so that it reaches the same cluster.
     pub fn of_client(client: Client, logins: Logins, port: u16, flags: Vec<String>) -> Self {
+        // The pages show all projects, so a name without one must not get the project of the command.
+        let client = client.in_project(None);
         let cluster = Arc::new(Cluster::Remote(client.clone(), Proxy::new(client, None)));
         let guard = Arc::new(Guard {
             logins,
@@ -100,6 +110,7 @@ impl Dashboard {
             flags: flags.into(),
             session_max: Duration::MAX,
             imports: Imports::default(),
+            sign_on: None,
         }
     }
 
@@ -117,6 +128,7 @@ impl Dashboard {
             flags: [].into(),
             session_max: NODE_SESSION_MAX,
             imports: Imports::default(),
+            sign_on: None,
         }
     }
 
@@ -124,6 +136,14 @@ impl Dashboard {
     #[must_use]
     pub fn with_tools(mut self, tools: Option<ImageTools>) -> Self {
         self.imports.tools = tools;
+        self
+    }
+
+    /// Lets browsers log in by single sign-on.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_sign_on(mut self, pages: SignOnPages) -> Self {
+        self.sign_on = Some(pages);
         self
     }
 
@@ -164,6 +184,12 @@ impl Dashboard {
         if let Some(asset) = assets::find(path).filter(|_| request.method() == Method::GET) {
             return Ok(asset);
         }
+        if SIGN_ON_PATHS.contains(&path) && request.method() == Method::GET {
+            return Ok(match &self.sign_on {
+                Some(pages) => pages(request).await,
+                None => Json(json!({ "is_offered": false })).into_response(),
+            });
+        }
         if path == "/session" && request.method() == Method::POST {
             let (session, answer) = self.guard.log_in(request.headers(), from)?;
             tracing::info!(client = %session.user.short(), %from, "a browser logged in to the dashboard");
@@ -190,6 +216,7 @@ impl Dashboard {
                 for name in [
                     header::CONTENT_TYPE,
                     HeaderName::from_static(REQUEST_HEADER),
+                    HeaderName::from_static(PROJECT_HEADER),
                 ] {
                     request
                         .headers_mut()

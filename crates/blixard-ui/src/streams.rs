@@ -103,7 +103,7 @@ async fn carry(
     }
 
     let mut content = cluster
-        .send(user, Method::GET, path, Body::empty())
+        .send(user, None, Method::GET, path, Body::empty())
         .await?
         .into_data_stream();
     socket.open().await?;

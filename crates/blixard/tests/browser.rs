@@ -21,7 +21,7 @@ use program::dashboard::Browser;
 use test_node::{Node, TestEnv};
 
 /// Pages, each with a text that it shows once it has loaded.
-const PAGES: [(&str, &str); 26] = [
+const PAGES: [(&str, &str); 27] = [
     ("nodes", "office"),
     ("hosts", "site=office"),
     ("vms/web/hardware", "Firmware"),
@@ -46,7 +46,8 @@ const PAGES: [(&str, &str); 26] = [
     ("documents/notes", "motd"),
     ("events", "vm created"),
     ("audit", "debian"),
-    ("users", "admin"),
+    ("users", "Audience for CI jobs"),
+    ("projects", "no limit"),
     ("settings", "Voters"),
 ];
 /// Width and height of a phone, a laptop and a 4K screen.
@@ -291,4 +292,130 @@ fn a_login_that_has_ended_says_so() {
     run(&env, &node, &format!("cluster revoke {key}"));
     browser.sees("h1", "Your login has ended");
     browser.sees("main", "blixard ui --host 1");
+}
+
+fn key_of(user: &TestEnv) -> String {
+    let printed = user.run(&["client", "id", "-o", "name"]).ends_with(0);
+    printed.stdout.trim().to_owned()
+}
+
+#[test]
+fn a_user_of_one_project_sees_only_that_project_until_the_role_expires() {
+    let env = TestEnv::new();
+    let friend = TestEnv::new();
+    let node = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
+    let grant = format!(
+        "client grant {} --role operator --project shop",
+        key_of(&friend)
+    );
+    for line in [
+        &format!("image import --name debian {}", env.disk("d.raw", 0)),
+        "project create shop --vms 2 --memory 4G",
+        "project create rival",
+        "vm create web.shop --image debian --memory 512M --disk 3M",
+        "vm create db.rival --image debian --memory 512M --disk 3M",
+        &grant,
+    ] {
+        run(&env, &node, line);
+    }
+    let browser = Browser::open(&run(&friend, &node, "ui --node 1"));
+    // The browser keeps only 250 requests by default, and the test reads all of them.
+    browser
+        .evaluate("performance.setResourceTimingBufferSize(10000)")
+        .unwrap();
+    browser.sees(".user", "operator in shop");
+    browser.sees("tbody", "512 MiB of 4 GiB");
+    assert_usable(&browser, "projects-of-a-user");
+
+    // A name needs no project, and an image becomes one of the project.
+    browser.press("header .primary");
+    browser.fill("name", "web2");
+    browser.fill("memory", "256M");
+    browser.fill("disk", "3M");
+    browser.submit();
+    browser.sees("h1", "web2.shop");
+    go(&browser, "images", "debian");
+    browser.press("header .primary");
+    browser.click("A file on this device…");
+    browser.type_into("[name=file]", &env.disk("own.raw", 1));
+    browser.submit();
+    browser.sees("tbody", "disk · shop");
+    browser.sees("[aria-label='Delete debian'][aria-disabled]", "Delete");
+    go(&browser, "volumes", "No volumes");
+    browser.press("header .primary");
+    browser.fill("volume", "data");
+    browser.fill("size", "4M");
+    browser.submit();
+
+    for (page, text) in [
+        ("projects", "2 of 2"),
+        ("vms", "web.shop"),
+        ("vms/web.shop", "Latest events"),
+        ("vms/web.shop/console", "blixard-guest: ready"),
+        ("vms/web.shop/log", "blixard-guest: ready"),
+        ("vms/web.shop/hardware", "Firmware"),
+        ("vms/web.shop/disks", "no CD drives"),
+        ("vms/web.shop/snapshots", "No snapshots"),
+        ("vms/web.shop/backups", "need a target"),
+        ("volumes", "data.shop"),
+        ("lans", "No LANs"),
+        ("tasks", "Recently"),
+        ("events", "web.shop"),
+        ("nodes/1", "2 of 2"),
+        ("settings", "2 of 2"),
+    ] {
+        go(&browser, page, text);
+        assert!(!browser.text("body").contains("rival"), "{page}");
+        browser.lacks("main .banner.bad, a[href^='#/nodes'], a[href='#/users']");
+    }
+    go(&browser, "vms/web.shop", "Latest events");
+    browser.lacks("header.page [aria-disabled]");
+    let refused = "performance.getEntriesByType('resource').filter((it) => it.responseStatus === 403).map((it) => it.name)";
+    assert_eq!(browser.evaluate(refused).unwrap(), json!([]));
+    assert_eq!(browser.errors(), [""; 0]);
+
+    run(&env, &node, &format!("{grant} --ttl 2s"));
+    browser.sees("h1", "Your login has ended");
+}
+
+#[test]
+fn an_admin_creates_the_first_project_and_gives_roles_in_it() {
+    let env = TestEnv::new();
+    let node = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
+    let browser = Browser::open(&run(&env, &node, "ui --node 1"));
+    go(&browser, "users", "No rules");
+    browser.lacks("a[href='#/projects']");
+
+    browser.click("Create project");
+    browser.fill("name", "shop");
+    browser.fill("memory", "64");
+    browser.fill("ports", "8000-8099");
+    browser.sees("dialog", "create shop --memory 64G --ports 8000-8099");
+    browser.submit();
+    browser.sees(".sections", "Projects");
+
+    browser.click("Add user");
+    browser.fill("id", &key_of(&TestEnv::new()));
+    browser.click("shop");
+    browser.fill("ttl", "8h");
+    browser.submit();
+    browser.sees("table[aria-label=users]", "viewer in shop until");
+    browser.click("Add rule");
+    browser.fill("claims", "groups=<b>shop</b>");
+    browser.click("shop");
+    browser.submit();
+    browser.sees("table[aria-label=rules]", "groups=<b>shop</b>");
+    assert_usable(&browser, "users-of-projects");
+
+    go(&browser, "projects", "0 B of 64 GiB");
+    browser.press("[aria-label='Change shop']");
+    browser.fill("vms", "20");
+    browser.submit();
+    browser.sees("tbody", "0 of 20");
+    browser.sees("tbody", "ports 8000-8099");
+    assert_usable(&browser, "projects-of-an-admin");
+    browser.press("[aria-label='Delete shop']");
+    browser.submit();
+    browser.lacks("a[href='#/projects']");
+    assert_eq!(browser.errors(), [""; 0]);
 }

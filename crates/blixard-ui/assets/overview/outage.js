@@ -53,7 +53,8 @@ function outages() {
 }
 
 const isAway = (/** @type {Outage} */ { node }) => nodes().some((it) => it.id === node && it.state === "unreachable");
-const restoredName = (/** @type {Vm} */ { name }) => name.slice(0, NAME_CHARS_MAX - RESTORED.length) + RESTORED;
+const restoredName = (/** @type {Vm} */ { name }) =>
+  name.replace(/^[^.]+/, (base) => base.slice(0, NAME_CHARS_MAX - RESTORED.length) + RESTORED);
 const restoredCopy = (/** @type {Vm} */ vm) => vms().find(({ name }) => name === restoredName(vm));
 
 /** Returns the restored copy of a VM, once that runs in its place. @param {Vm} vm */

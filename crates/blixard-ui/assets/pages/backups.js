@@ -1,13 +1,13 @@
 // Backups, and the targets that store them.
 
 import { button, checkbox, choice, command, confirmButton, field, flag, notify, openForm } from "../actions.js";
-import { request, requestBackups } from "../api.js";
+import { ALL_PROJECTS, request, requestBackups } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, count, time } from "../format.js";
 import { announce, awaitOperation, runOperation } from "../operations.js";
-import { resource, vms } from "../state.js";
+import { NAME, inProject } from "../projects.js";
+import { projectOf, resource, vms } from "../state.js";
 import { table } from "../table.js";
-import { NAME } from "../vm/form.js";
 import { badge, card, header, hint, loaded, moment, nothingYet, progress, someVms, vmLink } from "../widgets.js";
 import { newKey } from "./backup-key.js";
 
@@ -144,7 +144,8 @@ function openRestoreForm({ id: backup, target, vm_id, vm: oldName, point }) {
     }),
     submit: "Restore",
     isDestructive: Boolean(own),
-    plan({ name }) {
+    plan(values) {
+      const name = inProject(values.name, projectOf(oldName ?? ""));
       const replaced = name ? undefined : own;
       const restart = replaced?.desired.power === "on";
       const loss = `VM ${own?.name} loses all that it has written since.${restart ? " Its guest is shut down first, and boots again afterwards." : ""}`;
@@ -180,7 +181,7 @@ function verifyButton(subject, target, backup) {
         submit: "Verify",
         plan,
       }),
-    { subject },
+    { subject, project: ALL_PROJECTS },
   );
 }
 
@@ -188,7 +189,7 @@ function verifyButton(subject, target, backup) {
 function buttons(view) {
   const [{ id: backup, target }, subject] = [view, `backup ${view.id.slice(0, 8)}`];
   return [
-    button("Restore", () => openRestoreForm(view), { subject }),
+    button("Restore", () => openRestoreForm(view), { subject, project: projectOf(view.vm ?? "") }),
     verifyButton(subject, target, backup),
     confirmButton("Delete", subject, "It cannot be undone.", {
       command: command("backup", "delete", backup, "--target", target),

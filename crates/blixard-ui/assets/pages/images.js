@@ -1,15 +1,26 @@
 // Images and their copies.
 
-import { button, choice, command, confirmButton, openForm } from "../actions.js";
-import { request } from "../api.js";
+import { button, choice, command, confirmButton, flag, openForm } from "../actions.js";
+import { ALL_PROJECTS, request } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, count } from "../format.js";
 import { imports, openImportForm } from "../imports.js";
 import { until } from "../operations.js";
-import { hostWord, hostName, resource, state } from "../state.js";
+import { hostWord, hostName, isConfined, may, resource, state } from "../state.js";
 import { table } from "../table.js";
 import { openCreateForm } from "../vm/form.js";
-import { card, header, hint, hostChoices, loaded, moment, nothingYet, progress, someVms } from "../widgets.js";
+import {
+  card,
+  header,
+  hint,
+  hostChoices,
+  hostLink,
+  loaded,
+  moment,
+  nothingYet,
+  progress,
+  someVms,
+} from "../widgets.js";
 
 /** @typedef {Api["ImageView"]} Image */
 
@@ -22,7 +33,7 @@ function kindText({ boot_mode, kind, architecture }) {
 /** @param {Image} image */
 function copies({ holders, wanted, unreachable }) {
   /** @type {(node: number, tone: string, note: string) => Content} */
-  const copy = (node, tone, note) => h("a.badge", { class: tone, href: `#/nodes/${node}` }, hostName(node) + note);
+  const copy = (node, tone, note) => hostLink(node, `badge ${tone}`, hostName(node) + note);
   return h(
     "span.tags",
     holders.map((node) => (unreachable?.includes(node) ? copy(node, "bad", ", unreachable") : copy(node, "good", ""))),
@@ -74,19 +85,30 @@ function openCopyForm({ name, holders }) {
 }
 
 /** @param {Image} image */
-const buttons = (image) => [
-  button("Create VM", () => openCreateForm(image.name), { subject: `from ${image.name}` }),
-  button("Copies", () => openCopyForm(image), { subject: `of ${image.name}` }),
-  confirmButton("Delete", image.name, "This deletes the image from all hosts. It cannot be undone.", {
-    command: command("image", "delete", image.name),
-    run: () => request("DELETE /v1/images/{name}", { name: image.name }),
-    done: `Image ${image.name} is deleted.`,
-  }),
-];
+function buttons(image) {
+  const { name, projects } = image;
+  const project = may("operator") ? undefined : projects?.find((it) => may("operator", it));
+  const loss = project ? `Project ${project} loses the image.` : "This deletes the image from all hosts.";
+  return [
+    button("Create VM", () => openCreateForm(name), { subject: `from ${name}`, project: ALL_PROJECTS }),
+    !isConfined() && button("Copies", () => openCopyForm(image), { subject: `of ${name}` }),
+    confirmButton("Delete", name, `${loss} It cannot be undone.`, {
+      command: command("image", "delete", name, flag("--project", project)),
+      run: () => request("DELETE /v1/images/{name}", { name }, undefined, project),
+      done: `Image ${name} is deleted.`,
+      project,
+    }),
+  ];
+}
 
 /** @param {boolean} isMain */
 export const importButton = (isMain) =>
-  button("Add image", openImportForm, { kind: isMain && "primary", picture: "add", title: command("image", "search") });
+  button("Add image", openImportForm, {
+    project: ALL_PROJECTS,
+    kind: isMain && "primary",
+    picture: "add",
+    title: command("image", "search"),
+  });
 
 /** @type {Page} */
 export function imagesPage(signal) {
@@ -106,7 +128,7 @@ export function imagesPage(signal) {
       [
         "Name",
         (image) => image.name,
-        (image) => [h("span.name", image.name), hint(kindText(image))],
+        (image) => [h("span.name", image.name), hint([kindText(image), ...(image.projects ?? [])].join(" · "))],
       ],
       ["Size", (image) => image.bytes, (image) => h("span.whole", bytes(image.bytes))],
       ["Copies", (image) => image.holders.length, copies],

@@ -1,12 +1,22 @@
 // Long work of all kinds in one list.
 
 import { actionButton, command } from "../actions.js";
-import { request } from "../api.js";
+import { ALL_PROJECTS, request } from "../api.js";
 import { h } from "../dom.js";
 import { duration, rate, sentence } from "../format.js";
 import { cancelImport, imports } from "../imports.js";
 import { cancellation, progressOf } from "../operations.js";
-import { hostWord, changesOf, hostName, loadOperations, resource, state, vms, withHostNames } from "../state.js";
+import {
+  changesOf,
+  hostName,
+  hostWord,
+  isConfined,
+  loadOperations,
+  resource,
+  state,
+  vms,
+  withHostNames,
+} from "../state.js";
 import { table } from "../table.js";
 import { badge, card, header, hint, loaded, moment, nothingYet, progress, vmLink } from "../widgets.js";
 
@@ -62,6 +72,7 @@ const imported = ({ name, status }) => ({
     command: command("image", "list"),
     run: () => cancelImport(name),
     done: `The import of ${name} has ended.`,
+    project: ALL_PROJECTS,
   },
 });
 
@@ -131,7 +142,9 @@ export const taskCount = () => knownTasks().length;
 
 /** @type {Page} */
 export function tasksPage(signal) {
-  const transfers = resource(() => request("GET /v1/transfers"), signal, { follows: changesOf("transfers") });
+  const transfers = isConfined()
+    ? { value: [] }
+    : resource(() => request("GET /v1/transfers"), signal, { follows: changesOf("transfers") });
   async function askAll() {
     const asked = knownTasks()
       .filter((task) => task.ask)

@@ -1,9 +1,10 @@
 // The list of VMs.
 
 import { button, command } from "../actions.js";
+import { ALL_PROJECTS } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, labels, mebibytes } from "../format.js";
-import { hostName, state, usageOfVms } from "../state.js";
+import { hostName, isConfined, state, usageOfVms } from "../state.js";
 import { table } from "../table.js";
 import { bulkButtons, powerButton } from "../vm/actions.js";
 import { openCreateForm } from "../vm/form.js";
@@ -12,7 +13,7 @@ import { badge, card, header, loaded, nodeLink, nothingYet, tags, told, vmLink }
 
 /** @param {boolean} isMain */
 export const createButton = (isMain) =>
-  button("Create VM", () => openCreateForm(), { kind: isMain && "primary", picture: "add" });
+  button("Create VM", () => openCreateForm(), { project: ALL_PROJECTS, kind: isMain && "primary", picture: "add" });
 
 /** @param {Vm} vm */
 function reason(vm) {
@@ -71,6 +72,8 @@ export function vmTable(signal, empty) {
 
 /** @type {Page} */
 export function vmsPage(signal) {
-  const list = vmTable(signal, () => nothingYet("vm", "The cluster has no VMs yet.", createButton(false)));
+  const list = vmTable(signal, () =>
+    nothingYet("vm", isConfined() ? "No VMs yet." : "The cluster has no VMs yet.", createButton(false)),
+  );
   return () => [header("VMs", command("vm", "list"), createButton(true)), card(null, loaded(state.vms, list))];
 }

@@ -11,11 +11,12 @@ import {
   openForm,
   restoreFromTrash,
 } from "../actions.js";
-import { request } from "../api.js";
+import { ALL_PROJECTS, request } from "../api.js";
 import { h } from "../dom.js";
 import { mebibytes, withUnit } from "../format.js";
 import { runOperation } from "../operations.js";
-import { resource, vms } from "../state.js";
+import { NAME, inProject, loadOwnProjects, projectChoice } from "../projects.js";
+import { projectOf, resource, vms } from "../state.js";
 import { natural, table } from "../table.js";
 import { failoverText } from "../vm/actions.js";
 import { redefine } from "../vm/work.js";
@@ -32,16 +33,19 @@ const attach = (volume, vm) =>
 /** @param {string} [vm] VM that gets the new volume. */
 export async function openVolumeForm(vm) {
   const images = (await request("GET /v1/images")).flatMap(({ name, manifest }) => ("disk" in manifest ? [name] : []));
+  const projects = vm ? [] : await loadOwnProjects();
   openForm({
     title: vm ? `Add a volume to ${vm}` : "Create a volume",
     fields: [
-      field("Name", "volume", { required: true }),
+      field("Name", "volume", { required: true, ...NAME }),
+      projectChoice(projects),
       field("Size", "size", { required: true, placeholder: "100G" }),
       field("Replicas on other hosts", "replicas", REPLICAS),
       choice("Content", "image", [["", "empty"], ...images]),
     ],
     submit: "Create",
-    plan({ volume, size: typed, replicas, image }) {
+    plan({ volume: name, project, size: typed, replicas, image }) {
+      const volume = inProject(name, vm ? projectOf(vm) : project);
       const size = withUnit(typed);
       const body = { size, replicas: Number(replicas), image: image || undefined, only_new: true };
       const line = command(
@@ -90,6 +94,7 @@ function openAttachForm({ name: volume }) {
       "vm",
       vms()
         .map(({ name }) => name)
+        .filter((name) => projectOf(name) === projectOf(volume))
         .sort(natural),
     ),
     submit: "Attach",
@@ -119,17 +124,19 @@ function openDetachForm({ name: volume }, name) {
 /** @param {Volume} view */
 function buttons(view) {
   const { name: volume, vm } = view;
+  const project = projectOf(volume);
   return [
     vm
-      ? button("Detach", () => openDetachForm(view, vm), { subject: volume })
-      : button("Attach", () => openAttachForm(view), { subject: volume }),
-    button("Change", () => openChangeForm(view), { subject: volume }),
+      ? button("Detach", () => openDetachForm(view, vm), { subject: volume, project })
+      : button("Attach", () => openAttachForm(view), { subject: volume, project }),
+    button("Change", () => openChangeForm(view), { subject: volume, project }),
     !vm &&
       view.copies.length > 0 &&
       confirmButton("Fail over", volume, "Its newest replica takes its place.", {
         command: command("volume", "failover", volume),
         check: async () => failoverText(await request("POST /v1/volumes/{volume}/failover", { volume }, {})),
         run: () => request("POST /v1/volumes/{volume}/failover", { volume }, { is_confirmed: true }),
+        project,
       }),
     !vm &&
       confirmButton(
@@ -140,6 +147,7 @@ function buttons(view) {
           command: command("volume", "delete", volume),
           run: () => request("DELETE /v1/volumes/{volume}", { volume }),
           done: `Volume ${volume} is deleted.`,
+          project,
           undo: view.node == null ? undefined : restoreFromTrash(view.id, volume),
         },
       ),
@@ -173,7 +181,11 @@ export const volumeTable = (empty, hasFilter) =>
 export function volumesPage(signal) {
   const volumes = resource(() => request("GET /v1/volumes"), signal, { on: /^state$/ });
   const create = (/** @type {boolean} */ isMain) =>
-    button("Create volume", () => openVolumeForm(), { kind: isMain && "primary", picture: "add" });
+    button("Create volume", () => openVolumeForm(), {
+      project: ALL_PROJECTS,
+      kind: isMain && "primary",
+      picture: "add",
+    });
   const list = volumeTable(
     () => nothingYet("volume", "No volumes yet. A volume is a disk for data, which outlives its VM.", create(false)),
     true,

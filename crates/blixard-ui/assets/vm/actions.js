@@ -17,9 +17,10 @@ import { failureOf, needsUpgrade, request } from "../api.js";
 import { h } from "../dom.js";
 import { count, mebibytes, sentence, sum, time } from "../format.js";
 import { announce } from "../operations.js";
-import { hostWord, hostName } from "../state.js";
+import { NAME, inProject } from "../projects.js";
+import { hostWord, hostName, may, projectOf } from "../state.js";
 import { ago, hostChoices, meter } from "../widgets.js";
-import { NAME, openEditForm } from "./form.js";
+import { openEditForm } from "./form.js";
 import { hasReplica, isOff } from "./state.js";
 
 /** Requests of one action on many VMs that wait at the same time. A browser has six connections. */
@@ -51,6 +52,7 @@ const action = ({ name }, verb, done) => ({
   command: command("vm", verb, name),
   run: () => VERBS[verb](name),
   done: `VM ${name} ${done}.`,
+  project: projectOf(name),
 });
 
 /** @param {Vm} vm */
@@ -129,6 +131,7 @@ export const failoverButton = ({ name }) =>
     check: async () => failoverText(await request("POST /v1/vms/{name}/failover", { name }, {})),
     run: () => request("POST /v1/vms/{name}/failover", { name }, { is_confirmed: true }),
     done: `VM ${name} continues from its replica.`,
+    project: projectOf(name),
   });
 
 /** @type {(name: string, snapshot?: string) => void} */
@@ -136,9 +139,10 @@ export function openCloneForm(name, snapshot) {
   openForm({
     title: `Clone ${name}`,
     text: `The clone is a stopped VM on the same host, with a copy of ${snapshot ? `snapshot ${snapshot}` : "the present disks"}.`,
-    fields: field("Name of the clone", "clone", { required: true, value: `${name}-copy`, ...NAME }),
+    fields: field("Name of the clone", "clone", { required: true, value: `${name.split(".")[0]}-copy`, ...NAME }),
     submit: "Clone",
-    plan({ clone }) {
+    plan(values) {
+      const clone = inProject(values.clone, projectOf(name));
       const line = command("vm", "clone", name, clone, flag("--snapshot", snapshot));
       async function run() {
         const job = await request("POST /v1/vms/{name}/clone", { name }, { name: clone, snapshot });
@@ -156,12 +160,15 @@ function openRenameForm(name) {
     text: "The guest's host name follows at its next start.",
     fields: field("New name", "renamed", { required: true, value: name, ...NAME }),
     submit: "Rename",
-    plan: ({ renamed }) => ({
-      command: command("vm", "rename", name, renamed),
-      run: async () =>
-        (location.hash = `#/vms/${(await request("POST /v1/vms/{name}/change", { name }, { name: renamed })).name}`),
-      done: `VM ${name} is now ${renamed}.`,
-    }),
+    plan(values) {
+      const renamed = inProject(values.renamed, projectOf(name));
+      return {
+        command: command("vm", "rename", name, renamed),
+        run: async () =>
+          (location.hash = `#/vms/${(await request("POST /v1/vms/{name}/change", { name }, { name: renamed })).name}`),
+        done: `VM ${name} is now ${renamed}.`,
+      };
+    },
   });
 }
 
@@ -231,6 +238,9 @@ async function sendInBatches(step, names, note) {
 export function bulkButtons(vms) {
   const [names, subject] = [vms.map((vm) => vm.name), count(vms.length, "VM")];
   const listed = names.slice(0, NAMES_SHOWN_MAX).join(", ") + (names.length > NAMES_SHOWN_MAX ? " and others" : "");
+  // The user needs the role in all their projects.
+  const projects = [...new Set(names.map(projectOf))];
+  const project = projects.find((it) => !may("operator", it)) ?? projects[0];
 
   /** @type {(label: string, text: string, verb: Verb, words: string[], isHarmless: boolean) => Content} */
   function bulk(label, text, verb, words, isHarmless) {
@@ -260,7 +270,7 @@ export function bulkButtons(vms) {
       label,
       subject,
       `${listed}. ${text}`,
-      { command: line, run, done: `${label}: the cluster has accepted it for ${subject}.` },
+      { command: line, run, project, done: `${label}: the cluster has accepted it for ${subject}.` },
       isHarmless,
     );
   }

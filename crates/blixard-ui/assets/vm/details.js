@@ -5,7 +5,7 @@ import { request, url } from "../api.js";
 import { historyCard } from "../chart.js";
 import { h } from "../dom.js";
 import { MIB, bytes, count, labels, mebibytes, sentence } from "../format.js";
-import { hasMajority, resource, state, usageOfVms } from "../state.js";
+import { hasMajority, projectOf, resource, state, usageOfVms } from "../state.js";
 import {
   ago,
   badge,
@@ -29,7 +29,7 @@ import { lastReport, recovery, vmAddresses, vmState } from "./state.js";
 
 /** @type {(name: string, section: string, title?: string) => Described} */
 export const editButton = (name, section, title = "Change") =>
-  button(title, () => openEditForm(name, section), { subject: section.toLowerCase() });
+  button(title, () => openEditForm(name, section), { subject: section.toLowerCase(), project: projectOf(name) });
 
 /** @param {Vm} vm */
 function status(vm) {

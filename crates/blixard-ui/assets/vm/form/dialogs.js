@@ -5,9 +5,9 @@ import { failureOf, needsUpgrade, request } from "../../api.js";
 import { h } from "../../dom.js";
 import { mebibytes, quote, sentence, withUnit } from "../../format.js";
 import { importImage, loadCatalog, openImportForm } from "../../imports.js";
-import { hostName, hostWord, nodes, pause } from "../../state.js";
+import { NAME, inProject, loadOwnProjects, projectChoice } from "../../projects.js";
+import { hostName, hostWord, may, nodes, pause, projectOf } from "../../state.js";
 import { hint, hostChoices, told } from "../../widgets.js";
-import { NAME } from "../form.js";
 import { listField, loadOffers } from "./lists.js";
 import { PROPERTIES, SECTIONS, itemsOf, valuesOf, withValues } from "./properties.js";
 import { createAsReleased } from "./released.js";
@@ -167,10 +167,11 @@ function preset(form, values, edited) {
 
 /** @param {string} [wanted] Name of the image. */
 export async function openCreateForm(wanted) {
-  const [images, whole, offers] = await Promise.all([
+  const [images, whole, offers, projects] = await Promise.all([
     request("GET /v1/images"),
     loadCatalog().catch(() => []),
     loadOffers(),
+    loadOwnProjects(),
   ]);
   const catalog = whole.filter(({ name }) => images.every((image) => image.name !== name));
   const first = wanted ?? images[0]?.name ?? (catalog.find(({ name }) => name === "debian") ?? catalog[0])?.name;
@@ -210,6 +211,7 @@ export async function openCreateForm(wanted) {
     title: "Create a VM",
     fields: [
       field("Name", "name", { required: true, ...NAME }),
+      projectChoice(projects, images.find((image) => image.name === wanted)?.projects?.[0]),
       choice("Image", "image", [...images.map((image) => image.name), ...downloads], first),
       fieldsOf(initial ?? empty, offers),
       initial
@@ -231,11 +233,14 @@ export async function openCreateForm(wanted) {
     },
     plan(typed) {
       const values = withUnits(typed);
-      const { name, image } = values;
+      const { image } = values;
+      const name = inProject(values.name, values.project);
       const definition = withValues({ name, image }, changed(empty, values), values);
       const body = { definition, only_new: true, start: Boolean(values.start) };
       const isDownload = catalog.some((it) => it.name === image);
       const words = ["vm", "create", name || "NAME", "--image", image, ...(values.start ? [] : ["--no-start"])];
+      // Only an operator of the whole cluster adds images that all projects share.
+      const owner = may("operator") ? undefined : projectOf(name);
       const line = commandOf(words, empty, values, definition);
 
       async function check() {
@@ -251,7 +256,7 @@ export async function openCreateForm(wanted) {
       async function run(say) {
         if (definition.ha && definition.placement?.node != null) throw new Error(pinWarnings(definition)[0]);
         if (isDownload && (await request("GET /v1/images")).every((it) => it.name !== image))
-          await importImage(image, { source: image }, say);
+          await importImage(image, { source: image }, say, { project: owner });
         try {
           await request("PUT /v1/definitions/{name}", { name }, body);
         } catch (error) {
@@ -264,7 +269,7 @@ export async function openCreateForm(wanted) {
         return obstacle;
       }
       return {
-        command: isDownload ? `${command("image", "import", image)} && ${line}` : line,
+        command: isDownload ? `${command("image", "import", image, flag("--project", owner))} && ${line}` : line,
         check,
         run,
         done: `VM ${name} is created.`,

@@ -2,7 +2,7 @@
 
 import { request } from "../../api.js";
 import { rowsField } from "../../rows.js";
-import { vms } from "../../state.js";
+import { projectOf, vms } from "../../state.js";
 import { hostChoices } from "../../widgets.js";
 import { parsePort } from "../ports.js";
 import { itemsOf } from "./properties.js";
@@ -18,9 +18,11 @@ const SUGGESTED_MAX = 200;
 export async function loadOffers(vm) {
   /** @type {<T extends { name: string }>(list: Promise<T[]>, fits?: (item: T) => boolean) => Promise<string[]>} */
   const names = async (list, fits = () => true) => (await list.catch(() => [])).filter(fits).map(({ name }) => name);
+  const isFree = (/** @type {Api["VolumeView"]} */ volume) =>
+    volume.vm ? volume.vm === vm : !vm || projectOf(volume.name) === projectOf(vm);
   const [targets, volumes, lans, cds] = await Promise.all([
     names(request("GET /v1/targets")),
-    names(request("GET /v1/volumes"), (volume) => !volume.vm || volume.vm === vm),
+    names(request("GET /v1/volumes"), isFree),
     names(request("GET /v1/lans")),
     names(request("GET /v1/images"), ({ kind }) => kind === "disk"),
   ]);

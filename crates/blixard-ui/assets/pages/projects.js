@@ -1,0 +1,163 @@
+// Projects, with their use beside their limits.
+
+import { button, checkbox, choice, command, confirmButton, field, flag, openForm } from "../actions.js";
+import { request } from "../api.js";
+import { h } from "../dom.js";
+import { mebibytes, withUnit } from "../format.js";
+import { DEFAULT_PROJECT, isConfined, loadProjects, may, resource } from "../state.js";
+import { table } from "../table.js";
+import { card, header, hint, loaded, meter } from "../widgets.js";
+import { createButton } from "./vms.js";
+
+/** @typedef {Api["Project"]} Project */
+/** @typedef {Api["ProjectView"]} View */
+
+const LIMITS = /** @type {const} */ (["vms", "vcpus", "memory", "disk"]);
+/** Lists of a project, each with the flag that adds to it. */
+const LISTS = /** @type {const} */ ([
+  ["lans", "--lan"],
+  ["targets", "--target"],
+  ["ports", "--ports"],
+]);
+/** @type {Record<string, string>} */
+const OUTBOUND = { none: "nothing outside", internet: "the internet", all: "the internet and the hosts' networks" };
+
+/** Converts a size as the node writes it, such as `64G`. @param {string} size */
+const inMib = (size) => parseFloat(size) * 1024 ** "MGT".indexOf(size.slice(-1));
+
+/** Returns the command that turns a project into another. @type {(before: Project | undefined, after: Project) => string} */
+function commandOf(before, after) {
+  const limits = LIMITS.map((key) =>
+    after[key] == null ? before?.[key] != null && ["--unset", key] : flag(`--${key}`, after[key]),
+  );
+  const lists = LISTS.map(([key, name]) => [
+    Boolean(before?.[key]?.length) && ["--unset", key],
+    after[key]?.map((item) => flag(name, item)),
+  ]);
+  const outbound = after.outbound !== (before?.outbound ?? "internet") && flag("--outbound", after.outbound);
+  return command("project", before ? "set" : "create", after.name || "NAME", limits, lists, outbound);
+}
+
+/** @param {Project} [before] */
+async function openProjectForm(before) {
+  const [lans, targets] = await Promise.all([request("GET /v1/lans"), request("GET /v1/targets")]);
+  // A project keeps what it names, even if that has been deleted since.
+  /** @type {(key: "lans" | "targets", noun: string, all: { name: string }[]) => Content} */
+  const switches = (key, noun, all) =>
+    [...new Set([...all.map(({ name }) => name), ...(before?.[key] ?? [])])].map((name) =>
+      checkbox(`May use ${noun} ${name}`, `${key}/${name}`, before?.[key]?.includes(name)),
+    );
+  const number = { type: "number", min: 0, placeholder: "no limit" };
+  openForm({
+    title: before ? `Change ${before.name}` : "Create a project",
+    text: "Stopped VMs count too, and a disk counts once more for each replica.",
+    fields: [
+      !before && field("Name", "name", { required: true, maxlength: 32, pattern: "[a-z0-9\\-]+" }),
+      field("VMs", "vms", { ...number, value: before?.vms }),
+      field("CPUs", "vcpus", { ...number, value: before?.vcpus }),
+      field("Memory", "memory", { value: before?.memory, placeholder: "no limit, or 64G" }),
+      field("Disks and volumes", "disk", { value: before?.disk, placeholder: "no limit, or 1T" }),
+      before?.name !== DEFAULT_PROJECT && [
+        field("May publish at ports", "ports", { value: before?.ports?.join(" "), placeholder: "none, or 8000-8099" }),
+        choice("Guests may reach", "outbound", Object.entries(OUTBOUND), before?.outbound ?? "internet"),
+        switches("lans", "LAN", lans),
+        switches("targets", "target", targets),
+      ],
+    ],
+    submit: before ? "Save" : "Create",
+    plan(values) {
+      const project = before?.name ?? values.name;
+      const checked = (/** @type {string} */ key) =>
+        Object.keys(values).flatMap((name) => (name.startsWith(`${key}/`) ? name.slice(key.length + 1) : []));
+      /** @type {Project} */
+      const definition = {
+        name: project,
+        vms: values.vms ? Number(values.vms) : undefined,
+        vcpus: values.vcpus ? Number(values.vcpus) : undefined,
+        memory: withUnit(values.memory) || undefined,
+        disk: withUnit(values.disk) || undefined,
+        lans: checked("lans"),
+        targets: checked("targets"),
+        ports: values.ports?.split(/[\s,]+/).filter(Boolean),
+        outbound: values.outbound ?? before?.outbound,
+      };
+      const put = (/** @type {boolean} */ dry_run) =>
+        request("PUT /v1/projects/{project}", { project }, { definition, only_new: !before, dry_run });
+      return {
+        command: commandOf(before, definition),
+        check: () => put(true).then(() => null),
+        run: () => put(false),
+        done: `Project ${project} is ${before ? "changed" : "created"}.`,
+      };
+    },
+  });
+}
+
+/** @param {boolean} isMain */
+export const projectButton = (isMain) =>
+  button("Create project", () => openProjectForm(), { role: "admin", kind: isMain && "primary", picture: "add" });
+
+/** @param {View} view */
+function buttons({ definition }) {
+  const project = definition.name;
+  if (!may("admin")) return [];
+  return [
+    button("Change", () => openProjectForm(definition), { subject: project, role: "admin" }),
+    project !== DEFAULT_PROJECT &&
+      confirmButton("Delete", project, "It must be empty. Its roles and its rules of single sign-on end.", {
+        command: command("project", "delete", project),
+        run: () => request("DELETE /v1/projects/{project}", { project }),
+        done: `Project ${project} is deleted.`,
+        role: "admin",
+      }),
+  ];
+}
+
+/** @type {(title: string, limit: (typeof LIMITS)[number], use: keyof View["used"], format: (amount: number) => string) => Column<View>} */
+const quotaColumn = (title, limit, use, format) => [
+  title,
+  ({ used }) => used[use],
+  ({ definition, used }) => {
+    const given = definition[limit];
+    if (given == null) return [h("span.whole", format(used[use])), hint("no limit")];
+    const most = typeof given === "string" ? inMib(given) : given;
+    const text = `${format(used[use])} of ${format(most)}`;
+    const shown = used[use] < most ? text : [text, " ", h("span.badge.warn", "full")];
+    return meter(`${title} of ${definition.name}`, used[use], most, shown);
+  },
+];
+
+/** @param {View} view */
+function allowed({ definition: { name, lans = [], targets = [], ports = [], outbound = "internet" } }) {
+  if (name === DEFAULT_PROJECT) return "everything";
+  const others = [
+    ...lans.map((lan) => `LAN ${lan}`),
+    ...targets.map((target) => `target ${target}`),
+    ...ports.map((range) => `ports ${range}`),
+  ];
+  return [OUTBOUND[outbound], ...others].join(", ");
+}
+
+/** @type {Page} */
+export function projectsPage(signal) {
+  const projects = resource(loadProjects, signal, { on: /^state$/ });
+  const list = table({
+    name: "projects",
+    key: (/** @type {View} */ it) => it.definition.name,
+    empty: () => "Projects need an upgraded cluster.",
+    hasFilter: true,
+    columns: [
+      ["Name", (it) => it.definition.name, (it) => h("span.name", it.definition.name)],
+      quotaColumn("VMs", "vms", "vms", String),
+      quotaColumn("CPUs", "vcpus", "vcpus", String),
+      quotaColumn("Memory", "memory", "memory_mib", mebibytes),
+      quotaColumn("Disks", "disk", "disk_mib", mebibytes),
+      ["May use", allowed],
+      ["Actions", null, buttons],
+    ],
+  });
+  return () => [
+    header("Projects", command("project", "list"), isConfined() ? createButton(true) : projectButton(true)),
+    card(null, loaded(projects, list)),
+  ];
+}
