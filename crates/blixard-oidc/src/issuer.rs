@@ -119,7 +119,15 @@ impl Issuer {
         let address = check_url(&format!("{base}/.well-known/openid-configuration"))?;
         let http = blixard_outbound::Client::plain(&address, certificates).await;
         let http = http.map_err(|error| LoginError::Unusable(format!("{error:#}")))?;
-        let metadata: Metadata = call(http.get(address), "its description").await?;
+        let metadata: Metadata = match call(http.get(address), "its description").await {
+            // Some providers answer an unknown path with an error of OAuth.
+            Err(LoginError::Refused { code, .. }) => {
+                return Err(LoginError::Unusable(format!(
+                    "the identity provider answers {code} without its description: check the URL of the issuer"
+                )));
+            }
+            result => result?,
+        };
         if metadata.issuer.trim_end_matches('/') != base {
             return Err(LoginError::Unusable(format!(
                 "the identity provider at {url} calls itself {}: use that URL",

@@ -2,7 +2,7 @@
 
 use blixard_api::user::UserState;
 use blixard_api::{Client, ClientView, GrantClient, PutGrant};
-use blixard_core::{ClientRole, EndpointId, ProjectName, RoleGrant};
+use blixard_core::{ClientRole, EndpointId, ProjectName, Role, RoleGrant};
 use blixard_transport::{KeyTicket, PeerAddress, SecretKey};
 use clap::{Args, Subcommand};
 
@@ -219,7 +219,7 @@ async fn create(
     terms: Terms,
 ) -> anyhow::Result<()> {
     let mut nodes = client.cluster_without_digest(false).await?.nodes;
-    nodes.sort_by_key(|node| node.role != Some(blixard_core::Role::Voter));
+    nodes.sort_by_key(|node| !matches!(node.role, Some(Role::Leader | Role::Voter)));
     let peers = nodes
         .into_iter()
         .take(TICKET_NODES_MAX)
