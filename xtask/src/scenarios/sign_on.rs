@@ -1,0 +1,45 @@
+//! `cargo xtask sign-on`: tests single sign-on against a real identity provider, and keys that expire.
+
+use super::{NODES, prepare, tiny_guest};
+use crate::setup::{self, Tool};
+use crate::{process, workspace_root};
+use anyhow::{Context, Result};
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+const BROWSER: &str = include_str!("browser.sh");
+
+/// Runs the scenarios.
+pub fn run() -> Result<()> {
+    let tools = [Tool::Npm, Tool::Curl, Tool::Openssl, Tool::Ssh];
+    prepare(&[setup::BOOT, &tools].concat())?;
+    let paths = [
+        ("NODE_JS", process::find("node").context("find Node.js")?),
+        ("PROVIDER", install_provider()?),
+    ];
+    let script = [NODES, BROWSER, include_str!("sign_on.sh")].concat();
+    super::run("sign-on", &script, &paths)?;
+
+    let script = [NODES, BROWSER, include_str!("expiry.sh")].concat();
+    super::run("expiry", &script, &tiny_guest()?)
+}
+
+/// Installs the provider's packages below `target/` if necessary, and returns its program.
+fn install_provider() -> Result<PathBuf> {
+    let folder = workspace_root().join("target/sign-on");
+    fs::create_dir_all(&folder)?;
+    // Node.js looks for packages above the program, so that is a copy.
+    let source = workspace_root().join("xtask/sign-on/.");
+    process::output(Command::new("cp").arg("-r").arg(source).arg(&folder))?;
+
+    let lock = fs::read(folder.join("package-lock.json")).context("read the provider's version")?;
+    let installed = folder.join("installed");
+    if fs::read(&installed).ok().as_ref() != Some(&lock) {
+        let mut npm = Command::new("npm");
+        npm.args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"]);
+        process::check(npm.current_dir(&folder))?;
+        fs::write(installed, lock)?;
+    }
+    Ok(folder.join("provider.js"))
+}
