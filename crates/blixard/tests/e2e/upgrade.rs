@@ -326,13 +326,16 @@ const LIST_COMMANDS: [&[&str]; 3] = [
 fn the_command_line_of_a_release_lists_a_cluster_with_projects() {
     let cluster = Cluster::with_disk(Plan::fake(2));
     wait_for_level(&cluster, FeatureLevel::LATEST.number().into(), &[]);
-    let backups = cluster.env.path("backups");
+    let backups = cluster.env.path("backups").display().to_string();
     std::fs::create_dir(&backups).unwrap();
+    let mut own = std::fs::read(cluster.env.path("disk.raw")).unwrap();
+    own[0] = 1;
+    cluster.env.write("own.raw", own);
     for line in [
         &format!("backup target add folder {backups} --key-file folder.key"),
         "project create shop --target folder",
         "client create ci --role operator --project shop --ttl 1h",
-        "image import --name own disk.raw --project shop",
+        "image import --name own own.raw --project shop",
         "vm create web --image disk --memory 64M --node 2",
         "vm create web --image disk --memory 64M --node 2 --project shop",
         "vm create db --image own --memory 64M --project shop",
@@ -364,9 +367,10 @@ fn the_command_line_of_a_release_lists_a_cluster_with_projects() {
     for line in LIST_COMMANDS.into_iter().take(minor).flatten() {
         output_of(line);
         let json = output_of(&format!("{line} -o json"));
-        // The audit trail has only texts, and is for admins of the whole cluster.
-        let has_foreign_name = json.contains(".shop\"") && *line != "cluster log";
-        assert!(!has_foreign_name, "{line}: {json}");
+        // These two have such names only within texts, which a release does not parse.
+        if !["cluster log", "image cache"].contains(line) {
+            assert!(!json.contains(".shop\""), "{line}: {json}");
+        }
     }
     assert_eq!(output_of("vm list -o name"), "web\n");
     assert_eq!(output_of("image list -o name"), "disk\n");
