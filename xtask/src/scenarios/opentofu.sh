@@ -163,7 +163,8 @@ same "$(output plain)" "$(vm_field plain id) running 1"
 
 step "the configuration names each property of a VM's definition"
 tofu_exits 0 show
-sed -n '/^resource "blixard_vm" "full"/,/^}/s/^ *\([a-z_]*\) *= .*/\1/p' tofu.log | sort -u >attributes
+echo 'nonsensitive(jsonencode(blixard_vm.full))' | "$TOFU" -chdir=all console >vm.json
+grep -o '[a-z_]*\\":' vm.json | tr -d '\\":' | sort -u >attributes
 grep -qx disk_iops attributes
 for attribute in $(grep -vxE 'id|revision|full_name|address|phase' attributes); do
     grep -q "\b$attribute *=" all/main.tf || { echo "the VM lacks $attribute" >&2; exit 1; }
