@@ -17,7 +17,8 @@ use std::time::{Duration, Instant};
 const VOTERS: [u64; 3] = [1, 2, 3];
 /// Number of the real node that joins at the end.
 const JOINER: u64 = 4;
-const IMAGE: &str = "small";
+/// Name of the image that [`start_voters`] imports.
+pub(super) const IMAGE: &str = "small";
 const STEPS: u32 = 10;
 /// Most entries that a member may lack at the end of a step.
 const LAG_MAX: u64 = 10;

@@ -30,6 +30,8 @@ mod login;
 mod logs;
 mod memory;
 mod migrate;
+mod plan;
+mod projects;
 mod reach;
 mod replicate;
 mod s3;
@@ -261,6 +263,16 @@ const BENCHES: &[Bench] = &[
         name: "fleet",
         about: "three voters with 1,000 light members and 100,000 VMs: placements, load at rest, snapshots, a new node",
         run: fleet::run,
+    },
+    Bench {
+        name: "projects",
+        about: "the list of one project among 1,000 with 10,000 VMs, compared with a cluster that has only that project",
+        run: projects::run,
+    },
+    Bench {
+        name: "plan",
+        about: "`tofu plan` for 100 VMs, compared with OpenTofu's built-in resource and `blixard apply --dry-run`",
+        run: plan::run,
     },
     Bench {
         name: "away",
