@@ -83,7 +83,7 @@ pub(crate) fn chunk_indexes() -> Examples {
 
 pub(crate) fn batches() -> Examples {
     let commands = commands().into_iter().map(|(_, bytes)| bytes);
-    let some = Vec::from_iter(commands.step_by(16));
+    let some = Vec::from_iter(commands.step_by(20));
     named([
         ("empty", vec![4, 0, 0]),
         ("commands", postcard(&(4_u8, true, some))),

@@ -91,6 +91,10 @@ enum Task {
     Networks,
     /// Reach two tiny guests with Ansible, through the output of `blixard inventory`. Needs root.
     Ansible,
+    /// Test single sign-on against a real identity provider, and keys that expire. Needs root.
+    SignOn,
+    /// Test the provider with real OpenTofu. Needs root.
+    Opentofu,
     /// Test snapshots and backups with killed processes, full disks and two S3 servers. Needs root.
     Backups,
     /// Test replicas and failovers with killed processes and full disks. Needs root.
@@ -168,6 +172,8 @@ fn main() -> ExitCode {
         Task::Access => scenarios::access(),
         Task::Networks => scenarios::networks(),
         Task::Ansible => scenarios::ansible(),
+        Task::SignOn => scenarios::sign_on::run(),
+        Task::Opentofu => scenarios::opentofu::run(),
         Task::Backups => scenarios::backups(),
         Task::Site { program } => site::run(program),
         Task::Pages => pages::run(),

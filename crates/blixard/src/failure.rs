@@ -9,6 +9,14 @@ use blixard_runtime::damage::Damage;
 use blixard_transport::TicketError;
 use serde::Serialize;
 
+/// Variable with a key and the addresses of nodes, which replaces the state folder.
+pub(crate) const KEY_VARIABLE: &str = "BLIXARD_KEY";
+
+/// Returns true if the key of this command comes from its environment.
+pub(crate) fn has_key_variable() -> bool {
+    std::env::var_os(KEY_VARIABLE).is_some_and(|key| !key.is_empty())
+}
+
 /// Exit codes and their meanings. The program's help prints this table, and scripts may rely on it.
 pub(crate) const EXIT_CODES: &[(Exit, &str)] = &[
     (Exit::Success, "success"),
@@ -230,6 +238,9 @@ pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<String> {
                 ClientError::Ambiguous(_) => {
                     Some("name the node with --addr HOST:PORT, or run this on its host".to_owned())
                 }
+                ClientError::Refused(..) if has_key_variable() => Some(format!(
+                    "the key in {KEY_VARIABLE} has expired or was revoked: ask an admin for a new one of `blixard client create`"
+                )),
                 ClientError::Refused(_, key) => {
                     let folder = UserState::locate().map_or_else(
                         |_| "your state folder".to_owned(),

@@ -24,8 +24,14 @@ const OTHER_VARIABLES: &[&str] = &[
     "BLIXARD_STATE_DIR",
 ];
 /// Commands that end at once without contacting a node.
-const COMMANDS_WITHOUT_NODE: &[&str] =
-    &["api", "backup extract", "completions", "context", "fetch"];
+const COMMANDS_WITHOUT_NODE: &[&str] = &[
+    "api",
+    "backup extract",
+    "completions",
+    "context",
+    "fetch",
+    "provider",
+];
 /// Variables that only the project's tests read.
 const TEST_VARIABLES: &[&str] = &[
     "BLIXARD_BLESS",
@@ -100,10 +106,14 @@ struct CommandLine {
 fn command_lines(document: &str) -> Vec<CommandLine> {
     let mut found = Vec::new();
     let mut is_fenced = false;
+    let mut is_opentofu = false;
     let mut before = String::new();
     for (line, content) in (1..).zip(document.lines()) {
         if content.trim_start().starts_with("```") {
             is_fenced = !is_fenced;
+            is_opentofu = content.ends_with("hcl");
+        } else if is_opentofu {
+            // There `blixard` is the name of the provider.
         } else if is_fenced {
             let joined = before.clone() + content;
             if let Some(begun) = joined.strip_suffix('\\') {

@@ -238,6 +238,16 @@ pub(super) const DEEP: &[Step] = &[
         advice: "run `cargo xtask ansible`; it shows the output of Ansible, and the last lines of each guest",
     },
     Step {
+        name: "sign-on",
+        run: |_| scenarios::sign_on::run(),
+        advice: "run `cargo xtask sign-on`; it shows the check that fails",
+    },
+    Step {
+        name: "opentofu",
+        run: |_| scenarios::opentofu::run(),
+        advice: "run `cargo xtask opentofu`; it shows the check that fails, and the output of OpenTofu",
+    },
+    Step {
         name: "backups",
         run: |_| scenarios::backups(),
         advice: "run `cargo xtask backups`; it shows the check that fails, and the logs of the nodes and the S3 server",

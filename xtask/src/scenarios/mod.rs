@@ -10,6 +10,8 @@
 pub mod arm;
 pub mod client;
 mod machines;
+pub mod opentofu;
+pub mod sign_on;
 pub mod tutorial;
 
 use crate::cluster::{self, Profile};

@@ -194,7 +194,7 @@ proptest! {
                 | Change::ReportDisk { .. } | Change::ReportVmDisk { .. } | Change::EndJob { .. }
                 | Change::SetReplicas { .. } | Change::ReportStorage { .. } | Change::Availability(_)
                 | Change::ReportHostName { .. } | Change::ReportNetworks { .. } | Change::ReportHalt { .. }
-                | Change::ReportRun { .. } => false,
+                | Change::ReportRun { .. } | Change::Team(blixard_core::TeamChange::Expire) => false,
                 Change::Move(change) => matches!(command.by, Actor::Client(_)) && crate::moves::least_role(change).is_some(),
                 Change::Operation(_, change) => matches!(command.by, Actor::Client(_)) && crate::operations::least_role(change).is_some(),
                 Change::RotateLogins(_) | Change::AddJob { .. } => matches!(command.by, Actor::Client(_)),

@@ -2,8 +2,8 @@
 
 use blixard_core::ClientRole::{Admin, Operator, Viewer};
 use blixard_core::{
-    Actor, Change, ClientRole, Command, DefineVm, FeatureLevel, Outcome, Rejection, RoleGrant,
-    State, TeamChange, UnixMs,
+    Actor, Change, ClientRole, Command, DefineVm, FeatureLevel, Image, Outcome, Rejection,
+    RoleGrant, State, TeamChange, UnixMs,
 };
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -39,6 +39,29 @@ fn grant(key: u8, role: ClientRole, project: Option<&str>, end: Option<u64>) -> 
     let project = project.map(|name| name.parse().unwrap());
     let grant = RoleGrant::new(role, project, end.map(UnixMs));
     Change::Team(TeamChange::Grant(endpoint(key), "ci".to_owned(), grant))
+}
+
+/// Returns commands about the project `shop` and the grants of two keys.
+pub(crate) fn any_change(image: impl Strategy<Value = Image>) -> impl Strategy<Value = Change> {
+    let shop = || "shop".parse().unwrap();
+    let key = || prop_oneof![Just(USER.0[0]), Just(70)];
+    let role = prop::sample::select(&ClientRole::ALL[..]);
+    let project = prop::option::of(Just("shop"));
+    let end = prop::option::of(0_u64..400_000);
+    prop_oneof![
+        4 => (0_u32..3).prop_map(|vms| create_project(json!({ "name": "shop", "vms": vms, "outbound": "all" }))),
+        1 => Just(Change::Team(TeamChange::DeleteProject(shop()))),
+        3 => (key(), role, project, end).prop_map(|(key, role, project, end)| grant(key, role, project, end)),
+        1 => key().prop_map(move |key| Change::Team(TeamChange::Revoke(endpoint(key), Some(shop())))),
+        1 => Just(Change::Team(TeamChange::Expire)),
+        3 => (image, any::<bool>()).prop_map(move |(image, is_added)| {
+            if is_added {
+                State::plan_project_image(shop(), image, Default::default(), Default::default())
+            } else {
+                Change::Team(TeamChange::RemoveImage(shop(), image.id))
+            }
+        }),
+    ]
 }
 
 fn by_key(state: &mut State, key: u8, at: u64, change: Change) -> Outcome {

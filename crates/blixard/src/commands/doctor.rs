@@ -13,7 +13,7 @@ use clap::Args;
 use futures::future::join_all;
 
 use super::local;
-use crate::failure::{Exit, exit_of};
+use crate::failure::{Exit, exit_of, has_key_variable};
 use crate::support::connect::NodeAddress;
 use crate::support::hosts;
 use crate::support::output::{self, Output};
@@ -53,7 +53,9 @@ pub(super) async fn run(node: NodeAddress, doctor: Doctor) -> anyhow::Result<Exi
         return show(&[checkup], doctor.output);
     }
     // No node is named, and this user has started none.
-    let has_no_target = node.choose()?.nodes.is_empty() && UserState::locate()?.nodes().is_empty();
+    let has_no_target = node.choose()?.nodes.is_empty()
+        && !has_key_variable()
+        && UserState::locate()?.nodes().is_empty();
     let checked = node.ask(async |client| {
         let checkups = check(client, &doctor).await?;
         let state = if doctor.bundle.is_some() {

@@ -18,7 +18,7 @@ use serde::Serialize;
 use super::contexts::named;
 use super::contexts::{ContextFile, ContextName};
 use super::{hosts, output};
-use crate::failure::{Exit, Failure, exit_of};
+use crate::failure::{Exit, Failure, KEY_VARIABLE, exit_of};
 
 /// Id of the flag that names the node to ask.
 pub(crate) const ADDR: &str = "addr";
@@ -30,8 +30,6 @@ const CONTEXT_VARIABLE: &str = "BLIXARD_CONTEXT";
 /// Id of the flag that names the project, and its variable.
 const PROJECT: &str = "project";
 const PROJECT_VARIABLE: &str = "BLIXARD_PROJECT";
-/// Variable with a key and the addresses of its cluster, from `blixard client create`.
-const KEY_VARIABLE: &str = "BLIXARD_KEY";
 /// Time limit for resolving each further node of a context once the address of one is known.
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(100);
 /// Wait for the end of a connection: long enough to send its last packet, but not for a distant node's answer. It is
@@ -355,7 +353,8 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-fn key_ticket() -> anyhow::Result<Option<KeyTicket>> {
+/// Returns the key and the nodes of the variable, if it is set.
+pub(crate) fn key_ticket() -> anyhow::Result<Option<KeyTicket>> {
     let invalid = |error| {
         let failure = Failure::usage(format!("{KEY_VARIABLE}: {error}"));
         failure.next_step("set it to the whole word that `blixard client create` has printed")

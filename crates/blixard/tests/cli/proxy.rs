@@ -4,22 +4,12 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
 use serde_json::{Value, json};
 
+use crate::program::Running;
 use crate::test_node::{TIMEOUT, TestEnv, eventually, free_address, terminate};
-
-/// Proxy that is killed when this value is dropped.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // The test may have ended the proxy already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// A program that uses the API of the test's node, and nothing else of Blixard.
 pub(crate) struct Program {

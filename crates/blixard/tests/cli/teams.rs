@@ -51,6 +51,11 @@ fn a_job_works_within_its_project_and_quota() {
     assert_eq!(in_job("vm list -o name").stdout, "db.shop\nweb.shop\n");
     assert_ne!(in_job("project set shop --vms 9").code, 0);
 
+    let disk = job.disk("own.raw", 2);
+    in_job(&format!("image import --name own {disk}")).ends_with(0);
+    in_job("vm list --project default").ends_with(4);
+    in_job("doctor").ends_with(4);
+
     let projects = in_job("project list -o json").ends_with(0).json();
     assert_eq!(projects.as_array().unwrap().len(), 1, "{projects}");
     assert_eq!(projects[0]["used"]["vms"], json!(2));
@@ -66,7 +71,11 @@ fn a_job_works_within_its_project_and_quota() {
     );
 
     run(&env, "client revoke ci").ends_with(0);
-    assert_ne!(in_job("vm list").code, 0);
+    let refused = in_job("vm list").ends_with(4);
+    assert!(
+        refused.stderr.contains("blixard client create"),
+        "{refused:?}"
+    );
 }
 
 #[test]

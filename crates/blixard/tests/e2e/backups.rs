@@ -1,13 +1,15 @@
 //! Which backup a command takes, and how backups outlast mistakes. No guest runs: the VMs have only their image.
 
 use std::fs;
-use std::path::PathBuf;
+use std::io::Write;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
 use crate::full_disk::SmallDisk;
-use crate::program::{CommandResult, as_text, eventually};
+use crate::program::{CommandResult, Running, TIMEOUT, TestEnv, as_text, eventually};
 
 /// A cluster of one node.
 struct Site(Cluster);
@@ -280,4 +282,79 @@ fn a_full_disk_delays_the_erasure_and_does_not_stop_the_node() {
 
     disk.delete_filler();
     await_log("erased any removed secrets");
+}
+
+/// Sends a request to the socket of `blixard api proxy`, and returns the whole answer.
+fn ask(socket: &Path, line: &str, body: &str) -> String {
+    let mut stream = eventually("the proxy", || UnixStream::connect(socket).ok());
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let headers = "host: test\r\nconnection: close\r\ncontent-type: application/json";
+    let length = body.len();
+    let request = format!("{line} HTTP/1.1\r\n{headers}\r\ncontent-length: {length}\r\n\r\n{body}");
+    stream.write_all(request.as_bytes()).unwrap();
+    std::io::read_to_string(stream).unwrap()
+}
+
+#[test]
+fn projects_that_share_a_target_see_only_their_own_backups() {
+    const BACKUPS: &str = "/v1/targets/nas/backups";
+    let site = Site::with_vm();
+    site.add_target("nas");
+    site.add_target("vault");
+    for project in ["shop", "lab"] {
+        site.ok(&format!("project create {project} --target nas"));
+    }
+    site.create("db.shop");
+    site.create("secret.lab");
+    let own = site.back_up("db.shop --target nas");
+    let foreign = site.back_up("secret.lab --target nas");
+    let shared = site.back_up("db --target nas");
+
+    let key = site.ok("client create ci --role operator --project shop");
+    let job = TestEnv::new();
+    let in_job = |line: &str| {
+        let mut command = job.command(&Vec::from_iter(line.split(' ')));
+        command.env("BLIXARD_KEY", key.trim());
+        CommandResult::of(command.output().unwrap())
+    };
+    assert_eq!(in_job("backup list -o name").stdout, format!("{own}\n"));
+    let targets = in_job("backup target list -o name").ends_with(0);
+    assert_eq!(targets.stdout, "nas\n");
+
+    let mut command = job.command(&["api", "proxy", "--socket", "api.sock"]);
+    command.env("BLIXARD_KEY", key.trim());
+    let _proxy = Running(command.stderr(std::process::Stdio::null()).spawn().unwrap());
+    let socket = job.path("api.sock");
+    for id in [&foreign, &shared] {
+        for line in [
+            format!("backup restore {id} --name stolen --yes"),
+            format!("backup restore {id} --yes"),
+            format!("backup show {id}"),
+            format!("backup delete {id} --yes --force"),
+        ] {
+            let refused = in_job(&line).ends_with(5);
+            assert!(!refused.stderr.contains("secret"), "{refused:?}");
+        }
+
+        // The command line lists the backups first, but another client need not.
+        for (line, body) in [
+            (
+                format!("POST {BACKUPS}/{id}/restore"),
+                r#"{"name":"stolen"}"#,
+            ),
+            (format!("POST {BACKUPS}/{id}/image"), "{}"),
+        ] {
+            let answer = ask(&socket, &line, body);
+            let is_hidden = answer.starts_with("HTTP/1.1 404") && !answer.contains("secret");
+            assert!(is_hidden, "{line}: {answer}");
+        }
+    }
+    let deletion = ask(&socket, &format!("DELETE {BACKUPS}/{foreign}"), "");
+    assert!(deletion.starts_with("HTTP/1.1 403"), "{deletion}");
+    assert_ne!(in_job("backup create db --target vault").code, 0);
+    assert_ne!(in_job("backup target export-key nas").code, 0);
+
+    in_job(&format!("backup restore {own} --name copy")).ends_with(0);
+    assert_eq!(in_job("vm list -o name").stdout, "copy.shop\ndb.shop\n");
+    assert_eq!(site.ok("backup list -o name").lines().count(), 3);
 }

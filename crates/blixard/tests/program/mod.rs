@@ -201,3 +201,14 @@ pub(crate) fn free_port(host: &str) -> u16 {
 pub(crate) fn free_address() -> String {
     format!("127.0.0.1:{}", free_port("127.0.0.1"))
 }
+
+/// Process that is killed when this value is dropped.
+pub(crate) struct Running(pub(crate) Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // The test may have ended the process already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}

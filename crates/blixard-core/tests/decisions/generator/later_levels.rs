@@ -46,6 +46,7 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         }),
         1 => node_id().prop_map(crate::backups::record_access),
         4 => crate::trash::any_change(any_vm(), node_id()),
+        4 => crate::teams::any_change(any_catalog_image()),
         14 => crate::points::any_change(),
         8 => crate::operations::any_change(any_vm(), node_id()),
         16 => storage::change(),
@@ -196,7 +197,8 @@ fn define() -> impl Strategy<Value = DefineVm> {
     )
         .prop_map(
             |(id, name, image, spec, change, [is_new, start, protect], revision)| {
-                let name = format!("vm-{name}").parse().unwrap();
+                let project = if name == 7 { ".shop" } else { "" };
+                let name = format!("vm-{name}{project}").parse().unwrap();
                 let image = format!("image-{image}").parse().unwrap();
                 let mut definition = VmDefinition::new(name, image);
                 definition.memory = Mebibytes(spec.memory_mib);

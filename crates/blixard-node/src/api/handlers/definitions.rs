@@ -19,6 +19,8 @@ use blixard_api::{
 
 pub(crate) async fn list(
     State(server): State<Server>,
+    // Release 0.3.0 has described this header for the route.
+    _: RequestContext,
     access: Access,
     Query(freshness): Query<VmFreshness>,
     Query(labels): Query<Labels>,
@@ -37,6 +39,8 @@ pub(crate) async fn list(
 
 pub(crate) async fn show(
     State(server): State<Server>,
+    // Release 0.3.0 has described this header for the route.
+    _: RequestContext,
     access: Access,
     Path(name): Path<VmName>,
     Query(freshness): Query<VmFreshness>,

@@ -45,18 +45,24 @@ const UPLOAD_KEPT: Duration = Duration::from_secs(3600);
 
 pub(crate) async fn upload(
     State(server): State<Server>,
+    access: Access,
     body: RawBody,
 ) -> Result<Json<BlobView>, Fault> {
-    store_upload(
-        &server,
-        TryStreamExt::map_err(body.into_data_stream(), std::io::Error::other),
-    )
-    .await
-    .map(Json)
+    let content = TryStreamExt::map_err(body.into_data_stream(), std::io::Error::other);
+    let blob = store_upload(&server, content).await?;
+    Ok(own_upload(&server, &access, blob))
+}
+
+/// Lets the projects of the caller use its upload.
+fn own_upload(server: &Server, access: &Access, blob: BlobView) -> Json<BlobView> {
+    let projects = access.rights().projects();
+    server.inner.uploads.allow(blob.hash, projects);
+    Json(blob)
 }
 
 pub(crate) async fn upload_file(
     State(server): State<Server>,
+    access: Access,
     Body(_, offer): Body<FileOffer>,
 ) -> Result<Json<BlobView>, Fault> {
     let (file, mut progress) = offer.take().await.map_err(|error| {
@@ -70,9 +76,8 @@ pub(crate) async fn upload_file(
         let reserved = reserve(bytes);
         async move { reported.and(reserved.await) }
     };
-    keep_upload(&server, server.inner.images.import_file(file, admit))
-        .await
-        .map(Json)
+    let blob = keep_upload(&server, server.inner.images.import_file(file, admit)).await?;
+    Ok(own_upload(&server, &access, blob))
 }
 
 /// Stores a file of this node until an image uses it.
@@ -196,6 +201,21 @@ pub(crate) async fn add(
     Body(context, request): Body<AddImage>,
 ) -> Result<Json<ImageView>, Fault> {
     let owner = access.image_owner(access.home())?;
+    let blobs = match request.source {
+        ImageSource::Disk { disk } => [Some(disk), None, None],
+        ImageSource::Kernel {
+            kernel,
+            initrd,
+            root,
+            ..
+        } => [Some(kernel), initrd, root],
+    };
+    for hash in blobs.into_iter().flatten() {
+        if !access.is_cluster_wide() && server.inner.uploads.is_foreign(hash, access.home()) {
+            return Err(no_upload(hash));
+        }
+    }
+
     let id = add_for(server.clone(), context, owner, purpose, request).await?;
     let added =
         |state: &blixard_core::State| Some(view(state, state.images.get(&id)?, None, &access));
@@ -338,15 +358,17 @@ fn part(server: &Server, hash: BlobHash) -> Result<Part, Fault> {
     upload_of(server, hash).map(|(part, _)| part)
 }
 
+fn no_upload(hash: BlobHash) -> Fault {
+    Fault::not_found(format!(
+        "blob {} is not on this node: upload it again (unused uploads are kept for an hour)",
+        hash.short()
+    ))
+}
+
 /// Returns an uploaded blob and the index of its chunks.
 fn upload_of(server: &Server, hash: BlobHash) -> Result<(Part, Option<Bytes>), Fault> {
     let uploads = server.inner.uploads.lock();
-    let Upload { blob, .. } = uploads.get(&hash).ok_or_else(|| {
-        Fault::not_found(format!(
-            "blob {} is not on this node: upload it again (unused uploads are kept for an hour)",
-            hash.short()
-        ))
-    })?;
+    let Upload { blob, .. } = uploads.get(&hash).ok_or_else(|| no_upload(hash))?;
     Ok((
         Part {
             hash,

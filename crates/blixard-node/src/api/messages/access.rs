@@ -69,6 +69,11 @@ impl Access {
         self.choice == Choice::Unaware
     }
 
+    /// Returns true if the request names one project.
+    pub(crate) fn has_chosen(&self) -> bool {
+        matches!(self.choice, Choice::One(_))
+    }
+
     /// Returns true if the caller has the role of the route for the whole cluster.
     pub(crate) fn is_cluster_wide(&self) -> bool {
         self.rights.in_cluster() >= Some(self.least)

@@ -129,6 +129,10 @@ fn check(
         }
 
         match (scope, subject) {
+            // A list of another project would look like an empty one.
+            (Scope::Listed, _) if access.has_chosen() => {
+                access.check_project(access.home().as_str())?;
+            }
             (Scope::Listed | Scope::Open, _) if access.rights().highest() >= Some(*least) => {}
             (Scope::Listed, _) => access.check_project(access.home().as_str())?,
             (Scope::Named, Some(("name", name))) => {

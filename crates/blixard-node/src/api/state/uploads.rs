@@ -1,11 +1,11 @@
 //! Blobs that clients have uploaded, until an image or a share uses them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use blixard_blobs::ImportedBlob;
-use blixard_core::BlobHash;
+use blixard_core::{BlobHash, ProjectName};
 
 /// Uploaded blob. Several clients may have uploaded the same content independently.
 pub(crate) struct Upload {
@@ -14,6 +14,8 @@ pub(crate) struct Upload {
     at: Instant,
     /// Number of uploads that were not used yet.
     waiting: usize,
+    /// Projects of the keys that have uploaded it. Others must not get its content by naming its hash.
+    projects: BTreeSet<ProjectName>,
 }
 
 /// Uploaded blobs of this node.
@@ -28,15 +30,32 @@ impl Uploads {
     /// Counts one more upload of a blob.
     pub(crate) fn add(&self, blob: ImportedBlob) {
         let mut uploads = self.lock();
-        let waiting = uploads.get(&blob.hash).map_or(0, |upload| upload.waiting) + 1;
-        uploads.insert(
-            blob.hash,
-            Upload {
-                blob,
-                at: Instant::now(),
-                waiting,
-            },
-        );
+        let earlier = uploads.remove(&blob.hash);
+        let upload = Upload {
+            blob,
+            at: Instant::now(),
+            waiting: earlier.as_ref().map_or(0, |upload| upload.waiting) + 1,
+            projects: earlier.map(|upload| upload.projects).unwrap_or_default(),
+        };
+        uploads.insert(upload.blob.hash, upload);
+    }
+
+    /// Lets projects use an upload.
+    pub(crate) fn allow<'a>(
+        &self,
+        hash: BlobHash,
+        projects: impl Iterator<Item = &'a ProjectName>,
+    ) {
+        if let Some(upload) = self.lock().get_mut(&hash) {
+            upload.projects.extend(projects.cloned());
+        }
+    }
+
+    /// Returns true if a blob waits here, and no key of this project has uploaded it.
+    pub(crate) fn is_foreign(&self, hash: BlobHash, project: &ProjectName) -> bool {
+        let uploads = self.lock();
+        let upload = uploads.get(&hash);
+        upload.is_some_and(|upload| !upload.projects.contains(project))
     }
 
     /// Marks one upload of each blob as used, and drops blobs without unused uploads. Other clients may still need

@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use blixard_api::{AddImage, BlobView, Client, ClientError, ComparedView, ImageSource, ImageView};
+use blixard_api::{
+    AddImage, BlobView, Client, ClientError, ComparedView, FaultKind, ImageSource, ImageView,
+};
 use blixard_core::{Architecture, BlobHash, ImageName, Manifest, VmName};
 use blixard_images::{Download, Entry, Remote, is_url, without_secrets};
 use clap::Args;
@@ -374,13 +376,18 @@ async fn show(client: &Client, image: ImageView, import: &Import) -> anyhow::Res
     let line = StatusLine::start();
     line.set(&format!("the node is comparing image {}", image.name));
     let compared = match ensure_comparable(&image) {
-        Ok(()) => {
-            let compared = client.compare_images(&image.name, base.as_ref()).await;
-            Some(
+        Ok(()) => match client.compare_images(&image.name, base.as_ref()).await {
+            // The key of a project may import, but not compare.
+            Err(ClientError::Fault(fault))
+                if fault.kind == FaultKind::Forbidden && base.is_none() =>
+            {
+                None
+            }
+            compared => Some(
                 compared
                     .with_context(|| format!("image {} is imported; compare it", image.name))?,
-            )
-        }
+            ),
+        },
         // A failed comparison is reported only if the user asked for one.
         Err(error) if base.is_some() => {
             return Err(error.context(format!("image {} is imported", image.name)));

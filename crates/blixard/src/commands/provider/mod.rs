@@ -21,7 +21,7 @@ use futures::StreamExt;
 use tokio::sync::mpsc;
 
 use crate::failure::Failure;
-use crate::support::output::Output;
+use crate::support::output::{self, Output};
 use session::Session;
 
 /// Name under which configurations find the provider.
@@ -95,8 +95,17 @@ async fn serve() -> anyhow::Result<()> {
 
     let (send, mut calls) = mpsc::channel(1);
     let session = Session::new();
-    let served =
-        blixard_provider::serve(session.schemas().clone(), send, |line| println!("{line}"));
+    // This fails only if OpenTofu has ended.
+    let announce = |line: &str| {
+        drop(output::print(
+            format!(
+                "{line}
+"
+            )
+            .as_bytes(),
+        ))
+    };
+    let served = blixard_provider::serve(session.schemas().clone(), send, announce);
     let answered = futures::stream::poll_fn(|context| calls.poll_recv(context))
         .for_each_concurrent(None, async |(call, reply)| {
             drop(reply.send(session.answer(call).await))

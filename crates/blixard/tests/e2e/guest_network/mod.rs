@@ -405,6 +405,10 @@ fn address_name_and_ports_follow_a_vm_through_a_failover() {
         vm["options"]["protection"]["is_protected"] == true
     });
 
+    // A quota never refuses a failover.
+    cluster
+        .line("project set default --vms 0 --memory 1M")
+        .ends_with(0);
     cluster.kill(&[3]);
     kill_guests(&cluster.data_dir(3));
     eventually_within(Duration::from_secs(150), "the failover", || {

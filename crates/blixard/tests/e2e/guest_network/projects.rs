@@ -35,9 +35,10 @@ fn guests_of_two_projects_meet_only_through_a_rule() {
     shop.says("nslookup -type=a db.lab.internal", "NXDOMAIN");
 
     let reaches = |guest: &mut Guest, address: &str| {
-        let page = guest.run(&format!("wget -T 3 -qO- {address}"));
+        let page = guest.run(&format!("wget -qO- {address}"));
         page.contains("hello from")
     };
+    assert!(reaches(&mut db, &lab.address));
     // One guest is on the same host, and one on another.
     for address in [&db.address, &lab.address] {
         assert!(!reaches(&mut shop, address));
@@ -47,7 +48,7 @@ fn guests_of_two_projects_meet_only_through_a_rule() {
 
     // A label counts only within a project.
     cluster
-        .line("vm set db.lab --allow tier=app:80")
+        .line("vm set db.lab --isolate --allow tier=app:80")
         .ends_with(0);
     cluster
         .line("vm set web.lab --allow web.shop:80")

@@ -80,7 +80,12 @@ async fn own_keys(to: &Destination) -> Vec<String> {
 /// Returns the folder for the key and the certificates. VMs of several clusters may have one name, so each choice of
 /// nodes has its own. Printed configurations contain this path.
 pub(super) fn folder(node: &NodeAddress) -> anyhow::Result<PathBuf> {
-    let choice = blake3::hash(node.flags().join(" ").as_bytes()).to_hex();
+    let mut words = node.flags();
+    // Jobs with different keys may run at once as one user, and would overwrite each other's files.
+    if let Some(ticket) = crate::support::connect::key_ticket()? {
+        words.push(ticket.key().id().to_string());
+    }
+    let choice = blake3::hash(words.join(" ").as_bytes()).to_hex();
     Ok(std::path::absolute(UserState::locate()?.dir())?
         .join("ssh")
         .join(&choice[..16]))
