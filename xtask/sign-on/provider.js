@@ -22,7 +22,7 @@ const ISSUER = `https://localhost:${PORT}`;
 /** @type {Record<string, string[]>} */
 const GROUPS = { ada: ["staff", "shop"], bob: ["staff"] };
 
-const [algorithm, placeOfClaims] = process.argv.slice(2);
+const [algorithm, placeOfClaims] = /** @type {["RS256" | "ES256", string]} */ (process.argv.slice(2));
 const kid = randomUUID();
 const { privateKey } =
   algorithm === "RS256"

@@ -1,4 +1,5 @@
 //! `cargo xtask pages`: checks the JavaScript of the web dashboard with ESLint, and with tsc against the types of the API.
+//! It also checks the identity provider of `cargo xtask sign-on`.
 
 use crate::{process, setup, workspace_root};
 use anyhow::{Context, Result, ensure};
@@ -6,6 +7,8 @@ use std::fs;
 use std::process::Command;
 
 const LOCK: &str = "package-lock.json";
+/// Arguments of tsc for the identity provider, which runs in Node.js.
+const PROVIDER_CHECK: &str = "--allowJs --checkJs --strict --noEmit --skipLibCheck --module nodenext --types node provider.js";
 
 /// Installs the tools below `target/` if necessary, and runs them.
 pub fn run() -> Result<()> {
@@ -35,6 +38,7 @@ pub fn run() -> Result<()> {
         Command::new("cp")
             .arg("-r")
             .args([source.join("lint/."), source.join("assets")])
+            .arg(root.join("xtask/sign-on/provider.js"))
             .arg(&folder),
     )?;
     let lock = fs::read(folder.join(LOCK)).context("read the versions of the tools")?;
@@ -57,6 +61,8 @@ pub fn run() -> Result<()> {
             "schema.d.ts",
         ],
     )?;
-    tool("node_modules/.bin/eslint", &["assets"])
+    let provider_check = Vec::from_iter(PROVIDER_CHECK.split(' '));
+    tool("node_modules/.bin/eslint", &["assets", "provider.js"])
         .and(tool("node_modules/.bin/tsc", &["--project", "."]))
+        .and(tool("node_modules/.bin/tsc", &provider_check))
 }
