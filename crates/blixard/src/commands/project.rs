@@ -81,8 +81,9 @@ pub(super) struct Definition {
     /// Allow its VMs to publish at these ports of hosts, as in 8000-8099. May be repeated.
     #[arg(long, value_name = "PORT[-PORT]", value_delimiter = ',')]
     ports: Vec<PortRange>,
-    /// Set the most that its guests reach outside. `all` includes the networks of their hosts. Default: internet.
-    #[arg(long, value_name = "all|internet|none")]
+    /// Set the most that its guests reach outside: all, internet or none. `all` includes the networks of their hosts.
+    /// Default: internet.
+    #[arg(long, value_name = "WHERE")]
     outbound: Option<Outbound>,
     #[command(flatten)]
     output: Output,

@@ -55,8 +55,8 @@ fn every_command_shows_examples() {
     let expected = "api openapi|api proxy|apply|backup create|backup delete|backup extract|backup list|\
                     backup restore|backup show|backup target add|backup target delete|backup target export-key|\
                     backup target list|backup target show|backup verify|catalog follow|catalog list|\
-                    catalog publish|catalog pull|catalog show|catalog unfollow|catalog withdraw|client grant|\
-                    client id|client list|client revoke|client show|cluster discover|cluster dns-record|\
+                    catalog publish|catalog pull|catalog show|catalog unfollow|catalog withdraw|client create|\
+                    client grant|client id|client list|client revoke|client show|cluster discover|cluster dns-record|\
                     cluster join|cluster leave|cluster log|cluster rebalance|cluster recover|\
                     cluster rotate-logins|cluster set|cluster status|cluster token create|cluster token list|\
                     cluster token revoke|cluster token show|cluster transfer-leader|cluster upgrade|\
@@ -67,10 +67,12 @@ fn every_command_shows_examples() {
                     host uncordon|\
                     image cache|image delete|image explain|image export|image fetch|image gc|image import|\
                     image list|image pin|image search|image show|image unpin|image verify|inventory|\
-                    logs export|net check|net connect|net create|net delete|net explain|net list|net restart|\
+                    login|logs export|net check|net connect|net create|net delete|net explain|net list|net restart|\
                     net show|net subnet|node|notify add|notify delete|notify list|notify show|notify test|\
                     operation cancel|operation list|operation show|operation wait|peer list|peer ping|peer show|\
-                    peer trace|relay|run|share delete|share list|share show|ssh-config|top|transfer cancel|\
+                    peer trace|project create|project delete|project list|project set|project show|\
+                    provider install|relay|run|share delete|share list|share show|ssh-config|sso allow|\
+                    sso delete|sso list|sso set|sso show|sso unset|top|transfer cancel|\
                     transfer limit|transfer list|transfer pause|transfer resume|transfer stats|transfer watch|\
                     trash delete|trash empty|trash list|trash restore|trash show|ui|version|vm cancel|\
                     vm cd eject|vm cd insert|vm clone|vm console|vm cp|vm create|vm delete|vm exec|vm explain|\
