@@ -146,6 +146,7 @@ impl State {
     }
 
     pub(super) fn remove_project_image(&mut self, project: &ProjectName, id: ImageId) -> Outcome {
+        self.check_project(project)?;
         let name = &self.images.get(&id).ok_or(Rejection::UnknownImage)?.name;
         let Some(projects) = self.teams.image_projects.get(&id) else {
             return Err(Rejection::NotAllowed(format!(

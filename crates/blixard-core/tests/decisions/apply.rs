@@ -912,6 +912,7 @@ fn each_change_requires_its_role() {
             "CancelJobs",
             "Trash",
             "Operation",
+            "Team",
         ],
     ]
     .concat();
@@ -950,6 +951,7 @@ fn each_change_requires_its_role() {
         let least = match &change {
             Change::Move(change) => crate::moves::least_role(change),
             Change::Operation(_, change) => crate::operations::least_role(change),
+            Change::Team(change) => crate::teams::least_role(change),
             _ if operator.contains(&word.as_str()) => Some(ClientRole::Operator),
             _ => (!nodes_only.contains(&word.as_str())).then_some(ClientRole::Admin),
         };

@@ -64,6 +64,15 @@ pub(crate) fn any_change(image: impl Strategy<Value = Image>) -> impl Strategy<V
     ]
 }
 
+/// Returns the least role that may request a change, or `None` if only nodes may.
+pub(crate) fn least_role(change: &TeamChange) -> Option<ClientRole> {
+    match change {
+        TeamChange::AddImage(_) | TeamChange::RemoveImage(..) => Some(Operator),
+        TeamChange::Expire | TeamChange::SignIn(_) => None,
+        _ => Some(Admin),
+    }
+}
+
 fn by_key(state: &mut State, key: u8, at: u64, change: Change) -> Outcome {
     state.apply(&Command {
         request: None,
