@@ -9,6 +9,7 @@ mod format;
 mod headers;
 mod message;
 mod recipient;
+pub mod tls;
 mod url;
 
 use std::fmt;
@@ -113,14 +114,11 @@ impl Client {
         if is_direct {
             builder = builder.no_proxy();
         }
-        if is_direct && url.scheme() == "http" {
+        if let Some(pem) = certificates {
+            builder = builder.tls_backend_preconfigured(tls::trusting(pem)?);
+        } else if is_direct && url.scheme() == "http" {
             // This works on a host without certificates.
             builder = builder.tls_certs_only([]);
-        }
-        if let Some(pem) = certificates {
-            let trusted = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).unwrap_or_default();
-            anyhow::ensure!(!trusted.is_empty(), "the certificates are not in PEM");
-            builder = builder.tls_certs_only(trusted);
         }
 
         // This reads the host's certificates.

@@ -9,8 +9,6 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
-use super::invalid;
-
 /// Accepts each given certificate as an authority, and as that of the server itself.
 ///
 /// A self-signed certificate usually calls itself an authority, and the usual check refuses that for a server.
@@ -21,8 +19,12 @@ struct Verifier {
 }
 
 /// Returns settings that trust only the certificates in a PEM text.
-pub(super) fn trusting(pem: &str) -> io::Result<ClientConfig> {
-    let unreadable = || invalid("--ca-file has no certificate in the format PEM");
+///
+/// # Errors
+/// When the text has no certificate.
+pub fn trusting(pem: &str) -> io::Result<ClientConfig> {
+    let text = "--ca-file has no certificate in the format PEM";
+    let unreadable = || io::Error::new(io::ErrorKind::InvalidInput, text);
     let given: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes())
         .collect::<Result<_, _>>()
         .map_err(|_| unreadable())?;
@@ -43,7 +45,7 @@ pub(super) fn trusting(pem: &str) -> io::Result<ClientConfig> {
 }
 
 /// Returns true if an error says that a certificate was refused.
-pub(super) fn is_about_certificate(error: &(dyn std::error::Error + 'static)) -> bool {
+pub fn is_about_certificate(error: &(dyn std::error::Error + 'static)) -> bool {
     // An I/O error does not list the error inside it as its source.
     if let Some(inner) = error.downcast_ref().and_then(io::Error::get_ref) {
         return is_about_certificate(inner);

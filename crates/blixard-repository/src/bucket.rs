@@ -1,7 +1,6 @@
 //! Objects in an S3 bucket. The credentials always come from the target, never from the host or its cloud.
 
 mod http;
-mod tls;
 
 use std::error::Error;
 use std::io;
@@ -230,7 +229,10 @@ impl Bucket {
         if let Some(refusal) = refusal {
             advice = refusal.advice(&self.region);
             is_temporary = refusal.is_temporary();
-        } else if causes.iter().any(|it| tls::is_about_certificate(*it)) {
+        } else if causes
+            .iter()
+            .any(|it| blixard_outbound::tls::is_about_certificate(*it))
+        {
             advice = Some("give its certificate or that of its authority with --ca-file".into());
         } else {
             is_temporary = causes.iter().any(|it| it.is::<HttpError>());

@@ -35,7 +35,12 @@ const CRATES: &[(&str, &[&str])] = &[
     ),
     (
         "blixard-repository",
-        &["blixard-core", "blixard-disks", "blixard-runtime"],
+        &[
+            "blixard-core",
+            "blixard-disks",
+            "blixard-outbound",
+            "blixard-runtime",
+        ],
     ),
     (
         "blixard-router",

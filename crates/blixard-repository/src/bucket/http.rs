@@ -60,7 +60,8 @@ impl Client {
             builder = builder.no_proxy();
         }
         if let Some(certificates) = certificates {
-            builder = builder.tls_backend_preconfigured(super::tls::trusting(certificates)?);
+            builder =
+                builder.tls_backend_preconfigured(blixard_outbound::tls::trusting(certificates)?);
         } else if endpoint.is_some_and(|url| url.scheme() == "http") {
             // This works on a host without certificates.
             builder = builder.tls_certs_only([]);
