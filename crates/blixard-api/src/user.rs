@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! client.key                   the user's key, by which clusters recognise this user
+//! signed-in                    empty; shows that the key has had roles from `blixard login`
 //! clusters/<cluster>.ticket    ticket that admits nodes of the same user, and gives clients the addresses of nodes
 //! nodes/<endpoint>             the path of the registry file of a node that this user started on this host
 //! ```
@@ -26,6 +27,7 @@ use blixard_transport::{
 
 /// Variable that sets the folder.
 const DIR_VARIABLE: &str = "BLIXARD_STATE_DIR";
+const SIGNED_IN_FILE: &str = "signed-in";
 /// Maximum size of a file. A larger one is neither a ticket nor a path.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 /// Maximum number of files read from one folder. Only a test that does not clean up has more clusters or nodes on one
@@ -96,6 +98,19 @@ impl UserState {
             return load_or_create_key(&path);
         }
         load_or_create_key(&path)
+    }
+
+    /// Records that the key has got roles by single sign-on.
+    ///
+    /// # Errors
+    /// Fails when the folder cannot be written.
+    pub fn record_sign_in(&self) -> anyhow::Result<()> {
+        write_private(&self.dir.join(SIGNED_IN_FILE), &[])
+    }
+
+    /// Returns true if the key has ever got roles by single sign-on.
+    pub fn has_signed_in(&self) -> bool {
+        self.dir.join(SIGNED_IN_FILE).exists()
     }
 
     fn lock(&self) -> anyhow::Result<Flock<std::fs::File>> {

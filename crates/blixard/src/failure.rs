@@ -241,6 +241,14 @@ pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<String> {
                 ClientError::Refused(..) if has_key_variable() => Some(format!(
                     "the key in {KEY_VARIABLE} has expired or was revoked: ask an admin for a new one of `blixard client create`"
                 )),
+                ClientError::Refused(_, key)
+                    if UserState::locate().is_ok_and(|it| it.has_signed_in()) =>
+                {
+                    Some(format!(
+                        "your login may have ended: run `blixard login`; in a cluster without single sign-on, ask an admin to run \
+                     `blixard client grant {key} --role ROLE`"
+                    ))
+                }
                 ClientError::Refused(_, key) => {
                     let folder = UserState::locate().map_or_else(
                         |_| "your state folder".to_owned(),

@@ -12,7 +12,14 @@ const BROWSER: &str = include_str!("browser.sh");
 
 /// Runs the scenarios.
 pub fn run() -> Result<()> {
-    let tools = [Tool::Npm, Tool::Curl, Tool::Openssl, Tool::Ssh];
+    let tools = [
+        Tool::Npm,
+        Tool::Curl,
+        Tool::Openssl,
+        Tool::Ssh,
+        Tool::Chromium,
+        Tool::Chromedriver,
+    ];
     prepare(&[setup::BOOT, &tools].concat())?;
     let paths = [
         ("NODE_JS", process::find("node").context("find Node.js")?),

@@ -56,10 +56,31 @@ both_flows_work() {
     has '"web.shop"' page
     same "$(grep -c payroll page)" 0
 }
+
+# Sends a command of WebDriver to Chromium, and prints the answer.
+drive() { curl --silent --show-error --max-time 120 --json "$2" "http://127.0.0.1:9515/session$1"; }
+start_chromium() {
+    chromedriver --port=9515 >chromedriver.log 2>&1 &
+    soon grep -q 'started successfully' chromedriver.log
+    flags='["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--no-proxy-server"]'
+    wishes="{\"acceptInsecureCerts\": true, \"goog:chromeOptions\": {\"args\": $flags}}"
+    tab=/$(drive "" "{\"capabilities\": {\"alwaysMatch\": $wishes}}" | sed 's/.*"sessionId":"\([^"]*\)".*/\1/')
+}
+# Sends a command to the element that a selector finds. Fails while the page has no such element.
+at_element() {
+    found=$(drive "$tab/element" "{\"using\": \"css selector\", \"value\": \"$1\"}")
+    element=$(echo "$found" | sed -n 's/.*"element-[^"]*":"\([^"]*\)".*/\1/p')
+    [ -n "$element" ] && [ "$(drive "$tab/element/$element/$2" "$3")" = '{"value":null}' ]
+}
+click() { soon at_element "$1" click '{}'; }
+type_into() { soon at_element "$1" value "{\"text\": \"$2\"}"; }
+page_shows() { drive "$tab/execute/sync" '{"script": "return document.body.innerText", "args": []}' | grep -q "$1"; }
+
 ci_token() { curl --silent --fail --cacert provider.pem --output token "$issuer/ci-token?audience=$1"; }
 
+# OpenSSL marks a self-signed certificate as an authority.
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost \
-    -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE -keyout provider.key -out provider.pem 2>/dev/null
+    -addext subjectAltName=DNS:localhost -keyout provider.key -out provider.pem 2>/dev/null
 echo "$(openssl rand -hex 16)+/:%" | tee secrets >client-secret
 echo '{}' >changes.json
 start_provider RS256 token
@@ -90,6 +111,20 @@ is_refused ada
 both_flows_work ada
 blixard sso show -o json >shown
 same "$(redirect_of https://127.0.0.1:8443/login)" "$dashboard/login?redirected"
+
+step "a colleague needs only a browser"
+start_chromium
+drive "$tab/url" "{\"url\": \"$dashboard\"}" >/dev/null
+click a.sign-in
+type_into '[name=login]' ada
+type_into '[name=password]' any
+click '[type=submit]'
+click '[value=consent] ~ [type=submit]'
+soon page_shows 'operator in shop'
+click "a[href='#/vms']"
+soon page_shows web.shop
+same "$(exit_code page_shows payroll)" 1
+curl --silent --fail --output /dev/null -X DELETE "http://127.0.0.1:9515/session$tab"
 
 step "a user without a rule gets nothing"
 blixard client list -o name >clients
@@ -169,7 +204,7 @@ cp own-cookies cookies
 same "$(session_status /session)" 200
 blixard sso delete "$rule"
 soon is_refused ada
-is_refused laptop
+fails 4 'next: your login may have ended: run `blixard login`' as laptop vm list
 soon session_has_ended
 grants_of desk | cmp before -
 same "$(as job vm list -o name)" web.shop

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::bail;
+use blixard_api::user::UserState;
 use blixard_api::{Client, RuleView, SignOnView};
 use blixard_core::{ClientRole, IdentityProvider, RuleId, SignOnRule};
 use blixard_runtime::text::decode_text;
@@ -13,7 +14,7 @@ use clap::{Args, Subcommand};
 
 use super::backup::read_certificates;
 use super::client::roles_text;
-use crate::failure::Failure;
+use crate::failure::{Failure, has_key_variable};
 use crate::support::connect::NodeAddress;
 use crate::support::output::{self, Output, Table};
 use crate::support::{files, listing, values};
@@ -166,8 +167,13 @@ pub(super) async fn log_in(node: NodeAddress, login: Login) -> anyhow::Result<()
     let client = node.client().await?;
     let result = client.sign_in(token, prompt).await;
     crate::support::connect::close(&client).await;
+    let signed_in = result?;
+    if !has_key_variable() {
+        // The record only improves the advice after the login has ended.
+        let _ = UserState::locate().and_then(|user| user.record_sign_in());
+    }
     login.output.show(
-        &result?,
+        &signed_in,
         |view| {
             format!(
                 "signed in as {}: {}\n",

@@ -96,15 +96,7 @@ async fn serve() -> anyhow::Result<()> {
     let (send, mut calls) = mpsc::channel(1);
     let session = Session::new();
     // This fails only if OpenTofu has ended.
-    let announce = |line: &str| {
-        drop(output::print(
-            format!(
-                "{line}
-"
-            )
-            .as_bytes(),
-        ))
-    };
+    let announce = |line: &str| drop(output::print(format!("{line}\n").as_bytes()));
     let served = blixard_provider::serve(session.schemas().clone(), send, announce);
     let answered = futures::stream::poll_fn(|context| calls.poll_recv(context))
         .for_each_concurrent(None, async |(call, reply)| {

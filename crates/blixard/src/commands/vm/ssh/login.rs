@@ -86,7 +86,11 @@ pub(super) fn folder(node: &NodeAddress) -> anyhow::Result<PathBuf> {
         words.push(ticket.key().id().to_string());
     }
     let choice = blake3::hash(words.join(" ").as_bytes()).to_hex();
-    Ok(std::path::absolute(UserState::locate()?.dir())?
+    let user = UserState::locate().map_err(|_| {
+        Failure::usage("ssh reads its key from a file, and no folder is known for that")
+            .next_step("set BLIXARD_STATE_DIR or HOME to a folder that you may write")
+    })?;
+    Ok(std::path::absolute(user.dir())?
         .join("ssh")
         .join(&choice[..16]))
 }
