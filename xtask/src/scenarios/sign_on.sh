@@ -204,7 +204,7 @@ cp own-cookies cookies
 same "$(session_status /session)" 200
 blixard sso delete "$rule"
 soon is_refused ada
-fails 4 'next: your login may have ended: run `blixard login`' as laptop vm list
+fails 4 'next: *your login may have ended: run `blixard login`' as laptop vm list
 soon session_has_ended
 grants_of desk | cmp before -
 same "$(as job vm list -o name)" web.shop
