@@ -672,6 +672,13 @@ pub(crate) fn requests() -> Examples {
             ),
         ),
         (
+            "policy",
+            with_body(
+                "PUT /v1/policies/prod",
+                json!({ "definition": { "name": "prod", "labels": { "env": "prod" }, "snapshots": "hourly:24" } }),
+            ),
+        ),
+        (
             "sign_on",
             with_body(
                 "PUT /v1/sign-on",

@@ -19,6 +19,7 @@ mod networks;
 mod notifications;
 mod operations;
 mod points;
+mod policies;
 mod reach;
 mod recovery;
 mod relays;

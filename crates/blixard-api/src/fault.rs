@@ -234,10 +234,12 @@ impl From<Rejection> for Fault {
             | Rejection::UnknownVolume(_)
             | Rejection::UnknownProject(_)
             | Rejection::UnknownRule(_)
+            | Rejection::UnknownPolicy(_)
             | Rejection::UnknownSnapshot { .. } => (NotFound, ErrorCode::NotFound),
             Rejection::VmNameTaken(_)
             | Rejection::ImageNameTaken(_)
             | Rejection::ProjectNameTaken(_)
+            | Rejection::PolicyNameTaken(_)
             | Rejection::RecipientNameTaken(_) => (Conflict, ErrorCode::NameTaken),
             Rejection::RequestIdTaken => (Conflict, ErrorCode::RequestIdTaken),
             Rejection::StaleRevision { .. } => (Conflict, ErrorCode::StaleRevision),

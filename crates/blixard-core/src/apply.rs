@@ -26,6 +26,7 @@ mod nodes;
 mod notifications;
 mod operations;
 mod points;
+mod policies;
 mod projects;
 mod quota;
 mod released;
@@ -315,6 +316,7 @@ impl State {
                 Ok(answer)
             }
             Change::Operation(id, change) => self.change_operation(*id, change, command),
+            Change::Policy(change) => self.change_policy(by, change, at),
             Change::Team(change) => self.change_teams(change, at),
             Change::Trash(change) => self.change_trash(change, at),
             Change::RecordAccess { node, .. } => check_reporter(by, *node).map(|()| Answer::Done),

@@ -128,6 +128,7 @@ impl State {
             "there are details of an unknown vm or image".into()
         })?;
         self.check_teams()?;
+        self.check_policies()?;
         self.check_definitions()?;
         self.check_index()?;
         let names: BTreeSet<_> = self.vms.values().map(|vm| &vm.name).collect();
@@ -222,6 +223,18 @@ impl State {
             )?;
         }
         Ok(())
+    }
+
+    fn check_policies(&self) -> Check {
+        for policy in self.policies.all() {
+            self.check_project(&policy.name.project_name())
+                .and(self.check_label_policy(policy))
+                .map_err(|it| format!("policy {}: {it}", policy.name))?;
+        }
+        let mut keeping = self.policies.kept_replicas.keys();
+        ensure(keeping.all(|id| self.vms.contains_key(id)), || {
+            "an unknown VM keeps replicas".into()
+        })
     }
 
     fn check_sizes(&self) -> Check {

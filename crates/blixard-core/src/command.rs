@@ -457,6 +457,8 @@ pub enum Change {
     },
     /// Changes a project, a grant or single sign-on.
     Team(crate::TeamChange),
+    /// Changes a policy.
+    Policy(crate::PolicyChange),
 }
 
 impl Change {

@@ -156,6 +156,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.teams),
         decode: |state, json| from_json(json).map(|value| state.teams = value),
     },
+    Section {
+        name: "policies",
+        encode: |state| unless_default(&state.policies),
+        decode: |state, json| from_json(json).map(|value| state.policies = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

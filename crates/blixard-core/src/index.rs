@@ -30,7 +30,7 @@ impl VmSet {
         match self {
             Self::On(node) => node_of(vm) == node,
             Self::ExclusiveOn(node) => node_of(vm) == node && has(VmDefinition::is_exclusive),
-            Self::Replicated => has(|it| it.ha || it.replicas_wanted() > 0),
+            Self::Replicated => state.replicas_wanted(vm) > 0,
             Self::InLan => has(|it| it.lan_cards().next().is_some()),
             Self::Publishing => has(|it| !it.card().publish.is_empty()),
             Self::NeedingRouter => has(|it| it.card().needs_router()),

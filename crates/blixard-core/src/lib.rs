@@ -94,7 +94,7 @@ pub use migration::record::{
     Cordon, Departure, Drain, EndedMove, Hypervisor, Migration, MoveChange, MoveEvent,
     MoveEventKind, MoveStage, MoveStep, Moves,
 };
-pub use names::{LanName, NameError, ProjectName, TargetName, VolumeName};
+pub use names::{LanName, NameError, PolicyName, ProjectName, TargetName, VolumeName};
 pub use network::addresses::{ConnectedClient, PrivateNetwork, SUBNET_PATTERN, Subnet};
 pub use network::guests::{
     Grant, ListenedPort, MeshRoutes, NameScope, Reachability, RoutedGuest, RouterConfig,
@@ -135,13 +135,14 @@ pub use vm::definition::{
     Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive, CpuModel,
     DefineVm, Definitions, Difference, DiskBus, DiskDefinition, FirstBoot, GuestSystem, Hardware,
     ImageNeeds, LanAddress, Listeners, MacAddress, Mebibytes, Network, OnHostShutdown, Outbound,
-    PlacementRules, Ports, Publication, Retention, Rpo, Schedule, SystemUuid, VmDefinition,
-    VolumeDefinition,
+    PlacementRules, Policy, PolicySetting, Ports, Publication, Retention, Rpo, Schedule,
+    SnapshotPolicy, SystemUuid, VmDefinition, VolumeDefinition,
 };
 pub use vm::fit::{Fit, RefusalReason, Resource};
 pub use vm::options::{
     BootMode, CloudInitReport, Firmware, GuestReport, GuestSize, Resize, VmChange,
 };
+pub use vm::policies::{Policies, PolicyChange};
 pub use vm::record::{
     Desired, GuestHalt, LAZY_BYTES_MIN, Observed, Phase, Placement, Power, Protocol, PublishedPort,
     RestartPolicy, Seed, Strategy, Vm, VmName, VmPhase,

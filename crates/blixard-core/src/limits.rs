@@ -70,6 +70,12 @@ pub const NOTIFICATIONS_MAX: usize = 1000;
 
 /// Snapshots of one VM, and of all VMs together. Each takes about 200 bytes of the state.
 pub const SNAPSHOTS_PER_VM_MAX: usize = 64;
+/// Snapshots that one schedule keeps. The others are left to users, and to the schedule's next snapshot.
+pub const SCHEDULED_SNAPSHOTS_MAX: usize = 48;
+/// Policies of one project. Each look at the settings of a VM compares its labels with all of them.
+pub const POLICIES_PER_PROJECT_MAX: usize = 64;
+/// Policies of all projects.
+pub const POLICIES_MAX: usize = 10_000;
 /// See [`SNAPSHOTS_PER_VM_MAX`].
 pub const SNAPSHOTS_MAX: usize = 100_000;
 /// Failovers of one VM whose last writes wait to become a snapshot. The files of further ones stay as they are.

@@ -221,6 +221,10 @@ name_in_project_type!(
     /// and its project may follow.
     VolumeName, "a volume name", 36
 );
+name_in_project_type!(
+    /// Name of a policy: lower-case letters, digits and `-`, at most 32. A dot and its project may follow.
+    PolicyName, "a policy name", 32
+);
 name_type!(
     /// Name of a LAN: lower-case letters, digits and `-`, at most 32.
     LanName, "a network name", 32, is_label_char

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ClusterId, ImageName, NodeId, ProjectName, RecipientName, Revision, RuleId, TargetName,
-    TokenId, VmName, VolumeName,
+    ClusterId, ImageName, NodeId, PolicyName, ProjectName, RecipientName, Revision, RuleId,
+    TargetName, TokenId, VmName, VolumeName,
 };
 
 /// Reason why a command was rejected, with advice for the user.
@@ -200,4 +200,10 @@ pub enum Rejection {
     /// No rule of single sign-on has the id.
     #[error("there is no rule {0}: see `blixard sso list`")]
     UnknownRule(RuleId),
+    /// No policy has the name.
+    #[error("there is no policy named {0}: see `blixard policy list`")]
+    UnknownPolicy(PolicyName),
+    /// A policy with this name exists.
+    #[error("a policy named {0} exists already: `blixard policy set {0}` changes it")]
+    PolicyNameTaken(PolicyName),
 }

@@ -118,6 +118,9 @@ pub struct State {
     /// Projects, grants that end or hold for one project, and single sign-on.
     #[serde(skip)]
     pub teams: crate::Teams,
+    /// Settings for the VMs with certain labels.
+    #[serde(skip)]
+    pub policies: crate::Policies,
     /// See [`State::build_index`]. No snapshot has it.
     #[serde(skip)]
     #[doc(hidden)]

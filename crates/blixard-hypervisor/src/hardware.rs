@@ -28,6 +28,8 @@ pub struct LaunchHardware {
     pub balloon: bool,
     /// True for memory in huge pages of 2 MiB.
     pub huge_pages: bool,
+    /// True for a watchdog, whose expiry ends the run as a failure.
+    pub watchdog: bool,
     /// True for a hardware clock also in a microvm under KVM. Release 0.3.0 cannot continue such a guest.
     pub rtc: bool,
     /// Processor features that the guest gets (true) or loses (false), by QEMU's names.
@@ -46,6 +48,7 @@ impl LaunchHardware {
             hyperv: wanted.hyperv,
             balloon: wanted.balloon == Some(true),
             huge_pages: wanted.huge_pages,
+            watchdog: wanted.watchdog,
             ..Self::default()
         }
     }

@@ -56,6 +56,16 @@ pub const QUICK_BOOT: &str = "quiet nopti mitigations=off nokaslr ipv6.disable=1
     init_on_alloc=0 lsm=capability initcall_blacklist=tracer_init_tracefs,trace_eval_init,init_blk_tracer,\
     init_kprobe_trace,slab_sysfs_init,crypto_kdf108_init,init_encrypted,init_ima";
 
+/// Code for a boot sector that starts the watchdog of a VM, through the BIOS. The watchdog expires two seconds later.
+pub const START_WATCHDOG: &[u8] = &[
+    0xb8, 0x02, 0xb1, 0xb9, 0xab, 0x25, // mov ax, find a PCI device; mov cx, 6300ESB
+    0xba, 0x86, 0x80, 0x31, 0xf6, 0xcd, 0x1a, // mov dx, Intel; xor si, si; int 0x1a
+    0xb8, 0x0c, 0xb1, 0xbf, 0x60, 0x00, // mov ax, write a word; mov di, configuration
+    0xb9, 0x07, 0x00, 0xcd, 0x1a, // mov cx, 1 MHz and no interrupt; int 0x1a
+    0xb8, 0x0b, 0xb1, 0xbf, 0x68, 0x00, // mov ax, write a byte; mov di, lock
+    0xb1, 0x02, 0xcd, 0x1a, // mov cl, enable; int 0x1a
+];
+
 /// Folder in which `ip netns` keeps its namespaces.
 const NAMESPACES: &str = "/run/netns";
 /// Prefix of the namespaces' names. The process id, the lab's number, and the host's number or `hub` follow.

@@ -3,8 +3,8 @@
 use std::io;
 
 use blixard_core::{
-    Architecture, BlobHash, BootMode, ConfigFile, DiskFormat, Manifest, Part, Point, PointId,
-    PointLogin, State, UnixMs, Vm, VmDefinition, VmId, VmName,
+    Architecture, BackupPolicy, BlobHash, BootMode, ConfigFile, DiskFormat, Manifest, Part, Point,
+    PointId, PointLogin, State, UnixMs, Vm, VmDefinition, VmId, VmName,
 };
 use serde::{Deserialize, Serialize};
 
@@ -52,6 +52,9 @@ pub struct Subject {
     pub architecture: Architecture,
     /// Authority for logins that its guest trusts.
     pub login: Option<PointLogin>,
+    /// Scheduled backups that it has from a policy. A newer release may have written them too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    inherited_backup: Option<serde_json::Value>,
 }
 
 /// A file of an image.
@@ -82,6 +85,9 @@ impl PointManifest {
 impl Subject {
     /// Describes a VM of the state, without its login. Returns none if its image is unknown.
     pub fn of(state: &State, vm: &Vm) -> Option<Self> {
+        let inherited = state
+            .backup_policy(vm)
+            .filter(|_| state.definition(vm).backup.is_none());
         Some(Self {
             id: vm.id,
             name: vm.name.clone(),
@@ -91,6 +97,7 @@ impl Subject {
             boot_mode: state.boot_mode(vm),
             architecture: state.architecture_of_image(vm.image()),
             login: None,
+            inherited_backup: inherited.map(serde_json::to_value).transpose().ok()?,
         })
     }
 
@@ -105,6 +112,17 @@ impl Subject {
             ))
         };
         VmDefinition::deserialize(&self.definition).map_err(newer)
+    }
+
+    /// Returns the scheduled backups that the VM has, by its definition or by a policy.
+    ///
+    /// # Errors
+    /// When they have a property that this release does not know.
+    pub fn backup_policy(&self) -> io::Result<Option<BackupPolicy>> {
+        match &self.inherited_backup {
+            Some(inherited) => Ok(Some(BackupPolicy::deserialize(inherited)?)),
+            None => Ok(self.definition()?.backup),
+        }
     }
 
     /// Returns the files of the VM's image.

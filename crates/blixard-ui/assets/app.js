@@ -17,22 +17,37 @@ import { lansPage } from "./pages/lans.js";
 import { logsPage } from "./pages/logs.js";
 import { networkPage } from "./pages/network.js";
 import { overviewPage } from "./pages/overview.js";
-import { projectsPage } from "./pages/projects.js";
 import { settingsPage } from "./pages/settings.js";
 import { tasksPage } from "./pages/tasks.js";
 import { trafficPage } from "./pages/traffic.js";
-import { usersPage } from "./pages/users.js";
 import { vmPage } from "./pages/vm.js";
 import { vmsPage } from "./pages/vms.js";
 import { volumesPage } from "./pages/volumes.js";
 import { openSearch } from "./search.js";
-import { hasProjects, isConfined, start, state } from "./state.js";
+import { hasProjects, isConfined, redraw, start, state } from "./state.js";
+import { loaded } from "./widgets.js";
 
 /** @typedef {[address: string, title: string, page: Page]} SectionTab */
 /** @typedef {import("./navigation.js").Entry & { tabs: SectionTab[] }} Section */
 
 /** @type {(title: string, picture: import("./icons.js").IconName, ...tabs: SectionTab[]) => Section} */
 const section = (title, picture, ...tabs) => ({ title, picture, address: tabs[0][0], tabs });
+/** Returns a page whose code is loaded when it is opened. @type {(title: string, load: () => Promise<Page>) => Page} */
+const later = (title, load) => (signal) => {
+  /** @type {Resource<() => Content>} */
+  const page = { value: undefined, error: null };
+  load()
+    .then((open) => (page.value = open(signal)))
+    .catch((error) => (page.error = failureOf(error)))
+    .finally(redraw);
+  // The heading has the focus from the start.
+  return () =>
+    page.value ? page.value() : [h("header.page", h("h1", { tabindex: -1 }, title)), loaded(page, () => null)];
+};
+const policiesPage = later("Policies", async () => (await import("./setup/policies.js")).policiesPage);
+const projectsPage = later("Projects", async () => (await import("./setup/projects.js")).projectsPage);
+const usersPage = later("Users", async () => (await import("./setup/users.js")).usersPage);
+
 const HOSTS = section(
   "Hosts",
   "host",
@@ -48,7 +63,7 @@ const OF_GUESTS = [
   VMS,
   section("Images", "image", ["images", "Images", imagesPage]),
   section("Volumes", "volume", ["volumes", "Volumes", volumesPage]),
-  section("Backups", "backup", ["backups", "Backups", backupsPage]),
+  section("Backups", "backup", ["backups", "Backups", backupsPage], ["policies", "Policies", policiesPage]),
   section("Networks", "network", ["lans", "Networks", lansPage]),
 ];
 const GROUPS = [
@@ -124,7 +139,7 @@ function draw() {
   if (login.signal.aborted || !(state.caller.value ?? state.caller.error)) return;
   if (!current || openedFor !== allowedGroups()) return open();
   const { section, tab, key, view } = current;
-  const [header, ...content] = /** @type {Content[]} */ (view());
+  const [heading, ...content] = /** @type {Content[]} */ (view());
   patch(
     root,
     h("button.skip", { onclick: focusHeading }, "Skip to the content"),
@@ -132,7 +147,7 @@ function draw() {
     h(
       "main",
       { key, "data-page": key },
-      header,
+      heading,
       alarm(),
       tab && section.tabs.length > 1 && tabBar(section, tab),
       content,

@@ -57,3 +57,6 @@ const CONTROLS = /\x1b(?:\[[0-?]*[ -/]*[@-~]|[\]P^_][^\x07\x1b]*(?:\x07|\x1b\\)|
 
 /** Removes what only a terminal can show from the output of a guest. @param {string} text */
 export const plainText = (text) => text.replaceAll(CONTROLS, "");
+
+/** @type {(grant: { role: string, project?: string | null }) => string} */
+export const roleText = ({ role, project }) => (project ? `${role} in ${project}` : role);

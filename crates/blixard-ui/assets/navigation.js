@@ -2,8 +2,8 @@
 
 import { logOut } from "./api.js";
 import { h } from "./dom.js";
+import { roleText } from "./format.js";
 import { icon } from "./icons.js";
-import { roleText } from "./pages/sign-on.js";
 import { taskCount } from "./pages/tasks.js";
 import { hostName, isConfined, isOffline, nodes, redraw, state, stateOfHost, vmsOn } from "./state.js";
 import { natural } from "./table.js";

@@ -51,18 +51,19 @@ const FILES: &[(&str, &str)] = embed![
     "pages/network.js",
     "pages/notifications.js",
     "pages/overview.js",
-    "pages/projects.js",
     "pages/settings.js",
-    "pages/sign-on.js",
     "pages/tasks.js",
     "pages/traffic.js",
-    "pages/users.js",
     "pages/vm.js",
     "pages/vms.js",
     "pages/volumes.js",
     "projects.js",
     "rows.js",
     "search.js",
+    "setup/policies.js",
+    "setup/projects.js",
+    "setup/sign-on.js",
+    "setup/users.js",
     "state.js",
     "table.js",
     "vm/actions.js",
@@ -80,9 +81,11 @@ const FILES: &[(&str, &str)] = embed![
     "widgets.js",
 ];
 
-/// Returns true for the scripts that are loaded only when a console or the form of a VM is opened.
+/// Returns true for the scripts that are loaded only when a console, the form of a VM or a rare page is opened.
 fn is_loaded_later(name: &str) -> bool {
-    name.starts_with("guest/") || name.starts_with("vm/form/")
+    ["guest/", "setup/", "vm/form/"]
+        .iter()
+        .any(|folder| name.starts_with(folder))
 }
 
 /// The page, with the names of its scripts. A browser would otherwise learn of each from the one that imports it.

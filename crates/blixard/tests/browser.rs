@@ -21,7 +21,7 @@ use program::dashboard::{Browser, Dashboard};
 use test_node::{Node, TestEnv};
 
 /// Pages, each with a text that it shows once it has loaded.
-const PAGES: [(&str, &str); 27] = [
+const PAGES: [(&str, &str); 28] = [
     ("nodes", "office"),
     ("hosts", "site=office"),
     ("vms/web/hardware", "Firmware"),
@@ -48,6 +48,7 @@ const PAGES: [(&str, &str); 27] = [
     ("audit", "debian"),
     ("users", "Audience for CI jobs"),
     ("projects", "no limit"),
+    ("policies", "No policies"),
     ("settings", "Voters"),
 ];
 /// Width and height of a phone, a laptop and a 4K screen.
@@ -436,4 +437,44 @@ fn a_chosen_project_does_not_change_which_console_a_page_opens() {
     let dashboard = Dashboard::start(env.command(&arguments).env("BLIXARD_PROJECT", "shop"));
     let browser = Browser::open(&dashboard.link);
     go(&browser, "vms/web/console", "blixard-guest: ready");
+}
+
+#[test]
+fn a_policy_is_added_changed_and_deleted() {
+    let env = TestEnv::new();
+    let node = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
+    for line in [
+        &format!("image import --name debian {}", env.disk("d.raw", 0)),
+        "vm create db --image debian --memory 512M --disk 3M --label env=prod",
+    ] {
+        run(&env, &node, line);
+    }
+    let browser = Browser::open(&run(&env, &node, "ui --node 1"));
+    go(&browser, "policies", "No policies");
+    browser.click("Add policy");
+    browser.fill("name", "prod");
+    browser.fill("labels", "env=prod");
+    browser.fill("snapshots", "hourly:24");
+    browser.sees("dialog", "VMs that have these labels: 1");
+    browser.sees(
+        "dialog",
+        "policy add prod --label env=prod --snapshots hourly:24",
+    );
+    assert_usable(&browser, "policy-form");
+    browser.submit();
+    browser.sees("tbody", "snapshots hourly:24");
+
+    browser.press("[aria-label='Change prod']");
+    browser.fill("replicas", "2");
+    browser.submit();
+    browser.sees("tbody", "replicas 2, snapshots hourly:24");
+    assert_usable(&browser, "policies");
+    go(&browser, "vms/db", "replicas 2, from policy prod");
+    go(&browser, "vms/db/snapshots", "hourly:24");
+
+    go(&browser, "policies", "env=prod");
+    browser.press("[aria-label='Delete prod']");
+    browser.submit();
+    browser.sees("main", "No policies");
+    assert_eq!(browser.errors(), [""; 0]);
 }

@@ -116,6 +116,8 @@ resource "blixard_vm" "full" {
   restart          = "on-failure:3"
   protect          = false
   backup           = { target = "vault", every = "daily@02:30", keep = "7d,4w", verify = "weekly" }
+  snapshots        = "weekly:4"
+  ignore_policies  = ["rpo"]
   volumes          = [blixard_volume.data.name]
   replicas         = 1
   rpo              = "60s"
@@ -138,7 +140,16 @@ resource "blixard_vm" "full" {
     disk_bandwidth = "100M"
     disk_iops      = 500
     nested         = true
+    watchdog       = true
   }
+}
+resource "blixard_policy" "prod" {
+  name      = "prod"
+  labels    = { env = "prod" }
+  ha        = true
+  rpo       = "60s"
+  backup    = { target = "vault" }
+  snapshots = "hourly:24"
 }
 resource "blixard_vm" "plain" {
   name  = "plain"
@@ -153,7 +164,7 @@ output "read" {
 output "plain" { value = "\${blixard_vm.plain.id} \${blixard_vm.plain.phase} \${blixard_vm.plain.vcpus}" }
 END
 tofu_exits 2 plan -detailed-exitcode
-says '8 to add'
+says '9 to add'
 says 'user_data = (sensitive value)'
 same "$(names vm)" ""
 apply
@@ -172,7 +183,7 @@ done
 
 step "after an import of each resource, the plan changes only the origin of the image"
 rm all/terraform.tfstate*
-for resource in project.lab=lab "grant.ada=$colleague/lab" network.office=office network.spare=spare \
+for resource in policy.prod=prod project.lab=lab "grant.ada=$colleague/lab" network.office=office network.spare=spare \
     image.os=os volume.data=data vm.full=full vm.plain=plain; do
     tofu_exits 0 import "blixard_${resource%=*}" "${resource#*=}"
 done
@@ -188,12 +199,14 @@ edit '"viewer"' '"operator"'
 edit 'vlan   = 20' 'vlan = 30'
 edit '"1024M"' '"2G"'
 edit '^  vcpus       = 2' ''
+edit 'hourly:24' 'hourly:12'
 edit 'name  = "plain"' 'name = "renamed"'
 tofu_exits 0 apply -auto-approve
-says '0 added, 6 changed, 0 destroyed'
+says '0 added, 7 changed, 0 destroyed'
 plan_is_empty
 same "$(names vm) $(vm_field full id) $(vm_field full vcpus)" "full renamed $full 1"
 blixard project show lab -o json | grep -q '"vms": 6'
+blixard policy list | grep -q '^prod .*hourly:12'
 blixard client list | grep -q 'ada .*operator in lab'
 blixard net list -o json | grep -q '"vlan": 30'
 blixard volume list | grep -q '^data .* 2\(\.0\)\? \?G'

@@ -88,6 +88,12 @@ pub struct VmOptionsView {
     /// Hardware address of its card outside of LANs; `null` from a node before release 0.4.0.
     #[serde(default)]
     pub mac: Option<String>,
+    /// Settings that it has from policies.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub inherited: Vec<super::InheritedView>,
+    /// Reason why its schedule makes no snapshots, or why its last one has failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_obstacle: Option<String>,
 }
 
 /// Result of applying the changes of a vm to its running guest, which then has its ports and its disk size.

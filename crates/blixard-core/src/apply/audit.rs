@@ -285,6 +285,7 @@ impl State {
                 AuditOperation::ChangeSettings,
                 self.operation_object(*id, change)?,
             ),
+            Change::Policy(change) => change.audit_operation(),
             Change::Team(change) => self.team_operation(change, command.at)?,
             Change::Trash(change) => self.trash_operation(change),
             // An operation that needs other nodes is audited with its own command, not by a report of one node.

@@ -82,8 +82,7 @@ impl State {
             }
             AvailabilityChange::Protect(id) => {
                 let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-                let is_new =
-                    self.definition(vm).ha && !self.availability.protections.contains_key(&id);
+                let is_new = self.has_ha(vm) && !self.availability.protections.contains_key(&id);
                 // The new node of a move may have prepared a guest without the lease.
                 self.check_not_moving(id)?;
                 self.add_lease(vm.placement.filter(|_| is_new).ok_or_else(outdated)?.node);
@@ -180,11 +179,7 @@ impl State {
         point_at: Option<UnixMs>,
     ) -> Outcome {
         let (vm, from) = self.vm_on_fenced_node(id)?;
-        if from.epoch != epoch
-            || !vm.should_run()
-            || !self.definition(vm).ha
-            || self.is_fenced(to.node)
-        {
+        if from.epoch != epoch || !vm.should_run() || !self.has_ha(vm) || self.is_fenced(to.node) {
             return Err(outdated());
         }
         let node = self

@@ -89,23 +89,6 @@ impl State {
         if command.is_new {
             return self.add_vm(record, command.start, at);
         }
-        let ends_backups = differences.iter().any(|it| it.property == "backup")
-            && record.definition.backup.is_none();
-        if let Some(points) = self
-            .points
-            .vms
-            .get_mut(&command.id)
-            .filter(|_| ends_backups)
-        {
-            points.backup_failure = None;
-            points.retention_failure = None;
-        }
-        let policy = record.definition.backup.as_ref();
-        if policy.is_none_or(|policy| policy.verify.is_none())
-            && let Some(points) = self.points.vms.get_mut(&command.id)
-        {
-            points.last_verification = None;
-        }
         self.replace_vm(record)?;
         Ok(Answer::Redefined {
             id: command.id,

@@ -66,6 +66,7 @@ impl State {
             | Change::AddImageFor { image, .. } => self.import_events(image),
             Change::DeleteImage(id) => self.image_removal_events(*id),
             Change::Team(change) => self.team_events(change),
+            Change::Policy(_) => Vec::new(),
             Change::WantCopy { image, node } => self.copy_events(*image, *node, CopyChange::Wanted),
             Change::Prefetch {
                 image,
@@ -346,18 +347,20 @@ impl State {
         job: PointId,
         result: &JobResult,
     ) -> Option<EventKind> {
-        let task = self.job(id, job)?.task.clone();
+        let job = self.job(id, job)?;
+        let task = job.task.clone();
         let failure = if let JobResult::Failed(reason) = result {
             Some(short(reason))
         } else {
             None
         };
         // Scheduled jobs would evict all other events, so they have one only when their outcome changes.
-        let is_as_before = failure.is_some() == self.points_of(id).has_failed_at(&task);
-        let is_scheduled = matches!(
-            task,
-            JobTask::ScheduledBackup(_) | JobTask::VerifyBackups(_)
-        );
+        let is_as_before = failure.is_some() == self.points_of(id).has_failed_at(job);
+        let is_scheduled = job.schedule.is_some()
+            || matches!(
+                task,
+                JobTask::ScheduledBackup(_) | JobTask::VerifyBackups(_)
+            );
         if is_scheduled && is_as_before {
             return None;
         }

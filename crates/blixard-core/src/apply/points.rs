@@ -10,12 +10,20 @@ use crate::storage::point::AdminRetention;
 use crate::{
     Actor, Answer, BackupFailure, BackupTarget, ClientRole, DefineVm, Disk, DiskId, EndedJob,
     FeatureLevel, Job, JobResult, JobTask, LastBackup, NodeId, Outcome, PointId, PointLogin,
-    PointVolume, Power, Rejection, RestoreSource, Snapshot, State, TargetName, Topic, UnixMs,
-    Verification, Vm, VmDefinition, VmId, VmPoints,
+    PointVolume, Policy, Power, Rejection, RestoreSource, Snapshot, State, TargetName, Topic,
+    UnixMs, Verification, Vm, VmDefinition, VmId, VmPoints,
 };
 
 fn impossible<T>(text: String) -> Result<T, Rejection> {
     Err(Rejection::Impossible(text))
+}
+
+/// Kinds of scheduled jobs that a VM has.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ScheduleSettings {
+    has_backups: bool,
+    has_verifications: bool,
+    has_snapshots: bool,
 }
 
 impl VmPoints {
@@ -51,12 +59,21 @@ impl VmPoints {
     }
 
     /// Returns true if the last job of this kind has failed. Only the kinds that a policy asks for are remembered.
-    pub(super) fn has_failed_at(&self, task: &JobTask) -> bool {
-        if let JobTask::VerifyBackups(_) = task {
+    pub(super) fn has_failed_at(&self, job: &Job) -> bool {
+        if job.schedule.is_some() {
+            return job.is_scheduled_snapshot() && self.snapshot_failure.is_some();
+        }
+        if let JobTask::VerifyBackups(_) = job.task {
             let last = self.last_verification.as_ref();
             return last.is_some_and(|last| last.failure.is_some());
         }
         self.backup_failure.is_some()
+    }
+
+    /// Returns the number of snapshots, with those that are being made.
+    fn count_snapshots(&self) -> usize {
+        let is_snapshot = |job: &&Job| matches!(job.task, JobTask::Snapshot(_));
+        self.snapshots.len() + self.jobs.iter().filter(is_snapshot).count()
     }
 
     fn has_snapshot(&self, id: PointId) -> bool {
@@ -133,16 +150,19 @@ impl State {
 
     /// Returns the VMs whose policy names a target.
     pub fn vms_backed_up_to<'a>(&'a self, name: &'a TargetName) -> impl Iterator<Item = &'a Vm> {
-        self.vms.values().filter(move |vm| {
-            self.definition(vm)
-                .backup
-                .as_ref()
-                .is_some_and(|it| it.target == *name)
-        })
+        let has_target =
+            move |vm: &&Vm| self.backup_policy(vm).is_some_and(|it| it.target == *name);
+        self.vms.values().filter(has_target)
     }
 
     pub(super) fn remove_target(&mut self, name: &TargetName) -> Outcome {
         self.target(name)?;
+        let has_target = |it: &&Policy| it.backup.as_ref().is_some_and(|it| it.target == *name);
+        if let Some(Policy { name: policy, .. }) = self.policies.all().find(has_target) {
+            return impossible(format!(
+                "target {name} gets the backups of policy {policy}: run `blixard policy set {policy} --unset backup`, or delete it"
+            ));
+        }
         let vms = listed(self.vms_backed_up_to(name).map(|vm| &vm.name));
         if !vms.is_empty() {
             return impossible(format!(
@@ -190,16 +210,56 @@ impl State {
         let earlier_keep = policy_in(self).map(|policy| policy.keep);
         let answer = self.define_vm(command, at)?;
 
-        let is_admin = matches!(by, Actor::Client(key) if self.rights_of(key, at).in_cluster() == Some(ClientRole::Admin));
-        // A VM that has had no job has no backups.
         if self.level >= FeatureLevel::FOURTH
-            && is_admin
-            && let Some(policy) = policy_in(self).filter(|it| Some(it.keep) != earlier_keep)
-            && let Some(points) = self.points.vms.get_mut(&command.id)
+            && self.is_admin(by, at)
+            && policy_in(self).is_some_and(|it| Some(it.keep) != earlier_keep)
+        {
+            self.record_admin_retention(command.id, at);
+        }
+        Ok(answer)
+    }
+
+    pub(super) fn is_admin(&self, by: Actor, at: UnixMs) -> bool {
+        matches!(by, Actor::Client(key) if self.rights_of(key, at).in_cluster() == Some(ClientRole::Admin))
+    }
+
+    /// Lets the present retention of a VM apply to its earlier backups.
+    pub(super) fn record_admin_retention(&mut self, id: VmId, at: UnixMs) {
+        let policy = self.vms.get(&id).and_then(|vm| self.backup_policy(vm));
+        // A VM that has had no job has no backups.
+        if let Some(policy) = policy
+            && let Some(points) = self.points.vms.get_mut(&id)
         {
             points.admin_retention = Some(AdminRetention { at, policy });
         }
-        Ok(answer)
+    }
+
+    pub(crate) fn schedules_of(&self, id: VmId) -> ScheduleSettings {
+        let vm = self.vms.get(&id);
+        let backup = vm.and_then(|vm| self.backup_policy(vm));
+        ScheduleSettings {
+            has_backups: backup.is_some(),
+            has_verifications: backup.is_some_and(|it| it.verify.is_some()),
+            has_snapshots: vm.and_then(|vm| self.snapshot_policy(vm)).is_some(),
+        }
+    }
+
+    /// Removes the results of the schedules that a VM no longer has, which nothing would ever replace.
+    pub(crate) fn forget_ended_schedules(&mut self, id: VmId, before: ScheduleSettings) {
+        let now = self.schedules_of(id);
+        let Some(points) = self.points.vms.get_mut(&id) else {
+            return;
+        };
+        if before.has_backups && !now.has_backups {
+            points.backup_failure = None;
+            points.retention_failure = None;
+        }
+        if !now.has_verifications {
+            points.last_verification = None;
+        }
+        if !now.has_snapshots {
+            points.snapshot_failure = None;
+        }
     }
 
     /// Checks that a VM has a disk of which a point can be made.
@@ -271,7 +331,11 @@ impl State {
         let points = self.points.vms.entry(id).or_default();
         let reason = "it was cancelled";
         points.cancel(can_end, reason);
-        for Job { id, task, .. } in jobs {
+        for Job { id, task, schedule } in jobs {
+            if schedule.is_some() {
+                let reason = reason.to_owned();
+                points.snapshot_failure = Some(BackupFailure { at, reason });
+            }
             match task {
                 // Its node may have stored a part of it, or all.
                 JobTask::Snapshot(_) => {
@@ -307,7 +371,7 @@ impl State {
     }
 
     /// Checks that a VM can get a job. With `will_stop`, a restore is possible although the VM runs.
-    pub(super) fn check_job(&self, vm: &Vm, job: &Job, will_stop: bool) -> Checked {
+    pub(crate) fn check_job(&self, vm: &Vm, job: &Job, will_stop: bool) -> Checked {
         let name = &vm.name;
         let points = self.points_of(vm.id);
         if vm.desired.deleting {
@@ -348,24 +412,9 @@ impl State {
                         "VM {name} has a snapshot named {snapshot}: choose another name"
                     ));
                 }
-                let count = |points: &VmPoints| {
-                    points.snapshots.len()
-                        + points
-                            .jobs
-                            .iter()
-                            .filter(|it| matches!(it.task, JobTask::Snapshot(_)))
-                            .count()
-                };
-                if count(points) >= SNAPSHOTS_PER_VM_MAX {
-                    return impossible(format!(
-                        "VM {name} has {SNAPSHOTS_PER_VM_MAX} snapshots, the limit: delete one"
-                    ));
-                }
-                check_limit(
-                    self.points.vms.values().map(count).sum(),
-                    SNAPSHOTS_MAX,
-                    "snapshots",
-                )
+                self.check_room_for_snapshot(vm)?;
+                let count = self.points.vms.values().map(VmPoints::count_snapshots);
+                check_limit(count.sum(), SNAPSHOTS_MAX, "snapshots")
             }
             JobTask::DeleteSnapshot(point) => {
                 self.snapshot(vm, *point)?;
@@ -410,6 +459,16 @@ impl State {
                 }
             }
         }
+    }
+
+    pub(crate) fn check_room_for_snapshot(&self, vm: &Vm) -> Checked {
+        if self.points_of(vm.id).count_snapshots() < SNAPSHOTS_PER_VM_MAX {
+            return Ok(());
+        }
+        impossible(format!(
+            "VM {} has {SNAPSHOTS_PER_VM_MAX} snapshots, the limit: delete one",
+            vm.name
+        ))
     }
 
     fn snapshot(&self, vm: &Vm, point: PointId) -> Result<&Snapshot, Rejection> {
@@ -523,14 +582,11 @@ impl State {
     ) -> Outcome {
         let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
         let is_here = vm.placement.is_some_and(|placement| placement.node == node);
-        let task = self
-            .job(id, job)
-            .filter(|_| is_here)
-            .ok_or(Rejection::StaleEpoch { epoch: vm.epoch })?
-            .task
-            .clone();
+        let ended = self.job(id, job).filter(|_| is_here).cloned();
+        let ended = ended.ok_or(Rejection::StaleEpoch { epoch: vm.epoch })?;
+        let task = ended.task.clone();
         let name = vm.name.clone();
-        let had_failed = self.points_of(id).has_failed_at(&task);
+        let had_failed = self.points_of(id).has_failed_at(&ended);
 
         let points = self.points.vms.entry(id).or_default();
         let mut failure = None;
@@ -543,6 +599,7 @@ impl State {
                 points.snapshots.push(Snapshot {
                     name: name.clone(),
                     point: point.clone(),
+                    schedule: ended.schedule,
                 });
             }
             (
@@ -577,6 +634,8 @@ impl State {
         points.record_end(job, failure.clone());
         if task.is_backup() {
             points.backup_failure = failure.clone().map(|reason| BackupFailure { at, reason });
+        } else if ended.is_scheduled_snapshot() {
+            points.snapshot_failure = failure.clone().map(|reason| BackupFailure { at, reason });
         } else if let JobTask::VerifyBackups(_) = task {
             let failure = failure.clone();
             points.last_verification = Some(Verification { at, failure });

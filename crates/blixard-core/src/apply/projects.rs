@@ -51,6 +51,16 @@ impl State {
         for target in &project.targets {
             self.target(target)?;
         }
+        for policy in self.policies.of_project(name.as_str()) {
+            if let Some(backup) = &policy.backup
+                && !project.targets.contains(&backup.target)
+            {
+                return impossible(format!(
+                    "policy {0} uses target {1}, which project {name} would lose: first `blixard policy set {0}`",
+                    policy.name, backup.target
+                ));
+            }
+        }
         let vms = self.vms_of_project(name.as_str(), None);
         let affected = vms.filter(|vm| {
             !vm.desired.deleting && project.check_allowances(&self.definition(vm)).is_err()
@@ -96,6 +106,7 @@ impl State {
         }
 
         self.teams.projects.remove(name);
+        self.policies.by_project.remove(name);
         self.teams
             .rules
             .retain(|_, rule| rule.project.as_ref() != Some(name));

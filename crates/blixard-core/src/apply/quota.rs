@@ -1,13 +1,13 @@
 //! Sums up what a project uses, and refuses a change that raises a sum above its limit.
 //!
-//! The sums depend only on definitions. So no move, failover or start changes them, and none is ever refused.
+//! The sums depend only on definitions and policies. So no move, failover or start changes them, and none is ever refused.
 
 use std::collections::BTreeMap;
 
 use crate::limits::Checked;
 use crate::{
-    Mebibytes, Project, ProjectUse, Rejection, State, VmDefinition, VmId, VolumeDefinition,
-    VolumeName,
+    Mebibytes, Policies, Project, ProjectUse, Rejection, State, VmDefinition, VmId,
+    VolumeDefinition, VolumeName,
 };
 
 /// Definition that counts in place of the recorded one, or in addition.
@@ -16,15 +16,15 @@ enum Planned<'a> {
     Nothing,
     Vm(VmId, &'a VmDefinition),
     Volume(&'a VolumeDefinition),
+    Policies(&'a Policies),
 }
 
 type Volumes<'a> = BTreeMap<&'a VolumeName, &'a VolumeDefinition>;
 
 impl ProjectUse {
     /// Adds a VM, and takes its volumes from the detached ones. All disks of a VM have the same number of replicas.
-    fn add_vm(&mut self, definition: &VmDefinition, detached: &mut Volumes<'_>) {
+    fn add_vm(&mut self, definition: &VmDefinition, mut replicas: u8, detached: &mut Volumes<'_>) {
         let mut disk_mib = definition.disk_mib();
-        let mut replicas = definition.replicas_wanted();
         for volume in definition
             .volumes
             .iter()
@@ -51,7 +51,11 @@ impl State {
         let mut uses: BTreeMap<&str, ProjectUse> = BTreeMap::new();
         for vm in self.vms.values().filter(|vm| !vm.desired.deleting) {
             let used = uses.entry(vm.name.project()).or_default();
-            used.add_vm(&self.definition(vm), &mut detached);
+            used.add_vm(
+                &self.definition(vm),
+                self.replicas_wanted(vm),
+                &mut detached,
+            );
         }
         for (name, volume) in detached {
             let used = uses.entry(name.project()).or_default();
@@ -76,19 +80,25 @@ impl State {
         let mut detached = self.volume_definitions(|name| name.project() == project);
         let mut used = ProjectUse::default();
         let mut replaced = None;
+        let mut policies = &self.policies;
         match planned {
             Planned::Nothing => {}
             Planned::Volume(volume) => drop(detached.insert(&volume.name, volume)),
             Planned::Vm(id, definition) => {
-                used.add_vm(definition, &mut detached);
+                let kept = self.kept_replicas_after(id, definition, policies);
+                let replicas = policies.replicas_wanted(definition, kept);
+                used.add_vm(definition, replicas, &mut detached);
                 replaced = Some(id);
             }
+            Planned::Policies(planned) => policies = planned,
         }
 
         // The node of a deleted VM may be lost, and that must not keep its project from making another.
         for vm in self.vms_of_project(project, None) {
             if !vm.desired.deleting && Some(vm.id) != replaced {
-                used.add_vm(&self.definition(vm), &mut detached);
+                let definition = self.definition(vm);
+                let replicas = policies.replicas_wanted(&definition, policies.kept_replicas(vm.id));
+                used.add_vm(&definition, replicas, &mut detached);
             }
         }
         for volume in detached.values() {
@@ -105,6 +115,11 @@ impl State {
     /// Checks a volume whose definition is within its own limits.
     pub(crate) fn check_volume_quota(&self, definition: &VolumeDefinition) -> Checked {
         self.check_quota(definition.name.project(), Planned::Volume(definition))
+    }
+
+    /// Checks the replicas that the VMs of a project would have by these policies.
+    pub(crate) fn check_policy_quota(&self, project: &str, policies: &Policies) -> Checked {
+        self.check_quota(project, Planned::Policies(policies))
     }
 
     fn check_quota(&self, name: &str, planned: Planned<'_>) -> Checked {

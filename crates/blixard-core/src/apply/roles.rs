@@ -181,6 +181,8 @@ impl State {
             Change::Team(TeamChange::AddImage(added)) => Reach::of(Some(added.project.as_str())),
             Change::Team(TeamChange::RemoveImage(project, _)) => Reach::of(Some(project.as_str())),
 
+            Change::Policy(change) => Reach::of(Some(change.name().project())),
+
             Change::ConnectClient { .. } | Change::Trash(TrashChange::Empty(_)) => {
                 Reach::AnyProject
             }

@@ -22,6 +22,7 @@ impl Salvage {
             volumes: BTreeMap::new(),
             saved: Some(snapshot.point),
             name: Some(snapshot.name),
+            schedule: snapshot.schedule,
             login: None,
             missing_on: BTreeSet::new(),
         }
@@ -39,6 +40,7 @@ impl Salvage {
         Some(Snapshot {
             name: self.snapshot_name().parse().ok()?,
             point: self.saved?,
+            schedule: self.schedule,
         })
     }
 }
@@ -86,6 +88,7 @@ impl State {
             volumes: volumes.collect(),
             saved: None,
             name: None,
+            schedule: None,
             login: self.login_of_guest(vm).filter(|_| is_fourth_level),
             missing_on: BTreeSet::new(),
         };
@@ -300,7 +303,14 @@ impl State {
                     "VM {vm} has too many snapshots for its last writes on node {old}: delete one"
                 ))
             })?;
-        Ok((salvage.vm, Snapshot { name, point }))
+        Ok((
+            salvage.vm,
+            Snapshot {
+                name,
+                point,
+                schedule: salvage.schedule,
+            },
+        ))
     }
 
     pub(super) fn report_collected(&mut self, id: PointId, node: NodeId) -> Outcome {

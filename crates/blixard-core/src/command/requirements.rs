@@ -1,8 +1,8 @@
 //! Feature level and role that each kind of change needs.
 
 use crate::{
-    Allow, BackupPolicy, Change, ClientRole, FeatureLevel, Job, JobResult, JobTask, MoveChange,
-    MoveStep, StorageReport, VmName, VolumeName,
+    Allow, Change, ClientRole, FeatureLevel, Job, JobResult, JobTask, MoveChange, MoveStep,
+    StorageReport, VmName, VolumeName,
 };
 
 impl Change {
@@ -52,6 +52,13 @@ impl Change {
             | Self::ReportRun { .. }
             | Self::Trash(_)
             | Self::Team(_)
+            | Self::Policy(_)
+            | Self::AddJob {
+                job: Job {
+                    schedule: Some(_), ..
+                },
+                ..
+            }
             | Self::SetSubnet(_)
             | Self::LabelNode(..)
             | Self::Operation(..)
@@ -77,15 +84,7 @@ impl Change {
             {
                 FeatureLevel::FOURTH
             }
-            Self::DefineVm(vm) | Self::DefineVmFrom { vm, .. }
-                if vm.definition.hardware.nested.is_some() =>
-            {
-                FeatureLevel::FOURTH
-            }
-            Self::DefineVm(vm) | Self::DefineVmFrom { vm, .. } => {
-                let policy = vm.definition.backup.as_ref();
-                policy.map_or(FeatureLevel::THIRD, BackupPolicy::level)
-            }
+            Self::DefineVm(vm) | Self::DefineVmFrom { vm, .. } => vm.definition.level(),
             Self::AddTarget { target, .. } => target.level(),
             Self::DeleteVmAt { .. }
             | Self::ReportVmDisk { .. }
@@ -131,6 +130,7 @@ impl Change {
     /// only nodes may propose.
     pub fn least_role(&self) -> Option<ClientRole> {
         match self {
+            Self::AddJob { job, .. } if job.schedule.is_some() => None,
             Self::AddJob {
                 job:
                     Job {
@@ -183,6 +183,7 @@ impl Change {
             )
             | Self::CancelJobs(_)
             | Self::Trash(_)
+            | Self::Policy(_)
             | Self::DeleteVm(_) => Some(ClientRole::Operator),
             Self::Team(change) => change.least_role(),
             Self::Operation(_, change) if change.is_request() => Some(ClientRole::Operator),

@@ -82,8 +82,9 @@ pub(super) fn is_obsolete(id: VmId, found: &LocalVm, state: &State, local: &Loca
     else {
         return false;
     };
-    let definition = state.definition(vm);
-    definition.ha && definition.disks.is_empty() && !local.disks.contains(&DiskId::of_vm(id))
+    state.has_ha(vm)
+        && state.definition(vm).disks.is_empty()
+        && !local.disks.contains(&DiskId::of_vm(id))
 }
 
 /// Plans a deletion: first the guest ends, then its files are deleted.

@@ -273,7 +273,9 @@ impl VmContext<'_> {
     fn on(&mut self, found: Option<&LocalVm>) {
         let desired = self.vm.desired.run;
         match found {
-            None if self.definition.ha && self.at.epoch > 1 => self.launch_in_turn(desired, 0),
+            None if self.state.has_ha(self.vm) && self.at.epoch > 1 => {
+                self.launch_in_turn(desired, 0)
+            }
             None => self.launch(0),
             Some(found) if found.run > desired => {
                 // The replica has to catch up with the launched run first.

@@ -10,7 +10,7 @@ use crate::{DiskDuty, DiskId, NodeId, OperationId, Replica, State, VmId};
 pub enum NodeTask {
     /// The next job of a VM: a snapshot, backup, restore or clone.
     Job(VmId, OperationId),
-    /// Adds the jobs for the backups that are due.
+    /// Adds the jobs for the backups and snapshots that are due.
     Schedules,
     /// Work on volumes or replicas.
     Disk(DiskDuty),
@@ -71,7 +71,7 @@ impl State {
             if let Some(job) = self.points_of(vm.id).next_job() {
                 tasks.insert(NodeTask::Job(vm.id, job.id.into()));
             }
-            if self.definition(vm).backup.is_some() {
+            if self.backup_policy(vm).is_some() || self.snapshot_policy(vm).is_some() {
                 tasks.insert(NodeTask::Schedules);
             }
         }
@@ -112,7 +112,9 @@ impl State {
         let own_disk = |vm: Option<VmId>| vm.map(DiskId::of_vm);
         let salvaged = |id| own_disk(self.storage.salvages.get(&id).map(|it| it.vm));
         let (work, disk) = match task {
-            NodeTask::Schedules => return "begin the backups that are due".to_owned(),
+            NodeTask::Schedules => {
+                return "begin the backups and snapshots that are due".to_owned();
+            }
             NodeTask::Import(id) => return format!("import the image for operation {id}"),
             NodeTask::Job(vm, _) => ("carry out a job of", own_disk(Some(vm))),
             NodeTask::Moves(vm) => ("clean up after a move of", own_disk(Some(vm))),

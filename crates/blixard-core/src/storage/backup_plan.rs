@@ -56,14 +56,14 @@ impl State {
             retention_failure: None,
             last_verification: None,
             admin_retention: None,
+            snapshot_failure: None,
         };
         self.points.vms.get(&vm).unwrap_or(&NONE)
     }
 
     /// Returns the backup or verification that a VM's policy asks for at this time, if it is neither done nor queued.
     pub fn plan_backup(&self, vm: &Vm, now: UnixMs) -> Option<JobTask> {
-        let definition = self.definition(vm);
-        let policy = definition.backup.as_ref()?;
+        let policy = &self.backup_policy(vm)?;
         let points = self.points_of(vm.id);
         let is_busy = points.is_restoring() || points.jobs.iter().any(|job| job.task.is_backup());
         if is_busy || self.moves.active.contains_key(&vm.id) || self.check_can_back_up(vm).is_err()
@@ -84,8 +84,7 @@ impl State {
 
     /// Returns the time from which the next scheduled backup of a VM is due, which may be in the past.
     pub fn next_backup_at(&self, vm: &Vm) -> Option<UnixMs> {
-        let definition = self.definition(vm);
-        let policy = definition.backup.as_ref()?;
+        let policy = &self.backup_policy(vm)?;
         let points = self.points_of(vm.id);
         let mut due_at = match points.last_backup_for(policy) {
             Some(last) => policy.every.next_after(last),
@@ -99,8 +98,8 @@ impl State {
 
     /// Returns the reason why the schedule of a VM makes no backups. A first start that is under way is no such reason.
     pub fn backup_obstacle(&self, vm: &Vm) -> Option<String> {
+        self.backup_policy(vm)?;
         let definition = self.definition(vm);
-        definition.backup.as_ref()?;
         let name = &vm.name;
         if vm.desired.deleting {
             return None;
@@ -171,7 +170,7 @@ impl State {
         let mut expired = Vec::new();
         for (policy, positions) in groups {
             let times = Vec::from_iter(positions.iter().map(|position| backups[*position].0));
-            let in_group = policy.expired(&times, now);
+            let in_group = policy.keep.expired_of(policy.every, &times, now);
             expired.extend(in_group.into_iter().map(|index| positions[index]));
         }
         expired.sort_unstable();

@@ -227,9 +227,9 @@ impl State {
             .collect();
         let replicas = volumes()
             .map(|(_, volume)| volume.definition.replicas)
-            .fold(definition.replicas_wanted(), u8::max);
+            .fold(self.replicas_wanted(vm), u8::max);
         let name = GroupName::Vm(vm.name.clone());
-        let rpo = definition.rpo;
+        let rpo = self.rpo_of(vm);
         (!disks.is_empty()).then_some(DiskGroup {
             id,
             name,

@@ -9,5 +9,6 @@ pub(crate) mod disk_version;
 pub(crate) mod last_copies;
 pub(crate) mod point;
 pub(crate) mod replica_plan;
+mod snapshot_plan;
 pub(crate) mod trash;
 pub(crate) mod volume;

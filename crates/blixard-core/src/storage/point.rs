@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::name_type;
 use crate::{
-    BackupPolicy, BackupTarget, LoginGeneration, Mebibytes, PointId, TargetName, UnixMs, VmId,
-    VmName, VolumeName,
+    BackupPolicy, BackupTarget, LoginGeneration, Mebibytes, PointId, SnapshotPolicy, TargetName,
+    UnixMs, VmId, VmName, VolumeName,
 };
 
 name_type!(
@@ -62,6 +62,9 @@ pub struct VmPoints {
     /// The last retention that an admin has set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) admin_retention: Option<AdminRetention>,
+    /// Failure of the last scheduled snapshot, unless that has succeeded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) snapshot_failure: Option<BackupFailure>,
 }
 
 /// Retention that an admin has set. It applies to all backups before it.
@@ -152,6 +155,9 @@ pub struct Snapshot {
     pub name: SnapshotName,
     /// The point.
     pub point: Point,
+    /// Schedule that has made the snapshot, and by which it expires; absent if it stays until a user deletes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<SnapshotPolicy>,
 }
 
 /// A point on a target.
@@ -203,6 +209,9 @@ pub struct Job {
     pub id: PointId,
     /// The work.
     pub task: JobTask,
+    /// Schedule that asks for this snapshot, or for its deletion. From feature level 4 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) schedule: Option<SnapshotPolicy>,
 }
 
 /// Kind of a job, with its arguments.
@@ -321,7 +330,15 @@ impl PointLogin {
 impl Job {
     /// Creates a job.
     pub fn new(id: PointId, task: JobTask) -> Self {
-        Self { id, task }
+        Self {
+            id,
+            task,
+            schedule: None,
+        }
+    }
+
+    pub(crate) fn is_scheduled_snapshot(&self) -> bool {
+        self.schedule.is_some() && matches!(self.task, JobTask::Snapshot(_))
     }
 }
 

@@ -29,7 +29,7 @@ impl State {
     ) -> Vec<(DiskId, BTreeSet<NodeId>)> {
         let wanting = self
             .vms_in(VmSet::Replicated)
-            .filter(|vm| self.definition(vm).replicas_wanted() > 0);
+            .filter(|vm| self.replicas_wanted(vm) > 0);
         let of_vms = wanting
             .map(|vm| vm.id)
             .chain(self.moves.active.keys().copied())

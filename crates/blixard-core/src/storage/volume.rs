@@ -70,6 +70,9 @@ pub struct Salvage {
     /// Nodes that turned out to lack the snapshot with that name.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) missing_on: BTreeSet<NodeId>,
+    /// Schedule that has made the snapshot with that name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) schedule: Option<crate::SnapshotPolicy>,
 }
 
 /// A volume.

@@ -13,36 +13,41 @@ mod cpu;
 mod defaults;
 mod hardware;
 mod lan_address;
+mod policy;
 mod property;
 mod record;
 mod rpo;
 mod schedule;
 mod size;
+mod snapshots;
 mod text;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::names::{LINE_PATTERN, TEXT_PATTERN};
 use crate::{
-    BlobHash, ConfigFile, ConfigSource, Firmware, GuestSize, ImageName, LanName, NodeId,
-    PublishedPort, RestartPolicy, Revision, Strategy, VmId, VmName, VolumeName, limits,
+    BlobHash, ConfigFile, ConfigSource, FeatureLevel, Firmware, GuestSize, ImageName, LanName,
+    NodeId, PublishedPort, RestartPolicy, Revision, Strategy, VmId, VmName, VolumeName, limits,
 };
 pub use backup::{BackupPolicy, Retention};
+pub(crate) use calendar::compact_time;
 pub use card::{Allow, CardDefinition, Listeners, Network, Outbound, Ports, Publication};
 pub use compare::Difference;
 pub use cpu::{CpuModel, OnHostShutdown};
 pub use defaults::{GuestSystem, ImageNeeds};
 pub use hardware::{BootDevice, CardModel, CdDrive, DiskBus, Hardware, SystemUuid};
 pub use lan_address::{LanAddress, MacAddress};
+pub use policy::{Policy, PolicySetting};
 pub use property::Applies;
 pub use record::Definitions;
 pub(crate) use record::{Fields, Record, Stored};
 pub use rpo::Rpo;
 pub use schedule::Schedule;
 pub use size::Mebibytes;
+pub use snapshots::SnapshotPolicy;
 
 /// Definition of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
@@ -149,6 +154,13 @@ pub struct VmDefinition {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(!skip_serializing_if)]
     pub hardware: Hardware,
+    /// Scheduled snapshots, as a schedule and a retention such as `hourly:24`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub snapshots: Option<SnapshotPolicy>,
+    /// Settings that no policy gives to this VM. Any other setting that has its default comes from a matching policy.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if, with = "Vec<PolicySetting>")]
+    pub ignore_policies: BTreeSet<PolicySetting>,
 }
 
 /// Definition of a volume: a disk for data that outlives the VMs which use it.
@@ -294,6 +306,8 @@ impl VmDefinition {
             cpu: None,
             on_host_shutdown: OnHostShutdown::default(),
             hardware: Hardware::default(),
+            snapshots: None,
+            ignore_policies: BTreeSet::new(),
         }
     }
 
@@ -316,6 +330,7 @@ impl VmDefinition {
             placement: PlacementRules::default(),
             protect: false,
             backup: None,
+            snapshots: None,
             ..self.clone()
         };
         clone.volumes = Vec::new();
@@ -335,6 +350,19 @@ impl VmDefinition {
     /// Returns the number of replicas that the VM asks for itself.
     pub fn replicas_wanted(&self) -> u8 {
         self.replicas.max(self.ha.into())
+    }
+
+    /// Returns the lowest feature level whose releases can read the definition, apart from its names.
+    pub(crate) fn level(&self) -> FeatureLevel {
+        let is_newer = self.hardware.nested.is_some()
+            || self.hardware.watchdog
+            || self.snapshots.is_some()
+            || !self.ignore_policies.is_empty();
+        if is_newer {
+            return FeatureLevel::FOURTH;
+        }
+        let backup = self.backup.as_ref();
+        backup.map_or(FeatureLevel::THIRD, BackupPolicy::level)
     }
 
     /// Returns the time of writes that a failover may lose without the consent of a user.

@@ -51,6 +51,10 @@ impl State {
             definition,
             resize,
         } = record;
+        let schedules = self.schedules_of(vm.id);
+        let kept = self.kept_replicas_after(vm.id, &definition, &self.policies);
+        self.policies.keep_replicas(vm.id, kept);
+
         self.set_options(vm.id, definition.to_options(resize));
         let additions = additions(&self.released_definition(&vm), &definition);
         self.definitions.0.insert(
@@ -62,6 +66,7 @@ impl State {
         );
         let id = vm.id;
         self.vms.insert(id, vm);
+        self.forget_ended_schedules(id, schedules);
         self.reindex(id);
     }
 
@@ -81,6 +86,7 @@ impl State {
     pub(crate) fn forget_definition(&mut self, id: VmId) {
         self.definitions.0.remove(&id);
         self.vm_options.remove(&id);
+        self.policies.keep_replicas(id, 0);
         self.network.release(id);
         self.reindex(id);
     }

@@ -2,7 +2,9 @@
 
 pub(crate) mod definition;
 pub(crate) mod definition_store;
+mod effective;
 pub(crate) mod fit;
 pub(crate) mod options;
+pub(crate) mod policies;
 pub(crate) mod record;
 pub(crate) mod schedule;

@@ -913,6 +913,7 @@ fn each_change_requires_its_role() {
             "Trash",
             "Operation",
             "Team",
+            "Policy",
         ],
     ]
     .concat();

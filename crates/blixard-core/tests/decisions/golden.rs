@@ -347,6 +347,10 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
             "name": "shop", "vms": 20, "vcpus": 40, "memory": "64G", "disk": "1T",
             "lans": ["office"], "targets": ["offsite"], "ports": ["8000-8099"], "outbound": "none",
         })),
+        crate::policies::define(serde_json::json!({
+            "name": "prod.shop", "labels": { "env": "prod" }, "ha": true, "replicas": 2, "rpo": "10s",
+            "backup": { "target": "offsite", "every": "6h" }, "snapshots": "daily@02:30 Europe/Berlin:7d,4w",
+        })),
     ];
     all.into_iter()
         .map(|change| (file_of(&change), change))
@@ -434,6 +438,7 @@ fn file_of(change: &Change) -> &'static str {
         Change::LabelNode(..) => "label_node",
         Change::AddImageFor { .. } => "add_image_for",
         Change::Team(_) => "team",
+        Change::Policy(_) => "policy",
     }
 }
 

@@ -34,6 +34,7 @@ mod notifications;
 mod operations;
 mod phase;
 mod points;
+mod policies;
 mod prefetch;
 mod reconcile;
 mod recovery;

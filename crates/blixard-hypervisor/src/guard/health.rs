@@ -39,6 +39,8 @@ pub(super) struct Health {
     has_reported_panic: bool,
     /// True once the hypervisor has stopped the guest for an error of its own.
     has_internal_error: bool,
+    /// True once the guest's watchdog has expired.
+    has_hung: bool,
 }
 
 /// Panic that the console has shown.
@@ -105,6 +107,7 @@ impl Health {
     pub(super) fn stopped(&mut self, status: String) -> bool {
         match status.as_str() {
             "internal-error" => self.has_internal_error = true,
+            "watchdog" => self.has_hung = true,
             "guest-panicked" => self.has_reported_panic = true,
             _ => {
                 self.pause = Some(Pause {
@@ -205,9 +208,12 @@ impl Health {
                     .to_owned(),
             );
         }
-        let has_panicked = self.has_reported_panic
-            || (self.panic.is_some() && *reason == ExitReason::GuestRebooted);
-        has_panicked.then(|| self.describe_panic())
+        let has_ended_itself = self.has_hung || *reason == ExitReason::GuestRebooted;
+        if self.has_reported_panic || self.panic.is_some() && has_ended_itself {
+            return Some(self.describe_panic());
+        }
+        self.has_hung
+            .then(|| "the guest hung, and its watchdog has expired".to_owned())
     }
 
     fn describe_panic(&self) -> String {

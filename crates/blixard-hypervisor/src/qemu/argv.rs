@@ -316,6 +316,11 @@ impl Builder<'_> {
             Device::ScsiController => self.scsi_controller(),
             Device::Volumes => self.volumes(),
             Device::Balloon => self.virtio("balloon", ",free-page-reporting=on"),
+            Device::Watchdog => {
+                self.option("device", "i6300esb");
+                // A reset would look like a regular reboot, which no user learns of.
+                self.option("watchdog-action", "pause");
+            }
             Device::Tpm => {
                 self.option("chardev", format!("socket,id=swtpm0,fd={TPM_FD}"));
                 self.option("tpmdev", "emulator,id=tpm0,chardev=swtpm0");

@@ -203,6 +203,8 @@ pub(super) enum Device {
     /// Balloon with free page reporting.
     Balloon,
     Tpm,
+    /// Watchdog of Intel's 6300ESB. When it expires, QEMU stops the guest.
+    Watchdog,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -347,7 +349,7 @@ fn needs_pc(launch: &Launch) -> bool {
         .any(|card| card.model != CardModel::Virtio);
     let has_pc_device =
         !hardware.disk_bus.is_virtio() || !hardware.cds.is_empty() || hardware.tpm || has_pci_card;
-    launch.screen || launch.uefi || hardware.huge_pages || has_pc_device
+    launch.screen || launch.uefi || hardware.huge_pages || hardware.watchdog || has_pc_device
 }
 
 /// Lists the devices of a launch. Guests name their disks and network cards by addresses, which follow from this order.
@@ -387,6 +389,7 @@ fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
     devices.extend((hardware.balloon && !hardware.huge_pages).then_some(Device::Balloon));
     devices.extend((!hardware.disk_bus.is_virtio()).then_some(Device::Volumes));
     devices.extend(hardware.tpm.then_some(Device::Tpm));
+    devices.extend(hardware.watchdog.then_some(Device::Watchdog));
     devices
 }
 

@@ -27,6 +27,10 @@ type Check = fn(&QemuBench);
 const CHECKS: &[(&str, Check)] = &[
     ("the_hypervisor_is_confined", the_hypervisor_is_confined),
     (
+        "an_expired_watchdog_fails_the_run",
+        an_expired_watchdog_fails_the_run,
+    ),
+    (
         "guests_cannot_reach_each_other",
         guests_cannot_reach_each_other,
     ),
@@ -440,6 +444,25 @@ fn a_reboot_ends_the_run(bench: &QemuBench) {
         .write_all(b"\nreboot -f\n")
         .unwrap();
     assert_eq!(await_exit(&driver, &launch.vm), ExitReason::GuestRebooted);
+}
+
+fn an_expired_watchdog_fails_the_run(bench: &QemuBench) {
+    // cli; hlt; jmp back
+    let mut disk = [blixard_lab::START_WATCHDOG, &[0xfa, 0xf4, 0xeb, 0xfd]].concat();
+    disk.resize(1 << 20, 0);
+    disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+    let image = bench.scratch().join("hangs.raw");
+    std::fs::write(&image, disk).unwrap();
+
+    let driver = bench.driver();
+    let mut launch = from_disk(4, raw_image(image));
+    launch.hardware.watchdog = true;
+    driver.start(&launch).unwrap();
+    let detail = "the guest hung, and its watchdog has expired".to_owned();
+    assert_eq!(
+        await_exit(&driver, &launch.vm),
+        ExitReason::GuestFailed { detail }
+    );
 }
 
 pub(crate) fn tcp(host_port: u16) -> PortForward {

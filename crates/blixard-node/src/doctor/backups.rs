@@ -19,6 +19,12 @@ pub(crate) fn backup_findings(state: &State, vm: &Vm) -> Vec<Finding> {
             obstacle,
         );
     }
+    if let Some(obstacle) = state.snapshot_obstacle(vm) {
+        warn(
+            format!("the schedule of VM {name} makes no snapshots"),
+            obstacle,
+        );
+    }
     if let Some(failure) = &points.backup_failure {
         warn(
             format!(

@@ -255,7 +255,7 @@ fn backups(now: &mut Registry, state: &State, me: NodeId) {
     let failing = Family::<Labels<1>, Gauge>::default();
     for vm in state.vms_on(me) {
         let points = state.points_of(vm.id);
-        if state.definition(vm).backup.is_some()
+        if state.backup_policy(vm).is_some()
             || points.last_backup.is_some()
             || points.backup_failure.is_some()
         {

@@ -25,7 +25,7 @@ const GHOST: &str = "ghosts";
 /// Time without data after which a stream has told all that it has.
 const QUIET: Duration = Duration::from_millis(150);
 
-/// Routes without the name of a VM or volume that a project's key may use. Each other one is closed to it.
+/// Routes without the name of a VM, volume or policy that a project's key may use. Each other one is closed to it.
 const OPEN: &[&str] = &[
     "GET /v1/cluster",
     "GET /v1/cluster/level",
@@ -64,6 +64,7 @@ const OPEN: &[&str] = &[
     "GET /v1/trash",
     "POST /v1/trash/restore",
     "POST /v1/trash/empty",
+    "GET /v1/policies",
     "GET /v1/volumes",
     "GET /v1/cluster/cordons",
     "GET /v1/subnet",
@@ -169,6 +170,11 @@ impl Team {
             let line = format!("PUT /v1/volumes/{volume}");
             admin.succeeds(&line, json!({ "size": "4M" })).await;
         }
+        for name in ["secret-policy.lab", "secret-policy"] {
+            let policy = json!({ "name": name, "labels": { "secret-key": "other" }, "ha": true });
+            let line = format!("PUT /v1/policies/{name}");
+            admin.succeeds(&line, json!({ "definition": policy })).await;
+        }
         for (name, image) in [
             ("secret-vm.lab", "secret-image"),
             ("secret-vm", "shared"),
@@ -223,6 +229,7 @@ impl Team {
                 "clients",
                 "lans",
                 "targets",
+                "policies",
             ] {
                 let line = format!("GET /v1/{path}");
                 let headers = [("x-blixard-project", project)];
@@ -270,6 +277,7 @@ fn foreign_paths(path: &str) -> Vec<(String, &'static str)> {
         Vec::from_iter(names.iter().map(|(end, project)| {
             let name = format!("{start}{end}");
             let path = path.replace("{name}", &name).replace("{volume}", &name);
+            let path = path.replace("{policy}", &name);
             (filled(&path), *project)
         }))
     };
@@ -280,6 +288,7 @@ fn foreign_paths(path: &str) -> Vec<(String, &'static str)> {
         ("", "default"),
     ];
     match path.split('/').nth(2).unwrap() {
+        "policies" if path.contains("{policy}") => paths(&ends, "secret-policy"),
         _ if !path.contains("{name}") && !path.contains("{volume}") => Vec::new(),
         "images" | "transfers" => paths(&[("", "*"), ("", "lab")], "secret-image"),
         "volumes" => paths(&ends, "secret-volume"),
@@ -320,9 +329,14 @@ async fn no_route_shows_or_changes_another_project() {
                 let names_lab = text.contains("\"lab\"") || text.contains(".lab");
                 assert!(index == 2 || !names_lab, "{line} {headers:?}: {text}");
 
-                let is_named = ["/v1/vms/", "/v1/definitions/", "/v1/volumes/"]
-                    .iter()
-                    .any(|start| rule.path.starts_with(start));
+                let is_named = [
+                    "/v1/vms/",
+                    "/v1/definitions/",
+                    "/v1/volumes/",
+                    "/v1/policies/",
+                ]
+                .iter()
+                .any(|start| rule.path.starts_with(start));
                 if node == 0 && index == 0 && !is_named && status != StatusCode::FORBIDDEN {
                     open.push(format!("{method} {}", rule.path));
                 }

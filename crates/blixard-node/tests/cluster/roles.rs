@@ -50,6 +50,10 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("DELETE", "/v1/clients/{client}", Admin),
     ("PUT", "/v1/clients/{client}/grants", Admin),
     ("DELETE", "/v1/clients/{client}/grants", Admin),
+    ("GET", "/v1/policies", Viewer),
+    ("GET", "/v1/policies/{policy}", Viewer),
+    ("PUT", "/v1/policies/{policy}", Operator),
+    ("DELETE", "/v1/policies/{policy}", Operator),
     ("GET", "/v1/projects", Viewer),
     ("GET", "/v1/projects/{project}", Viewer),
     ("PUT", "/v1/projects/{project}", Admin),
@@ -285,6 +289,7 @@ pub(crate) fn filled(path: &str) -> String {
         .replace("{backup}", &"0".repeat(16))
         .replace("{operation}", &"0".repeat(16))
         .replace("{part}", "disk")
+        .replace("{policy}", "nothing")
         .replace("{project}", "nothing")
         .replace("{rule}", &"0".repeat(16))
         .replace("{document}", "nothing")

@@ -53,7 +53,7 @@ impl Work<'_> {
         newest: &Point,
         deleted: &mut u32,
     ) -> io::Result<()> {
-        let policy = self.subject()?.definition()?.backup;
+        let policy = self.subject()?.backup_policy()?;
         let Some(present_policy) = policy.filter(|policy| policy.target == *target) else {
             return Ok(());
         };
@@ -62,10 +62,10 @@ impl Work<'_> {
         for manifest in store.manifests(self.progress)? {
             // The policy of a newer release is unknown, so its backups stay.
             if manifest.is_scheduled
-                && let Ok(definition) = manifest.vm.definition()
+                && let Ok(policy) = manifest.vm.backup_policy()
             {
                 // A user may have removed the policy while its last backup began.
-                let policy = definition.backup.unwrap_or_else(|| present_policy.clone());
+                let policy = policy.unwrap_or_else(|| present_policy.clone());
                 ids.push(manifest.point.id);
                 backups.push((manifest.point.created_at, policy));
             }

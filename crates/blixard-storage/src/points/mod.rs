@@ -41,7 +41,7 @@ const BACKUPS_MAX: usize = 2;
 const OTHER_JOBS_MAX: usize = 4;
 /// Interval at which the schedules are checked, and the wait between two backups that are due together.
 const SCHEDULE_TICK: Duration = Duration::from_secs(2);
-const NEXT_BACKUP_AFTER: Duration = Duration::from_millis(50);
+const NEXT_JOB_AFTER: Duration = Duration::from_millis(50);
 
 /// Worker for the jobs of one node. Clones share their state.
 #[derive(Clone)]
@@ -98,22 +98,28 @@ impl PointWorker {
         activity.map(|it| it.view(id)).unwrap_or_default()
     }
 
-    /// Adds the job for one backup that is due.
-    pub async fn begin_due_backup(&self) -> io::Result<Repeat> {
+    /// Adds one job that the schedule of a VM asks for.
+    pub async fn begin_due_job(&self) -> io::Result<Repeat> {
         let Context {
             raft, runner, me, ..
         } = &*self.context;
+        let job_id = random_id()?;
         let due = raft.read(|state| {
+            let now = clock::now();
             let mut vms = state.vms_on(*me).filter(|vm| !vm.desired.deleting);
-            vms.find_map(|vm| Some((vm.id, state.plan_backup(vm, clock::now())?)))
+            vms.find_map(|vm| {
+                // The snapshot comes first, because it waits for a backup that has begun.
+                let snapshot = state.plan_snapshot(vm, job_id, now);
+                let backup = || Some(Job::new(job_id, state.plan_backup(vm, now)?));
+                Some((vm.id, snapshot.or_else(backup)?))
+            })
         });
-        let Some((id, task)) = due else {
+        let Some((id, job)) = due else {
             return Ok(Repeat::After(SCHEDULE_TICK));
         };
-        let job = Job::new(random_id()?, task);
         match runner.propose(Change::AddJob { id, job }).await {
-            Some(Ok(_)) => Ok(Repeat::After(NEXT_BACKUP_AFTER)),
-            // The backup is still due then.
+            Some(Ok(_)) => Ok(Repeat::After(NEXT_JOB_AFTER)),
+            // The job is still due then.
             _ => Ok(Repeat::After(SCHEDULE_TICK)),
         }
     }

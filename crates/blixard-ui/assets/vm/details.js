@@ -92,6 +92,13 @@ function ifHostIsLost(vm) {
   };
   return [
     h("p", outcome[recovery(vm)], backup && ` Its last backup was ${ago(backup.point.created_at)}.`),
+    vm.options?.inherited?.map(({ setting, value, policy }) =>
+      hint(
+        `${setting} ${value}, from `,
+        policy ? h("a", { href: "#/policies" }, `policy ${policy}`) : "a former policy",
+      ),
+    ),
+    vm.options?.snapshot_obstacle && h("p.banner.bad", `Its snapshots fail: ${vm.options.snapshot_obstacle}`),
     failure && h("p.banner.bad", `A backup has failed: ${failure.reason}`),
     obstacle && h("p.banner.bad", `Its schedule makes no backups: ${obstacle}`),
     retention && h("p.banner.warn", `Its retention frees no space: ${retention.reason}`),

@@ -179,6 +179,7 @@ export function snapshotsTab(signal, name) {
       ["Taken", (it) => it.point.created_at, (it) => moment(it.point.created_at)],
       ["Guest", (it) => CONSISTENCY[it.point.consistency]],
       ["Added", (it) => it.point.added_bytes, (it) => bytes(it.point.added_bytes)],
+      ["Expires by", (it) => it.schedule ?? "–"],
       ["Actions", null, (it) => snapshotButtons(shown, it)],
     ],
   });

@@ -53,6 +53,7 @@ function devices(vm, definition) {
       hardware.secure_boot && "Secure Boot",
       hardware.boot === "cd" && "boots from CD",
       hardware.local_time && "clock in local time",
+      hardware.watchdog && "watchdog",
     ),
     vm.disk_mib > 0 && device("volume", "Disk", mebibytes(vm.disk_mib), bus, ...limits),
     vm.options?.volumes?.map(({ name, size_mib }) => device("volume", `Volume ${name}`, mebibytes(size_mib), bus)),

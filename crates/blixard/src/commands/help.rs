@@ -15,7 +15,7 @@ pub(super) const COMMAND_GROUPS: &[(&str, Groups)] = &[
         "blixard",
         &[
             ("Every day", "run vm host ui top"),
-            ("Disks", "image volume backup trash"),
+            ("Disks", "image volume backup policy trash"),
             (
                 "Watch and diagnose",
                 "doctor events logs operation notify peer transfer",
@@ -79,7 +79,7 @@ pub(super) const FLAG_GROUPS: Groups = &[
     ),
     (
         "When its host is lost",
-        "ha* replicas* rpo max-loss priority backup* every keep verify-every",
+        "ha* replicas* rpo max-loss priority backup* every keep verify-every snapshots ignore-policy",
     ),
     (
         "Placement",
@@ -92,7 +92,7 @@ pub(super) const FLAG_GROUPS: Groups = &[
     (
         "Hardware",
         "firmware secure-boot tpm screen cd boot disk-bus net-model cpu uuid local-time hyperv balloon huge-pages nested \
-         disk-bandwidth disk-iops",
+         watchdog disk-bandwidth disk-iops",
     ),
 ];
 

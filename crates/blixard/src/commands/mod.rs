@@ -32,6 +32,7 @@ mod net;
 mod notify;
 mod operation;
 mod peer;
+mod policy;
 mod project;
 mod provider;
 mod provision;
@@ -120,6 +121,9 @@ enum Verb {
     /// Show your key, and give other keys access to the cluster.
     #[command(subcommand)]
     Client(client::Verb),
+    /// Give HA, replicas, backups and snapshots to all VMs with a label.
+    #[command(subcommand)]
+    Policy(policy::Verb),
     /// Separate teams: each has its own VMs, keys and limits.
     #[command(subcommand)]
     Project(project::Verb),
@@ -308,7 +312,7 @@ impl Verb {
             Self::Client(verb) => matches!(verb, client::Verb::Id { .. }),
             Self::Host(verb) => matches!(verb, host::Verb::Init(_)),
             Self::Node(_) | Self::Config(_) | Self::Fetch(_) | Self::Provider(_) => true,
-            Self::Project(_) | Self::Sso(_) | Self::Login(_) => false,
+            Self::Policy(_) | Self::Project(_) | Self::Sso(_) | Self::Login(_) => false,
             Self::Completions(_)
             | Self::Man(_)
             | Self::Guard { .. }
@@ -427,6 +431,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Relay(arguments) => block_on(relay::run(node, arguments)),
         Verb::Config(verb) => local::show_config(verb),
         Verb::Client(verb) => ask(&full_name, client::run(node, verb)),
+        Verb::Policy(verb) => ask(&full_name, policy::run(node, verb)),
         Verb::Project(verb) => ask(&full_name, project::run(node, verb)),
         Verb::Sso(verb) => ask(&full_name, sso::run(node, verb)),
         Verb::Login(login) => ask(&full_name, sso::log_in(node, login)),

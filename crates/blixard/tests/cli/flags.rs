@@ -70,7 +70,8 @@ fn every_command_shows_examples() {
                     login|logs export|net check|net connect|net create|net delete|net explain|net list|net restart|\
                     net show|net subnet|node|notify add|notify delete|notify list|notify show|notify test|\
                     operation cancel|operation list|operation show|operation wait|peer list|peer ping|peer show|\
-                    peer trace|project create|project delete|project list|project set|project show|\
+                    peer trace|policy add|policy delete|policy list|policy set|policy show|\
+                    project create|project delete|project list|project set|project show|\
                     provider install|relay|run|share delete|share list|share show|ssh-config|sso allow|\
                     sso delete|sso list|sso set|sso show|sso unset|top|transfer cancel|\
                     transfer limit|transfer list|transfer pause|transfer resume|transfer stats|transfer watch|\

@@ -27,6 +27,7 @@ mod node_downloads;
 mod nodes;
 mod output;
 mod pasted;
+mod policies;
 #[path = "../program/mod.rs"]
 #[allow(dead_code, reason = "each test program uses its own part of it")]
 mod program;

@@ -147,7 +147,7 @@ fn grub_with_a_graphical_terminal_boots_and_a_panic_is_shown() {
 }
 
 #[test]
-fn only_repeated_resets_and_panics_are_failures() {
+fn only_repeated_resets_panics_and_hangs_are_failures() {
     let cluster = Cluster::start(Plan::qemu(1));
     for (name, action) in [("resets", RESET), ("sleeps", SUSPEND)] {
         cluster.boot_code(name, &once(action));
@@ -170,6 +170,20 @@ fn only_repeated_resets_and_panics_are_failures() {
         cluster.wait_for_phase("panics", "failed")["reason"],
         "the guest's kernel panicked"
     );
+
+    cluster
+        .env
+        .write("hangs.raw", disk_with(&once(blixard_lab::START_WATCHDOG)));
+    cluster.run_line("image import hangs.raw").ends_with(0);
+    cluster
+        .run_line("vm create hangs --image hangs --memory 64M --watchdog --no-wait")
+        .ends_with(0);
+    eventually_within(GUEST_TIMEOUT, "the boot after the hang", || {
+        cluster.vm_log(1, "hangs").contains("AGAIN").then_some(())
+    });
+    assert_eq!(cluster.wait_for_phase("hangs", "running")["restarts"], 1);
+    let events = cluster.run_line("events --vm hangs").stdout;
+    assert!(events.contains("its watchdog has expired"), "{events}");
 
     // A kernel that is booted directly resets after a panic. This one finds no root file system, twice.
     let import = [

@@ -158,7 +158,7 @@ impl State {
     /// Returns the protections that have to begin or end in a cluster with this many voters.
     pub fn plan_protections(&self, voters: usize) -> Vec<AvailabilityChange> {
         let change = |vm: &Vm| {
-            let is_wanted = self.definition(vm).ha && self.lacks_for_failover(vm, voters).is_none();
+            let is_wanted = self.has_ha(vm) && self.lacks_for_failover(vm, voters).is_none();
             match (
                 is_wanted,
                 self.availability.protections.contains_key(&vm.id),
@@ -217,7 +217,7 @@ impl State {
             .flat_map(|node| self.vms_on(*node))
             .filter(is_enforced);
         let mut vms: Vec<&Vm> = enforced
-            .filter(|vm| vm.should_run() && self.definition(vm).ha)
+            .filter(|vm| vm.should_run() && self.has_ha(vm))
             .collect();
         vms.sort_by_key(|vm| (Reverse(self.definition(vm).priority), vm.created_at, vm.id));
         vms
@@ -369,7 +369,7 @@ impl State {
     ) -> BTreeMap<VmId, Option<ProtectionGap>> {
         let vms: Vec<&Vm> = self
             .vms_in(VmSet::Replicated)
-            .filter(|vm| is_selected(vm) && self.definition(vm).ha)
+            .filter(|vm| is_selected(vm) && self.has_ha(vm))
             .collect();
         let nodes: BTreeSet<NodeId> = vms
             .iter()
@@ -466,10 +466,10 @@ impl State {
                     "its replica has fallen behind",
                     format!("`blixard vm show {name}` shows the cause"),
                 ),
-                _ if definition.rpo.ms() > definition.max_loss().ms() => ProtectionGap::new(
+                _ if self.rpo_of(vm).ms() > definition.max_loss().ms() => ProtectionGap::new(
                     format!(
                         "its replica may lack {}, and a failover accepts {}",
-                        definition.rpo,
+                        self.rpo_of(vm),
                         definition.max_loss()
                     ),
                     format!("change --rpo or --max-loss with `blixard vm set {name}`"),

@@ -15,7 +15,7 @@ use crate::{FeatureLevel, TargetName, UnixMs};
 /// Units of a retention: single backups, hours, days, weeks, months and years.
 const RETENTION_UNITS: [&str; 6] = ["", "h", "d", "w", "mo", "y"];
 
-const RETENTION_PATTERN: &str = "^(all|[0-9]+(h|d|w|mo|y)?(, *[0-9]+(h|d|w|mo|y)?)*)$";
+pub(super) const RETENTION_PATTERN: &str = "^(all|[0-9]+(h|d|w|mo|y)?(, *[0-9]+(h|d|w|mo|y)?)*)$";
 
 /// Scheduled backups of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
@@ -76,33 +76,6 @@ impl BackupPolicy {
             None => self.every.level(),
         }
     }
-
-    /// Returns the positions of those backups of this policy that may be deleted. Their times must be sorted, the
-    /// newest first.
-    ///
-    /// The periods since the newest count as if they had got their backups. So the backups of an earlier policy expire
-    /// when that policy would have deleted them.
-    pub(crate) fn expired(&self, times: &[UnixMs], now: UnixMs) -> Vec<usize> {
-        let Some(newest) = times.first() else {
-            return Vec::new();
-        };
-        let clock = self.every.clock();
-        // More backups than the schedule asks for must not push older ones out.
-        let periods = |at: UnixMs| calendar_periods(self.every.period(at), at, &clock);
-
-        let present = periods(now);
-        let last = periods(*newest);
-        let scheduled = present[0] - last[0];
-        let mut keep = self.keep;
-        for (unit, count) in keep.0.iter_mut().enumerate() {
-            let passed = scheduled.min(present[unit] - last[unit]);
-            *count -= passed.clamp(0, i64::from(*count)) as u16;
-        }
-        if self.keep == Retention::ALL {
-            return Vec::new();
-        }
-        keep.not_kept(&Vec::from_iter(times.iter().map(|at| periods(*at))))
-    }
 }
 
 impl fmt::Display for BackupPolicy {
@@ -141,6 +114,35 @@ impl Retention {
         let numbered = (0..).zip(times);
         let periods = numbered.map(|(position, at)| calendar_periods(position, *at, &clock));
         self.not_kept(&Vec::from_iter(periods))
+    }
+
+    /// Returns the positions of those points of a schedule that may be deleted. Their times must be sorted, the newest
+    /// first.
+    ///
+    /// The periods since the newest count as if they had got their points. So the points of an earlier schedule expire
+    /// when that schedule would have deleted them.
+    pub(crate) fn expired_of(self, every: Schedule, times: &[UnixMs], now: UnixMs) -> Vec<usize> {
+        let Some(newest) = times.first().filter(|_| self != Self::ALL) else {
+            return Vec::new();
+        };
+        let clock = every.clock();
+        // More points than the schedule asks for must not push older ones out.
+        let periods = |at: UnixMs| calendar_periods(every.period(at), at, &clock);
+
+        let present = periods(now);
+        let last = periods(*newest);
+        let scheduled = present[0] - last[0];
+        let mut keep = self;
+        for (unit, count) in keep.0.iter_mut().enumerate() {
+            let passed = scheduled.min(present[unit] - last[unit]);
+            *count -= passed.clamp(0, i64::from(*count)) as u16;
+        }
+        keep.not_kept(&Vec::from_iter(times.iter().map(|at| periods(*at))))
+    }
+
+    /// Returns the most points that stay, or `None` if all do.
+    pub(super) fn most_kept(self) -> Option<usize> {
+        (self != Self::ALL).then(|| self.0.into_iter().map(usize::from).sum())
     }
 
     /// Returns the positions of the backups that no count keeps.

@@ -110,3 +110,20 @@ pub(super) fn month_of(time_s: i64) -> i64 {
     }
     month
 }
+
+/// Returns a time in UTC as `YYYYMMDD-HHMMSS`.
+pub(crate) fn compact_time(at: crate::UnixMs) -> String {
+    let time_s = super::schedule::seconds(at);
+    let months = month_of(time_s);
+    let in_month_s = time_s - start_of_month_s(months);
+    let in_day_s = in_month_s % DAY_S;
+    format!(
+        "{}{:02}{:02}-{:02}{:02}{:02}",
+        1970 + months / 12,
+        months % 12 + 1,
+        in_month_s / DAY_S + 1,
+        in_day_s / 3600,
+        in_day_s / 60 % 60,
+        in_day_s % 60,
+    )
+}

@@ -76,6 +76,9 @@ pub(crate) fn definition(
     in_field("on_host_shutdown", host_shutdown(definition))?;
     in_field("hardware", definition.check_hardware())?;
     in_field("first_boot", seed_disk(definition))?;
+    if let Some(snapshots) = definition.snapshots {
+        in_field("snapshots", snapshots.check())?;
+    }
     in_field("labels", labels(&definition.labels))?;
     in_field("description", description(&definition.description))
 }

@@ -100,6 +100,8 @@ impl VmDefinition {
             cpu,
             on_host_shutdown,
             hardware,
+            snapshots,
+            ignore_policies,
         } = self;
         let models = network_cards
             .iter()
@@ -177,6 +179,8 @@ impl VmDefinition {
             Property::new("restart", Now, [restart]),
             Property::new("protect", Now, [protect]),
             Property::new("backup", Now, backup),
+            Property::new("snapshots", Now, snapshots),
+            Property::new("ignore_policies", Now, ignore_policies),
             Property::new("volumes", Now, sorted(volumes)),
             Property::new("replicas", Now, [replicas]),
             Property::new("rpo", Now, [rpo]),

@@ -74,6 +74,10 @@ pub struct Hardware {
     /// feature level 4.
     #[serde(skip_serializing_if = "is_default")]
     pub nested: Option<bool>,
+    /// True for a watchdog. If the guest starts it and then hangs, the VM fails, and `restart` applies.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
+    pub watchdog: bool,
 }
 
 /// CD drive of a VM.
@@ -189,6 +193,7 @@ impl Hardware {
             nested,
             disk_bandwidth,
             disk_iops,
+            watchdog,
         } = self;
         let cds = cds
             .iter()
@@ -205,6 +210,7 @@ impl Hardware {
             Property::new("hardware.balloon", NextStart, balloon),
             Property::new("hardware.huge_pages", NextStart, [huge_pages]),
             Property::new("hardware.nested", NextStart, nested),
+            Property::new("hardware.watchdog", NextStart, [watchdog]),
             Property::new("hardware.disk_bandwidth", Now, disk_bandwidth),
             Property::new("hardware.disk_iops", Now, disk_iops),
         ]
@@ -281,6 +287,7 @@ impl VmDefinition {
             cds,
             tpm,
             huge_pages,
+            watchdog,
             ..
         } = &self.hardware;
         let has_pci_card = self
@@ -292,6 +299,7 @@ impl VmDefinition {
             || !cds.is_empty()
             || *tpm
             || *huge_pages
+            || *watchdog
             || has_pci_card
     }
 }

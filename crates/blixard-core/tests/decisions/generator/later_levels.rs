@@ -47,6 +47,7 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         1 => node_id().prop_map(crate::backups::record_access),
         4 => crate::trash::any_change(any_vm(), node_id()),
         4 => crate::teams::any_change(any_catalog_image()),
+        3 => crate::policies::any_change(),
         14 => crate::points::any_change(),
         8 => crate::operations::any_change(any_vm(), node_id()),
         16 => storage::change(),

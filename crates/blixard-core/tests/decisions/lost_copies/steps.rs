@@ -8,6 +8,7 @@ use blixard_core::{
     Restoration, RestoreSource, SecretHash, Takeover, TokenId, TrashChange, UnixMs, VmDefinition,
     VmId, VmSpec,
 };
+use serde_json::json;
 
 use super::hosts::Host;
 use super::{NODES, World};
@@ -20,7 +21,7 @@ use crate::storage::{define, disk, name};
 const VMS: u8 = 2;
 const VOLUME: u8 = 1;
 /// Number of kinds of random steps. Frequent steps have several.
-const KINDS: u64 = 68;
+const KINDS: u64 = 72;
 
 /// A step. Numbers name a VM or a host.
 #[derive(Debug, Clone, Copy)]
@@ -29,6 +30,10 @@ pub(super) enum Step {
     SetHa(u8, bool),
     SetReplicas(u8, u8),
     SetRestart(u8, RestartPolicy),
+    /// Defines the policy for the VMs with the label, by its HA and its replicas.
+    SetPolicy(bool, u8),
+    DeletePolicy,
+    SetLabel(u8, bool),
     Start(u8),
     Stop(u8),
     Restart(u8),
@@ -99,9 +104,11 @@ impl Step {
         if rng.one_in(2) {
             steps.push(Self::Attach(1));
         }
-        steps.push(match rng.up_to(4) {
+        steps.push(Self::SetLabel(1, true));
+        steps.push(match rng.up_to(5) {
             0 => Self::SetReplicas(1, 1),
             1 => Self::SetReplicas(1, 2),
+            2 => Self::SetPolicy(true, rng.below_three()),
             _ => Self::SetHa(1, true),
         });
         steps.push(Self::Settle);
@@ -207,12 +214,27 @@ impl Step {
             58 => Self::RestoreWithRestart(vm),
             59 => Self::CancelOperation,
             60 => Self::TakeOver,
+            61 => Self::SetPolicy(rng.one_in(2), rng.below_three()),
+            62 => Self::DeletePolicy,
+            63 | 64 => Self::SetLabel(vm, rng.one_in(2)),
             _ => Self::Returns(host),
         }
     }
 }
 
 impl World {
+    /// Takes a step after which no VM that has a replica may want fewer.
+    fn keeping_replicas(&mut self, step: impl FnOnce(&mut Self)) {
+        let wanted = |world: &Self| {
+            let disks = (1..=VMS).map(|vm| DiskId::of_vm(vm_id(vm)));
+            let copied = disks.filter(|disk| world.state.storage.replicas.contains_key(disk));
+            Vec::from_iter(copied.map(|disk| world.state.disk_group(disk).map(|it| it.replicas)))
+        };
+        let before = wanted(self);
+        step(self);
+        assert_eq!(wanted(self), before, "the end of a policy drops a replica");
+    }
+
     pub(super) fn take(&mut self, step: Step) {
         let slots = self.slots;
         let node = |host: u8| slots[usize::from(host) - 1];
@@ -221,6 +243,23 @@ impl World {
             Step::SetHa(vm, is_on) => self.edit(vm, |it| it.ha = is_on),
             Step::SetReplicas(vm, count) => self.edit(vm, |it| it.replicas = count),
             Step::SetRestart(vm, policy) => self.edit(vm, |it| it.restart = policy),
+            Step::SetPolicy(ha, replicas) => {
+                let labels = json!({ "env": "prod" });
+                let policy =
+                    json!({ "name": "prod", "labels": labels, "ha": ha, "replicas": replicas });
+                self.ask(crate::policies::define(policy));
+            }
+            Step::DeletePolicy => {
+                self.keeping_replicas(|world| _ = world.ask(crate::policies::delete("prod")));
+            }
+            Step::SetLabel(vm, true) => {
+                self.edit(vm, |it| {
+                    it.labels = [("env".to_owned(), "prod".to_owned())].into()
+                });
+            }
+            Step::SetLabel(vm, false) => {
+                self.keeping_replicas(|world| world.edit(vm, |it| it.labels.clear()));
+            }
             Step::Start(vm) => drop(self.ask(Change::StartVm(vm_id(vm)))),
             Step::Stop(vm) => self.stop(vm_id(vm)),
             Step::Restart(vm) => {

@@ -112,13 +112,7 @@ pub(crate) async fn create(
     let task = |state: &blixard_core::State, vm: &Vm| {
         let is_allowed = |it: &&TargetName| state.check_target_in(vm.name.project(), it).is_ok();
         let targets = Vec::from_iter(state.points.targets.keys().filter(is_allowed));
-        let of_policy = || {
-            state
-                .definition(vm)
-                .backup
-                .as_ref()
-                .map(|policy| policy.target.clone())
-        };
+        let of_policy = || state.backup_policy(vm).map(|policy| policy.target);
         let only = || (targets.len() == 1).then(|| targets[0].clone());
         let problem = match targets.is_empty() {
             true if vm.name.is_qualified() => {

@@ -30,6 +30,7 @@ pub(super) mod notifications;
 pub(super) mod operations;
 pub(super) mod peers;
 pub(super) mod points;
+pub(super) mod policies;
 pub(super) mod projects;
 pub(super) mod queue;
 pub(super) mod rate_limits;

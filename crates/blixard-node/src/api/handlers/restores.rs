@@ -373,10 +373,12 @@ fn definition_for(
     let mut definition = subject.definition().map_err(conflict)?;
     if state.vms.contains_key(&subject.id) {
         let policy = definition.backup.take();
+        let snapshots = definition.snapshots;
         definition = definition.cloned_as(name.clone());
         // The VM that takes over gets the new data, so it needs the backups.
         if request.take_over {
             definition.backup = policy;
+            definition.snapshots = snapshots;
         }
     }
     definition.name = name;

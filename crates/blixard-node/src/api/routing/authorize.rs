@@ -6,7 +6,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use blixard_api::headers::CLIENT_HEADER;
 use blixard_api::{Fault, FaultKind};
-use blixard_core::{ClientRole, EndpointId, ProjectName, VmId};
+use blixard_core::{ClientRole, EndpointId, PolicyName, ProjectName, Rejection, VmId};
 use blixard_runtime::clock;
 use blixard_transport::http::Caller;
 use http::request::Parts;
@@ -16,8 +16,13 @@ use crate::api::messages::access::Access;
 use crate::api::services::vm_lookup;
 use crate::api::state::Server;
 
-/// Beginnings of the paths that continue with the name of a VM or volume.
-const NAMED_PATHS: [&str; 3] = ["/v1/vms/", "/v1/definitions/", "/v1/volumes/"];
+/// Beginnings of the paths that continue with the name of a VM, volume or policy.
+const NAMED_PATHS: [&str; 4] = [
+    "/v1/vms/",
+    "/v1/definitions/",
+    "/v1/volumes/",
+    "/v1/policies/",
+];
 
 /// Role that a route needs, and where.
 pub(super) type Requirement = (Server, ClientRole, Scope);
@@ -140,6 +145,11 @@ fn check(
             }
             (Scope::Named, Some(("volume", name))) => {
                 access.volume(&name.parse().map_err(Fault::bad_request)?)?;
+            }
+            (Scope::Named, Some(("policy", name))) => {
+                let name: PolicyName = name.parse().map_err(Fault::bad_request)?;
+                let missing = || Rejection::UnknownPolicy(name.clone()).into();
+                access.check_named(name.project(), missing)?;
             }
             (Scope::Named, Some(("id", id))) => {
                 let vm = id.parse().ok().and_then(|id: VmId| state.vms.get(&id));

@@ -40,7 +40,7 @@ pub(crate) struct MemberRoute {
 pub(crate) enum Scope {
     /// The whole cluster. Each route has this scope unless its row names another.
     Cluster,
-    /// The project of the VM or volume in its path.
+    /// The project of the VM, volume or policy in its path.
     Named,
     /// Any project. The handler leaves out and refuses the objects of projects without the role.
     Listed,

@@ -20,9 +20,9 @@ use super::route::{Route, route};
 use crate::api::handlers::{
     audit, backups, batches, cache, catalogs, changes, clients, cluster, compare, console,
     defaults, definitions, doctor, documents, events, guests, images, labels, leadership, logins,
-    logs, monitoring, moves, network, notifications, operations, peers, points, projects, queue,
-    rate_limits, reach, recovery, relays, replicas, restores, shares, sign_on, tokens, trash, vms,
-    volumes, what_if,
+    logs, monitoring, moves, network, notifications, operations, peers, points, policies, projects,
+    queue, rate_limits, reach, recovery, relays, replicas, restores, shares, sign_on, tokens,
+    trash, vms, volumes, what_if,
 };
 use crate::api::messages::openapi::{bytes, json, lines, stream};
 use crate::api::services::forward::Subject::{Image, Leader, Node, Transfer, Vm};
@@ -34,10 +34,10 @@ use blixard_api::{
     DrainView, EntryView, EventView, ExplainView, FailoverView, HistoryView, ImageView, JobView,
     LanView, LevelView, LimitsView, LogPage, LoginView, MountsView, MovePlan, MoveView,
     NodeCacheView, NodeNameView, NodeSharesView, NodeTransfersView, OperationView, PathsView,
-    PeerView, PingView, PointsView, ProbeView, ProgressView, ProjectView, PullView, RecipientView,
-    RecoveryView, RelayedView, ReplicaView, RestoredView, RotationView, RuleView, SignOnView,
-    TargetKeyView, TargetView, TokenView, TrashView, VerificationView, VmView, VolumeView,
-    WhatIfView,
+    PeerView, PingView, PointsView, PolicyView, ProbeView, ProgressView, ProjectView, PullView,
+    RecipientView, RecoveryView, RelayedView, ReplicaView, RestoredView, RotationView, RuleView,
+    SignOnView, TargetKeyView, TargetView, TokenView, TrashView, VerificationView, VmView,
+    VolumeView, WhatIfView,
 };
 
 pub(crate) fn table() -> Vec<Route> {
@@ -920,6 +920,28 @@ pub(crate) fn table() -> Vec<Route> {
             "Say what the forced removal of a node would give up.",
             json::<Vec<String>>,
         ),
+        route(Viewer, Method::GET, "/v1/policies", policies::list, "List the policies.", json::<Vec<PolicyView>>)
+            .scoped(Listed),
+        route(Viewer, Method::GET, "/v1/policies/{policy}", policies::show, "Show a policy.", json::<PolicyView>)
+            .scoped(Named),
+        route(
+            Operator,
+            Method::PUT,
+            "/v1/policies/{policy}",
+            policies::put,
+            "Create a policy, or replace it.",
+            json::<PolicyView>,
+        )
+        .scoped(Named),
+        route(
+            Operator,
+            Method::DELETE,
+            "/v1/policies/{policy}",
+            policies::delete,
+            "Delete a policy. Its VMs keep their replicas, backups and snapshots.",
+            json::<()>,
+        )
+        .scoped(Named),
         route(Viewer, Method::GET, "/v1/volumes", volumes::list, "List the volumes.", json::<Vec<VolumeView>>)
             .scoped(Listed),
         route(Viewer, Method::GET, "/v1/volumes/{volume}", volumes::show, "Show a volume.", json::<VolumeView>)

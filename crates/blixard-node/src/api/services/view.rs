@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use blixard_core::{
     ConfigFile, ConfigSource, DiskId, ErrorCode, GuestHalt, HEALTHY_WITHIN_MS, NodeId, NodeVerdict,
-    Phase, ProtectionGap, RunReport, State, UnixMs, Verdict, Vm, VmId, VmPhase, Volume,
+    Phase, PolicySetting, ProtectionGap, RunReport, State, UnixMs, Verdict, Vm, VmId, VmPhase,
+    Volume,
 };
 
 use super::peer_client::{self, STATUS_TIMEOUT};
@@ -14,8 +15,8 @@ use crate::api::state::Server;
 use crate::api::state::liveness::NodeContacts;
 use crate::api::state::server::endpoint_of;
 use blixard_api::{
-    ConfigFileView, ConfinementView, LiveView, PrivilegesView, ProtectionView, TransferView,
-    VmOptionsView, VmView, VolumeState, VolumeView,
+    ConfigFileView, ConfinementView, InheritedView, LiveView, PrivilegesView, ProtectionView,
+    TransferView, VmOptionsView, VmView, VolumeState, VolumeView,
 };
 use blixard_consensus::GroupView;
 use blixard_runtime::clock;
@@ -262,7 +263,7 @@ fn single_view(
     waits: Option<WaitReason>,
 ) -> VmView {
     let mut view = vm_view(state, vm, seen, waits);
-    if state.definition(vm).ha {
+    if state.has_ha(vm) {
         let gap = state
             .protection_gaps(|other| other.id == vm.id)
             .remove(&vm.id);
@@ -415,6 +416,9 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
         view.next_backup_at = state.next_backup_at(vm);
     }
 
+    view.snapshot_obstacle = state.snapshot_obstacle(vm);
+    view.inherited = inherited_settings(state, vm);
+
     view.mac = Some(blixard_agent::agent::main_mac(vm.id, &definition).to_string());
     view.volumes = state
         .volumes_of(vm.id)
@@ -423,9 +427,9 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
     let group = state.disk_group(DiskId::of_vm(vm.id));
     view.replicas_wanted = group.as_ref().map_or(
         if state.is_stateless(vm) {
-            definition.replicas
+            state.replicas_chosen(vm)
         } else {
-            definition.replicas_wanted()
+            state.replicas_wanted(vm)
         },
         |group| group.replicas,
     );
@@ -435,6 +439,24 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
         .map(Into::into)
         .collect();
     view
+}
+
+fn inherited_settings(state: &State, vm: &Vm) -> Vec<InheritedView> {
+    let definition = state.definition(vm);
+    let kept = state.policies.kept_replicas(vm.id);
+    let inherited = |setting| {
+        if setting == PolicySetting::Replicas && kept > 0 {
+            return Some(InheritedView::new(setting, kept.to_string(), None));
+        }
+        let policy = state.policies.source(&definition, setting)?;
+        let value = policy.value_of(setting)?;
+        Some(InheritedView::new(
+            setting,
+            value,
+            Some(policy.name.clone()),
+        ))
+    };
+    Vec::from_iter(PolicySetting::ALL.into_iter().filter_map(inherited))
 }
 
 /// Sets the parts of a view that depend on what the running guest has got from its host.

@@ -25,6 +25,10 @@ impl Server {
             let invalid = |error| Fault::invalid_field("definition.backup", error);
             policy.check_zones().map_err(invalid)?;
         }
+        if let Some(policy) = definition.snapshots {
+            let invalid = |error| Fault::invalid_field("definition.snapshots", error);
+            policy.check_zone().map_err(invalid)?;
+        }
         if id.is_none()
             && self.inner.raft.read(|state| {
                 state

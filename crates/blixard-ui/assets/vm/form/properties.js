@@ -123,6 +123,15 @@ export const SECTIONS = {
     { path: "backup.every", label: "Schedule", flag: "every", hint: "daily, 6h, sun@02:30 Europe/Berlin" },
     { path: "backup.keep", label: "Keep", flag: "keep", hint: "7d,4w,6mo" },
     { path: "backup.verify", label: "Verify them", flag: "verify-every", hint: "never" },
+    { path: "snapshots", label: "Scheduled snapshots", flag: "snapshots", hint: "none, or hourly:24" },
+    {
+      path: "ignore_policies",
+      label: "Settings that no policy gives it",
+      flag: "ignore-policy",
+      kind: "words",
+      hint: "ha replicas rpo backup snapshots",
+      set: "replaces",
+    },
   ],
   Placement: [
     { path: "placement.node", label: "Pin it to a host", flag: "host", kind: "choice", choices: "hosts" },
@@ -221,6 +230,7 @@ export const SECTIONS = {
     { path: "hardware.local_time", label: "Clock in local time", flag: "local-time", kind: "switch" },
     { path: "hardware.hyperv", label: "Hyper-V enlightenments", flag: "hyperv", kind: "switch" },
     { path: "hardware.huge_pages", label: "Huge pages", flag: "huge-pages", kind: "switch" },
+    { path: "hardware.watchdog", label: "Watchdog: restart it when it hangs", flag: "watchdog", kind: "switch" },
     { path: "hardware.nested", label: "Nested virtualisation", flag: "nested", kind: "choice", choices: ON_OFF },
   ],
 };

@@ -4,7 +4,7 @@ use std::fmt;
 
 use blixard_api::first_boot::has_header;
 use blixard_core::{
-    ClientRole, EndpointId, LanDefinition, Project, ProjectName, SignOnRule, VmDefinition,
+    ClientRole, EndpointId, LanDefinition, Policy, Project, ProjectName, SignOnRule, VmDefinition,
     VolumeDefinition,
 };
 use schemars::JsonSchema;
@@ -17,7 +17,7 @@ use super::file::ImageEntry;
 use super::names::Translated;
 
 const KEYS: &[&str] = &[
-    "project", "images", "networks", "volumes", "vms", "projects", "grants", "sso",
+    "project", "images", "networks", "volumes", "vms", "policies", "projects", "grants", "sso",
 ];
 /// Beginning of the keys that only hold anchors, as in the files of Docker Compose.
 const EXTENSION: &str = "x-";
@@ -30,6 +30,7 @@ pub(super) struct Document {
     pub(super) networks: Option<Vec<Spanned<LanDefinition>>>,
     pub(super) volumes: Option<Vec<Spanned<VolumeDefinition>>>,
     pub(super) vms: Option<Vec<Spanned<VmDefinition>>>,
+    pub(super) policies: Option<Vec<Spanned<Policy>>>,
     pub(super) projects: Option<Vec<Spanned<Project>>>,
     pub(super) grants: Option<Vec<Spanned<GrantEntry>>>,
     pub(super) sso: Option<Vec<Spanned<SignOnRule>>>,
@@ -84,6 +85,7 @@ impl<'de> Visitor<'de> for Document {
         while let Some(Key(key)) = entries.next_key()? {
             match key.as_str() {
                 "project" => self.project = entries.next_value()?,
+                "policies" => self.policies = entries.next_value()?,
                 "projects" => self.projects = entries.next_value()?,
                 "grants" => self.grants = entries.next_value()?,
                 "sso" => self.sso = entries.next_value()?,

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use blixard_api::{Client, DefinitionView, LanView, VolumeView};
-use blixard_core::VmName;
+use blixard_api::{Client, ClientError, DefinitionView, LanView, VolumeView};
+use blixard_core::{Policy, VmDefinition, VmName};
 use clap::Args;
 
 use super::super::vm::Labels;
@@ -26,28 +26,15 @@ pub(in crate::commands) struct Export {
 
 pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyhow::Result<()> {
     let read = async |client: &Client| {
-        let volumes = client.volumes().await.or_else(|error| {
-            if error.needs_upgrade() {
-                Ok(Vec::new())
-            } else {
-                Err(error)
-            }
-        });
-        let lans = client.lans().await.or_else(|error| {
-            if error.needs_upgrade() {
-                Ok(Vec::new())
-            } else {
-                Err(error)
-            }
-        });
         Ok((
             export.select(client).await?,
             client.images().await?,
-            lans?,
-            volumes?,
+            or_none(client.lans().await)?,
+            or_none(client.volumes().await)?,
+            or_none(client.policies().await)?,
         ))
     };
-    let (views, images, mut lans, mut volumes) = node.ask(read).await?;
+    let (views, images, mut lans, mut volumes, policies) = node.ask(read).await?;
     if let Some(view) = views.iter().find(|view| view.lacks_user_data()) {
         let reason = format!(
             "VM {} has user data, which the role viewer may not read",
@@ -88,7 +75,14 @@ pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyho
         (!volumes.is_empty()).then(|| volumes.iter().map(VolumeView::definition).collect());
     lans.retain(|lan| is_everything || vms.iter().any(|vm| lan.vms.contains(&vm.name)));
     let networks = (!lans.is_empty()).then(|| lans.iter().map(LanView::definition).collect());
+    // Without its policy, a VM would have no backups in the cluster that gets the file.
+    let is_needed = |policy: &Policy| {
+        let is_own = |vm: &VmDefinition| vm.name.project() == policy.name.project();
+        is_everything || vms.iter().any(|vm| is_own(vm) && policy.selects(vm))
+    };
+    let policies = policies.into_iter().map(|view| view.definition);
     let content = Plain {
+        policies: policies.filter(is_needed).collect(),
         projects: Vec::new(),
         grants: Vec::new(),
         sso: Vec::new(),
@@ -99,6 +93,14 @@ pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyho
         vms,
     };
     output::print(file::encode(&content)?.as_bytes())
+}
+
+/// Returns an empty list in place of one that the node's release does not have.
+fn or_none<T>(list: Result<Vec<T>, ClientError>) -> Result<Vec<T>, ClientError> {
+    match list {
+        Err(error) if error.needs_upgrade() => Ok(Vec::new()),
+        list => list,
+    }
 }
 
 impl Export {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 use blixard_core::limits::{LABEL_VALUE_CHARS_MAX, TEXT_PATTERN};
 use blixard_core::{
-    ImageId, ImageName, LanDefinition, Project, ProjectName, SignOnRule, VmDefinition,
+    ImageId, ImageName, LanDefinition, Policy, Project, ProjectName, SignOnRule, VmDefinition,
     VolumeDefinition,
 };
 use blixard_runtime::text::decode_text;
@@ -56,6 +56,9 @@ pub(super) struct Content<Image, Network, Volume, Vm> {
     /// Rules of single sign-on that the cluster must have. `--prune` never deletes one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) sso: Vec<SignOnRule>,
+    /// Policies that the cluster must have. `--prune` never deletes one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) policies: Vec<Policy>,
     /// Images that the cluster must have. Others that it has need not be listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) images: Option<Vec<Image>>,
@@ -102,6 +105,7 @@ pub(super) struct Source {
     pub(super) projects: Vec<Spanned<Project>>,
     pub(super) grants: Vec<Spanned<GrantEntry>>,
     pub(super) sso: Vec<Spanned<SignOnRule>>,
+    pub(super) policies: Vec<Spanned<Policy>>,
     pub(super) images: Vec<Spanned<ImageEntry>>,
     pub(super) networks: Vec<Spanned<LanDefinition>>,
     pub(super) volumes: Vec<Spanned<VolumeDefinition>>,
@@ -143,8 +147,11 @@ impl Source {
         Ok(())
     }
 
-    /// Gives the names of VMs and volumes their project, so that they compare with those of the cluster.
+    /// Gives the names of VMs, volumes and policies their project, so that they compare with those of the cluster.
     pub(super) fn qualify(&mut self, home: &ProjectName) -> anyhow::Result<()> {
+        for policy in self.policies.iter_mut().map(|it| &mut it.value) {
+            policy.name = policy.name.in_project(home);
+        }
         for volume in self.volumes.iter_mut().map(|it| &mut it.value) {
             volume.name = volume.name.in_project(home);
         }
@@ -168,6 +175,7 @@ impl Source {
             projects: Vec::new(),
             grants: Vec::new(),
             sso: Vec::new(),
+            policies: Vec::new(),
             images: Vec::new(),
             networks: Vec::new(),
             volumes: Vec::new(),
@@ -199,6 +207,11 @@ impl Source {
         self.check_unique(
             "project",
             projects.map(|it| (it.value.name.as_str(), it.referenced)),
+        )?;
+        let policies = self.policies.iter();
+        self.check_unique(
+            "policy",
+            policies.map(|it| (it.value.name.as_str(), it.referenced)),
         )?;
         self.check_unique(
             "image",
@@ -240,6 +253,7 @@ impl Source {
             }
             self.projects.extend(document.projects.unwrap_or_default());
             self.grants.extend(document.grants.unwrap_or_default());
+            self.policies.extend(document.policies.unwrap_or_default());
             self.sso.extend(document.sso.unwrap_or_default());
             self.images.extend(document.images.unwrap_or_default());
             self.networks.extend(document.networks.unwrap_or_default());
@@ -449,6 +463,7 @@ pub(super) fn encode(content: &Plain) -> anyhow::Result<String> {
             let vms = read.vms.iter().map(|vm| &vm.0);
             vms.eq(&content.vms)
                 && read.project == content.project
+                && read.policies == content.policies
                 && read.images == content.images
                 && read.networks == content.networks
                 && read.volumes == content.volumes
@@ -676,6 +691,7 @@ mod tests {
                 projects: Vec::new(),
                 grants: Vec::new(),
                 sso: Vec::new(),
+                policies: Vec::new(),
                 project: None,
                 images: None,
                 networks: None,

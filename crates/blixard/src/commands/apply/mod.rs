@@ -10,6 +10,7 @@ mod file;
 mod names;
 mod networks;
 mod plan;
+mod policies;
 mod teams;
 mod text;
 mod volumes;
@@ -111,9 +112,12 @@ pub(super) async fn run(node: NodeAddress, mut apply: Apply) -> anyhow::Result<(
                 .ask(&format!("This deletes the disk of {names}. The trash keeps it for a limited time. Continue?"))
                 .await?;
         }
-        if !plan.images.is_empty() || !plan.networks.is_empty() || !plan.volumes.is_empty() || !plan.teams.is_empty() {
+        if plan.precedes_vms() {
             networks::write(&client.clone().in_project(None), &plan.networks, false).await?;
             plan.teams.write(client).await?;
+            for step in &plan.policies {
+                step.write(client, false).await?;
+            }
             write::import_images(client, &source, &plan).await?;
             volumes::write(client, &plan.volumes, false).await?;
             // The node can check the VMs of these projects, images, networks and volumes only now.

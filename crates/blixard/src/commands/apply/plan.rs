@@ -16,6 +16,7 @@ use serde_saphyr::{Location, Spanned};
 use super::super::vm::retry::patiently;
 use super::file::{ImageEntry, Source};
 use super::networks::{self, NetworkStep};
+use super::policies::{self, PolicyStep};
 use super::teams::TeamSteps;
 use super::volumes::{self, VolumeStep};
 use super::{Apply, PROJECT_LABEL};
@@ -39,6 +40,9 @@ struct Missing {
 pub(super) struct Plan {
     #[serde(flatten)]
     pub(super) teams: TeamSteps,
+    /// Policies to create or change.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) policies: Vec<PolicyStep>,
     /// Images to import.
     pub(super) images: Vec<ImageName>,
     /// LANs to create or change.
@@ -107,6 +111,7 @@ pub(super) async fn make(
     let mut plan = Plan {
         networks,
         volumes: volumes::plan(client, source, &images, &teams).await?,
+        policies: policies::plan(everywhere, source, &teams).await?,
         teams,
         images,
         vms: source.vms.iter().map(step).collect(),
@@ -218,6 +223,15 @@ pub(super) async fn missing_images(
 }
 
 impl Plan {
+    /// Returns true if anything has to be written before the VMs.
+    pub(super) fn precedes_vms(&self) -> bool {
+        !self.images.is_empty()
+            || !self.networks.is_empty()
+            || !self.volumes.is_empty()
+            || !self.policies.is_empty()
+            || !self.teams.is_empty()
+    }
+
     pub(super) fn changed_names(&self) -> Vec<VmName> {
         self.vms
             .iter()

@@ -73,6 +73,11 @@ fn describe(
         let rule = output::clean(&step.entry.to_string());
         lines.push(format!("rule {}: {create} ({rule})", step.entry.id()));
     }
+    for step in &plan.policies {
+        let policy = &step.definition;
+        let verb = verb_for(step.is_new);
+        lines.push(format!("policy {}: {verb} ({policy})", policy.name));
+    }
     for step in &plan.volumes {
         let VolumeDefinition {
             name,

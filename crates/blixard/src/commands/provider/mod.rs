@@ -4,10 +4,12 @@
 //! session.rs     answers the calls of one run of OpenTofu, in the same way for all kinds of resources
 //! resources.rs   the kinds, their attributes, and the requests for each
 //! vms.rs         those requests for VMs
+//! policies.rs    those for policies
 //! data.rs        the data sources
 //! ```
 
 mod data;
+mod policies;
 mod resources;
 mod session;
 mod vms;

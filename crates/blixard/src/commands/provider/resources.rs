@@ -8,7 +8,7 @@ use blixard_api::{
     PutVolume,
 };
 use blixard_core::{
-    ClientRole, EndpointId, ImageName, LanDefinition, Project, ProjectName, VmDefinition,
+    ClientRole, EndpointId, ImageName, LanDefinition, Policy, Project, ProjectName, VmDefinition,
     VolumeDefinition, VolumeName,
 };
 use blixard_provider::{Attribute, Mode, Value};
@@ -19,7 +19,7 @@ use serde_json::json;
 
 use super::super::image::{Purpose, import_source};
 use super::super::vm::retry::patiently;
-use super::vms;
+use super::{policies, vms};
 use crate::failure::{Exit, Failure};
 
 pub(super) type Json = serde_json::Value;
@@ -33,6 +33,7 @@ pub(super) enum Resource {
     Network,
     Project,
     Grant,
+    Policy,
 }
 
 /// Result of a write, or of its dry run.
@@ -131,7 +132,7 @@ pub(super) fn joined(parts: impl IntoIterator<Item = Json>) -> Json {
 }
 
 /// Returns the fields of a resource whose node has no revision for it.
-fn fields_of(id: impl ToString, definition: &impl Serialize) -> Json {
+pub(super) fn fields_of(id: impl ToString, definition: &impl Serialize) -> Json {
     let definition = json!(definition);
     let identifiers = Identifiers {
         id: id.to_string(),
@@ -179,13 +180,14 @@ fn name_taken(what: String) -> anyhow::Error {
 }
 
 impl Resource {
-    pub(super) const ALL: [Self; 6] = [
+    pub(super) const ALL: [Self; 7] = [
         Self::Vm,
         Self::Volume,
         Self::Image,
         Self::Network,
         Self::Project,
         Self::Grant,
+        Self::Policy,
     ];
 
     pub(super) fn name(self) -> &'static str {
@@ -196,6 +198,7 @@ impl Resource {
             Self::Network => "blixard_network",
             Self::Project => "blixard_project",
             Self::Grant => "blixard_grant",
+            Self::Policy => "blixard_policy",
         }
     }
 
@@ -221,6 +224,7 @@ impl Resource {
             Self::Network => attributes_of::<LanDefinition>(),
             Self::Project => attributes_of::<Project>(),
             Self::Grant => attributes_of::<GrantSpec>(),
+            Self::Policy => attributes_of::<Policy>(),
         };
         [own, computed_of::<Identifiers>()].concat()
     }
@@ -232,7 +236,7 @@ impl Resource {
             Self::Volume => &["image"],
             Self::Image => &["from", "checksum", "data", "project"],
             Self::Grant => &["ttl_s"],
-            Self::Network | Self::Project => &[],
+            Self::Network | Self::Project | Self::Policy => &[],
         }
     }
 
@@ -246,7 +250,7 @@ impl Resource {
         let mut names = match self {
             _ if *prior == Value::Null => vec![],
             Self::Vm => vec![],
-            Self::Volume | Self::Network | Self::Project => vec!["name"],
+            Self::Volume | Self::Network | Self::Project | Self::Policy => vec!["name"],
             // The state of an import has no origin to compare.
             Self::Image if *prior.get("from") == Value::Null => vec!["name"],
             Self::Image => vec!["name", "from", "checksum", "project"],
@@ -285,7 +289,10 @@ impl Resource {
 
     /// Checks that no other client has changed a resource since the plan. For a VM, the node checks that with the write.
     pub(super) async fn check_revision(self, client: &Client, stored: &Json) -> anyhow::Result<()> {
-        if !matches!(self, Self::Volume | Self::Network | Self::Project) {
+        if !matches!(
+            self,
+            Self::Volume | Self::Network | Self::Project | Self::Policy
+        ) {
             return Ok(());
         }
         let present = self.read(client, stored).await?;
@@ -303,6 +310,7 @@ impl Resource {
     pub(super) async fn read(self, client: &Client, stored: &Json) -> anyhow::Result<Option<Json>> {
         match self {
             Self::Vm => vms::read(client, stored).await,
+            Self::Policy => policies::read(client, stored).await,
             Self::Volume => {
                 let name: VolumeName = decode(&stored["full_name"])?;
                 let client = &volume_client(client, Some(stored))?;
@@ -360,6 +368,7 @@ impl Resource {
                 let client = volume_client(client, stored)?;
                 write_volume(&client, wanted, stored.is_none(), dry_run).await?
             }
+            Self::Policy => policies::write(client, wanted, stored, dry_run).await?,
             Self::Image => match stored {
                 Some(stored) => joined([stored.clone(), wanted.clone()]),
                 None => self.import_image(client, wanted, dry_run).await?,
@@ -432,6 +441,7 @@ impl Resource {
     pub(super) async fn delete(self, client: &Client, stored: &Json) -> anyhow::Result<()> {
         let deleted = match self {
             Self::Vm => return vms::delete(client, stored).await,
+            Self::Policy => return policies::delete(client, stored).await,
             Self::Volume => {
                 // Another volume may have the name by now.
                 if self.read(client, stored).await?.is_none() {

@@ -1,6 +1,6 @@
-//! The rows of `vm status` about backups.
+//! The rows of `vm status` about backups, scheduled snapshots and policies.
 
-use blixard_api::VmOptionsView;
+use blixard_api::{InheritedView, VmOptionsView, VmView};
 use blixard_core::{BackupFailure, UnixMs};
 
 use crate::support::output;
@@ -31,7 +31,31 @@ pub(super) fn rows(options: &VmOptionsView) -> Vec<(&'static str, String)> {
         let text = format!("{} ago: {result}", output::age(last.at));
         rows.push(("last verification", text));
     }
+    if let Some(obstacle) = &options.snapshot_obstacle {
+        rows.push(("snapshots fail", obstacle.clone()));
+    }
     rows
+}
+
+/// Returns a row for each setting that a VM does not have by its own definition.
+pub(super) fn policy_rows(vm: &VmView) -> Vec<(String, String)> {
+    let row = |inherited: &InheritedView| {
+        let InheritedView { setting, value, .. } = inherited;
+        match &inherited.policy {
+            Some(policy) => (
+                format!("from policy {policy}"),
+                format!("{setting} {value}"),
+            ),
+            None => (
+                "from a former policy".to_owned(),
+                format!(
+                    "{setting} {value}, until `blixard vm set {} --replicas 0`",
+                    vm.name
+                ),
+            ),
+        }
+    };
+    vm.options.inherited.iter().map(row).collect()
 }
 
 fn time_or_due(at: UnixMs) -> String {

@@ -230,6 +230,16 @@ impl Settings {
         Ok(request)
     }
 
+    /// Lets flags such as `--ha=off` win over the policies that select these VMs.
+    pub(super) async fn override_policies(
+        &self,
+        client: &Client,
+        vms: &mut [PutDefinition],
+    ) -> anyhow::Result<()> {
+        let flags = self.properties.policy_flags();
+        flags.override_policies(client, vms).await
+    }
+
     /// Completes the requests for VMs of one image by what that image needs.
     pub(super) async fn complete(
         &self,
@@ -237,6 +247,8 @@ impl Settings {
         vms: &mut [PutDefinition],
         entry: Option<&Entry>,
     ) -> anyhow::Result<()> {
+        self.override_policies(client, vms).await?;
+
         // The drives of --cd come after that of an installer.
         if let Some(first) = vms
             .first()

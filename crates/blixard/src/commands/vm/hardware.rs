@@ -49,6 +49,10 @@ pub(super) struct HardwareFlags {
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     nested: Option<bool>,
+    /// Give the VM a watchdog, until --watchdog=off. A guest that starts it and then hangs fails, and --restart applies.
+    #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    watchdog: Option<bool>,
     /// Limit the data that the guest reads and writes in a second, as in 100M.
     #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
     disk_bandwidth: Option<u64>,
@@ -81,6 +85,7 @@ impl HardwareFlags {
         hardware.balloon = self.balloon.or(hardware.balloon);
         hardware.huge_pages = self.huge_pages.unwrap_or(hardware.huge_pages);
         hardware.nested = self.nested.or(hardware.nested);
+        hardware.watchdog = self.watchdog.unwrap_or(hardware.watchdog);
         hardware.disk_bandwidth = self
             .disk_bandwidth
             .map(Mebibytes)

@@ -193,6 +193,9 @@ impl Import {
         files: &Arc<Mutex<ForeignFiles>>,
     ) -> anyhow::Result<VmView> {
         check_names(client, &request.definition.name, disks).await?;
+        self.settings
+            .override_policies(client, std::slice::from_mut(request))
+            .await?;
 
         // Images stay after a failure, so that the next attempt finds them.
         let mut images = Vec::new();

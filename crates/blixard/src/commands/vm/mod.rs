@@ -14,6 +14,7 @@ mod import;
 mod log_reader;
 mod logs;
 mod migrate;
+pub(super) mod policy_flags;
 mod properties;
 mod released;
 pub(super) mod retry;

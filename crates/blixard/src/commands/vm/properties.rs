@@ -5,14 +5,15 @@ use std::path::PathBuf;
 use anyhow::Context;
 use blixard_api::first_boot::{self, FirstBootError};
 use blixard_core::{
-    Allow, BackupPolicy, ConfigSource, Firmware, FirstBoot, NodeId, Outbound, Retention, Rpo,
-    Schedule, Strategy, TargetName, VmChange, VmDefinition, VolumeName,
+    Allow, ConfigSource, Firmware, FirstBoot, NodeId, Outbound, PolicySetting, Rpo, Strategy,
+    VmChange, VmDefinition, VolumeName,
 };
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
 
 use super::cards::Cards;
 use super::hardware::HardwareFlags;
+use super::policy_flags::PolicyFlags;
 use super::{ssh_keys, user_data};
 use crate::failure::Failure;
 use crate::support::hosts;
@@ -113,34 +114,14 @@ pub(super) struct Properties {
     #[arg(long = "locked", alias = "protect", value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     protect: Option<bool>,
-    /// Make scheduled backups to this target.
-    #[arg(long, value_name = "TARGET")]
-    backup: Option<TargetName>,
-    /// Make them hourly, daily, weekly, monthly, on a day such as sun, or at an interval such as 6h. A time and its zone
-    /// may follow, as in "daily@02:30 Europe/Berlin". Default: daily, in UTC.
-    #[arg(long, value_name = "SCHEDULE")]
-    every: Option<Schedule>,
-    /// Keep the newest of this many hours (h), days (d), weeks (w), months (mo) and years (y); without a unit, the last
-    /// ones; or all. Default: 7d,4w,6mo.
-    #[arg(long, value_name = "COUNTS")]
-    keep: Option<Retention>,
-    /// Read all these backups and check their hashes on this schedule, or never. Default: never.
-    #[arg(long, value_name = "SCHEDULE", value_parser = schedule_or_never)]
-    verify_every: Option<Verifications>,
+    #[command(flatten)]
+    policy_settings: PolicyFlags,
+    /// Take this setting from no policy: ha, replicas, rpo, backup or snapshots. May be repeated.
+    #[arg(long = "ignore-policy", value_name = "SETTING", value_delimiter = ',')]
+    ignored: Vec<PolicySetting>,
     /// Attach this volume. May be repeated.
     #[arg(long = "volume", value_name = "VOLUME")]
     volumes: Vec<VolumeName>,
-    /// Keep this many copies of the disk and the volumes on other hosts, for `blixard vm failover`.
-    #[arg(long, value_name = "N", value_parser = values::replicas)]
-    replicas: Option<u8>,
-    /// Keep these copies at most this old, from 1s to 24h. Default: 30s.
-    #[arg(long, value_name = "TIME")]
-    rpo: Option<Rpo>,
-    /// Restart the VM from a replica when its host is lost, until --ha=off. Its guest pauses while its host cannot reach
-    /// a majority.
-    #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
-    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
-    ha: Option<bool>,
     /// Set the order of such restarts, from -128 to 127. Higher ones come first. Default: 0.
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     priority: Option<i8>,
@@ -179,6 +160,11 @@ pub(super) struct Edits<'a> {
 }
 
 impl Properties {
+    /// Returns the flags for the settings that a policy can give too.
+    pub(super) fn policy_flags(&self) -> &PolicyFlags {
+        &self.policy_settings
+    }
+
     /// Reads and checks the files that the flags name.
     pub(super) fn read(&self) -> anyhow::Result<Edits<'_>> {
         let mut files = FirstBoot::default();
@@ -258,9 +244,9 @@ impl Edits<'_> {
             first_boot.files.clone_from(&flags.config_files);
         }
 
-        definition.replicas = flags.replicas.unwrap_or(definition.replicas);
-        definition.rpo = flags.rpo.unwrap_or(definition.rpo);
-        definition.ha = flags.ha.unwrap_or(definition.ha);
+        if !flags.ignored.is_empty() {
+            definition.ignore_policies = flags.ignored.iter().copied().collect();
+        }
         definition.priority = flags.priority.unwrap_or(definition.priority);
         definition.max_loss = flags.max_loss.or(definition.max_loss);
         definition.cpu = flags.cpu.clone().or(definition.cpu.take());
@@ -287,43 +273,8 @@ impl Edits<'_> {
             }
         }
 
-        if let Some(target) = &flags.backup {
-            definition
-                .backup
-                .get_or_insert_with(|| BackupPolicy::new(target.clone()))
-                .target = target.clone();
-        }
-        match &mut definition.backup {
-            Some(policy) => {
-                policy.every = flags.every.unwrap_or(policy.every);
-                policy.keep = flags.keep.unwrap_or(policy.keep);
-                if let Some(Verifications(schedule)) = flags.verify_every {
-                    policy.verify = schedule;
-                }
-            }
-            None if flags.every.is_some()
-                || flags.keep.is_some()
-                || flags.verify_every.is_some() =>
-            {
-                return Err(Failure::usage("the VM has no scheduled backups")
-                    .next_step("add --backup TARGET")
-                    .into());
-            }
-            None => {}
-        }
-        Ok(())
+        flags.policy_settings.edit_vm(definition)
     }
-}
-
-/// Value of `--verify-every`.
-#[derive(Debug, Clone, Copy, PartialEq)]
-struct Verifications(Option<Schedule>);
-
-fn schedule_or_never(text: &str) -> Result<Verifications, String> {
-    if text.trim().eq_ignore_ascii_case("never") {
-        return Ok(Verifications(None));
-    }
-    text.parse().map(|schedule| Verifications(Some(schedule)))
 }
 
 fn cpu_model(text: &str) -> Result<blixard_core::CpuModel, String> {

@@ -30,6 +30,8 @@ enum Unset {
     ConfigFile,
     NoLogin,
     Backup,
+    Snapshots,
+    IgnorePolicy,
     Cd,
     Uuid,
     Mac,
@@ -180,6 +182,10 @@ impl Set {
                 .for_each(|property| property.reset(&mut request.definition));
             self.edit_card(&mut request.definition)?;
             changes.edits.edit(&mut request.definition, false)?;
+            let flags = self.properties.policy_flags();
+            flags
+                .override_policies(client, std::slice::from_mut(&mut request))
+                .await?;
             request.unchecked_user_data = changes.edits.has_unchecked_user_data();
 
             let error = match client.put_definition(&self.name, &request).await {
@@ -298,6 +304,8 @@ impl Unset {
             Self::ConfigFile => definition.first_boot.files.clear(),
             Self::NoLogin => definition.first_boot.login = true,
             Self::Backup => definition.backup = None,
+            Self::Snapshots => definition.snapshots = None,
+            Self::IgnorePolicy => definition.ignore_policies.clear(),
             Self::Cd => definition.hardware.cds.clear(),
             Self::Uuid => definition.hardware.uuid = None,
             Self::Mac => definition

@@ -226,8 +226,14 @@ const SNAPSHOTS: listing::Kind<Snapshot> = listing::Kind {
 };
 
 fn table(snapshots: &[Snapshot]) -> Table {
-    let mut table = Table::new(&["NAME", "AGE", "GUEST", "DATA", "ADDED"]);
-    for Snapshot { name, point, .. } in snapshots {
+    let mut table = Table::new(&["NAME", "AGE", "GUEST", "DATA", "ADDED", "SCHEDULE"]);
+    for Snapshot {
+        name,
+        point,
+        schedule,
+        ..
+    } in snapshots
+    {
         let data = output::bytes(point.data_bytes);
         let added = output::bytes(point.added_bytes);
         table.row([
@@ -236,6 +242,7 @@ fn table(snapshots: &[Snapshot]) -> Table {
             &point.consistency,
             &data,
             &added,
+            &output::list(schedule),
         ]);
     }
     table

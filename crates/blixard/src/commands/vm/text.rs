@@ -49,6 +49,8 @@ pub(super) fn property_words(property: &str) -> String {
         "hardware.tpm" => "TPM",
         "hardware.uuid" => "UUID",
         "backup" => "backup schedule",
+        "snapshots" => "snapshot schedule",
+        "ignore_policies" => "ignores policies for",
         "rpo" => "RPO",
         "cpu" => "CPU model",
         other => other.rsplit('.').next().unwrap_or(other),
@@ -218,6 +220,9 @@ pub(super) fn status(
             };
             table.row([&property_words(&chosen.property), &value]);
         }
+    }
+    for (name, value) in super::backup_status::policy_rows(view) {
+        table.row([&name, &value]);
     }
     replicas::add_rows(&mut table, replica_status);
     if (view.node.is_none() || view.unknown_since.is_some())

@@ -2,6 +2,7 @@
 
 mod bench;
 mod operations;
+mod policies;
 mod sequence;
 mod series;
 mod trash;

@@ -7,7 +7,7 @@ import { mebibytes, withUnit } from "../format.js";
 import { DEFAULT_PROJECT, isConfined, loadProjects, may, resource } from "../state.js";
 import { table } from "../table.js";
 import { card, header, hint, loaded, meter } from "../widgets.js";
-import { createButton } from "./vms.js";
+import { createButton } from "../pages/vms.js";
 
 /** @typedef {Api["Project"]} Project */
 /** @typedef {Api["ProjectView"]} View */

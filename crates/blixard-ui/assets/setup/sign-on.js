@@ -3,7 +3,7 @@
 import { button, choice, command, confirmButton, field, flag, openForm, textField } from "../actions.js";
 import { needsUpgrade, request } from "../api.js";
 import { h } from "../dom.js";
-import { duration, labels } from "../format.js";
+import { duration, labels, roleText } from "../format.js";
 import { DEFAULT_PROJECT, loadProjects, resource } from "../state.js";
 import { table } from "../table.js";
 import { facts, loaded, tags, toolCard } from "../widgets.js";
@@ -31,9 +31,6 @@ export async function loadRoleFields(role, project) {
       choice("Project", "project", [["", "the whole cluster"], ...names], project),
   ];
 }
-
-/** @param {{ role: string, project?: string | null }} grant */
-export const roleText = ({ role, project }) => (project ? `${role} in ${project}` : role);
 
 /** @param {Api["SignOnView"]} view */
 function openProviderForm({ provider, has_secret: hasSecret }) {

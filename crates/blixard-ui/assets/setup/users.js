@@ -3,11 +3,12 @@
 import { button, choice, command, field, flag, openForm } from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
+import { roleText } from "../format.js";
 import { hasProjects, may, resource } from "../state.js";
 import { table } from "../table.js";
 import { card, header, hint, loaded, moment } from "../widgets.js";
 import { projectButton } from "./projects.js";
-import { loadRoleFields, roleText, seconds, signOnCard, ttlField } from "./sign-on.js";
+import { loadRoleFields, seconds, signOnCard, ttlField } from "./sign-on.js";
 
 /** @typedef {Api["ClientView"]} Client */
 

@@ -1,0 +1,98 @@
+//! Decides when a VM's schedule asks for a snapshot, and which scheduled snapshots have expired.
+
+use crate::limits::SNAPSHOTS_PER_VM_MAX;
+use crate::{Job, JobTask, PointId, SnapshotName, SnapshotPolicy, State, UnixMs, Vm, VmPoints};
+
+/// Longest wait before a scheduled snapshot that has failed is made again, in milliseconds.
+const RETRY_MS_MAX: u64 = 15 * 60 * 1000;
+
+/// Returns the name of the snapshot that a schedule makes at a time, in UTC.
+fn name_at(at: UnixMs) -> SnapshotName {
+    let name = format!("auto-{}", crate::vm::definition::compact_time(at));
+    name.parse().expect("digits and hyphens are a name")
+}
+
+impl VmPoints {
+    /// Returns a scheduled snapshot that its schedule no longer keeps.
+    ///
+    /// Each snapshot expires by the schedule that has made it. So no change of a label or a policy deletes one early.
+    fn expired_snapshot(&self, now: UnixMs) -> Option<PointId> {
+        let mut scheduled =
+            Vec::from_iter(self.snapshots.iter().filter(|it| it.schedule.is_some()));
+        scheduled.sort_by_key(|it| std::cmp::Reverse(it.point.created_at));
+
+        while let Some(schedule) = scheduled.first().and_then(|newest| newest.schedule) {
+            let (group, others): (Vec<_>, _) = scheduled
+                .into_iter()
+                .partition(|it| it.schedule == Some(schedule));
+            let times = Vec::from_iter(group.iter().map(|it| it.point.created_at));
+            if let Some(oldest) = schedule.keep.expired_of(schedule.every, &times, now).last() {
+                return Some(group[*oldest].point.id);
+            }
+            scheduled = others;
+        }
+        None
+    }
+
+    /// Returns the time of the newest snapshot that this schedule has made in the present period.
+    fn snapshot_of_period(&self, policy: SnapshotPolicy, now: UnixMs) -> Option<UnixMs> {
+        let period = policy.every.period(now);
+        let newest_first = self.snapshots.iter().rev();
+        let mut times = newest_first
+            .filter(|it| it.schedule == Some(policy))
+            .map(|it| it.point.created_at);
+        times.find(|at| policy.every.period(*at) == period)
+    }
+}
+
+impl State {
+    /// Returns the job with this id that a VM's schedule of snapshots asks for at this time, if there is one.
+    pub fn plan_snapshot(&self, vm: &Vm, id: PointId, now: UnixMs) -> Option<Job> {
+        let policy = self.snapshot_policy(vm)?;
+        let points = self.points_of(vm.id);
+        let retry_ms = policy.every.interval_ms().min(RETRY_MS_MAX);
+        let has_just_failed = points
+            .snapshot_failure
+            .as_ref()
+            .is_some_and(|failure| failure.at.0.abs_diff(now.0) < retry_ms);
+        let is_busy = points.is_restoring() || points.jobs.iter().any(|it| it.schedule.is_some());
+        if has_just_failed || is_busy {
+            return None;
+        }
+
+        let task = match points.snapshot_of_period(policy, now) {
+            // Only a new snapshot lets an old one go.
+            Some(made_at) => JobTask::DeleteSnapshot(points.expired_snapshot(made_at)?),
+            // Snapshots of an earlier schedule may fill the list, and would then never expire.
+            None if points.snapshots.len() >= SNAPSHOTS_PER_VM_MAX => {
+                let newest = points.snapshots.last()?.point.id;
+                JobTask::DeleteSnapshot(points.expired_snapshot(now).filter(|it| *it != newest)?)
+            }
+            // Each snapshot interrupts a backup, which might then never end.
+            None if points.jobs.iter().any(|job| job.task.is_background()) => return None,
+            None => JobTask::Snapshot(name_at(now)),
+        };
+        let mut job = Job::new(id, task);
+        job.schedule = Some(policy);
+        self.check_job(vm, &job, false).is_ok().then_some(job)
+    }
+
+    /// Returns the reason why the schedule of a VM makes no snapshots, or why its last one has failed.
+    pub fn snapshot_obstacle(&self, vm: &Vm) -> Option<String> {
+        self.snapshot_policy(vm)?;
+        let points = self.points_of(vm.id);
+        if let Some(failure) = &points.snapshot_failure {
+            return Some(failure.reason.clone());
+        }
+        if points.jobs.iter().any(|job| job.schedule.is_some()) {
+            return None;
+        }
+        // A disk that the first start is going to make is no obstacle.
+        let checked = if self.definition(vm).disks.is_empty() {
+            self.check_has_disk(vm)
+        } else {
+            self.check_room_for_snapshot(vm)
+        };
+        checked.err().map(|rejection| rejection.to_string())
+    }
+}

@@ -1,0 +1,92 @@
+//! The settings that a VM has by its definition and its policies together.
+//!
+//! No policy changes a definition. So a revision, a file for `apply` and a plan of OpenTofu have only what a VM sets
+//! itself, and all decisions ask the methods here.
+
+use crate::{
+    BackupPolicy, DiskId, Policies, PolicySetting, Rpo, SnapshotPolicy, State, Vm, VmDefinition,
+    VmId,
+};
+
+impl State {
+    /// Returns true if a VM restarts on another node when its host is lost.
+    pub fn has_ha(&self, vm: &Vm) -> bool {
+        self.policies.has_ha(&self.definition(vm))
+    }
+
+    /// Returns the number of replicas that a VM asks for. One of its volumes may ask for more.
+    pub fn replicas_wanted(&self, vm: &Vm) -> u8 {
+        self.replicas_chosen(vm).max(self.has_ha(vm).into())
+    }
+
+    /// Returns the same without the replica that HA needs.
+    pub fn replicas_chosen(&self, vm: &Vm) -> u8 {
+        let kept = self.policies.kept_replicas(vm.id);
+        self.policies.replicas(&self.definition(vm), kept)
+    }
+
+    /// Returns the age that the replicas of a VM should not exceed.
+    pub fn rpo_of(&self, vm: &Vm) -> Rpo {
+        self.policies.rpo(&self.definition(vm))
+    }
+
+    /// Returns the scheduled backups of a VM.
+    pub fn backup_policy(&self, vm: &Vm) -> Option<BackupPolicy> {
+        self.policies.backup(&self.definition(vm)).cloned()
+    }
+
+    /// Returns the scheduled snapshots of a VM.
+    pub fn snapshot_policy(&self, vm: &Vm) -> Option<SnapshotPolicy> {
+        let definition = self.definition(vm);
+        let source = self.policies.source(&definition, PolicySetting::Snapshots);
+        source.map_or(definition.snapshots, |it| it.snapshots)
+    }
+
+    /// Returns the number of replicas that a VM keeps when it gets this definition, and its project these policies.
+    ///
+    /// Only an explicit number lowers the replicas: one of the VM, or of a policy that still selects it.
+    pub(crate) fn kept_replicas_after(
+        &self,
+        id: VmId,
+        definition: &VmDefinition,
+        policies: &Policies,
+    ) -> u8 {
+        let Some(vm) = self.vms.get(&id) else {
+            return 0;
+        };
+        if !definition.leaves_open(PolicySetting::Replicas) {
+            return 0;
+        }
+
+        let before = self.definition(vm);
+        let mut kept = self.policies.kept_replicas(id);
+        for setting in [PolicySetting::Ha, PolicySetting::Replicas] {
+            let Some(source) = self.policies.source(&before, setting) else {
+                continue;
+            };
+            let is_left = policies
+                .named(&source.name)
+                .is_none_or(|policy| !policy.selects(definition));
+            if is_left && self.has_replicas(id) {
+                let given = match setting {
+                    PolicySetting::Ha => 1,
+                    _ => source.replicas,
+                };
+                kept = kept.max(given);
+            }
+        }
+
+        // A policy that gives as many takes them over, so that it can lower their number later.
+        let has_ha = policies.source(definition, PolicySetting::Ha).is_some();
+        if policies.replicas(definition, has_ha.into()) >= kept {
+            return 0;
+        }
+        kept
+    }
+
+    fn has_replicas(&self, vm: VmId) -> bool {
+        let volumes = self.volumes_of(vm).map(|(disk, _)| disk);
+        let mut disks = [DiskId::of_vm(vm)].into_iter().chain(volumes);
+        disks.any(|disk| self.storage.replicas.contains_key(&disk))
+    }
+}

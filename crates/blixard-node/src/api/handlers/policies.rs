@@ -1,0 +1,86 @@
+//! Requests about policies.
+
+use axum::extract::State;
+use blixard_api::{Fault, PolicyView, PutPolicy};
+use blixard_core::{Change, Policy, PolicyChange, PolicyName, Rejection, Vm};
+
+use crate::api::messages::access::Access;
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Freshness, Path, RequestContext};
+use crate::api::messages::response::{EncodedJson, Json};
+use crate::api::state::Server;
+
+fn view(state: &blixard_core::State, policy: &Policy) -> PolicyView {
+    let is_selected = |vm: &&Vm| !vm.desired.deleting && policy.selects(&state.definition(vm));
+    let vms = state.vms_of_project(policy.name.project(), None);
+    PolicyView::new(policy.clone(), vms.filter(is_selected).count())
+}
+
+pub(crate) async fn list(
+    State(server): State<Server>,
+    access: Access,
+) -> Result<EncodedJson, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let look = move |state: &blixard_core::State, _| {
+        let listed = state.policies.all();
+        let listed = listed.filter(|policy| access.lists(policy.name.project()));
+        let mut views = Vec::from_iter(listed.map(|policy| view(state, policy)));
+        views.sort_by(|a, b| a.definition.name.cmp(&b.definition.name));
+        Ok(views)
+    };
+    server.long_response(look).await
+}
+
+pub(crate) async fn show(
+    State(server): State<Server>,
+    Path(name): Path<PolicyName>,
+) -> Result<Json<PolicyView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let found = |state: &blixard_core::State| Some(view(state, state.policies.named(&name)?));
+    let found = server.inner.raft.read(found);
+    Ok(Json(found.ok_or(Rejection::UnknownPolicy(name))?))
+}
+
+pub(crate) async fn put(
+    State(server): State<Server>,
+    Path(name): Path<PolicyName>,
+    Body(context, request): Body<PutPolicy>,
+) -> Result<Json<PolicyView>, Fault> {
+    let mut policy = request.definition;
+    policy.name = policy.name.in_project(&name.project_name());
+    if policy.name != name {
+        let text = format!(
+            "the path names {name} and the definition {}: a policy keeps its name",
+            policy.name
+        );
+        return Err(Fault::invalid_field("definition.name", text));
+    }
+    let invalid = |error| Fault::invalid_field("definition", error);
+    policy.check_zones().map_err(invalid)?;
+
+    let change = match request.only_new {
+        true => PolicyChange::Create(Box::new(policy.clone())),
+        false => PolicyChange::Define(Box::new(policy.clone())),
+    };
+    let raft = &server.inner.raft;
+    if request.dry_run {
+        server.read_barrier(Freshness::default()).await?;
+        raft.read(|state| {
+            state.check_level(&Change::Policy(change.clone()))?;
+            state.plan_policy(&change)
+        })?;
+    } else {
+        server.change(context, Change::Policy(change)).await?;
+    }
+    Ok(Json(raft.read(|state| view(state, &policy))))
+}
+
+pub(crate) async fn delete(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<PolicyName>,
+) -> Result<Json<()>, Fault> {
+    let change = Change::Policy(PolicyChange::Delete(name));
+    server.change(context, change).await?;
+    Ok(Json(()))
+}

@@ -1,0 +1,60 @@
+//! Plans and writes the policies of a file. `--prune` never removes one.
+
+use anyhow::Context;
+use blixard_api::{Client, PutPolicy};
+use blixard_core::Policy;
+use serde::Serialize;
+
+use super::super::vm::retry::patiently;
+use super::file::Source;
+use super::teams::TeamSteps;
+
+/// Policy that has to be created or changed.
+#[derive(Debug, Serialize)]
+pub(super) struct PolicyStep {
+    #[serde(flatten)]
+    pub(super) definition: Policy,
+    pub(super) is_new: bool,
+    #[serde(skip)]
+    position: String,
+}
+
+/// Compares a file with the cluster. The node checks each policy whose project stays as it is.
+pub(super) async fn plan(
+    client: &Client,
+    source: &Source,
+    teams: &TeamSteps,
+) -> anyhow::Result<Vec<PolicyStep>> {
+    let mut steps = Vec::new();
+    if source.policies.is_empty() {
+        return Ok(steps);
+    }
+    let present = patiently(client, async |client| client.policies().await).await?;
+    for wanted in &source.policies {
+        let mut definitions = present.iter().map(|view| &view.definition);
+        let known = definitions.find(|it| it.name == wanted.value.name);
+        if known == Some(&wanted.value) {
+            continue;
+        }
+        let step = PolicyStep {
+            definition: wanted.value.clone(),
+            is_new: known.is_none(),
+            position: source.position(wanted.referenced),
+        };
+        if !teams.changes_project(step.definition.name.project()) {
+            step.write(client, true).await?;
+        }
+        steps.push(step);
+    }
+    Ok(steps)
+}
+
+impl PolicyStep {
+    pub(super) async fn write(&self, client: &Client, dry_run: bool) -> anyhow::Result<()> {
+        let mut request = PutPolicy::new(self.definition.clone());
+        request.dry_run = dry_run;
+        let written = patiently(client, async |client| client.put_policy(&request).await).await;
+        written.with_context(|| format!("{}: policy {}", self.position, self.definition.name))?;
+        Ok(())
+    }
+}

@@ -1,0 +1,190 @@
+//! `blixard policy`: HA, replicas, backups and snapshots for all VMs with certain labels.
+
+use std::collections::BTreeMap;
+
+use blixard_api::{Client, PolicyView, PutPolicy};
+use blixard_core::{Policy, PolicyName, PolicySetting};
+use clap::{Args, Subcommand, ValueEnum};
+
+use super::vm::policy_flags::PolicyFlags;
+use crate::failure::Failure;
+use crate::support::connect::NodeAddress;
+use crate::support::listing;
+use crate::support::output::{self, Output, Table};
+use crate::support::values::{self, Label};
+
+/// Commands of `blixard policy`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// Give settings to all VMs with some labels, also to future ones. A VM's own setting wins.
+    #[command(after_help = "Examples:
+  blixard policy add prod --label env=prod --ha --backup offsite --every daily --snapshots hourly:24
+  blixard policy add base --all --backup nas")]
+    Add(Definition),
+    /// Change the labels or the settings of a policy.
+    #[command(after_help = "Examples:
+  blixard policy set prod --replicas 2
+  blixard policy set prod --unset snapshots")]
+    Set {
+        #[command(flatten)]
+        definition: Definition,
+        /// Remove a setting before the other flags apply. May be repeated.
+        #[arg(long, value_name = "FLAG")]
+        unset: Vec<Unset>,
+    },
+    /// List the policies, with the number of their VMs.
+    #[command(after_help = "Examples:
+  blixard policy list")]
+    List(Output),
+    /// Show a policy.
+    #[command(after_help = "Examples:
+  blixard policy show prod")]
+    Show {
+        /// The name of the policy.
+        #[arg(value_name = "NAME")]
+        name: PolicyName,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Delete policies. Their VMs lose HA and schedules, and keep their replicas, backups and snapshots.
+    #[command(after_help = "Examples:
+  blixard policy delete prod")]
+    Delete {
+        /// The names of the policies.
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<PolicyName>,
+        #[command(flatten)]
+        output: Output,
+    },
+}
+
+/// Arguments that define a policy.
+#[derive(Debug, Args)]
+pub(super) struct Definition {
+    /// The name of the policy.
+    #[arg(value_name = "NAME")]
+    name: PolicyName,
+    /// Select the VMs with this label. May be repeated: a VM then needs all of them.
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::label)]
+    labels: Vec<Label>,
+    /// Select all VMs of the project.
+    #[arg(long, conflicts_with = "labels")]
+    all: bool,
+    #[command(flatten)]
+    settings: PolicyFlags,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// Setting that `--unset` removes, by the name of its flag.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(super) enum Unset {
+    Rpo,
+    Backup,
+    Snapshots,
+}
+
+impl Unset {
+    fn reset(self, policy: &mut Policy) {
+        match self {
+            Self::Rpo => policy.rpo = None,
+            Self::Backup => policy.backup = None,
+            Self::Snapshots => policy.snapshots = None,
+        }
+    }
+}
+
+impl Definition {
+    /// Returns the labels that the flags select, unless they leave those of a policy as they are.
+    fn selection(&self) -> Option<BTreeMap<String, String>> {
+        let pair = |label: &Label| (label.key.clone(), label.value.clone());
+        (self.all || !self.labels.is_empty()).then(|| self.labels.iter().map(pair).collect())
+    }
+
+    async fn write(&self, client: &Client, mut request: PutPolicy) -> anyhow::Result<()> {
+        self.settings.edit_policy(&mut request.definition)?;
+        let view = client.put_policy(&request).await?;
+        self.output
+            .show(&view, details, |view| vec![view.definition.name.clone()])
+    }
+}
+
+pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
+    node.ask(async |client| match verb {
+        Verb::Add(definition) => {
+            let labels = definition.selection().ok_or_else(|| {
+                Failure::usage("the policy selects no VMs")
+                    .next_step("add --label KEY=VALUE, or --all")
+            })?;
+            let mut request = PutPolicy::new(Policy::new(definition.name.clone(), labels));
+            request.only_new = true;
+            definition.write(client, request).await
+        }
+        Verb::Set { definition, unset } => {
+            let mut policy = client.policy(&definition.name).await?.definition;
+            unset.iter().for_each(|setting| setting.reset(&mut policy));
+            policy.labels = definition.selection().unwrap_or(policy.labels);
+            definition.write(client, PutPolicy::new(policy)).await
+        }
+        Verb::List(output) => {
+            let views = listing::sorted(client.policies().await?, |it| it.definition.name.as_str());
+            output.show(
+                &views,
+                |views| table(views).render(),
+                |views| views.iter().map(|it| it.definition.name.clone()).collect(),
+            )
+        }
+        Verb::Show { name, output } => {
+            let view = client.policy(&name).await?;
+            output.show(&view, details, |view| vec![view.definition.name.clone()])
+        }
+        Verb::Delete { names, output } => {
+            let delete = async |name: &PolicyName| {
+                client.delete_policy(name).await?;
+                let text = |_: &_| {
+                    format!("policy {name} is deleted; its VMs keep their replicas, backups and snapshots\n")
+                };
+                output.show(name, text, |_| vec![name])
+            };
+            listing::for_each(&names, delete).await
+        }
+    })
+    .await
+}
+
+fn labels_text(policy: &Policy) -> String {
+    if policy.labels.is_empty() {
+        return "all VMs".to_owned();
+    }
+    output::list(
+        policy
+            .labels
+            .iter()
+            .map(|(key, value)| format!("{key}={value}")),
+    )
+}
+
+fn table(views: &[PolicyView]) -> Table {
+    let mut table = Table::new(&["NAME", "SELECTS", "VMS", "GIVES"]);
+    for PolicyView {
+        definition, vms, ..
+    } in views
+    {
+        table.row([&definition.name, &labels_text(definition), vms, definition]);
+    }
+    table
+}
+
+fn details(view: &PolicyView) -> String {
+    let policy = &view.definition;
+    let mut table = Table::of_pairs();
+    table.row([&"name", &policy.name]);
+    table.row([&"selects", &labels_text(policy)]);
+    table.row([&"VMs", &view.vms]);
+    for setting in PolicySetting::ALL {
+        if let Some(value) = policy.value_of(setting) {
+            table.row([&setting, &value]);
+        }
+    }
+    table.render()
+}

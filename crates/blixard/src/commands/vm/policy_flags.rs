@@ -1,0 +1,146 @@
+//! Flags for the settings that a VM has by itself or from a policy: HA, replicas, backups and scheduled snapshots.
+
+use blixard_api::{Client, PutDefinition};
+use blixard_core::{
+    BackupPolicy, Policy, PolicySetting, Retention, Rpo, Schedule, SnapshotPolicy, TargetName,
+    VmDefinition,
+};
+use clap::Args;
+use clap::builder::BoolishValueParser;
+
+use crate::failure::Failure;
+use crate::support::values;
+
+#[derive(Debug, Default, PartialEq, Args)]
+pub(in crate::commands) struct PolicyFlags {
+    /// Make scheduled backups to this target.
+    #[arg(long, value_name = "TARGET")]
+    backup: Option<TargetName>,
+    /// Make them hourly, daily, weekly, monthly, on a day such as sun, or at an interval such as 6h. A time and its zone
+    /// may follow, as in "daily@02:30 Europe/Berlin". Default: daily, in UTC.
+    #[arg(long, value_name = "SCHEDULE")]
+    every: Option<Schedule>,
+    /// Keep the newest of this many hours (h), days (d), weeks (w), months (mo) and years (y); without a unit, the last
+    /// ones; or all. Default: 7d,4w,6mo.
+    #[arg(long, value_name = "COUNTS")]
+    keep: Option<Retention>,
+    /// Read all these backups and check their hashes on this schedule, or never. Default: never.
+    #[arg(long, value_name = "SCHEDULE", value_parser = schedule_or_never)]
+    verify_every: Option<Verifications>,
+    /// Make snapshots on a schedule, and keep some of them, as in hourly:24 or hourly:24h,7d.
+    #[arg(long, value_name = "SCHEDULE:COUNTS")]
+    snapshots: Option<SnapshotPolicy>,
+    /// Keep this many copies of the disk and the volumes on other hosts, for `blixard vm failover`.
+    #[arg(long, value_name = "N", value_parser = values::replicas)]
+    replicas: Option<u8>,
+    /// Keep these copies at most this old, from 1s to 24h. Default: 30s.
+    #[arg(long, value_name = "TIME")]
+    rpo: Option<Rpo>,
+    /// Restart the VM from a replica when its host is lost, until --ha=off. Its guest pauses while its host cannot reach
+    /// a majority.
+    #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    ha: Option<bool>,
+}
+
+/// Value of `--verify-every`.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct Verifications(Option<Schedule>);
+
+fn schedule_or_never(text: &str) -> Result<Verifications, String> {
+    if text.trim().eq_ignore_ascii_case("never") {
+        return Ok(Verifications(None));
+    }
+    text.parse().map(|schedule| Verifications(Some(schedule)))
+}
+
+impl PolicyFlags {
+    /// Sets the settings of a VM whose flags were given.
+    pub(super) fn edit_vm(&self, vm: &mut VmDefinition) -> anyhow::Result<()> {
+        vm.ha = self.ha.unwrap_or(vm.ha);
+        vm.replicas = self.replicas.unwrap_or(vm.replicas);
+        vm.rpo = self.rpo.unwrap_or(vm.rpo);
+        vm.snapshots = self.snapshots.or(vm.snapshots);
+        self.edit_backup(&mut vm.backup, "the VM has no scheduled backups of its own")
+    }
+
+    /// Does the same for a policy.
+    pub(in crate::commands) fn edit_policy(&self, policy: &mut Policy) -> anyhow::Result<()> {
+        policy.ha = self.ha.unwrap_or(policy.ha);
+        policy.replicas = self.replicas.unwrap_or(policy.replicas);
+        policy.rpo = self.rpo.or(policy.rpo);
+        policy.snapshots = self.snapshots.or(policy.snapshots);
+        self.edit_backup(&mut policy.backup, "the policy has no scheduled backups")
+    }
+
+    fn edit_backup(&self, backup: &mut Option<BackupPolicy>, missing: &str) -> anyhow::Result<()> {
+        if let Some(target) = &self.backup {
+            let policy = backup.get_or_insert_with(|| BackupPolicy::new(target.clone()));
+            policy.target = target.clone();
+        }
+        let Some(policy) = backup else {
+            if self.every.is_none() && self.keep.is_none() && self.verify_every.is_none() {
+                return Ok(());
+            }
+            return Err(Failure::usage(missing)
+                .next_step("add --backup TARGET")
+                .into());
+        };
+        policy.every = self.every.unwrap_or(policy.every);
+        policy.keep = self.keep.unwrap_or(policy.keep);
+        if let Some(Verifications(schedule)) = self.verify_every {
+            policy.verify = schedule;
+        }
+        Ok(())
+    }
+
+    /// Returns the settings whose flags ask for the default value. A definition cannot tell that from no value.
+    fn explicit_defaults(&self) -> Vec<PolicySetting> {
+        let settings = [
+            (PolicySetting::Ha, self.ha == Some(false)),
+            (PolicySetting::Replicas, self.replicas == Some(0)),
+            (PolicySetting::Rpo, self.rpo == Some(Rpo::default())),
+        ];
+        let explicit = settings.into_iter().filter(|(_, is_default)| *is_default);
+        explicit.map(|(setting, _)| setting).collect()
+    }
+
+    /// Lets flags such as `--ha=off` win over the policies that select these VMs.
+    pub(super) async fn override_policies(
+        &self,
+        client: &Client,
+        vms: &mut [PutDefinition],
+    ) -> anyhow::Result<()> {
+        let settings = self.explicit_defaults();
+        if settings.is_empty() {
+            return Ok(());
+        }
+        let policies = match client.clone().in_project(None).policies().await {
+            Err(error) if error.needs_upgrade() => return Ok(()),
+            policies => policies?,
+        };
+        let home = client.home_project().await?;
+
+        for request in vms {
+            let vm = &mut request.definition;
+            let name = vm.name.in_project(&home);
+            let keeps_replicas = !request.only_new && {
+                let inherited = client.vm(&name).await?.options.inherited;
+                let sources = [PolicySetting::Ha, PolicySetting::Replicas].map(|it| it.to_string());
+                // The same command may remove the label by which the VM has got its replicas.
+                inherited.iter().any(|it| sources.contains(&it.setting))
+            };
+            for setting in settings.iter().copied() {
+                let is_given = policies.iter().map(|it| &it.definition).any(|policy| {
+                    policy.name.project() == name.project()
+                        && policy.selects(vm)
+                        && policy.gives(setting)
+                });
+                if is_given || setting == PolicySetting::Replicas && keeps_replicas {
+                    vm.ignore_policies.insert(setting);
+                }
+            }
+        }
+        Ok(())
+    }
+}

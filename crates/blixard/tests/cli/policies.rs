@@ -1,0 +1,88 @@
+//! Policies on the command line and in files.
+
+use serde_json::{Value, json};
+
+use crate::test_node::{CommandResult, TestEnv, eventually};
+
+fn run(env: &TestEnv, line: &str) -> CommandResult {
+    env.run(&Vec::from_iter(line.split(' ')))
+}
+
+/// Returns the settings that a VM has from policies, each with its value and its policy.
+fn inherited(env: &TestEnv, vm: &str) -> Vec<String> {
+    let vm = run(env, &format!("vm show {vm} -o json"))
+        .ends_with(0)
+        .json();
+    let settings = vm["options"]["inherited"].as_array().into_iter().flatten();
+    let text = |it: &Value| format!("{} {} {}", it["setting"], it["value"], it["policy"]);
+    settings.map(|it| text(it).replace('"', "")).collect()
+}
+
+#[test]
+fn a_policy_gives_what_a_vm_leaves_open_and_a_file_declares_it() {
+    let env = TestEnv::new();
+    let _node = env.node();
+    let disk = env.disk("base.raw", 1);
+    run(&env, &format!("image import --name base {disk}")).ends_with(0);
+    eventually("the feature level of policies", || {
+        let added = run(
+            &env,
+            "policy add prod --label env=prod --ha --snapshots daily:7",
+        );
+        (added.code == 0).then_some(())
+    });
+    for (line, code, advice) in [
+        ("policy add prod --all --ha", 6, "blixard policy set prod"),
+        ("policy add other --ha", 2, "--label KEY=VALUE, or --all"),
+        ("policy add other --all --every daily", 2, "--backup TARGET"),
+        ("policy add other --all --snapshots daily", 2, "hourly:24"),
+        ("policy add other --all --backup nas", 5, "no target"),
+        ("policy show other", 5, "blixard policy list"),
+    ] {
+        let refused = run(&env, line).ends_with(code);
+        assert!(refused.stderr.contains(advice), "{refused:?}");
+    }
+
+    let create = "--image base --memory 64M --label env=prod --no-start";
+    run(&env, &format!("vm create db {create}")).ends_with(0);
+    run(
+        &env,
+        &format!("vm create own {create} --ha=off --snapshots hourly:2"),
+    )
+    .ends_with(0);
+    assert_eq!(
+        inherited(&env, "db"),
+        ["ha on prod", "snapshots daily:7 prod"]
+    );
+    assert_eq!(inherited(&env, "own"), [""; 0]);
+    let status = run(&env, "vm show db").ends_with(0).stdout;
+    let row = status
+        .lines()
+        .find(|row| row.ends_with("snapshots daily:7"));
+    assert!(row.unwrap().starts_with("from policy prod"), "{status}");
+
+    run(&env, "vm set db --ha=off").ends_with(0);
+    run(&env, "vm set own --unset ignore-policy").ends_with(0);
+    assert_eq!(inherited(&env, "db"), ["snapshots daily:7 prod"]);
+    assert_eq!(inherited(&env, "own"), ["ha on prod"]);
+
+    run(&env, "policy set prod --unset snapshots --replicas 2").ends_with(0);
+    let expected =
+        json!({ "name": "prod", "labels": { "env": "prod" }, "ha": true, "replicas": 2 });
+    let listed = run(&env, "policy list -o json").ends_with(0).json();
+    assert_eq!(listed, json!([{ "definition": expected, "vms": 2 }]));
+
+    env.write("all.yaml", run(&env, "export").ends_with(0).stdout);
+    run(&env, "policy delete prod").ends_with(0);
+    assert_eq!(inherited(&env, "own"), [""; 0]);
+    let plan = run(&env, "apply -f all.yaml --dry-run").ends_with(0).stdout;
+    assert!(
+        plan.contains("policy prod: to create (ha on, replicas 2)"),
+        "{plan}"
+    );
+    run(&env, "policy show prod").ends_with(5);
+    run(&env, "apply -f all.yaml").ends_with(0);
+    assert_eq!(run(&env, "policy list -o json").json(), listed);
+    let again = run(&env, "apply -f all.yaml").ends_with(0).stdout;
+    assert!(!again.contains("policy"), "{again}");
+}
