@@ -445,7 +445,7 @@ fn a_policy_is_added_changed_and_deleted() {
     let node = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
     for line in [
         &format!("image import --name debian {}", env.disk("d.raw", 0)),
-        "vm create db --image debian --memory 512M --disk 3M --label env=prod",
+        "vm create web --image debian --memory 512M --disk 3M --label env=prod",
     ] {
         run(&env, &node, line);
     }
@@ -469,8 +469,9 @@ fn a_policy_is_added_changed_and_deleted() {
     browser.submit();
     browser.sees("tbody", "replicas 2, snapshots hourly:24");
     assert_usable(&browser, "policies");
-    go(&browser, "vms/db", "replicas 2, from policy prod");
-    go(&browser, "vms/db/snapshots", "hourly:24");
+    go(&browser, "vms/web", "replicas 2, from policy prod");
+    // The fake hypervisor cannot read a disk.
+    browser.sees("main .banner.bad", "Its snapshots fail");
 
     go(&browser, "policies", "env=prod");
     browser.press("[aria-label='Delete prod']");
