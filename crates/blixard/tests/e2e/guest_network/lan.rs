@@ -123,9 +123,16 @@ fn a_guest_joins_the_lan_of_its_host_and_keeps_its_private_card() {
     on_host(&cluster, 2, &format!("ip link delete br0; {bridge}"));
     assert!(echoes(&stream));
 
-    // Docker does this.
-    let doctor = || cluster.line("doctor --node 2").stdout;
+    // The host had no address for a moment. That can end its connections to the other node some seconds later.
+    let doctor = || {
+        eventually("a report of node 2", || {
+            let report = cluster.line("doctor --node 2").stdout;
+            report.contains("network lan").then_some(report)
+        })
+    };
     assert!(doctor().contains("network lan: bridge br0"));
+
+    // Docker does this.
     let policy =
         "table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }";
     on_host(
@@ -134,11 +141,14 @@ fn a_guest_joins_the_lan_of_its_host_and_keeps_its_private_card() {
         &format!("ip link set br0 type bridge nf_call_iptables 1; nft '{policy}'"),
     );
     assert!(doctor().contains("iptables -I FORWARD -i br0 -o br0 -j ACCEPT"));
-    assert!(cluster.on_lab_host(printer, || connect(published)).is_ok());
+    eventually("the port", || {
+        cluster.on_lab_host(printer, || connect(published)).ok()
+    });
     on_host(
         &cluster,
         2,
         "nft add rule ip filter FORWARD iifname br0 oifname br0 accept",
     );
-    assert!(doctor().contains("network lan: bridge br0") && from_lan().is_some());
+    assert!(doctor().contains("network lan: bridge br0"));
+    assert!(from_lan().is_some());
 }
