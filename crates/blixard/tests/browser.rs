@@ -437,6 +437,9 @@ fn a_chosen_project_does_not_change_which_console_a_page_opens() {
     let dashboard = Dashboard::start(env.command(&arguments).env("BLIXARD_PROJECT", "shop"));
     let browser = Browser::open(&dashboard.link);
     go(&browser, "vms/web/console", "blixard-guest: ready");
+    // That text is from the log. Only the console itself echoes input.
+    browser.type_into(".terminal textarea", "typed text");
+    browser.sees(".terminal", "typed text");
 }
 
 #[test]
