@@ -17,7 +17,7 @@ mod test_node;
 
 use serde_json::json;
 
-use program::dashboard::{Browser, Dashboard};
+use program::dashboard::Browser;
 use test_node::{Node, TestEnv};
 
 /// Pages, each with a text that it shows once it has loaded.
@@ -419,27 +419,6 @@ fn an_admin_creates_the_first_project_and_gives_roles_in_it() {
     browser.submit();
     browser.lacks("a[href='#/projects']");
     assert_eq!(browser.errors(), [""; 0]);
-}
-
-#[test]
-fn a_chosen_project_does_not_change_which_console_a_page_opens() {
-    let env = TestEnv::new();
-    let node = env.node();
-    for line in [
-        &format!("image import --name debian {}", env.disk("d.raw", 0)),
-        "project create shop",
-        "vm create web --image debian --memory 512M --disk 3M",
-        "vm create web.shop --image debian --memory 512M --disk 3M --no-start",
-    ] {
-        run(&env, &node, line);
-    }
-    let arguments = ["ui", "--no-open", "--addr", &node.address];
-    let dashboard = Dashboard::start(env.command(&arguments).env("BLIXARD_PROJECT", "shop"));
-    let browser = Browser::open(&dashboard.link);
-    go(&browser, "vms/web/console", "blixard-guest: ready");
-    // That text is from the log. Only the console itself echoes input.
-    browser.type_into(".terminal textarea", "typed text");
-    browser.sees(".terminal", "typed text");
 }
 
 #[test]

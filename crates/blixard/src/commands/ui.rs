@@ -66,8 +66,6 @@ async fn print_link(client: &Client, node: NodeId) -> anyhow::Result<()> {
 async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<()> {
     // The dashboard continues with another node when this one stops.
     let client = client.with_members().await?;
-    // The pages show all projects, and write each name in full. With a chosen project, `web` would mean another VM.
-    let client = client.in_project(None);
     let _follower = AbortOnDropHandle::new(tasks::spawn(client.clone().follow_members()));
     let listener = TcpListener::bind(ui.listen).await.map_err(|error| {
         Failure::new(Exit::Failure, format!("listen on {}: {error}", ui.listen))
