@@ -81,18 +81,15 @@ impl Agent {
                 } => self.launch(vm, epoch, run, restarts),
                 Action::Settle { vm } => self.settle(vm),
                 Action::Stop { vm, timeout_ms } => {
-                    if let Some(run) = self
-                        .inner
-                        .raft
-                        .read(|state| state.moves.suspended.get(&vm).copied())
-                    {
-                        self.order(vm, Order::Stop, None, async move |agent| {
-                            agent.suspend(vm, run).await
-                        });
-                        continue;
-                    }
+                    let raft = &self.inner.raft;
+                    let suspended_run = raft.read(|state| state.moves.suspended.get(&vm).copied());
                     let timeout = Duration::from_millis(timeout_ms);
                     self.order(vm, Order::Stop, None, async move |agent| {
+                        if let Some(run) = suspended_run
+                            && !agent.has_resumed(vm, run).await
+                        {
+                            return agent.suspend(vm, run).await;
+                        }
                         tracing::info!(%vm, timeout_ms, "stopping a vm");
                         Ok(agent
                             .blocking(move |driver| driver.stop(&vm.to_string(), timeout))

@@ -152,6 +152,12 @@ impl Agent {
         Ok(launch)
     }
 
+    /// Returns true if the guest that was suspended in a run has continued, which the cluster may not know yet.
+    pub(super) async fn has_resumed(&self, vm: VmId, suspended_run: u64) -> bool {
+        let found = self.blocking(move |driver| driver.find(&vm.to_string()));
+        found.await.is_some_and(|it| it.run > suspended_run)
+    }
+
     /// Saves a guest, or tells the cluster why it runs on.
     pub(super) async fn suspend(&self, vm: VmId, run: u64) -> anyhow::Result<()> {
         tracing::info!(%vm, "suspending a vm");

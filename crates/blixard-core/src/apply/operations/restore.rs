@@ -173,11 +173,17 @@ impl State {
             return Vec::new();
         }
         let events = self.order_events(original, VmOrder::Stop);
-        match self.stop_vm(original, STOP_TIMEOUT_MS_DEFAULT) {
-            Ok(_) => events,
+        let suspended_run = self.moves.suspended.get(&original).copied();
+        if self.stop_vm(original, STOP_TIMEOUT_MS_DEFAULT).is_err() {
             // The original is being deleted.
-            Err(_) => Vec::new(),
+            return Vec::new();
         }
+
+        // A guest that was about to resume stays suspended.
+        if let Some(run) = suspended_run {
+            self.moves.suspended.insert(original, run);
+        }
+        events
     }
 
     fn restore_mut(&mut self, id: OperationId) -> Option<&mut Restore> {

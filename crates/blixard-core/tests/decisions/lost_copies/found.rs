@@ -267,3 +267,19 @@ fn a_restore_that_a_failover_has_overtaken_can_be_repeated() {
         Returns(2),
     ]);
 }
+
+#[test]
+fn a_takeover_keeps_the_memory_of_a_guest_that_was_about_to_resume() {
+    check(&[
+        SetHa(1, true),
+        Settle,
+        HostOfDies(1),
+        Settle,
+        Suspend(1),
+        BackUp(1),
+        Settle,
+        Start(1),
+        Dies(2),
+        TakeOver,
+    ]);
+}

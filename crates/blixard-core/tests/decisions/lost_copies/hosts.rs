@@ -308,7 +308,9 @@ impl World {
                     restarts,
                 } => self.launch(node, vm, (epoch, run, restarts)),
                 Action::Stop { vm, .. } => {
-                    if self.state.moves.suspended.contains_key(&vm) {
+                    let run = self.hosts[&node].vms[&vm].run;
+                    let suspended_run = self.state.moves.suspended.get(&vm);
+                    if suspended_run.is_some_and(|it| *it >= run) {
                         self.host(node).memories.insert(vm);
                         self.oracle.memories.insert(vm, node);
                     }
