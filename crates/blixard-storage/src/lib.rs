@@ -119,6 +119,12 @@ impl Storage {
         self.points.attempt_job(vm, id, failures).await
     }
 
+    /// Adds one job that the schedule of a VM asks for.
+    pub async fn begin_due_job(&self) -> io::Result<Repeat> {
+        let has_copy = |vm, node, id| self.receivers.has_snapshot(vm, node, id);
+        self.points.begin_due_job(has_copy).await
+    }
+
     /// Follows the move or suspension of a VM to its end.
     pub async fn follow_move(&self, vm: VmId) -> io::Result<Repeat> {
         self.moves.follow(vm).await

@@ -413,8 +413,11 @@ impl State {
                     ));
                 }
                 self.check_room_for_snapshot(vm)?;
-                let count = self.points.vms.values().map(VmPoints::count_snapshots);
-                check_limit(count.sum(), SNAPSHOTS_MAX, "snapshots")
+                // No user would see this rejection. The job fails instead, which the cluster reports.
+                if job.schedule.is_some() {
+                    return Ok(());
+                }
+                check_limit(self.count_all_snapshots(), SNAPSHOTS_MAX, "snapshots")
             }
             JobTask::DeleteSnapshot(point) => {
                 self.snapshot(vm, *point)?;
@@ -459,6 +462,23 @@ impl State {
                 }
             }
         }
+    }
+
+    fn count_all_snapshots(&self) -> usize {
+        let counts = self.points.vms.values().map(VmPoints::count_snapshots);
+        counts.sum()
+    }
+
+    /// Checks that the node of a VM may make the snapshot of a job that the cluster has accepted.
+    ///
+    /// # Errors
+    /// When a schedule asks for it, and the cluster has no room for more snapshots.
+    pub fn check_accepted_snapshot(&self, job: &Job) -> Checked {
+        if job.schedule.is_none() {
+            return Ok(());
+        }
+        let others = self.count_all_snapshots().saturating_sub(1);
+        check_limit(others, SNAPSHOTS_MAX, "snapshots")
     }
 
     pub(crate) fn check_room_for_snapshot(&self, vm: &Vm) -> Checked {

@@ -1,7 +1,10 @@
 //! Decides when a VM's schedule asks for a snapshot, and which scheduled snapshots have expired.
 
 use crate::limits::SNAPSHOTS_PER_VM_MAX;
-use crate::{Job, JobTask, PointId, SnapshotName, SnapshotPolicy, State, UnixMs, Vm, VmPoints};
+use crate::{
+    Job, JobTask, NodeId, PointId, Snapshot, SnapshotName, SnapshotPolicy, State, UnixMs, Vm,
+    VmPoints,
+};
 
 /// Longest wait before a scheduled snapshot that has failed is made again, in milliseconds.
 const RETRY_MS_MAX: u64 = 15 * 60 * 1000;
@@ -13,12 +16,16 @@ fn name_at(at: UnixMs) -> SnapshotName {
 }
 
 impl VmPoints {
-    /// Returns a scheduled snapshot that its schedule no longer keeps.
+    fn scheduled_snapshots(&self) -> impl Iterator<Item = &Snapshot> {
+        self.snapshots.iter().filter(|it| it.schedule.is_some())
+    }
+
+    /// Returns a scheduled snapshot that its schedule no longer keeps at a time. Later snapshots do not count.
     ///
     /// Each snapshot expires by the schedule that has made it. So no change of a label or a policy deletes one early.
     fn expired_snapshot(&self, now: UnixMs) -> Option<PointId> {
-        let mut scheduled =
-            Vec::from_iter(self.snapshots.iter().filter(|it| it.schedule.is_some()));
+        let mut scheduled = Vec::from_iter(self.scheduled_snapshots());
+        scheduled.retain(|it| it.point.created_at <= now);
         scheduled.sort_by_key(|it| std::cmp::Reverse(it.point.created_at));
 
         while let Some(schedule) = scheduled.first().and_then(|newest| newest.schedule) {
@@ -47,7 +54,15 @@ impl VmPoints {
 
 impl State {
     /// Returns the job with this id that a VM's schedule of snapshots asks for at this time, if there is one.
-    pub fn plan_snapshot(&self, vm: &Vm, id: PointId, now: UnixMs) -> Option<Job> {
+    ///
+    /// `has_copy` returns true if the replica on a node is known to have a snapshot.
+    pub fn plan_snapshot(
+        &self,
+        vm: &Vm,
+        id: PointId,
+        now: UnixMs,
+        has_copy: &dyn Fn(NodeId, PointId) -> bool,
+    ) -> Option<Job> {
         let policy = self.snapshot_policy(vm)?;
         let points = self.points_of(vm.id);
         let retry_ms = policy.every.interval_ms().min(RETRY_MS_MAX);
@@ -61,8 +76,11 @@ impl State {
         }
 
         let task = match points.snapshot_of_period(policy, now) {
-            // Only a new snapshot lets an old one go.
-            Some(made_at) => JobTask::DeleteSnapshot(points.expired_snapshot(made_at)?),
+            // Only a newer snapshot lets an old one go. A failover would otherwise find neither of them.
+            Some(made_at) => {
+                let copied_at = self.newest_copied_snapshot(vm, has_copy)?;
+                JobTask::DeleteSnapshot(points.expired_snapshot(made_at.min(copied_at))?)
+            }
             // Snapshots of an earlier schedule may fill the list, and would then never expire.
             None if points.snapshots.len() >= SNAPSHOTS_PER_VM_MAX => {
                 let newest = points.snapshots.last()?.point.id;
@@ -75,6 +93,20 @@ impl State {
         let mut job = Job::new(id, task);
         job.schedule = Some(policy);
         self.check_job(vm, &job, false).is_ok().then_some(job)
+    }
+
+    /// Returns the time of the newest scheduled snapshot that each whole replica of a VM has.
+    fn newest_copied_snapshot(
+        &self,
+        vm: &Vm,
+        has_copy: &dyn Fn(NodeId, PointId) -> bool,
+    ) -> Option<UnixMs> {
+        let replicas = self.whole_replicas(vm);
+        let snapshots = self.points_of(vm.id).scheduled_snapshots();
+        snapshots
+            .filter(|it| replicas.iter().all(|node| has_copy(*node, it.point.id)))
+            .map(|it| it.point.created_at)
+            .max()
     }
 
     /// Returns the reason why the schedule of a VM makes no snapshots, or why its last one has failed.

@@ -3,7 +3,7 @@
 use blixard_core::{
     Actor, Change, Command, Consistency, DefineVm, DiskId, FeatureLevel, Job, JobResult, JobTask,
     NodeId, Outcome, Point, PointId, PolicyChange, PolicySetting, Rejection, SnapshotPolicy, State,
-    UnixMs, Vm, VmChange, VmDefinition,
+    StorageReport, UnixMs, Vm, VmChange, VmDefinition,
 };
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -45,6 +45,8 @@ struct Bench {
     state: State,
     now_ms: u64,
     jobs: u64,
+    /// Number of the last job whose snapshot the replicas have.
+    copied_jobs: u64,
 }
 
 impl Bench {
@@ -56,6 +58,7 @@ impl Bench {
             state,
             now_ms: NEW_YEAR_MS,
             jobs: 0,
+            copied_jobs: u64::MAX,
         };
         bench.ask(add_nas()).unwrap();
         bench.create(1, "db").unwrap();
@@ -136,7 +139,9 @@ impl Bench {
     fn due_job(&mut self) -> Option<Job> {
         self.jobs += 1;
         let id = PointId(self.jobs.to_be_bytes());
-        self.state.plan_snapshot(self.vm(), id, UnixMs(self.now_ms))
+        let has_copy = |_, id: PointId| u64::from_be_bytes(id.0) <= self.copied_jobs;
+        let now = UnixMs(self.now_ms);
+        self.state.plan_snapshot(self.vm(), id, now, &has_copy)
     }
 
     fn run_job(&mut self, job: Job, failure: Option<&str>) {
@@ -320,6 +325,63 @@ fn a_snapshot_expires_by_the_schedule_that_has_made_it() {
     );
     bench.pass_hours(2);
     assert_eq!(bench.snapshots(), ["auto-20260101-070000"]);
+}
+
+#[test]
+fn snapshots_expire_as_far_as_the_replicas_have_newer_ones() {
+    let mut bench = Bench::new();
+    bench.add_prod(json!({ "snapshots": "hourly:1", "replicas": 1 }));
+    bench.settle_replicas();
+    let disk = DiskId::of_vm(vm_id(1));
+    let node = *bench.state.storage.replicas[&disk].keys().next().unwrap();
+    let report = StorageReport::Copied {
+        disks: vec![disk],
+        is_whole: true,
+    };
+    let copied = by_node(node.0, Change::ReportStorage { node, report });
+    bench.apply(copied).unwrap();
+
+    bench.copied_jobs = 0;
+    bench.pass_hours(2);
+    let second_hour = bench.jobs;
+    bench.pass_hours(1);
+    assert_eq!(bench.snapshots().len(), 3);
+
+    bench.copied_jobs = second_hour;
+    bench.pass_hours(1);
+    let hours = ["01", "02", "03"].map(|hour| format!("auto-20260101-{hour}0000"));
+    assert_eq!(bench.snapshots(), hours);
+
+    // The schedule goes on while a replica is away for days.
+    bench.pass_hours(72);
+    assert_eq!(bench.snapshots().len(), 64);
+    assert_eq!(bench.snapshots()[63], "auto-20260104-030000");
+
+    bench.copied_jobs = u64::MAX;
+    bench.pass_hours(1);
+    assert_eq!(bench.snapshots(), ["auto-20260104-040000"]);
+}
+
+#[test]
+fn a_cluster_without_room_fails_a_scheduled_snapshot() {
+    let mut bench = Bench::new();
+    bench.add_prod(json!({ "snapshots": "hourly:1" }));
+    bench.pass_hours(1);
+    let job = bench.due_job().unwrap();
+    let mut other = bench.state.points_of(vm_id(1)).clone();
+    other.snapshots = vec![other.snapshots[0].clone(); 99_998];
+
+    for has_room in [true, false] {
+        let mut state = bench.state.clone();
+        state.points.vms.insert(vm_id(2), other.clone());
+        let add = Change::AddJob {
+            id: vm_id(1),
+            job: job.clone(),
+        };
+        state.apply(&by_node(NODE.0, add)).unwrap();
+        assert_eq!(state.check_accepted_snapshot(&job).is_ok(), has_room);
+        other.snapshots.push(other.snapshots[0].clone());
+    }
 }
 
 #[test]

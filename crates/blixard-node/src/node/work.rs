@@ -39,7 +39,7 @@ async fn attempt(
     // Each kind has a future of its own size. Most tasks only wait, and must not take the memory of the largest.
     match task {
         NodeTask::Job(vm, id) => storage.attempt_job(vm, id, failures).boxed().await,
-        NodeTask::Schedules => storage.points.begin_due_job().boxed().await,
+        NodeTask::Schedules => storage.begin_due_job().boxed().await,
         NodeTask::Disk(duty) => storage.attempt_duty(duty, failures).boxed().await,
         NodeTask::Moves(vm) => storage.follow_move(vm).boxed().await,
         NodeTask::Import(id) => imports::attempt(&server, id).boxed().await,

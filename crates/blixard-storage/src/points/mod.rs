@@ -27,7 +27,7 @@ use std::time::Duration;
 use blixard_api::ProgressView;
 use blixard_consensus::runner::Repeat;
 use blixard_core::steps::NodeTask;
-use blixard_core::{Change, Job, OperationId, State, VmId};
+use blixard_core::{Change, Job, NodeId, OperationId, PointId, State, VmId};
 use blixard_runtime::{clock, tasks};
 use tokio::sync::Semaphore;
 
@@ -98,8 +98,11 @@ impl PointWorker {
         activity.map(|it| it.view(id)).unwrap_or_default()
     }
 
-    /// Adds one job that the schedule of a VM asks for.
-    pub async fn begin_due_job(&self) -> io::Result<Repeat> {
+    /// Adds one job that the schedule of a VM asks for. `has_copy` tells if a replica of a VM has a snapshot.
+    pub(crate) async fn begin_due_job(
+        &self,
+        has_copy: impl Fn(VmId, NodeId, PointId) -> bool,
+    ) -> io::Result<Repeat> {
         let Context {
             raft, runner, me, ..
         } = &*self.context;
@@ -108,8 +111,9 @@ impl PointWorker {
             let now = clock::now();
             let mut vms = state.vms_on(*me).filter(|vm| !vm.desired.deleting);
             vms.find_map(|vm| {
+                let has_copy = |node, id| has_copy(vm.id, node, id);
                 // The snapshot comes first, because it waits for a backup that has begun.
-                let snapshot = state.plan_snapshot(vm, job_id, now);
+                let snapshot = state.plan_snapshot(vm, job_id, now, &has_copy);
                 let backup = || Some(Job::new(job_id, state.plan_backup(vm, now)?));
                 Some((vm.id, snapshot.or_else(backup)?))
             })

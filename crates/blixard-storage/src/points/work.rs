@@ -57,7 +57,11 @@ impl Work<'_> {
         match &job.task {
             JobTask::Snapshot(_) => {
                 let store = self.context.snapshots_of(self.vm);
-                let made = self.make_point(&store, job.id, Some(&job.task));
+                let raft = &self.context.raft;
+                let made = match raft.read(|state| state.check_accepted_snapshot(job)) {
+                    Ok(()) => self.make_point(&store, job.id, Some(&job.task)),
+                    Err(full) => Err(io::Error::new(io::ErrorKind::InvalidInput, full)),
+                };
                 if made.is_err() {
                     // The next deletion of a snapshot frees what remains.
                     let _ = store

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use blixard_api::ReplicaView;
 use blixard_core::{
-    BlobHash, DiskGroup, DiskId, NodeId, Replica, State, StorageReport, UnixMs, VmId,
+    BlobHash, DiskGroup, DiskId, NodeId, PointId, Replica, State, StorageReport, UnixMs, VmId,
 };
 use blixard_repository::Progress;
 use blixard_runtime::{clock, tasks};
@@ -148,6 +148,14 @@ impl Receivers {
             receiver.news = news;
         });
         Ok(())
+    }
+
+    /// Returns true if the replica of a VM has last told that it has a snapshot.
+    pub(crate) fn has_snapshot(&self, vm: VmId, node: NodeId, snapshot: PointId) -> bool {
+        let known = self.known();
+        let receiver = known.get(&(DiskId::of_vm(vm), node));
+        let snapshots = receiver.and_then(|it| it.news.snapshots.as_ref());
+        snapshots.is_some_and(|all| all.contains(&snapshot))
     }
 
     /// Waits until the whole replicas of a VM on nodes that answer have a point from after this call.

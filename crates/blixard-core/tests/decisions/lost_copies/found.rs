@@ -283,3 +283,14 @@ fn a_takeover_keeps_the_memory_of_a_guest_that_was_about_to_resume() {
         TakeOver,
     ]);
 }
+
+#[test]
+fn no_scheduled_snapshot_expires_before_the_replicas_have_a_newer_one() {
+    check(&[
+        SetReplicas(1, 1),
+        Settle,
+        HourPasses(1),
+        Settle,
+        HourPasses(1),
+    ]);
+}
