@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use blixard_core::{BlobHash, Difference, GuestSystem, ImageName, Revision, VmDefinition, VmId};
+use blixard_core::{
+    BlobHash, Difference, GuestSystem, ImageName, PolicySetting, Revision, VmDefinition, VmId,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -71,6 +73,10 @@ pub struct PutDefinition {
     /// True to accept user data that cloud-init seems unable to read.
     #[serde(default)]
     pub unchecked_user_data: bool,
+    /// Settings whose default value the client has asked for, such as `ha: false`. The node adds each to
+    /// `ignore_policies` if a policy would give it another value. From feature level 4 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub chosen_defaults: Vec<PolicySetting>,
 }
 
 impl PutDefinition {
@@ -86,6 +92,7 @@ impl PutDefinition {
             start: true,
             dry_run: false,
             unchecked_user_data: false,
+            chosen_defaults: Vec::new(),
         }
     }
 

@@ -42,6 +42,25 @@ impl State {
         source.map_or(definition.snapshots, |it| it.snapshots)
     }
 
+    /// Lets the default values of some settings win over the policies of a definition. `id` is the VM that it changes.
+    pub fn choose_defaults(
+        &self,
+        id: Option<VmId>,
+        definition: &mut VmDefinition,
+        settings: &[PolicySetting],
+    ) {
+        for setting in settings.iter().copied() {
+            let is_given = self.policies.source(definition, setting).is_some();
+            // The same change may remove the label by which the VM has got its replicas.
+            let is_kept = setting == PolicySetting::Replicas
+                && id
+                    .is_some_and(|it| self.kept_replicas_after(it, definition, &self.policies) > 0);
+            if is_given || is_kept {
+                definition.ignore_policies.insert(setting);
+            }
+        }
+    }
+
     /// Returns the number of replicas that a VM keeps when it gets this definition, and its project these policies.
     ///
     /// Only an explicit number lowers the replicas: one of the VM, or of a policy that still selects it.

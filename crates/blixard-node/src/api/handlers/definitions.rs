@@ -158,7 +158,11 @@ pub(super) async fn prepare_put(
         keep_crossing_rules(definition, &present, access);
         Some((vm.id, present.first_boot.clone()))
     });
-    check_conditions(name, &request, present.as_ref().map(|(id, _)| *id))?;
+    let present_id = present.as_ref().map(|(id, _)| *id);
+    server.inner.raft.read(|state| {
+        state.choose_defaults(present_id, definition, &request.chosen_defaults);
+    });
+    check_conditions(name, &request, present_id)?;
     let (id, old) = present.map_or((None, FirstBoot::default()), |(id, old)| (Some(id), old));
     let warning = first_boot::check(
         &request.definition.first_boot,

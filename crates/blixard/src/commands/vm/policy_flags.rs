@@ -2,8 +2,8 @@
 
 use blixard_api::{Client, PutDefinition};
 use blixard_core::{
-    BackupPolicy, Policy, PolicySetting, Retention, Rpo, Schedule, SnapshotPolicy, TargetName,
-    VmDefinition,
+    BackupPolicy, FeatureLevel, Policy, PolicySetting, Retention, Rpo, Schedule, SnapshotPolicy,
+    TargetName, VmDefinition,
 };
 use clap::Args;
 use clap::builder::BoolishValueParser;
@@ -115,31 +115,12 @@ impl PolicyFlags {
         if settings.is_empty() {
             return Ok(());
         }
-        let policies = match client.clone().in_project(None).policies().await {
-            Err(error) if error.needs_upgrade() => return Ok(()),
-            policies => policies?,
-        };
-        let home = client.home_project().await?;
-
+        // Below this level there are no policies, and a node may not know the field.
+        if client.feature_level(false).await?.level < FeatureLevel::FOURTH.number() {
+            return Ok(());
+        }
         for request in vms {
-            let vm = &mut request.definition;
-            let name = vm.name.in_project(&home);
-            let keeps_replicas = !request.only_new && {
-                let inherited = client.vm(&name).await?.options.inherited;
-                let sources = [PolicySetting::Ha, PolicySetting::Replicas].map(|it| it.to_string());
-                // The same command may remove the label by which the VM has got its replicas.
-                inherited.iter().any(|it| sources.contains(&it.setting))
-            };
-            for setting in settings.iter().copied() {
-                let is_given = policies.iter().map(|it| &it.definition).any(|policy| {
-                    policy.name.project() == name.project()
-                        && policy.selects(vm)
-                        && policy.gives(setting)
-                });
-                if is_given || setting == PolicySetting::Replicas && keeps_replicas {
-                    vm.ignore_policies.insert(setting);
-                }
-            }
+            request.chosen_defaults.clone_from(&settings);
         }
         Ok(())
     }
