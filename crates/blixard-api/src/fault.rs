@@ -242,7 +242,9 @@ impl From<Rejection> for Fault {
             | Rejection::PolicyNameTaken(_)
             | Rejection::RecipientNameTaken(_) => (Conflict, ErrorCode::NameTaken),
             Rejection::RequestIdTaken => (Conflict, ErrorCode::RequestIdTaken),
-            Rejection::StaleRevision { .. } => (Conflict, ErrorCode::StaleRevision),
+            Rejection::StaleRevision { .. } | Rejection::StalePolicy(_) => {
+                (Conflict, ErrorCode::StaleRevision)
+            }
             Rejection::LimitReached { .. } => (Conflict, ErrorCode::LimitReached),
             Rejection::OverQuota(_) => (Conflict, ErrorCode::OverQuota),
             Rejection::DoesNotFit { .. } => (Conflict, ErrorCode::DoesNotFit),

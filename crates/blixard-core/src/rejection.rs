@@ -206,4 +206,7 @@ pub enum Rejection {
     /// A policy with this name exists.
     #[error("a policy named {0} exists already: `blixard policy set {0}` changes it")]
     PolicyNameTaken(PolicyName),
+    /// A policy no longer has the revision that a change of it expects.
+    #[error("policy {0} was changed meanwhile: read it again, and repeat the change")]
+    StalePolicy(PolicyName),
 }

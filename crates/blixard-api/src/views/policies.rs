@@ -1,6 +1,6 @@
 //! Policies, and the settings that a VM has from them.
 
-use blixard_core::{Policy, PolicyName, PolicySetting};
+use blixard_core::{Policy, PolicyName, PolicySetting, Revision};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -12,12 +12,19 @@ pub struct PolicyView {
     pub definition: Policy,
     /// Number of VMs that have its labels.
     pub vms: usize,
+    /// Value that changes with the policy.
+    pub revision: Revision,
 }
 
 impl PolicyView {
     /// Creates the view.
     pub fn new(definition: Policy, vms: usize) -> Self {
-        Self { definition, vms }
+        let revision = definition.revision();
+        Self {
+            definition,
+            vms,
+            revision,
+        }
     }
 }
 
@@ -31,6 +38,9 @@ pub struct PutPolicy {
     /// True to fail if the policy exists.
     #[serde(default)]
     pub only_new: bool,
+    /// Revision that the policy must have. With it, the request creates no policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<Revision>,
     /// True to check the request, and to change nothing.
     #[serde(default)]
     pub dry_run: bool,
@@ -42,6 +52,7 @@ impl PutPolicy {
         Self {
             definition,
             only_new: false,
+            revision: None,
             dry_run: false,
         }
     }

@@ -15,16 +15,22 @@ impl State {
     pub fn plan_policy(&self, change: &PolicyChange) -> Result<Policies, Rejection> {
         let name = change.name();
         self.check_project(&name.project_name())?;
-        let is_known = self.policies.named(name).is_some();
+        let present = self.policies.named(name);
+        let is_known = present.is_some();
         let policy = match change {
             PolicyChange::Create(_) if is_known => {
                 return Err(Rejection::PolicyNameTaken(name.clone()));
             }
-            PolicyChange::Delete(_) if !is_known => {
+            PolicyChange::Delete(_) | PolicyChange::Replace(..) if !is_known => {
                 return Err(Rejection::UnknownPolicy(name.clone()));
             }
+            PolicyChange::Replace(_, read) if present.map(Policy::revision) != Some(*read) => {
+                return Err(Rejection::StalePolicy(name.clone()));
+            }
             PolicyChange::Delete(_) => None,
-            PolicyChange::Create(policy) | PolicyChange::Define(policy) => Some(&**policy),
+            PolicyChange::Create(policy)
+            | PolicyChange::Define(policy)
+            | PolicyChange::Replace(policy, _) => Some(&**policy),
         };
         if let Some(policy) = policy {
             self.check_label_policy(policy)?;
@@ -119,7 +125,7 @@ impl PolicyChange {
     /// Returns the operation and the object of its entry in the audit trail.
     pub(super) fn audit_operation(&self) -> (AuditOperation, String) {
         let object = match self {
-            Self::Create(policy) | Self::Define(policy) => {
+            Self::Create(policy) | Self::Define(policy) | Self::Replace(policy, _) => {
                 let labels = policy.labels.iter();
                 let labels =
                     String::from_iter(labels.map(|(key, value)| format!(" {key}={value}")));

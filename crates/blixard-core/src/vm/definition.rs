@@ -313,13 +313,7 @@ impl VmDefinition {
 
     /// Returns the hash of the definition. It changes with every change of the definition, and with nothing else.
     pub fn revision(&self) -> Revision {
-        let json = serde_json::to_vec(self).expect("plain data always encodes into memory");
-        let mut revision = Revision([0; 16]);
-        blake3::Hasher::new()
-            .update(&json)
-            .finalize_xof()
-            .fill(&mut revision.0);
-        revision
+        revision_of(self)
     }
 
     /// Returns the definition of a copy that runs beside this VM. It leaves out what two VMs cannot share, and the labels
@@ -515,6 +509,17 @@ fn default_cards() -> Vec<CardDefinition> {
 
 fn are_default_cards(cards: &[CardDefinition]) -> bool {
     cards == default_cards()
+}
+
+/// Returns the hash of a value's JSON.
+fn revision_of(value: &impl Serialize) -> Revision {
+    let json = serde_json::to_vec(value).expect("plain data always encodes into memory");
+    let mut revision = Revision([0; 16]);
+    blake3::Hasher::new()
+        .update(&json)
+        .finalize_xof()
+        .fill(&mut revision.0);
+    revision
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BackupPolicy, Policy, PolicyName, PolicySetting, ProjectName, Rpo, VmDefinition, VmId,
+    BackupPolicy, Policy, PolicyName, PolicySetting, ProjectName, Revision, Rpo, VmDefinition, VmId,
 };
 
 /// Policies, and the replicas that have outlived theirs.
@@ -30,13 +30,15 @@ pub enum PolicyChange {
     Define(Box<Policy>),
     /// Deletes a policy. Its VMs keep their replicas, backups and snapshots.
     Delete(PolicyName),
+    /// Replaces a policy that must have this revision.
+    Replace(Box<Policy>, Revision),
 }
 
 impl PolicyChange {
     /// Returns the name of its policy.
     pub fn name(&self) -> &PolicyName {
         match self {
-            Self::Create(policy) | Self::Define(policy) => &policy.name,
+            Self::Create(policy) | Self::Define(policy) | Self::Replace(policy, _) => &policy.name,
             Self::Delete(name) => name,
         }
     }

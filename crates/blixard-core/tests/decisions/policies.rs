@@ -385,6 +385,27 @@ fn a_cluster_without_room_fails_a_scheduled_snapshot() {
 }
 
 #[test]
+fn a_policy_is_replaced_only_at_the_revision_that_was_read() {
+    let mut bench = Bench::new();
+    bench.add_prod(json!({ "replicas": 1 }));
+    let read = bench.state.policies.all().next().unwrap().clone();
+    let replace = |replicas| {
+        let mut policy = read.clone();
+        policy.replicas = replicas;
+        Change::Policy(PolicyChange::Replace(Box::new(policy), read.revision()))
+    };
+
+    bench.ask(replace(2)).unwrap();
+    let stale = Rejection::StalePolicy(read.name.clone());
+    assert_eq!(bench.ask(replace(3)), Err(stale));
+    assert_eq!(bench.state.replicas_wanted(bench.vm()), 2);
+
+    bench.ask(delete("prod")).unwrap();
+    let unknown = Rejection::UnknownPolicy(read.name.clone());
+    assert_eq!(bench.ask(replace(3)), Err(unknown));
+}
+
+#[test]
 fn a_failed_snapshot_is_shown_deletes_nothing_and_is_repeated_later() {
     let mut bench = Bench::new();
     bench.add_prod(json!({ "snapshots": "hourly:1" }));

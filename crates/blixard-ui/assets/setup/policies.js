@@ -54,8 +54,8 @@ function policyOf(name, selection, values) {
   };
 }
 
-/** @param {Policy} [before] */
-async function openPolicyForm(before) {
+/** @type {(before?: Policy, revision?: string) => Promise<void>} */
+async function openPolicyForm(before, revision) {
   const [targets, projects] = await Promise.all([request("GET /v1/targets"), loadOwnProjects()]);
   const shownLabels = labels(before?.labels ?? {}).join(", ");
   openForm({
@@ -85,7 +85,7 @@ async function openPolicyForm(before) {
       const selection = before && values.labels === shownLabels ? before.labels : labelsOf(values.labels);
       const definition = policyOf(policy, selection, values);
       const put = (/** @type {boolean} */ dry_run) =>
-        request("PUT /v1/policies/{policy}", { policy }, { definition, only_new: !before, dry_run });
+        request("PUT /v1/policies/{policy}", { policy }, { definition, only_new: !before, revision, dry_run });
       return {
         command: commandOf(before, definition),
         check: () => put(true).then(({ vms }) => hint(`VMs that have these labels: ${vms}`)),
@@ -109,12 +109,12 @@ function settingsOf({ ha, replicas, rpo, backup, snapshots }) {
 }
 
 /** @param {Api["PolicyView"]} view */
-function buttons({ definition }) {
+function buttons({ definition, revision }) {
   const policy = definition.name;
   const project = projectOf(policy);
   const effect = "Its VMs lose HA and their schedules. They keep their replicas, backups and snapshots.";
   return [
-    button("Change", () => openPolicyForm(definition), { subject: policy, project }),
+    button("Change", () => openPolicyForm(definition, revision), { subject: policy, project }),
     confirmButton("Delete", policy, effect, {
       command: command("policy", "delete", policy),
       run: () => request("DELETE /v1/policies/{policy}", { policy }),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_api::{Client, PolicyView, PutPolicy};
-use blixard_core::{Policy, PolicyName, PolicySetting};
+use blixard_core::{ErrorCode, Policy, PolicyName, PolicySetting};
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::vm::policy_flags::PolicyFlags;
@@ -12,6 +12,9 @@ use crate::support::connect::NodeAddress;
 use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 use crate::support::values::{self, Label};
+
+/// Most tries to change a policy that other clients change at the same time.
+const TRIES_MAX: usize = 10;
 
 /// Commands of `blixard policy`.
 #[derive(Debug, Subcommand)]
@@ -101,31 +104,46 @@ impl Definition {
         (self.all || !self.labels.is_empty()).then(|| self.labels.iter().map(pair).collect())
     }
 
-    async fn write(&self, client: &Client, mut request: PutPolicy) -> anyhow::Result<()> {
+    async fn add(&self, client: &Client) -> anyhow::Result<PolicyView> {
+        let labels = self.selection().ok_or_else(|| {
+            Failure::usage("the policy selects no VMs").next_step("add --label KEY=VALUE, or --all")
+        })?;
+        let mut request = PutPolicy::new(Policy::new(self.name.clone(), labels));
+        request.only_new = true;
         self.settings.edit_policy(&mut request.definition)?;
-        let view = client.put_policy(&request).await?;
-        self.output
-            .show(&view, details, |view| vec![view.definition.name.clone()])
+        Ok(client.put_policy(&request).await?)
     }
+
+    /// Applies the flags to the present policy, and again if another client has changed that meanwhile.
+    async fn set(&self, client: &Client, unset: &[Unset]) -> anyhow::Result<PolicyView> {
+        let mut tries = 1;
+        loop {
+            let read = client.policy(&self.name).await?;
+            let mut policy = read.definition;
+            unset.iter().for_each(|setting| setting.reset(&mut policy));
+            policy.labels = self.selection().unwrap_or(policy.labels);
+            self.settings.edit_policy(&mut policy)?;
+
+            let mut request = PutPolicy::new(policy);
+            request.revision = Some(read.revision);
+            match client.put_policy(&request).await {
+                Err(error) if error.code() == ErrorCode::StaleRevision && tries < TRIES_MAX => {
+                    tries += 1;
+                }
+                written => return Ok(written?),
+            }
+        }
+    }
+}
+
+fn show(view: &PolicyView, output: Output) -> anyhow::Result<()> {
+    output.show(view, details, |view| vec![view.definition.name.clone()])
 }
 
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     node.ask(async |client| match verb {
-        Verb::Add(definition) => {
-            let labels = definition.selection().ok_or_else(|| {
-                Failure::usage("the policy selects no VMs")
-                    .next_step("add --label KEY=VALUE, or --all")
-            })?;
-            let mut request = PutPolicy::new(Policy::new(definition.name.clone(), labels));
-            request.only_new = true;
-            definition.write(client, request).await
-        }
-        Verb::Set { definition, unset } => {
-            let mut policy = client.policy(&definition.name).await?.definition;
-            unset.iter().for_each(|setting| setting.reset(&mut policy));
-            policy.labels = definition.selection().unwrap_or(policy.labels);
-            definition.write(client, PutPolicy::new(policy)).await
-        }
+        Verb::Add(definition) => show(&definition.add(client).await?, definition.output),
+        Verb::Set { definition, unset } => show(&definition.set(client, &unset).await?, definition.output),
         Verb::List(output) => {
             let views = listing::sorted(client.policies().await?, |it| it.definition.name.as_str());
             output.show(
@@ -134,10 +152,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 |views| views.iter().map(|it| it.definition.name.clone()).collect(),
             )
         }
-        Verb::Show { name, output } => {
-            let view = client.policy(&name).await?;
-            output.show(&view, details, |view| vec![view.definition.name.clone()])
-        }
+        Verb::Show { name, output } => show(&client.policy(&name).await?, output),
         Verb::Delete { names, output } => {
             let delete = async |name: &PolicyName| {
                 client.delete_policy(name).await?;

@@ -66,18 +66,26 @@ fn a_policy_gives_what_a_vm_leaves_open_and_a_file_declares_it() {
     assert_eq!(inherited(&env, "db"), ["snapshots daily:7 prod"]);
     assert_eq!(inherited(&env, "own"), ["ha on prod"]);
 
-    run(&env, "policy set prod --unset snapshots --replicas 2").ends_with(0);
-    let expected =
-        json!({ "name": "prod", "labels": { "env": "prod" }, "ha": true, "replicas": 2 });
+    // No command undoes the change of another that runs at the same time.
+    std::thread::scope(|scope| {
+        for flags in ["--unset snapshots", "--replicas 2", "--rpo 10s"] {
+            let env = &env;
+            scope.spawn(move || run(env, &format!("policy set prod {flags}")).ends_with(0));
+        }
+    });
     let listed = run(&env, "policy list -o json").ends_with(0).json();
-    assert_eq!(listed, json!([{ "definition": expected, "vms": 2 }]));
+    let expected = json!({
+        "name": "prod", "labels": { "env": "prod" }, "ha": true, "replicas": 2, "rpo": "10s",
+    });
+    assert_eq!(listed[0]["definition"], expected);
+    assert_eq!(listed[0]["vms"], 2);
 
     env.write("all.yaml", run(&env, "export").ends_with(0).stdout);
     run(&env, "policy delete prod").ends_with(0);
     assert_eq!(inherited(&env, "own"), [""; 0]);
     let plan = run(&env, "apply -f all.yaml --dry-run").ends_with(0).stdout;
     assert!(
-        plan.contains("policy prod: to create (ha on, replicas 2)"),
+        plan.contains("policy prod: to create (ha on, replicas 2, rpo 10s)"),
         "{plan}"
     );
     run(&env, "policy show prod").ends_with(5);

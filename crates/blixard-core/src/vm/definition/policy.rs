@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::text::{self, Text, traits_from_text};
 use super::{BackupPolicy, OnHostShutdown, Rpo, SnapshotPolicy, VmDefinition, is_default, rpo};
-use crate::PolicyName;
 use crate::limits::{self, Checked};
+use crate::{PolicyName, Revision};
 
 /// Settings for all VMs of one project that have certain labels. A VM's own setting wins.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
@@ -84,6 +84,11 @@ impl Policy {
             backup: None,
             snapshots: None,
         }
+    }
+
+    /// Returns a value that differs between any two versions of a policy.
+    pub fn revision(&self) -> Revision {
+        super::revision_of(self)
     }
 
     /// Returns true if a VM of the policy's project has all its labels.

@@ -58,9 +58,15 @@ pub(crate) async fn put(
     let invalid = |error| Fault::invalid_field("definition", error);
     policy.check_zones().map_err(invalid)?;
 
-    let change = match request.only_new {
-        true => PolicyChange::Create(Box::new(policy.clone())),
-        false => PolicyChange::Define(Box::new(policy.clone())),
+    let written = Box::new(policy.clone());
+    let change = match (request.only_new, request.revision) {
+        (true, None) => PolicyChange::Create(written),
+        (false, None) => PolicyChange::Define(written),
+        (false, Some(revision)) => PolicyChange::Replace(written, revision),
+        (true, Some(_)) => {
+            let text = "a new policy has no revision: leave out this field, or only_new";
+            return Err(Fault::invalid_field("revision", text));
+        }
     };
     let raft = &server.inner.raft;
     if request.dry_run {
