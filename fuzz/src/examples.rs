@@ -672,6 +672,13 @@ pub(crate) fn requests() -> Examples {
             ),
         ),
         (
+            "attach",
+            with_body(
+                "POST /v1/vms/rescue/attachments",
+                json!({ "snapshot": { "vm": "db", "name": "good" } }),
+            ),
+        ),
+        (
             "policy",
             with_body(
                 "PUT /v1/policies/prod",

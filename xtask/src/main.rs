@@ -89,6 +89,8 @@ enum Task {
     Access,
     /// Build a Debian cloud image from packages, and test its cards in a LAN. Needs root.
     Networks,
+    /// Copy files from attached backups and snapshots in a Debian guest, while their sources fail. Needs root.
+    SingleFiles,
     /// Reach two tiny guests with Ansible, through the output of `blixard inventory`. Needs root.
     Ansible,
     /// Test single sign-on against a real identity provider, and keys that expire. Needs root.
@@ -171,6 +173,7 @@ fn main() -> ExitCode {
         Task::Boot => scenarios::boot(),
         Task::Access => scenarios::access(),
         Task::Networks => scenarios::networks(),
+        Task::SingleFiles => scenarios::single_files(),
         Task::Ansible => scenarios::ansible(),
         Task::SignOn => scenarios::sign_on::run(),
         Task::Opentofu => scenarios::opentofu::run(),

@@ -235,6 +235,7 @@ impl From<Rejection> for Fault {
             | Rejection::UnknownProject(_)
             | Rejection::UnknownRule(_)
             | Rejection::UnknownPolicy(_)
+            | Rejection::NotAttached { .. }
             | Rejection::UnknownSnapshot { .. } => (NotFound, ErrorCode::NotFound),
             Rejection::VmNameTaken(_)
             | Rejection::ImageNameTaken(_)

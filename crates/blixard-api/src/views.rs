@@ -12,6 +12,7 @@ use blixard_core::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+mod attachments;
 mod availability;
 mod batches;
 mod cache;
@@ -47,6 +48,7 @@ mod teams;
 mod tokens;
 mod transfers;
 mod trash;
+pub use attachments::*;
 pub use availability::*;
 pub use batches::*;
 pub use cache::*;

@@ -7,6 +7,7 @@
 //! These two store rejections with their texts. So the texts here and in `limits.rs` must stay as they were released,
 //! or replicas of different releases would differ.
 
+mod attachments;
 mod audit;
 mod availability;
 mod cluster;
@@ -317,6 +318,7 @@ impl State {
             }
             Change::Operation(id, change) => self.change_operation(*id, change, command),
             Change::Policy(change) => self.change_policy(by, change, at),
+            Change::Attachment(id, change) => self.change_attachments(*id, change),
             Change::Team(change) => self.change_teams(change, at),
             Change::Trash(change) => self.change_trash(change, at),
             Change::RecordAccess { node, .. } => check_reporter(by, *node).map(|()| Answer::Done),

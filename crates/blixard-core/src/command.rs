@@ -459,6 +459,8 @@ pub enum Change {
     Team(crate::TeamChange),
     /// Changes a policy.
     Policy(crate::PolicyChange),
+    /// Gives the running guest of a VM a snapshot or backup as read-only disks, or takes one away.
+    Attachment(VmId, crate::AttachmentChange),
 }
 
 impl Change {

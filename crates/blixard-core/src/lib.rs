@@ -113,6 +113,9 @@ pub use reconcile::{
 };
 pub use rejection::Rejection;
 pub use state::State;
+pub use storage::attachment::{
+    Attachment, AttachmentChange, AttachmentSource, GuestAttachments, GuestStart,
+};
 pub use storage::backup_target::BackupTarget;
 pub use storage::disk::Disk;
 pub use storage::disk_groups::{DiskDuty, DiskGroup, GroupDisk};

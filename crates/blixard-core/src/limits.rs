@@ -78,6 +78,8 @@ pub const POLICIES_PER_PROJECT_MAX: usize = 64;
 pub const POLICIES_MAX: usize = 10_000;
 /// See [`SNAPSHOTS_PER_VM_MAX`].
 pub const SNAPSHOTS_MAX: usize = 100_000;
+/// Snapshots and backups that one guest has attached. Each takes memory of its node for a cache.
+pub(crate) const ATTACHMENTS_PER_VM_MAX: usize = 4;
 /// Failovers of one VM whose last writes wait to become a snapshot. The files of further ones stay as they are.
 pub const SALVAGES_PER_VM_MAX: usize = 8;
 /// Length of a lease, in milliseconds. A failover may have to wait as long.

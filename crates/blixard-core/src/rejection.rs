@@ -209,4 +209,12 @@ pub enum Rejection {
     /// A policy no longer has the revision that a change of it expects.
     #[error("policy {0} was changed meanwhile: read it again, and repeat the change")]
     StalePolicy(PolicyName),
+    /// The guest of a VM does not have this snapshot or backup.
+    #[error("{point} is not attached to VM {vm}: see `blixard backup attachments {vm}`")]
+    NotAttached {
+        /// The VM.
+        vm: VmName,
+        /// The snapshot or backup.
+        point: crate::PointId,
+    },
 }

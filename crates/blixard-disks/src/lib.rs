@@ -7,6 +7,7 @@
 mod archive;
 mod base;
 mod boot;
+mod chunk_image;
 mod convert;
 pub mod decoders;
 mod efi;
@@ -29,6 +30,7 @@ mod unpack;
 
 pub use base::{BaseDisk, DISK_BYTES_MAX, DiskFormat, LAZY_SOCKET, LazyBase};
 pub use boot::{BootNeeds, inspect_boot};
+pub use chunk_image::{ChunkContent, ChunkImage, ImageCluster};
 pub use error::InspectError;
 pub use flatten::{flatten, raw_image};
 pub use foreign::{ForeignCard, ForeignDisk, ForeignFiles, ForeignVm};

@@ -131,6 +131,22 @@ impl Header {
         })
     }
 
+    /// Checks that the image refers to no other file, which QEMU would open.
+    pub fn check_self_contained(&self) -> Result<(), Flaw> {
+        if let Some(name) = &self.backing_name {
+            return refuse(format!(
+                "it refers to a backing file ({}); flatten it with `qemu-img convert` first",
+                name.escape_debug()
+            ));
+        }
+        if self.incompatible & FEATURE_EXTERNAL_DATA != 0 {
+            return refuse(
+                "it keeps its data in another file; combine them with `qemu-img convert` first",
+            );
+        }
+        Ok(())
+    }
+
     fn cluster_bytes(&self) -> u64 {
         1 << self.cluster_bits
     }
@@ -154,17 +170,7 @@ pub(crate) struct Checked {
 /// Checks that an image refers to no other file and that all its parts lie within its `file_bytes`.
 pub(crate) fn check(file: &mut (impl Read + Seek), file_bytes: u64) -> Result<Checked, Flaw> {
     let header = Header::read(file)?;
-    if let Some(name) = &header.backing_name {
-        return refuse(format!(
-            "it refers to a backing file ({}); flatten it with `qemu-img convert` first",
-            name.escape_debug()
-        ));
-    }
-    if header.incompatible & FEATURE_EXTERNAL_DATA != 0 {
-        return refuse(
-            "it keeps its data in another file; combine them with `qemu-img convert` first",
-        );
-    }
+    header.check_self_contained()?;
     if header.incompatible & FEATURE_CORRUPT != 0 {
         return refuse("it is marked as corrupt; try `qemu-img check -r all`");
     }

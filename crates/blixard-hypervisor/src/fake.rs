@@ -671,6 +671,14 @@ impl GuestControl for FakeDriver {
         Ok(())
     }
 
+    fn attach_served(&self, _vm: &str, _disks: &crate::ServedDisks) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    fn detach_served(&self, _vm: &str, _kept_serials: &[String]) -> Result<(), GuestError> {
+        Ok(())
+    }
+
     fn console(&self, vm: &str) -> Result<UnixStream, ConsoleError> {
         self.shared.open_console(vm)
     }

@@ -89,6 +89,7 @@ compile_error!(
 
 #[doc(hidden)]
 pub mod apparmor;
+mod attached;
 #[doc(hidden)]
 pub mod bridge;
 mod confinement;
@@ -128,6 +129,8 @@ mod sessions;
 mod spec;
 mod tpm;
 
+#[doc(hidden)]
+pub use attached::{ServedDisk, ServedDisks};
 pub use blixard_disks::{
     BootNeeds, DiskFacts, ForeignCard, ForeignDisk, ForeignFiles, ForeignVm, InspectError,
     KernelFormat, flatten, inspect_boot, inspect_disk, inspect_kernel, kernel_architecture,

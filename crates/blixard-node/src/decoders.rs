@@ -133,7 +133,7 @@ pub fn disk_client(bytes: &[u8]) -> Result<Vec<u8>, String> {
                 .map(drop)
         };
         let served = async {
-            let served = blixard_agent::lazy::answer_with_errors(&mut server).await;
+            let served = blixard_agent::nbd::answer_with_errors(&mut server).await;
             drop(server);
             served
         };

@@ -48,7 +48,7 @@ impl Object {
 }
 
 impl VmStore {
-    fn name_of(&self, object: Object) -> String {
+    pub(crate) fn name_of(&self, object: Object) -> String {
         match object {
             Object::Manifest(id) => self.name(POINTS, format!("{id}.json")),
             Object::List(id) => self.name(POINTS, format!("{id}.list")),

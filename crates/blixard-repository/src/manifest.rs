@@ -130,6 +130,12 @@ impl Subject {
         image_files(&self.image, self.boot_mode.cdrom)
     }
 
+    /// Returns the file of the image that is below the VM's own disk, with its format.
+    pub fn base_file(&self) -> Option<(ImageFile, DiskFormat)> {
+        let disk = self.image.disk().filter(|_| !self.boot_mode.cdrom)?;
+        Some((self.image_files().pop()?, disk.format))
+    }
+
     /// Returns true if an image has the content of the VM's, whatever its name and its index of chunks.
     pub fn has_image(&self, image: &Manifest) -> bool {
         let cmdline = |image: &Manifest| match image {

@@ -74,6 +74,8 @@ pub struct StorageServices {
     pub driver: Arc<dyn VmDriver>,
     /// Root folder of the driver.
     pub vms: PathBuf,
+    /// Folder for the sockets of attached snapshots and backups.
+    pub attachments: PathBuf,
 }
 
 pub(crate) struct Context {
@@ -108,6 +110,7 @@ impl Context {
             trash,
             driver,
             vms,
+            attachments: _,
         } = services;
         Self {
             me: runner.node(),

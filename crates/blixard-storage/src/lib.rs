@@ -5,6 +5,7 @@
 //!
 //! ```text
 //! points/            snapshots, backups, restores, clones and exports
+//! attachments/       serves snapshots and backups to guests as read-only disks
 //! volumes.rs         creates volumes, and takes them from guests
 //! replicas/          updates, serves, promotes and deletes replicas
 //! moves/             both sides of the move of a VM
@@ -17,6 +18,7 @@
 //!
 //! This crate is a part of `blixard-node`, which re-exports the items that other programs may rely on.
 
+mod attachments;
 mod context;
 mod failure;
 mod moves;
@@ -38,6 +40,7 @@ use blixard_core::{DiskDuty, OperationId, State, VmId};
 use blixard_runtime::tasks;
 use blixard_transport::Handler;
 
+pub use attachments::Attachments;
 use context::Context;
 pub use context::{Activity, Runner, StorageServices};
 pub use failure::driver_error;
@@ -56,6 +59,8 @@ pub struct Storage {
     context: Arc<Context>,
     /// Snapshots, backups and exports.
     pub points: PointWorker,
+    /// Snapshots and backups that guests read.
+    pub attachments: Attachments,
     /// Questions to any node.
     pub queries: Queries,
     copier: ReplicaCopier,
@@ -66,11 +71,13 @@ pub struct Storage {
 impl Storage {
     /// Connects the parts. They do nothing before the runner starts their tasks.
     pub fn new(services: StorageServices) -> Self {
+        let sockets = services.attachments.clone();
         let context = Arc::new(Context::new(services));
         let copier = ReplicaCopier::new(context.clone());
         let receivers = Receivers::new(context.clone());
         Self {
             points: PointWorker::new(context.clone()),
+            attachments: Attachments::new(context.clone(), sockets),
             queries: Queries::new(context.clone(), receivers.clone()),
             moves: Moves::new(context.clone(), copier.clone()),
             copier,
@@ -99,6 +106,7 @@ impl Storage {
             tracing::warn!(%error, "cannot delete the incomplete journals of replicas");
         }
         self.moves.note_unfinished().await;
+        self.attachments.note_earlier();
     }
 
     /// Returns all tasks of this node.
@@ -106,6 +114,7 @@ impl Storage {
         self.receivers.forget_others(state);
         let mut tasks = state.tasks_of(self.context.me);
         tasks.extend(self.moves.tasks(state));
+        tasks.extend(self.attachments.tasks());
         tasks
     }
 

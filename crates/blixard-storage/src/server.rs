@@ -10,6 +10,7 @@ use blixard_runtime::tasks;
 use blixard_transport::Connection;
 use tokio::task::JoinSet;
 
+use crate::attachments;
 use crate::context::Context;
 use crate::moves::Departures;
 use crate::queries::Queries;
@@ -85,6 +86,9 @@ impl Server {
             }
             Request::Objects { vm, objects } => {
                 source::send_objects(context, vm, objects, asker, streams).await
+            }
+            Request::SnapshotPart { vm, point, part } => {
+                attachments::source::send_part(context, vm, point, part, asker, streams).await
             }
 
             Request::Hardware { vm } => {

@@ -67,6 +67,7 @@ const FILES: &[(&str, &str)] = embed![
     "state.js",
     "table.js",
     "vm/actions.js",
+    "vm/attachments.js",
     "vm/details.js",
     "vm/disks.js",
     "vm/form.js",

@@ -4,6 +4,7 @@
 //! `target/bench/NAME.json`. Results of different machines or build profiles are not comparable.
 
 mod access;
+mod attach;
 mod away;
 mod backup;
 mod boot;
@@ -178,6 +179,11 @@ const BENCHES: &[Bench] = &[
         name: "backup",
         about: "a first and a second backup of 4 GiB, and a restore, compared with restic and borg",
         run: backup::run,
+    },
+    Bench {
+        name: "attach",
+        about: "the bytes that a node fetches for one file of 1 MiB from a backup of 10 GiB; needs 25 GiB of disk",
+        run: attach::run,
     },
     Bench {
         name: "replicate",

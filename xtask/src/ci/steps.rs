@@ -20,7 +20,8 @@ const QEMU_ADVICE: &str = "put target/STEP first on the PATH, and run the test a
 /// Tests for other versions of QEMU. A lazy boot needs 7.0.
 const CONTRACT: &str = "(binary(contract) and not test(/^(fake|qemu_7_2)::/))";
 const LAZY_BOOT: &str = "test(/lazy|whole_base/)";
-const COPIES_OF_DISKS: &str = "(binary(e2e) and test(/^(points|replicas|moves|failover)::/))";
+const COPIES_OF_DISKS: &str =
+    "(binary(e2e) and test(/^(points|attachments|replicas|moves|failover)::/))";
 const DEVICES: &str = "(binary(e2e) and test(/^hardware::/))";
 
 /// A step: its name, its function, and advice for the case that it fails.
@@ -231,6 +232,11 @@ pub(super) const DEEP: &[Step] = &[
         name: "networks",
         run: |_| scenarios::networks(),
         advice: "run `cargo xtask networks`; it shows the check that fails, and the last lines of the guest",
+    },
+    Step {
+        name: "single-files",
+        run: |_| scenarios::single_files(),
+        advice: "run `cargo xtask single-files`; it shows the check that fails, and the last lines of each guest",
     },
     Step {
         name: "ansible",

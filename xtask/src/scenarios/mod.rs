@@ -1,5 +1,5 @@
-//! `cargo xtask boot`, `access`, `networks`, `hardware`, `ansible`, `backups`, `replicas` and `power`: use guests and
-//! tools that others have built, as a new user would.
+//! `cargo xtask boot`, `access`, `networks`, `hardware`, `ansible`, `backups`, `single-files`, `replicas` and
+//! `power`: use guests and tools that others have built, as a new user would.
 //!
 //! The tests of the workspace have only tiny guests. Each scenario here is a shell script with a user's commands and
 //! their checks. It runs in namespaces of its own: its network has no way out, and its processes end with it.
@@ -94,6 +94,18 @@ pub fn backups() -> Result<()> {
         "backups",
         &[DISKS, include_str!("backups.sh")].concat(),
         &[tiny_guest()?, tools].concat(),
+    )
+}
+
+/// Copies files from attached backups and snapshots in a Debian guest, while their sources fail.
+pub fn single_files() -> Result<()> {
+    prepare(&[setup::SCENARIOS, setup::BACKUPS].concat())?;
+    let image = cloud::image(cloud::RELEASE, &[])?;
+    let others = [("IMAGE", image.disk), ("RCLONE", rclone()?)];
+    run(
+        "single-files",
+        &[DISKS, NODES, include_str!("single_files.sh")].concat(),
+        &[tiny_guest()?, others].concat(),
     )
 }
 

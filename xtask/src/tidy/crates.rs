@@ -89,6 +89,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-blobs",
             "blixard-consensus",
             "blixard-core",
+            "blixard-disks",
             "blixard-hypervisor",
             "blixard-repository",
             "blixard-runtime",

@@ -1,7 +1,7 @@
 //! Disks of images that are still being fetched, served to hypervisors.
 //!
 //! The module owns a folder for each vm that reads its image while it is fetched. The folder contains a socket that
-//! serves the image's disk (`serve.rs`, `nbd.rs`), and a record of the served blob. The module decides nothing: the
+//! serves the image's disk, and a record of the served blob. The module decides nothing: the
 //! agent determines which vm needs a disk and for how long, and `blixard-blobs` provides the content. A read waits
 //! until its bytes are present and verified, and is fetched before everything else. If the bytes do not arrive in time,
 //! the guest gets an error, never other bytes.
@@ -19,16 +19,13 @@
 //!
 //! While no process serves, hypervisors wait for the socket to come back, as long as they would wait for a read.
 
-mod nbd;
 mod record;
-mod serve;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fs::{DirBuilder, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -36,13 +33,12 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use blixard_core::{BlobHash, BootRecord, Part, VmId};
 use blixard_hypervisor::LAZY_SOCKET;
-use tokio::net::UnixListener;
 
-use blixard_blobs::Images;
+use blixard_blobs::{Images, PartialBlob};
 use blixard_runtime::metrics::{Metrics, observe};
-use blixard_runtime::tasks::{TaskGuard, spawn_tied};
+use blixard_runtime::tasks::TaskGuard;
 
-pub use nbd::answer_with_errors;
+use crate::nbd::{self, create_folder};
 use record::Recorder;
 
 /// File that names the blob that a folder's socket serves.
@@ -90,7 +86,7 @@ struct ReadStats {
 }
 
 impl ReadStats {
-    fn record_read(&self, read: std::ops::Range<u64>) {
+    fn record_read(&self, read: Range<u64>) {
         lock(&self.recorder).record_read(read, ms_since(self.begun));
     }
 
@@ -187,8 +183,6 @@ impl LazyDisks {
 
     fn start(&self, vm: VmId, part: Part, recorder: Recorder) -> anyhow::Result<()> {
         let folder = self.inner.dir.join(vm.to_string());
-        let listener =
-            listen(&folder).with_context(|| format!("listen in {}", folder.display()))?;
         let arriving = Arc::new(self.inner.images.open_partial(part));
         let read_timeout = self.inner.read_timeout;
         let recorder = Arc::new(Mutex::new(recorder));
@@ -199,7 +193,12 @@ impl LazyDisks {
             begun,
             metrics,
         };
-        let server = spawn_tied(serve::accept(listener, arriving, stats, read_timeout));
+        let read = move |range: Range<u64>| {
+            stats.record_read(range.clone());
+            read_range(arriving.clone(), range, stats.clone(), read_timeout)
+        };
+        let server = nbd::serve(&folder, LAZY_SOCKET, part.bytes, read)
+            .with_context(|| format!("listen in {}", folder.display()))?;
         self.served().insert(
             vm,
             Disk {
@@ -222,7 +221,7 @@ impl LazyDisks {
                 self.save_boot(disk.part.hash, record);
             }
             let folder = self.inner.dir.join(vm.to_string());
-            if let Err(error) = std::fs::remove_dir_all(&folder) {
+            if let Err(error) = nbd::remove_folder(&folder) {
                 tracing::warn!(%vm, %error, "failed to remove the folder of a served disk");
             }
         }
@@ -258,25 +257,20 @@ impl LazyDisks {
     }
 }
 
-fn create_folder(path: &Path, mode: u32) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(mode).create(path)?;
-    // The mode of an existing folder is not changed above, and a strict umask restricts the mode of a new one.
-    std::fs::set_permissions(path, Permissions::from_mode(mode))
-}
-
-/// Listens on a socket in a folder. The address of a socket holds only 107 bytes, and the path of a data directory may
-/// be longer. So the address leads through a descriptor of the folder.
-fn listen(folder: &Path) -> io::Result<UnixListener> {
-    let socket = folder.join(LAZY_SOCKET);
-    match std::fs::remove_file(&socket) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+async fn read_range(
+    disk: Arc<PartialBlob>,
+    range: Range<u64>,
+    stats: ReadStats,
+    timeout: Duration,
+) -> Option<Vec<u8>> {
+    let is_present = disk.has(&range);
+    let begun = Instant::now();
+    let read = disk.read(range, timeout).await;
+    stats.count(is_present, read.is_ok(), begun.elapsed());
+    if let Err(error) = &read {
+        tracing::warn!(%error, "content for a guest is not available; the guest gets a disk error");
     }
-    let dir = std::fs::File::open(folder)?;
-    let fd = std::os::fd::AsRawFd::as_raw_fd(&dir);
-    let listener = UnixListener::bind(format!("/proc/self/fd/{fd}/{LAZY_SOCKET}"))?;
-    std::fs::set_permissions(&socket, Permissions::from_mode(0o666))?;
-    Ok(listener)
+    read.ok()
 }
 
 fn read_record(path: &Path) -> anyhow::Result<Part> {

@@ -1,11 +1,14 @@
 //! Tests with real nodes and sources, and QEMU's own tools as clients.
 #![allow(clippy::unwrap_used)]
 
+use std::os::unix::fs::PermissionsExt;
 use std::process::{Output, Stdio};
 
 use blixard_core::Manifest;
 use tokio::process::Command;
 use tokio::sync::watch;
+
+use blixard_runtime::tasks::spawn_tied;
 
 use super::*;
 use blixard_blobs::testing::{TestNode, in_time, members, random, whole};

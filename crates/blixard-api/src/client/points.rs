@@ -9,8 +9,8 @@ use http::{Method, Request};
 
 use super::{Client, ClientError, bytes_of, lines_of, unreachable};
 use crate::views::{
-    BackupFilter, BackupLine, CloneVm, CreateBackup, JobView, PointsView, ProbeView, ProgressView,
-    RestoreBackup, TargetKeyView, TargetView,
+    AttachPoint, AttachmentView, BackupFilter, BackupLine, CloneVm, CreateBackup, JobView,
+    PointsView, ProbeView, ProgressView, RestoreBackup, TargetKeyView, TargetView,
 };
 
 /// Receiver of the progress of long work.
@@ -37,6 +37,27 @@ impl Client {
     /// Asks the node of a VM for the progress of its job.
     pub async fn job_progress(&self, vm: &VmName) -> Result<ProgressView, ClientError> {
         self.get(&format!("/v1/vms/{vm}/progress")).await
+    }
+
+    /// Asks the node of a VM for the snapshots and backups that its guest has.
+    pub async fn attachments(&self, vm: &VmName) -> Result<Vec<AttachmentView>, ClientError> {
+        self.get(&format!("/v1/vms/{vm}/attachments")).await
+    }
+
+    /// Begins to give a running guest the disks of a snapshot or backup.
+    pub async fn attach_point(
+        &self,
+        vm: &VmName,
+        request: &AttachPoint,
+    ) -> Result<AttachmentView, ClientError> {
+        let path = format!("/v1/vms/{vm}/attachments");
+        self.call(Method::POST, &path, Some(request)).await
+    }
+
+    /// Begins to take them from the guest.
+    pub async fn detach_point(&self, vm: &VmName, point: PointId) -> Result<(), ClientError> {
+        let path = format!("/v1/vms/{vm}/attachments/{point}");
+        self.call(Method::DELETE, &path, None::<&()>).await
     }
 
     /// Begins a snapshot.

@@ -94,6 +94,9 @@ pub struct VmOptionsView {
     /// Reason why its schedule makes no snapshots, or why its last one has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot_obstacle: Option<String>,
+    /// Snapshots and backups that its guest has as read-only disks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub attachments: Vec<blixard_core::PointId>,
 }
 
 /// Result of applying the changes of a vm to its running guest, which then has its ports and its disk size.

@@ -270,6 +270,17 @@ impl State {
                     format!("label node={node} {labels}"),
                 )
             }
+            Change::Attachment(id, change) => {
+                let object = match change {
+                    crate::AttachmentChange::Attach(point) => {
+                        format!("attach {point} vm={}", vm(id))
+                    }
+                    crate::AttachmentChange::Detach(point) => {
+                        format!("detach {point} vm={}", vm(id))
+                    }
+                };
+                (AuditOperation::ChangeSettings, object)
+            }
             Change::CancelJobs(id) => (
                 AuditOperation::ChangeSettings,
                 format!("cancel jobs vm={}", vm(id)),

@@ -34,6 +34,7 @@ impl State {
         self.forget_disk_of(id);
         self.logins.unfinished.remove(&id);
         self.points.vms.remove(&id);
+        self.points.attachments.remove(&id);
         self.moves.ended.remove(&id);
         self.operations.ended_of_vms.remove(&id);
         for drain in self

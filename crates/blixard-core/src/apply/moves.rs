@@ -324,6 +324,12 @@ impl State {
 
     fn suspend(&mut self, id: VmId) -> Outcome {
         self.check_not_moving(id)?;
+        if let Some(vm) = self.vms.get(&id)
+            && let Some(reason) = self.attachment_obstacle(vm)
+        {
+            let text = format!("VM {} cannot be suspended, because {reason}", vm.name);
+            return Err(Rejection::Impossible(text));
+        }
         let shrinks = self
             .vms
             .get(&id)

@@ -421,6 +421,7 @@ impl State {
             }
             JobTask::DeleteSnapshot(point) => {
                 self.snapshot(vm, *point)?;
+                self.check_not_attached(*point)?;
                 let reading = JobTask::Restore(RestoreSource::Snapshot(vm.id, *point));
                 if self
                     .points
@@ -444,7 +445,8 @@ impl State {
                 }
                 self.check_can_back_up(vm)
             }
-            JobTask::DeleteBackup(..) | JobTask::VerifyBackups(_) => Ok(()),
+            JobTask::DeleteBackup(_, point) => self.check_not_attached(*point),
+            JobTask::VerifyBackups(_) => Ok(()),
             JobTask::Restore(source) => {
                 self.check_not_restoring(vm.id)
                     .and(self.check_not_suspended(vm.id))?;
@@ -491,7 +493,7 @@ impl State {
         ))
     }
 
-    fn snapshot(&self, vm: &Vm, point: PointId) -> Result<&Snapshot, Rejection> {
+    pub(super) fn snapshot(&self, vm: &Vm, point: PointId) -> Result<&Snapshot, Rejection> {
         let found = self
             .points_of(vm.id)
             .snapshots
@@ -698,6 +700,14 @@ impl State {
 
     /// Checks that points and jobs belong to what exists, and keep their limits.
     pub(crate) fn check_points(&self) -> Result<(), String> {
+        if let Some(id) = self
+            .points
+            .attachments
+            .keys()
+            .find(|id| !self.vms.contains_key(id))
+        {
+            return Err(format!("the unknown VM {id} has attachments"));
+        }
         for (id, points) in &self.points.vms {
             let vm = self
                 .vms

@@ -150,6 +150,7 @@ impl State {
             | Change::ChangeVm { id, .. }
             | Change::AddJob { id, .. }
             | Change::CancelJobs(id)
+            | Change::Attachment(id, _)
             | Change::Move(
                 MoveChange::Begin(id, _) | MoveChange::Step(id, ..) | MoveChange::Suspend(id),
             )

@@ -235,6 +235,7 @@ impl State {
         let image = vm.image();
         vm.observed = Some(observed.clone());
         self.halts.remove(&id);
+        self.forget_ended_attachments(id);
         if observed.phase == Phase::Running && is_new_phase {
             self.count_start(image, node, at);
         }

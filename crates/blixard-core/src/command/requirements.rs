@@ -53,6 +53,7 @@ impl Change {
             | Self::Trash(_)
             | Self::Team(_)
             | Self::Policy(_)
+            | Self::Attachment(..)
             | Self::AddJob {
                 job: Job {
                     schedule: Some(_), ..
@@ -184,6 +185,7 @@ impl Change {
             | Self::CancelJobs(_)
             | Self::Trash(_)
             | Self::Policy(_)
+            | Self::Attachment(..)
             | Self::DeleteVm(_) => Some(ClientRole::Operator),
             Self::Team(change) => change.least_role(),
             Self::Operation(_, change) if change.is_request() => Some(ClientRole::Operator),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::ReplicaSource;
-use crate::{DiskDuty, DiskId, NodeId, OperationId, Replica, State, VmId};
+use crate::{DiskDuty, DiskId, GuestAttachments, NodeId, OperationId, Replica, State, VmId};
 
 /// Work of a node that takes time. Each attempt may be interrupted at any moment, and can be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,6 +18,8 @@ pub enum NodeTask {
     Moves(VmId),
     /// Imports the image that an operation needs.
     Import(OperationId),
+    /// Serves the snapshots and backups that the guest of a VM has attached.
+    Attachments(VmId),
 }
 
 /// Facts that a task waits for between two attempts. A change ends the wait.
@@ -32,6 +34,8 @@ pub enum AwaitedFacts {
         /// Its replica of the VM.
         replica: Option<Replica>,
     },
+    /// The points that a guest has to have.
+    Attachments(Option<GuestAttachments>),
 }
 
 impl NodeTask {
@@ -47,6 +51,7 @@ impl NodeTask {
             // Each attempt may read a whole disk.
             Self::Disk(DiskDuty::Collect(_)) => (200, 600_000),
             Self::Import(_) => (1_000, 30_000),
+            Self::Attachments(_) => (500, 8_000),
             Self::Schedules | Self::Disk(_) | Self::Moves(_) => (200, 5_000),
         };
         (first_ms << doublings).min(longest_ms)
@@ -58,7 +63,11 @@ impl NodeTask {
             // A guest that stops or reboots during a point fails one attempt.
             Self::Job(..) => failures > 2,
             Self::Disk(DiskDuty::Salvage(_)) => failures > 3,
-            Self::Schedules | Self::Disk(_) | Self::Moves(_) | Self::Import(_) => false,
+            Self::Schedules
+            | Self::Disk(_)
+            | Self::Moves(_)
+            | Self::Import(_)
+            | Self::Attachments(_) => false,
         }
     }
 }
@@ -73,6 +82,9 @@ impl State {
             }
             if self.backup_policy(vm).is_some() || self.snapshot_policy(vm).is_some() {
                 tasks.insert(NodeTask::Schedules);
+            }
+            if self.attachments_of(vm.id).is_some() {
+                tasks.insert(NodeTask::Attachments(vm.id));
             }
         }
 
@@ -103,6 +115,9 @@ impl State {
                     replica: self.replica(DiskId::of_vm(salvage.vm), salvage.at.node),
                 })
             }
+            NodeTask::Attachments(vm) => {
+                Some(AwaitedFacts::Attachments(self.attachments_of(vm).cloned()))
+            }
             _ => None,
         }
     }
@@ -117,6 +132,7 @@ impl State {
             }
             NodeTask::Import(id) => return format!("import the image for operation {id}"),
             NodeTask::Job(vm, _) => ("carry out a job of", own_disk(Some(vm))),
+            NodeTask::Attachments(vm) => ("serve what is attached to", own_disk(Some(vm))),
             NodeTask::Moves(vm) => ("clean up after a move of", own_disk(Some(vm))),
             NodeTask::Disk(duty) => match duty {
                 DiskDuty::Create(disk) => ("create", Some(disk)),

@@ -1,5 +1,6 @@
 //! Disks and all their copies: volumes, replicas, snapshots, backups and the trash.
 
+pub(crate) mod attachment;
 pub(crate) mod backup_plan;
 pub(crate) mod backup_target;
 pub(crate) mod disk;

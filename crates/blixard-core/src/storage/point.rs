@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::name_type;
 use crate::{
-    BackupPolicy, BackupTarget, LoginGeneration, Mebibytes, PointId, SnapshotPolicy, TargetName,
-    UnixMs, VmId, VmName, VolumeName,
+    Attachment, AttachmentSource, BackupPolicy, BackupTarget, LoginGeneration, Mebibytes, PointId,
+    SnapshotPolicy, TargetName, UnixMs, VmId, VmName, VolumeName,
 };
 
 name_type!(
@@ -36,6 +36,9 @@ pub struct Points {
     pub targets: BTreeMap<TargetName, BackupTarget>,
     /// VMs that have had a job.
     pub vms: BTreeMap<VmId, VmPoints>,
+    /// Points that guests read. Those of a guest that has ended with its host remain until the next report of its VM.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) attachments: BTreeMap<VmId, crate::GuestAttachments>,
 }
 
 /// Points and jobs of one VM.
@@ -298,6 +301,17 @@ impl Point {
             data_bytes: 0,
             added_bytes: 0,
             volumes: Vec::new(),
+        }
+    }
+
+    /// Describes the point of a VM for a guest that gets it.
+    pub fn attachment(&self, source: AttachmentSource, vm: VmName) -> Attachment {
+        Attachment {
+            id: self.id,
+            source,
+            vm,
+            created_at: self.created_at,
+            volumes: Vec::from_iter(self.volumes.iter().map(|it| it.serial.clone())),
         }
     }
 }

@@ -20,25 +20,25 @@ impl VmPoints {
         self.snapshots.iter().filter(|it| it.schedule.is_some())
     }
 
-    /// Returns a scheduled snapshot that its schedule no longer keeps at a time. Later snapshots do not count.
+    /// Returns the scheduled snapshots that their schedules no longer keep at a time. Later snapshots do not count.
     ///
     /// Each snapshot expires by the schedule that has made it. So no change of a label or a policy deletes one early.
-    fn expired_snapshot(&self, now: UnixMs) -> Option<PointId> {
+    fn expired_snapshots(&self, now: UnixMs) -> Vec<PointId> {
         let mut scheduled = Vec::from_iter(self.scheduled_snapshots());
         scheduled.retain(|it| it.point.created_at <= now);
         scheduled.sort_by_key(|it| std::cmp::Reverse(it.point.created_at));
 
+        let mut expired = Vec::new();
         while let Some(schedule) = scheduled.first().and_then(|newest| newest.schedule) {
             let (group, others): (Vec<_>, _) = scheduled
                 .into_iter()
                 .partition(|it| it.schedule == Some(schedule));
             let times = Vec::from_iter(group.iter().map(|it| it.point.created_at));
-            if let Some(oldest) = schedule.keep.expired_of(schedule.every, &times, now).last() {
-                return Some(group[*oldest].point.id);
-            }
+            let positions = schedule.keep.expired_of(schedule.every, &times, now);
+            expired.extend(positions.into_iter().rev().map(|it| group[it].point.id));
             scheduled = others;
         }
-        None
+        expired
     }
 
     /// Returns the time of the newest snapshot that this schedule has made in the present period.
@@ -75,16 +75,20 @@ impl State {
             return None;
         }
 
+        let expired_at = |time| {
+            let mut expired = points.expired_snapshots(time).into_iter();
+            expired.find(|id| self.vms_reading(*id).next().is_none())
+        };
         let task = match points.snapshot_of_period(policy, now) {
             // Only a newer snapshot lets an old one go. A failover would otherwise find neither of them.
             Some(made_at) => {
                 let copied_at = self.newest_copied_snapshot(vm, has_copy)?;
-                JobTask::DeleteSnapshot(points.expired_snapshot(made_at.min(copied_at))?)
+                JobTask::DeleteSnapshot(expired_at(made_at.min(copied_at))?)
             }
             // Snapshots of an earlier schedule may fill the list, and would then never expire.
             None if points.snapshots.len() >= SNAPSHOTS_PER_VM_MAX => {
                 let newest = points.snapshots.last()?.point.id;
-                JobTask::DeleteSnapshot(points.expired_snapshot(now).filter(|it| *it != newest)?)
+                JobTask::DeleteSnapshot(expired_at(now).filter(|it| *it != newest)?)
             }
             // Each snapshot interrupts a backup, which might then never end.
             None if points.jobs.iter().any(|job| job.task.is_background()) => return None,

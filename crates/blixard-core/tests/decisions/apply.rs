@@ -914,6 +914,7 @@ fn each_change_requires_its_role() {
             "Operation",
             "Team",
             "Policy",
+            "Attachment",
         ],
     ]
     .concat();

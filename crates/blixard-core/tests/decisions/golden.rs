@@ -351,6 +351,7 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
             "name": "prod.shop", "labels": { "env": "prod" }, "ha": true, "replicas": 2, "rpo": "10s",
             "backup": { "target": "offsite", "every": "6h" }, "snapshots": "daily@02:30 Europe/Berlin:7d,4w",
         })),
+        crate::attachments::example(),
     ];
     all.into_iter()
         .map(|change| (file_of(&change), change))
@@ -439,6 +440,7 @@ fn file_of(change: &Change) -> &'static str {
         Change::AddImageFor { .. } => "add_image_for",
         Change::Team(_) => "team",
         Change::Policy(_) => "policy",
+        Change::Attachment(..) => "attachment",
     }
 }
 

@@ -9,6 +9,7 @@
 
 mod apply;
 mod apply_properties;
+mod attachments;
 mod audit;
 mod availability;
 mod backups;

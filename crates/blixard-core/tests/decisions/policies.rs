@@ -41,8 +41,8 @@ pub(crate) fn any_change() -> impl Strategy<Value = Change> {
 }
 
 /// Three nodes, and the VM `db` with the label `env=prod` and a disk on the first.
-struct Bench {
-    state: State,
+pub(crate) struct Bench {
+    pub(crate) state: State,
     now_ms: u64,
     jobs: u64,
     /// Number of the last job whose snapshot the replicas have.
@@ -50,7 +50,7 @@ struct Bench {
 }
 
 impl Bench {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut state = cluster(3);
         raise_to(&mut state, FeatureLevel::FOURTH);
         state.build_index();
@@ -84,11 +84,11 @@ impl Bench {
         outcome
     }
 
-    fn ask(&mut self, change: Change) -> Outcome {
+    pub(crate) fn ask(&mut self, change: Change) -> Outcome {
         self.apply(by_user(0, change))
     }
 
-    fn report(&mut self, change: Change) {
+    pub(crate) fn report(&mut self, change: Change) {
         self.apply(by_node(NODE.0, change)).unwrap();
     }
 
@@ -105,14 +105,14 @@ impl Bench {
         &self.state.vms[&vm_id(1)]
     }
 
-    fn edit(&mut self, edit: impl FnOnce(&mut VmDefinition)) -> Outcome {
+    pub(crate) fn edit(&mut self, edit: impl FnOnce(&mut VmDefinition)) -> Outcome {
         let mut definition = self.state.definition(self.vm()).into_owned();
         edit(&mut definition);
         let command = DefineVm::change(vm_id(1), definition);
         self.ask(Change::DefineVm(Box::new(command)))
     }
 
-    fn add_prod(&mut self, mut settings: Value) {
+    pub(crate) fn add_prod(&mut self, mut settings: Value) {
         settings["name"] = json!("prod");
         settings["labels"] = json!({ "env": "prod" });
         self.ask(define(settings)).unwrap();
@@ -162,7 +162,7 @@ impl Bench {
     }
 
     /// Does all scheduled work, twice in each hour.
-    fn pass_hours(&mut self, hours: u64) {
+    pub(crate) fn pass_hours(&mut self, hours: u64) {
         for _ in 0..2 * hours {
             while let Some(job) = self.due_job() {
                 self.run_job(job, None);
@@ -171,7 +171,7 @@ impl Bench {
         }
     }
 
-    fn snapshots(&self) -> Vec<&str> {
+    pub(crate) fn snapshots(&self) -> Vec<&str> {
         let snapshots = self.state.points_of(vm_id(1)).snapshots.iter();
         snapshots.map(|snapshot| snapshot.name.as_str()).collect()
     }

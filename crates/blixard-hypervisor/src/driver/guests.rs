@@ -47,6 +47,12 @@ pub trait GuestControl {
     /// Takes a volume from a guest, even while it is mounted. Succeeds if no guest of the VM has it.
     fn unplug_volume(&self, vm: &str, volume: &str) -> Result<(), GuestError>;
 
+    /// Gives a running guest read-only disks from servers, and leaves its others. Does nothing for what already holds.
+    fn attach_served(&self, vm: &str, disks: &crate::ServedDisks) -> Result<(), GuestError>;
+
+    /// Takes all served disks from a guest but those with these serial numbers. Succeeds if the VM has no guest.
+    fn detach_served(&self, vm: &str, kept_serials: &[String]) -> Result<(), GuestError>;
+
     /// Connects to the serial console. The stream carries raw bytes both ways, and several viewers can be connected at
     /// once. It begins with the last few KiB of output, so that a prompt is visible. A viewer that does not read loses
     /// old output.

@@ -9,6 +9,7 @@ use std::path::Path;
 use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
 
+use crate::attached::ServedDisk;
 use crate::folder::{DISK_FILE, FIRST_FILE_FD, FileAccess, InheritedFile};
 use crate::qmp::block::{Backing, BlockNode, Discard, SocketAddress, Storage};
 use crate::qmp::commands::{AddFd, BlockdevAdd, BlockdevDel, BlockdevReopen, RemoveFd};
@@ -20,6 +21,9 @@ use crate::spec::{BaseDisk, DiskFormat, LAZY_SOCKET, LazyBase};
 const SETTLED_SET: u32 = 1000;
 /// Time in seconds for QEMU to connect to the server of a base at its start. The server was reachable a moment before.
 const OPEN_TIMEOUT_S: u32 = 10;
+/// Time in seconds for which a read of a served disk waits for its server to return. A pause or a point of the guest
+/// waits for that read.
+const SERVED_RECONNECT_S: u32 = 10;
 /// Names of the nodes that the switch from a server to a file needs: the file of the overlay, the base on the server,
 /// and the base in its file.
 const OVERLAY_NODE: &str = "overlay0";
@@ -174,6 +178,32 @@ pub(super) fn volume_node(name: &str, filename: String, uses_io_uring: bool) -> 
         writable_file(filename, None, uses_io_uring),
         Some(Backing::Nothing),
     )
+}
+
+/// Describes a disk whose servers have their sockets in the folder with this descriptor.
+pub(super) fn served_node(disk: &ServedDisk, folder_fd: u32) -> BlockNode {
+    let node = |format, socket: &str, backing| {
+        let path = format!("/proc/self/fd/{folder_fd}/{socket}");
+        let server = Storage::Nbd {
+            server: SocketAddress::Unix { path },
+            export: String::new(),
+            read_only: true,
+            reconnect_delay: SERVED_RECONNECT_S,
+            open_timeout: None,
+        };
+        BlockNode {
+            backing,
+            ..BlockNode::new(format, server, true)
+        }
+    };
+    let backing = match &disk.base {
+        Some((socket, format)) => {
+            let nothing = (*format == DiskFormat::Qcow2).then_some(Backing::Nothing);
+            Backing::Node(Box::new(node(*format, socket, nothing)))
+        }
+        None => Backing::Nothing,
+    };
+    node(DiskFormat::Qcow2, &disk.socket, Some(backing))
 }
 
 pub(super) fn image_node(image: &BaseDisk, file: Storage) -> BlockNode {

@@ -119,6 +119,9 @@ pub(super) struct Machine {
     /// True if virtio cards lack the features that depend on the host's kernel, so that any host can continue the guest.
     #[serde(default)]
     pub(super) has_portable_cards: bool,
+    /// Read-only disks that the guest has got from servers during the run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) served_disks: Vec<PluggedVolume>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -292,6 +295,7 @@ impl Machine {
             has_huge_pages: hardware.huge_pages,
             has_rtc: is_microvm && has_kvm && hardware.rtc,
             has_portable_cards: true,
+            served_disks: Vec::new(),
         }
     }
 

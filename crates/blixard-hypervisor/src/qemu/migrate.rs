@@ -12,7 +12,7 @@ use blixard_core::{Hypervisor, RunHardware, RunReport};
 use super::live::recorded_launch;
 use super::machine::Machine;
 use super::point::{bitmaps, running};
-use super::{QemuDriver, cpu, uefi};
+use super::{QemuDriver, attached, cpu, uefi};
 use crate::Accelerator;
 use crate::folder::{
     ARRIVAL_FILE, DEPARTURE_FILE, Folder, SAVED_FILE, VARIABLES_FILE, remove_file,
@@ -140,6 +140,7 @@ impl Migrator for QemuDriver {
     fn describe(&self, vm: &str) -> Result<(RunHardware, GuestDescription), GuestError> {
         let folder = self.running(vm)?;
         let machine = machine_of(&folder)?;
+        attached::check_none(&machine)?;
         let mut hardware = RunHardware::default();
         // QEMU 10.0 then resets the record of writes for the wrong memory. It may miss some, or abort.
         if machine.accelerator == Accelerator::Tcg && !machine.dimms.is_empty() {
@@ -380,8 +381,10 @@ impl Migrator for QemuDriver {
         let folder = self.folder(vm).ok_or(GuestError::NotRunning)?;
         let is_saved = || folder.path().join(SAVED_FILE).exists();
         let waited = self.with_guest(vm, |folder| {
+            let machine = machine_of(folder)?;
+            attached::check_none(&machine)?;
             let limit = guard::LAUNCH_TIMEOUT
-                + Duration::from_secs(machine_of(folder)?.memory_mib / SAVE_MIB_PER_S_MIN);
+                + Duration::from_secs(machine.memory_mib / SAVE_MIB_PER_S_MIN);
             running::end_all(folder)?;
             guard::order_suspend(folder)?;
 

@@ -1,6 +1,7 @@
 //! QEMU driver: prepares a vm's folder, starts a guard for it, and finds the guards of earlier processes.
 
 mod argv;
+mod attached;
 mod cpu;
 mod drives;
 mod features;
@@ -460,6 +461,17 @@ impl GuestControl for QemuDriver {
 
     fn unplug_volume(&self, vm: &str, volume: &str) -> Result<(), GuestError> {
         self.unplug(vm, volume)
+    }
+
+    fn attach_served(&self, vm: &str, disks: &crate::ServedDisks) -> Result<(), GuestError> {
+        self.with_guest(vm, |folder| attached::attach(folder, disks))
+    }
+
+    fn detach_served(&self, vm: &str, kept_serials: &[String]) -> Result<(), GuestError> {
+        match self.with_guest(vm, |folder| attached::detach_others(folder, kept_serials)) {
+            Err(GuestError::NotRunning) => Ok(()),
+            detached => detached,
+        }
     }
 
     fn console(&self, vm: &str) -> Result<UnixStream, ConsoleError> {

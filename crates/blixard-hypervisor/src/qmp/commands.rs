@@ -27,6 +27,7 @@ commands! {
     Getfd "getfd" { fdname: &'static str } -> IgnoredAny;
     /// Adds the descriptor that is sent with it to a set.
     AddFd "add-fd" { fdset_id: u32 } -> IgnoredAny;
+    AddFolderFd "add-fd" { fdset_id: u32 } -> AddedFd;
     RemoveFd "remove-fd" { fdset_id: u32 } -> IgnoredAny;
     QueryFdsets "query-fdsets" {} -> Vec<Fdset>;
     AddClient "add_client" { protocol: &'static str, fdname: &'static str } -> IgnoredAny;
@@ -136,6 +137,13 @@ pub(crate) struct NodeImage {
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct Fdset {
     pub(crate) fdset_id: u32,
+}
+
+/// Descriptor that QEMU has received.
+#[derive(Deserialize)]
+pub(crate) struct AddedFd {
+    /// Its number in QEMU's process.
+    pub(crate) fd: u32,
 }
 
 #[derive(Deserialize)]

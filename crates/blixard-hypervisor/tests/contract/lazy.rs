@@ -78,7 +78,7 @@ fn lazy_boots_are_refused_on_request() {
 trait Server {}
 impl Server for UnixListener {}
 
-struct Nbd(Child);
+pub(crate) struct Nbd(Child);
 impl Server for Nbd {}
 
 impl Drop for Nbd {
@@ -100,16 +100,19 @@ fn fake_server(folder: &Path, _: &Path) -> Box<dyn Server> {
     Box::new(UnixListener::bind(folder.join(LAZY_SOCKET)).unwrap())
 }
 
-/// Starts `qemu-nbd`.
 fn nbd_server(folder: &Path, content: &Path) -> Box<dyn Server> {
-    let socket = folder.join(LAZY_SOCKET);
+    Box::new(serve_file(&folder.join(LAZY_SOCKET), content))
+}
+
+/// Starts `qemu-nbd`.
+pub(crate) fn serve_file(socket: &Path, content: &Path) -> Nbd {
     // A killed server leaves its socket behind.
-    let _ = remove_file(&socket);
+    let _ = remove_file(socket);
     let mut command = Command::new("qemu-nbd");
     command
         .args(["--read-only", "--persistent", "--format=raw", "--shared=4"])
         .arg("--socket")
-        .arg(&socket)
+        .arg(socket)
         .arg(content);
     command
         .stdin(Stdio::null())
@@ -119,8 +122,8 @@ fn nbd_server(folder: &Path, content: &Path) -> Box<dyn Server> {
         .spawn()
         .expect("qemu-nbd is installed with qemu-img: run `cargo xtask setup`");
     eventually("the socket of qemu-nbd", || socket.exists().then_some(()));
-    open_to_all(&socket);
-    Box::new(Nbd(server))
+    open_to_all(socket);
+    Nbd(server)
 }
 
 /// Test folder with a directory for the server, the content that it serves, and the path where the content later

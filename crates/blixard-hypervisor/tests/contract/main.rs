@@ -16,6 +16,7 @@ mod live;
 mod points;
 mod qemu;
 mod released;
+mod served;
 mod suite;
 
 use std::process::ExitCode;
@@ -52,6 +53,7 @@ fn main() -> ExitCode {
         .chain(lazy::cases())
         .chain(live::cases())
         .chain(points::cases())
+        .chain(served::cases())
         .chain(released::cases());
     let trials = cases.map(|(name, case)| {
         Trial::test(name, move || {

@@ -607,7 +607,7 @@ fn an_idle_guest_needs_no_export(bench: &QemuBench, guest: &mut Guest<'_>) {
     assert_eq!(read(6).0.pop(), Some(Piece::Part(0, vec![0; 4 * KIB])));
 }
 
-fn hypervisor_pid(bench: &QemuBench, vm: &str) -> i32 {
+pub(crate) fn hypervisor_pid(bench: &QemuBench, vm: &str) -> i32 {
     let guard = std::fs::read(bench.root().join(vm).join("guard.json")).unwrap();
     serde_json::from_slice::<serde_json::Value>(&guard).unwrap()["hypervisor"]["pid"]
         .as_i64()

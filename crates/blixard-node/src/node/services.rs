@@ -49,6 +49,8 @@ use blixard_transport::Protocol;
 
 /// Folder for the disks that are served to hypervisors while their images are transferred.
 const LAZY_DIR: &str = "lazy";
+/// Folder with the sockets at which guests read snapshots and backups.
+const ATTACHMENTS_DIR: &str = "attachments";
 /// Folder for the images that are being downloaded.
 const DOWNLOADS_DIR: &str = "downloads";
 /// Folder with the sockets of the guests' router.
@@ -163,6 +165,7 @@ impl Services {
             trash: trash.clone(),
             driver: driver.clone(),
             vms: data.join(VMS_DIR),
+            attachments: data.join(ATTACHMENTS_DIR),
         });
         let availability = Availability::new(AvailabilityServices {
             me: config.id,

@@ -42,6 +42,7 @@ async fn attempt(
         NodeTask::Schedules => storage.begin_due_job().boxed().await,
         NodeTask::Disk(duty) => storage.attempt_duty(duty, failures).boxed().await,
         NodeTask::Moves(vm) => storage.follow_move(vm).boxed().await,
+        NodeTask::Attachments(vm) => storage.attachments.update(vm).boxed().await,
         NodeTask::Import(id) => imports::attempt(&server, id).boxed().await,
     }
 }

@@ -144,6 +144,9 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("GET", "/v1/vms/{name}/points", Viewer),
     ("DELETE", "/v1/vms/{name}/jobs", Operator),
     ("GET", "/v1/vms/{name}/progress", Viewer),
+    ("GET", "/v1/vms/{name}/attachments", Viewer),
+    ("POST", "/v1/vms/{name}/attachments", Operator),
+    ("DELETE", "/v1/vms/{name}/attachments/{point}", Operator),
     ("PUT", "/v1/vms/{name}/snapshots/{snapshot}", Operator),
     ("DELETE", "/v1/vms/{name}/snapshots/{snapshot}", Operator),
     (
@@ -289,6 +292,7 @@ pub(crate) fn filled(path: &str) -> String {
         .replace("{backup}", &"0".repeat(16))
         .replace("{operation}", &"0".repeat(16))
         .replace("{part}", "disk")
+        .replace("{point}", &"0".repeat(16))
         .replace("{policy}", "nothing")
         .replace("{project}", "nothing")
         .replace("{rule}", &"0".repeat(16))

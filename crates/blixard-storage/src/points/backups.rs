@@ -78,6 +78,10 @@ impl Work<'_> {
         });
         // After a clock was set back, the backup that was just made does not have the latest time.
         expired.retain(|position| ids[*position] != newest.id);
+        // An attached backup expires with a later one.
+        self.context.raft.read(|state| {
+            expired.retain(|position| state.check_not_attached(ids[*position]).is_ok());
+        });
         for position in &expired {
             store.delete(&[ids[*position]])?;
             tracing::info!(vm = %self.vm, %target, backup = %ids[*position], "deleted an expired backup");

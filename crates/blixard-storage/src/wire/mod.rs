@@ -63,6 +63,22 @@ pub(crate) enum Request {
     EmptyTrash { items: Vec<(EntryId, DiskId)> },
     /// Asks a node for the disks of which it has an intact copy in any folder.
     Copies {},
+    /// Asks the node of a VM for a part of a snapshot that a guest has attached. The answer is `null`, and then the part
+    /// with its length.
+    SnapshotPart {
+        vm: VmId,
+        point: PointId,
+        part: SnapshotPart,
+    },
+}
+
+/// Part of a snapshot that one request asks for.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SnapshotPart {
+    Object(Object),
+    /// The MiB with this number of the image below the VM's disk, which no snapshot has.
+    Image(u64),
 }
 
 /// Node that has sent a request.

@@ -8,6 +8,7 @@ import { announce, awaitOperation, runOperation } from "../operations.js";
 import { NAME, inProject } from "../projects.js";
 import { projectOf, resource, vms } from "../state.js";
 import { table } from "../table.js";
+import { attachButton } from "../vm/attachments.js";
 import { badge, card, header, hint, loaded, moment, nothingYet, progress, someVms, vmLink } from "../widgets.js";
 import { newKey } from "./backup-key.js";
 
@@ -190,6 +191,7 @@ function buttons(view) {
   const [{ id: backup, target }, subject] = [view, `backup ${view.id.slice(0, 8)}`];
   return [
     button("Restore", () => openRestoreForm(view), { subject, project: projectOf(view.vm ?? "") }),
+    view.vm && attachButton(view.vm, subject, { backup: { target, id: backup } }, [backup, "--target", target]),
     verifyButton(subject, target, backup),
     confirmButton("Delete", subject, "It cannot be undone.", {
       command: command("backup", "delete", backup, "--target", target),

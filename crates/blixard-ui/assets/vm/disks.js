@@ -11,6 +11,7 @@ import { resource, usageOfVms } from "../state.js";
 import { table } from "../table.js";
 import { badge, facts, hint, load, loaded, moment, nodeLink, nothingYet, progress, toolCard } from "../widgets.js";
 import { openCloneForm } from "./actions.js";
+import { attachButton, attachmentsCard } from "./attachments.js";
 import { editButton } from "./details.js";
 import { adjust, redefine } from "./work.js";
 
@@ -63,6 +64,7 @@ export function disksTab(signal, name) {
   const replicas = resource(() => request("GET /v1/vms/{name}/replicas", { name }), signal, { on: /^state$/, afterMs });
   const usage = usageOfVms(signal);
   const volumes = volumeTable(() => "It has no volumes. A volume is a further disk, which outlives its VM.", false);
+  const attachments = attachmentsCard(signal, name);
   const copies = table({
     name: "replicas",
     key: (/** @type {Api["ReplicaView"]} */ copy) => copy.node,
@@ -112,6 +114,7 @@ export function disksTab(signal, name) {
         button("Add volume", () => openVolumeForm(name), { picture: "add" }),
         volumes(vm.options?.volumes ?? []),
       ),
+      attachments(),
       toolCard(
         "CDs",
         button("Add drive", () => openCdForm(vm, drives.length, true), { picture: "add" }),
@@ -156,6 +159,7 @@ function snapshotButtons(vm, { name: snapshot, point }) {
         done: `VM ${name} has the disks of snapshot ${snapshot}.`,
       },
     ),
+    attachButton(name, snapshot, { snapshot: { vm: name, name: snapshot } }, [`${name}@${snapshot}`]),
     button("Clone", () => openCloneForm(name, snapshot), { subject: snapshot }),
     confirmButton("Delete", snapshot, "The VM and its other snapshots stay as they are. It cannot be undone.", {
       command: command("vm", "snapshot", "delete", name, snapshot),

@@ -122,6 +122,15 @@ fn from_an_empty_cluster_to_a_shell_a_snapshot_a_move_and_a_restore() {
     browser.shell_prints(read, "NEW");
 
     browser.click("Snapshots");
+    browser.confirm("Attach");
+    browser.is_told("is being attached");
+    browser.click("Disks");
+    browser.sees("table", "scsi-0QEMU_QEMU_HARDDISK_");
+    browser.sees(".badge", "attached");
+    browser.confirm("Detach");
+    browser.is_told("is being detached");
+
+    browser.click("Snapshots");
     browser.confirm("Restore");
     browser.is_told("has the disks of snapshot");
     browser.open_shell();

@@ -118,10 +118,15 @@ impl Guest {
 
     #[track_caller]
     pub(crate) fn output(&self, command: &str) -> String {
+        self.output_in("db", command)
+    }
+
+    #[track_caller]
+    pub(crate) fn output_in(&self, vm: &str, command: &str) -> String {
         // A console begins with earlier output, so each command needs its own marker.
         static COMMANDS: AtomicU32 = AtomicU32::new(0);
         run_in_guest(
-            &mut self.cluster.console(1, "db"),
+            &mut self.cluster.console(1, vm),
             &format!("m{}", COMMANDS.fetch_add(1, Ordering::Relaxed)),
             command,
         )

@@ -13,6 +13,7 @@
 
 mod access;
 mod apply;
+mod attachments;
 mod backups;
 mod boot;
 mod catalogs;

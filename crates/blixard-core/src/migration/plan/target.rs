@@ -281,7 +281,10 @@ impl State {
             _ if self.definition(vm).hardware.disk_bus == crate::DiskBus::Nvme => Err(
                 Obstacle::lasting("QEMU cannot move a running guest with NVMe: add --cold"),
             ),
-            _ if vm.is_running() => Ok(MoveMode::Live),
+            _ if vm.is_running() => match self.attachment_obstacle(vm) {
+                Some(reason) => Err(Obstacle::lasting(format!("{reason}, or add --cold"))),
+                None => Ok(MoveMode::Live),
+            },
             Some(Phase::Failed { .. }) => {
                 Err(Obstacle::lasting("its guest has failed: add --cold"))
             }

@@ -48,6 +48,7 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         4 => crate::trash::any_change(any_vm(), node_id()),
         4 => crate::teams::any_change(any_catalog_image()),
         3 => crate::policies::any_change(),
+        3 => crate::attachments::any_change(),
         14 => crate::points::any_change(),
         8 => crate::operations::any_change(any_vm(), node_id()),
         16 => storage::change(),
@@ -82,6 +83,13 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
                 .and_then(|vm| vm.observed.as_ref())
                 .map_or(*run, |observed| observed.run);
             *by = Actor::Node(*node);
+        }
+        Change::Attachment(id, _) => {
+            let running = state
+                .vms
+                .values()
+                .find(|vm| vm.phase() == blixard_core::VmPhase::Running);
+            *id = running.map_or(*id, |vm| vm.id);
         }
         Change::CancelJobs(id) => {
             let has_jobs = |vm: &&blixard_core::VmId| !state.points_of(**vm).jobs.is_empty();

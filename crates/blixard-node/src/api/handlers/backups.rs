@@ -209,6 +209,10 @@ pub(crate) async fn delete(
     Query(query): Query<DeleteQuery>,
 ) -> Result<Json<Option<JobView>>, Fault> {
     let entry = server.find_backup(&name, id).await?;
+    server
+        .inner
+        .raft
+        .read(|state| state.check_not_attached(id))?;
     let (is_own, has_vm) = server.inner.raft.read(|state| {
         (
             state.cluster.is_some_and(|cluster| entry.is_from(cluster)),

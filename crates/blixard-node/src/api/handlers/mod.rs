@@ -1,5 +1,6 @@
 //! Handlers of requests, one module for each topic.
 
+pub(super) mod attachments;
 pub(super) mod audit;
 pub(super) mod backups;
 pub(super) mod batches;

@@ -18,26 +18,26 @@ use http::Method;
 use super::route::Scope::{Listed, Named, Open};
 use super::route::{Route, route};
 use crate::api::handlers::{
-    audit, backups, batches, cache, catalogs, changes, clients, cluster, compare, console,
-    defaults, definitions, doctor, documents, events, guests, images, labels, leadership, logins,
-    logs, monitoring, moves, network, notifications, operations, peers, points, policies, projects,
-    queue, rate_limits, reach, recovery, relays, replicas, restores, shares, sign_on, tokens,
-    trash, vms, volumes, what_if,
+    attachments, audit, backups, batches, cache, catalogs, changes, clients, cluster, compare,
+    console, defaults, definitions, doctor, documents, events, guests, images, labels, leadership,
+    logins, logs, monitoring, moves, network, notifications, operations, peers, points, policies,
+    projects, queue, rate_limits, reach, recovery, relays, replicas, restores, shares, sign_on,
+    tokens, trash, vms, volumes, what_if,
 };
 use crate::api::messages::openapi::{bytes, json, lines, stream};
 use crate::api::services::forward::Subject::{Image, Leader, Node, Transfer, Vm};
 use crate::doctor::Checkup;
 use blixard_api::{
-    AdjustedView, AuditView, BackupLine, BlobView, CatalogView, ChangeView, ClientView,
-    ClusterView, CollectedView, ComparedView, CordonView, CreatedDocumentShare, CreatedShare,
-    CreatedToken, DashboardLinkView, DefinedView, DefinitionView, DocumentShareView, DocumentView,
-    DrainView, EntryView, EventView, ExplainView, FailoverView, HistoryView, ImageView, JobView,
-    LanView, LevelView, LimitsView, LogPage, LoginView, MountsView, MovePlan, MoveView,
-    NodeCacheView, NodeNameView, NodeSharesView, NodeTransfersView, OperationView, PathsView,
-    PeerView, PingView, PointsView, PolicyView, ProbeView, ProgressView, ProjectView, PullView,
-    RecipientView, RecoveryView, RelayedView, ReplicaView, RestoredView, RotationView, RuleView,
-    SignOnView, TargetKeyView, TargetView, TokenView, TrashView, VerificationView, VmView,
-    VolumeView, WhatIfView,
+    AdjustedView, AttachmentView, AuditView, BackupLine, BlobView, CatalogView, ChangeView,
+    ClientView, ClusterView, CollectedView, ComparedView, CordonView, CreatedDocumentShare,
+    CreatedShare, CreatedToken, DashboardLinkView, DefinedView, DefinitionView, DocumentShareView,
+    DocumentView, DrainView, EntryView, EventView, ExplainView, FailoverView, HistoryView,
+    ImageView, JobView, LanView, LevelView, LimitsView, LogPage, LoginView, MountsView, MovePlan,
+    MoveView, NodeCacheView, NodeNameView, NodeSharesView, NodeTransfersView, OperationView,
+    PathsView, PeerView, PingView, PointsView, PolicyView, ProbeView, ProgressView, ProjectView,
+    PullView, RecipientView, RecoveryView, RelayedView, ReplicaView, RestoredView, RotationView,
+    RuleView, SignOnView, TargetKeyView, TargetView, TokenView, TrashView, VerificationView,
+    VmView, VolumeView, WhatIfView,
 };
 
 pub(crate) fn table() -> Vec<Route> {
@@ -725,6 +725,34 @@ pub(crate) fn table() -> Vec<Route> {
             json::<ProgressView>,
         )
         .about(Vm, "/vms/{id}/progress")
+        .scoped(Named),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/vms/{name}/attachments",
+            attachments::list,
+            "List the snapshots and backups that the guest of a VM has as read-only disks.",
+            json::<Vec<AttachmentView>>,
+        )
+        .about(Vm, "/vms/{id}/attachments")
+        .scoped(Named),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vms/{name}/attachments",
+            attachments::attach,
+            "Begin to give a running guest the disks of a snapshot or backup, until it ends.",
+            json::<AttachmentView>,
+        )
+        .scoped(Named),
+        route(
+            Operator,
+            Method::DELETE,
+            "/v1/vms/{name}/attachments/{point}",
+            attachments::detach,
+            "Begin to take the disks of a snapshot or backup from a guest, also if it has them mounted.",
+            json::<()>,
+        )
         .scoped(Named),
         route(
             Operator,

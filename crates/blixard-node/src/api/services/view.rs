@@ -417,6 +417,9 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
     }
 
     view.snapshot_obstacle = state.snapshot_obstacle(vm);
+    if let Some(attachments) = state.attachments_of(vm.id) {
+        view.attachments = attachments.points.iter().map(|it| it.id).collect();
+    }
     view.inherited = inherited_settings(state, vm);
 
     view.mac = Some(blixard_agent::agent::main_mac(vm.id, &definition).to_string());

@@ -4,7 +4,7 @@
 //! disk, so it never guesses between them.
 
 use anyhow::bail;
-use blixard_core::{Backup, VmId, VmName};
+use blixard_core::{Backup, UnixMs, VmId, VmName};
 
 use super::Wanted;
 use super::listing::{Listed, described};
@@ -22,6 +22,8 @@ pub(super) struct Surroundings {
     pub(super) vms: Vec<(VmId, VmName)>,
     /// True if the restore leaves all existing VMs as they are.
     pub(super) creates_vm: bool,
+    /// Time after which no backup of a VM counts.
+    pub(super) latest_time: Option<UnixMs>,
 }
 
 impl Surroundings {
@@ -40,6 +42,19 @@ impl Surroundings {
                 let text = format!("backup {id} is damaged, and may be the newest");
                 let next_step = "choose a backup from `blixard backup list` by its id";
                 bail!(Failure::new(Exit::Damaged, text).next_step(next_step));
+            }
+            if let Some(latest) = self.latest_time.filter(|_| !found.is_empty()) {
+                found.retain(|it| {
+                    it.backup
+                        .point
+                        .as_ref()
+                        .is_some_and(|it| it.created_at <= latest)
+                });
+                if found.is_empty() {
+                    let text = format!("all backups of VM {name} are newer than that");
+                    let next_step = format!("see `blixard backup list {name}`");
+                    bail!(Failure::new(Exit::NotFound, text).next_step(next_step));
+                }
             }
         }
         Ok(found.pop().ok_or_else(|| wanted.not_found())?)
@@ -109,7 +124,7 @@ fn newest_of_each_series(found: &[Listed]) -> Vec<&Backup> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use blixard_core::{Consistency, Point, PointId, UnixMs};
+    use blixard_core::{Consistency, Point, PointId};
 
     use super::*;
 
@@ -120,6 +135,7 @@ mod tests {
             cluster: Some("own".to_owned()),
             vms: vms.iter().map(vm).collect(),
             creates_vm,
+            latest_time: None,
         };
         let listed = |(position, (vm, cluster)): (u8, &(u8, &str))| {
             let id = PointId([position; 8]);

@@ -1,5 +1,6 @@
-//! `blixard backup`: makes, lists, verifies and restores backups of VMs.
+//! `blixard backup`: makes, lists, verifies, attaches and restores backups of VMs.
 
+mod attach;
 mod choice;
 mod listing;
 mod local;
@@ -80,6 +81,29 @@ The exit code is 13 if a backup is damaged.")]
   blixard backup restore db --name db-yesterday     as a copy beside db
   blixard backup restore db --name db2 --take-over  when the host of db is lost")]
     Restore(Restore),
+    /// Give a running guest a backup or snapshot as read-only disks, to copy single files from it.
+    #[command(after_help = "Examples:
+  blixard backup attach db --to rescue                  the newest backup of db
+  blixard backup attach db@yesterday --to rescue        the last one before today
+  blixard backup attach db@before-upgrade --to rescue   a snapshot
+
+Only what the guest reads is fetched. The guest has the disks until its VM stops or restarts.")]
+    Attach(attach::Attach),
+    /// Take attached backups and snapshots from a guest. Unmount them first.
+    #[command(after_help = "Examples:
+  blixard backup detach --from rescue
+  blixard backup detach 6a1f0c9d2e4b8a37 --from rescue")]
+    Detach(attach::Detach),
+    /// List the backups and snapshots that a guest has attached.
+    #[command(after_help = "Examples:
+  blixard backup attachments rescue")]
+    Attachments {
+        /// The name of the VM.
+        #[arg(value_name = "VM")]
+        vm: VmName,
+        #[command(flatten)]
+        output: Output,
+    },
     /// Write a backup as plain files, without a cluster: its disk as qcow2, and all else that the VM boots from.
     #[command(after_help = "Examples:
   blixard backup extract db ./db --from /mnt/backups --key-file blixard-nas.key
@@ -229,6 +253,12 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Verify(arguments) => survey(&node, arguments, true).await,
         Verb::Restore(arguments) => {
             node.ask(async |client| restore(client, arguments).await)
+                .await
+        }
+        Verb::Attach(attach) => node.ask(async |client| attach.run(client).await).await,
+        Verb::Detach(detach) => node.ask(async |client| detach.run(client).await).await,
+        Verb::Attachments { vm, output } => {
+            node.ask(async |client| attach::list(client, &vm, output).await)
                 .await
         }
         Verb::Delete(arguments) => {
@@ -383,6 +413,7 @@ async fn restore(client: &Client, arguments: Restore) -> anyhow::Result<()> {
         cluster: None,
         vms: vms.map(|vm| (vm.id, vm.name)).collect(),
         creates_vm: name.is_some(),
+        latest_time: None,
     };
     let (target, backup) = choose(client, &backup, target, &mut surroundings).await?;
     let what = described(&backup, surroundings.cluster.as_deref());

@@ -34,6 +34,9 @@ pub(super) fn rows(options: &VmOptionsView) -> Vec<(&'static str, String)> {
     if let Some(obstacle) = &options.snapshot_obstacle {
         rows.push(("snapshots fail", obstacle.clone()));
     }
+    if !options.attachments.is_empty() {
+        rows.push(("attached", output::list(&options.attachments)));
+    }
     rows
 }
 

@@ -1,0 +1,137 @@
+//! Gives a running guest read-only disks from servers, and takes them away.
+//!
+//! The machine record lists a disk before QEMU gets it, and until QEMU has closed it. So each call can be repeated. No
+//! other QEMU gets these disks, so a guest that has one can neither move nor be saved.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+
+use blixard_core::GuestStart;
+
+use super::drives::served_node;
+use super::live::recorded_launch;
+use super::machine::{Device, Machine, PluggedVolume};
+use super::point::running::delete_node;
+use crate::attached::{ServedDisk, ServedDisks};
+use crate::driver::GuestError;
+use crate::folder::{DEPARTURE_FILE, Folder};
+use crate::qmp::commands::{
+    AddFolderFd, AddScsiDisk, BlockdevAdd, DeviceDel, QomList, QueryNamedBlockNodes, RemoveFd,
+};
+use crate::sessions::monitor;
+
+/// Logical unit of the first disk. Those of volumes are below it.
+const FIRST_LUN: u8 = 32;
+/// Descriptor set of logical unit 0. Those of CDs are below it.
+const FIRST_SET: u32 = 4000;
+
+fn set_of(disk: &PluggedVolume) -> u32 {
+    FIRST_SET + u32::from(disk.lun)
+}
+
+/// Refuses to save or send a guest that has served disks.
+pub(super) fn check_none(machine: &Machine) -> Result<(), GuestError> {
+    if machine.served_disks.is_empty() {
+        return Ok(());
+    }
+    let text =
+        "the guest still has a snapshot or backup attached: see `blixard backup attachments`";
+    Err(io::Error::other(text).into())
+}
+
+pub(super) fn attach(folder: &Folder, served: &ServedDisks) -> Result<(), GuestError> {
+    let launch = recorded_launch(folder)?;
+    if GuestStart::new(launch.epoch, launch.run, launch.restarts) != served.start {
+        return Err(GuestError::NotRunning);
+    }
+    let machine = Machine::read(folder)?;
+    let Some(mut machine) = machine.filter(|it| it.devices.contains(&Device::ScsiController))
+    else {
+        return Err(GuestError::NeedsRestart(
+            "the guest was started without a SCSI controller",
+        ));
+    };
+    let plan = folder.plan().map_err(io::Error::other)?;
+    if plan.is_some_and(|plan| plan.suspends_with_host) {
+        return Err(GuestError::NeedsRestart(
+            "the guest was started with --on-host-shutdown suspend",
+        ));
+    }
+    if folder.path().join(DEPARTURE_FILE).exists() {
+        return Err(io::Error::other("the guest is being moved").into());
+    }
+
+    for disk in &served.disks {
+        let mut known = machine.served_disks.iter();
+        let plugged = match known.find(|it| it.serial == disk.serial) {
+            Some(plugged) => plugged.clone(),
+            None => record(folder, &mut machine, disk)?,
+        };
+        plug(folder, served, disk, &plugged)?;
+    }
+    Ok(())
+}
+
+fn record(folder: &Folder, machine: &mut Machine, disk: &ServedDisk) -> io::Result<PluggedVolume> {
+    let is_free = |lun: &u8| machine.served_disks.iter().all(|other| other.lun != *lun);
+    let lun = (FIRST_LUN..=u8::MAX).find(is_free);
+    let plugged = PluggedVolume {
+        id: disk.serial.clone(),
+        serial: disk.serial.clone(),
+        lun: lun.ok_or_else(|| io::Error::other("the guest has too many disks"))?,
+    };
+    machine.served_disks.push(plugged.clone());
+    machine.write(folder)?;
+    Ok(plugged)
+}
+
+fn plug(
+    folder: &Folder,
+    served: &ServedDisks,
+    disk: &ServedDisk,
+    plugged: &PluggedVolume,
+) -> Result<(), GuestError> {
+    let name = plugged.node();
+    let mut monitor = monitor(folder)?;
+    let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
+    if nodes.iter().all(|node| node.node_name != name) {
+        // QEMU connects by a path, so that it finds the server again after a restart of the node.
+        let fdset_id = set_of(plugged);
+        let sockets = File::open(&served.folder)?;
+        // QEMU refuses this unless an earlier call has left the set behind.
+        let _ = monitor.execute(&RemoveFd { fdset_id });
+        let added = monitor.execute_with_fd(&AddFolderFd { fdset_id }, sockets.as_fd())?;
+        let node = served_node(disk, added.fd).named(&name);
+        monitor.execute(&BlockdevAdd { node })?;
+    }
+
+    let path = "/machine/peripheral";
+    let devices = monitor.execute(&QomList { path })?;
+    if devices.iter().all(|device| device.name != name) {
+        let disk = plugged.device();
+        monitor.execute(&AddScsiDisk { disk })?;
+    }
+    Ok(())
+}
+
+pub(super) fn detach_others(folder: &Folder, kept_serials: &[String]) -> Result<(), GuestError> {
+    let Some(mut machine) = Machine::read(folder)? else {
+        return Ok(());
+    };
+    for disk in machine.served_disks.clone() {
+        if kept_serials.contains(&disk.serial) {
+            continue;
+        }
+        // QEMU refuses to remove what an earlier call has removed. A device that stays keeps its node, which is an error.
+        let mut monitor = monitor(folder)?;
+        let _ = monitor.execute(&DeviceDel { id: disk.node() });
+        delete_node(&mut monitor, &disk.node())?;
+        let fdset_id = set_of(&disk);
+        let _ = monitor.execute(&RemoveFd { fdset_id });
+
+        machine.served_disks.retain(|other| *other != disk);
+        machine.write(folder)?;
+    }
+    Ok(())
+}

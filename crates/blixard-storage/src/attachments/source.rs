@@ -1,0 +1,239 @@
+//! Reads an attached point: a backup from its target, and a snapshot from the node that has its VM at that moment.
+
+use std::fs::File;
+use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use blixard_core::{Attachment, AttachmentSource, PointId, State, TargetName, VmId};
+use blixard_disks::{CHUNK_BYTES, DiskFormat, qcow2};
+use blixard_repository::{ImageFile, OpenPoint, PointFile, Progress, Repository};
+use blixard_runtime::tasks;
+
+use crate::context::Context;
+use crate::wire::flow::AnswerStreams;
+use crate::wire::{self, Asker, Request, SnapshotPart};
+
+/// Time in which another node has to send one part of a snapshot.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// An opened point.
+pub(super) struct Source {
+    pub(super) point: OpenPoint,
+    /// Image below the VM's own disk.
+    pub(super) base: Option<(ImageFile, DiskFormat)>,
+    /// Present unless the point is a backup.
+    snapshot: Option<SnapshotReader>,
+    fetched_bytes: Arc<AtomicU64>,
+}
+
+#[derive(Clone)]
+struct SnapshotReader {
+    context: Arc<Context>,
+    vm: VmId,
+    point: PointId,
+    fetched_bytes: Arc<AtomicU64>,
+}
+
+/// Opens a point for the guest of a VM.
+pub(super) async fn open(
+    context: Arc<Context>,
+    reader: VmId,
+    attachment: Attachment,
+) -> io::Result<Source> {
+    let id = attachment.id;
+    let fetched_bytes = Arc::<AtomicU64>::default();
+    let open = move || {
+        let mut snapshot = None;
+        let point = match attachment.source {
+            AttachmentSource::Backup(target) => {
+                let opened = open_backup(&context, reader, &target, id, fetched_bytes.clone());
+                opened.map_err(|error| io::Error::other(format!("target {target}: {error}")))?
+            }
+            AttachmentSource::Snapshot(vm) => {
+                let reader = SnapshotReader {
+                    context: context.clone(),
+                    vm,
+                    point: id,
+                    fetched_bytes: fetched_bytes.clone(),
+                };
+                snapshot = Some(reader.clone());
+                let fetch = move |object| reader.read(SnapshotPart::Object(object));
+                context.snapshots_of(vm).open_point(id, fetch)?
+            }
+        };
+
+        let base = point
+            .manifest
+            .vm
+            .base_file()
+            .map(|(file, format)| match format {
+                blixard_core::DiskFormat::Raw => (file, DiskFormat::Raw),
+                blixard_core::DiskFormat::Qcow2 => (file, DiskFormat::Qcow2),
+            });
+        let source = Source {
+            base,
+            point,
+            snapshot,
+            fetched_bytes,
+        };
+        source.check_base()?;
+        Ok(source)
+    };
+    tasks::blocking(open).await?
+}
+
+fn open_backup(
+    context: &Context,
+    reader: VmId,
+    target: &TargetName,
+    id: PointId,
+    fetched_bytes: Arc<AtomicU64>,
+) -> io::Result<OpenPoint> {
+    let target = context.raft.read(|state| state.target(target).cloned());
+    let repository = Repository::open_read_only(&target.map_err(io::Error::other)?)?;
+    let deleted = || io::Error::other("it does not have the backup");
+    let store = repository.find(id)?.ok_or_else(deleted)?.store;
+    let stored = store.clone();
+    let fetch = move |object| counted(&fetched_bytes, stored.stored(object));
+    let point = store.open_point(id, fetch)?;
+
+    // A folder may be another one on each node.
+    let project = point.manifest.vm.name.project();
+    let is_own = |state: &State| {
+        state
+            .vms
+            .get(&reader)
+            .is_some_and(|vm| vm.name.project() == project)
+    };
+    if !context.raft.read(is_own) {
+        return Err(deleted());
+    }
+    Ok(point)
+}
+
+fn counted(total: &AtomicU64, fetched: io::Result<Vec<u8>>) -> io::Result<Vec<u8>> {
+    let bytes = fetched.as_ref().map_or(0, Vec::len);
+    total.fetch_add(bytes as u64, Ordering::Relaxed);
+    fetched
+}
+
+impl Source {
+    pub(super) fn fetched_bytes(&self) -> u64 {
+        self.fetched_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns a MiB of the image's file. It blocks.
+    pub(super) fn base_chunk(&self, number: u64) -> io::Result<Vec<u8>> {
+        match (&self.snapshot, &self.base) {
+            (Some(snapshot), _) => snapshot.read(SnapshotPart::Image(number)),
+            (None, Some((file, _))) => self.point.chunk(&PointFile::image(file), number),
+            (None, None) => Err(io::Error::other("the disk has no image")),
+        }
+    }
+
+    /// Checks that the image makes QEMU open no file of this host. The image of a backup has passed no import here.
+    fn check_base(&self) -> io::Result<()> {
+        if !matches!(self.base, Some((_, DiskFormat::Qcow2))) {
+            return Ok(());
+        }
+        let header = qcow2::Header::read(&mut Cursor::new(self.base_chunk(0)?));
+        let checked = header.and_then(|header| header.check_self_contained());
+        checked.map_err(|flaw| io::Error::other(format!("its image is refused: {flaw}")))
+    }
+}
+
+impl SnapshotReader {
+    /// Returns a part of the snapshot. It blocks.
+    fn read(&self, part: SnapshotPart) -> io::Result<Vec<u8>> {
+        let Self { context, vm, .. } = self;
+        let node_of = |state: &State| Some(state.vms.get(vm)?.placement?.node);
+        let node = context.raft.read(node_of);
+        let node = node.ok_or_else(|| io::Error::other("the VM of the snapshot has no node"))?;
+        if node == context.me {
+            return counted(&self.fetched_bytes, read_own(context, *vm, part));
+        }
+
+        let deadline = Instant::now() + FETCH_TIMEOUT;
+        let progress = Progress::new(move || match Instant::now() < deadline {
+            true => Ok(()),
+            false => Err(io::Error::other(format!("node {node} answers too slowly"))),
+        });
+        let session = tasks::bulk().block_on(context.peers.session(node, progress))?;
+        let request = Request::SnapshotPart {
+            vm: *vm,
+            point: self.point,
+            part,
+        };
+        let ((), mut incoming) = session.ask(&request)?;
+        let bytes_max = match part {
+            SnapshotPart::Object(object) => object.stored_bytes_max(),
+            SnapshotPart::Image(_) => CHUNK_BYTES,
+        };
+        counted(
+            &self.fetched_bytes,
+            wire::read_counted(&mut incoming, bytes_max),
+        )
+    }
+}
+
+/// Returns a part of a snapshot of one of this node's VMs. It blocks.
+fn read_own(context: &Context, vm: VmId, part: SnapshotPart) -> io::Result<Vec<u8>> {
+    let number = match part {
+        SnapshotPart::Object(object) => return context.snapshots_of(vm).stored(object),
+        SnapshotPart::Image(number) => number,
+    };
+    let image_of = |state: &State| {
+        let image = state.images.get(&state.vms.get(&vm)?.image())?;
+        Some(image.manifest.disk()?.part)
+    };
+    let image = context.raft.read(image_of);
+    let image = image.ok_or_else(|| io::Error::other("the VM of the snapshot was deleted"))?;
+
+    let mut file = File::open(context.images.place(image.hash))?;
+    file.seek(SeekFrom::Start(number.saturating_mul(CHUNK_BYTES)))?;
+    let mut content = Vec::new();
+    file.take(CHUNK_BYTES).read_to_end(&mut content)?;
+    Ok(content)
+}
+
+/// Sends a part of a snapshot to the node of a guest that has it attached.
+pub(crate) async fn send_part(
+    context: &Arc<Context>,
+    vm: VmId,
+    point: PointId,
+    part: SnapshotPart,
+    asker: Asker,
+    mut streams: AnswerStreams,
+) -> io::Result<()> {
+    let read = async {
+        let is_attached = |state: &State| {
+            let mut snapshots = state.points_of(vm).snapshots.iter();
+            let mut readers = state.vms_reading(point).filter_map(|it| it.placement);
+            snapshots.any(|it| it.point.id == point) && readers.any(|at| at.node == asker.node)
+        };
+        if !context.raft.read(is_attached) {
+            // The other node may have applied the attachment first.
+            context.raft.barrier().await.map_err(io::Error::other)?;
+        }
+        if !context.raft.read(is_attached) {
+            return Err(io::Error::other(
+                "the snapshot is lost, or no longer attached",
+            ));
+        }
+        let read = context.blocking(move |context| read_own(context, vm, part));
+        read.await
+    };
+    let content = read.await;
+    streams.begin(content.as_ref().map(drop)).await?;
+    let content = content?;
+
+    let link = context.peers.link(asker.peer, Progress::new(|| Ok(())));
+    let mut outgoing = streams.rest(link);
+    tasks::blocking(move || {
+        outgoing.write_all(&wire::counted(&content))?;
+        outgoing.flush()
+    })
+    .await?
+}

@@ -1,0 +1,275 @@
+//! `blixard backup attach`, `detach` and `attachments`: a backup or snapshot as read-only disks of a running guest.
+
+use std::str::FromStr;
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+use blixard_api::{AttachPoint, AttachmentState, AttachmentView, Client};
+use blixard_core::{ErrorCode, PointId, SnapshotName, TargetName, UnixMs, VmName};
+use clap::Args;
+
+use super::choice::Surroundings;
+use super::{Wanted, choose};
+use crate::failure::{Exit, Failure};
+use crate::support::output::{self, Output, Table};
+
+/// Time for which a command waits for the node of the guest, and the interval at which it asks.
+const WAIT_MAX: Duration = Duration::from_secs(120);
+const POLL: Duration = Duration::from_millis(100);
+/// Time in which that node repeats a failed attempt.
+const RETRY_TIME: Duration = Duration::from_secs(10);
+const DAY_MS: u64 = 24 * 3600 * 1000;
+
+#[derive(Debug, Args)]
+pub(in crate::commands) struct Attach {
+    /// The id of a backup, or the name of a VM for its newest one. After @ may follow the name of a snapshot, or the
+    /// latest time of the backup in UTC: yesterday, 2027-01-31 or 2027-01-31T18:00:00.
+    #[arg(value_name = "BACKUP|VM[@WHEN]")]
+    point: WantedPoint,
+    /// Give the disks to the guest of this VM.
+    #[arg(long, value_name = "VM")]
+    to: VmName,
+    /// Use only this target, and no snapshot. Default: all.
+    #[arg(long, value_name = "TARGET")]
+    target: Option<TargetName>,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Debug, Args)]
+pub(in crate::commands) struct Detach {
+    /// The ids of the backups or snapshots. Default: all.
+    #[arg(value_name = "ID")]
+    points: Vec<PointId>,
+    /// Take the disks from the guest of this VM.
+    #[arg(long, value_name = "VM")]
+    from: VmName,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// The argument that names a point.
+#[derive(Debug, Clone)]
+enum WantedPoint {
+    Backup(Wanted),
+    /// The text after the `@` may be the name of a snapshot, a time, or both.
+    At(VmName, String),
+}
+
+impl FromStr for WantedPoint {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let Some((vm, when)) = text.split_once('@') else {
+            return text.parse().map(Self::Backup);
+        };
+        let vm = vm.parse::<VmName>().map_err(|error| error.to_string())?;
+        if when.parse::<SnapshotName>().is_err() && latest_time(when, output::now()).is_none() {
+            return Err(format!(
+                "after the @, expected the name of a snapshot, or {TIMES}"
+            ));
+        }
+        Ok(Self::At(vm, when.to_owned()))
+    }
+}
+
+const TIMES: &str = "a time such as yesterday, 2027-01-31 or 2027-01-31T18:00:00";
+
+/// Returns the last millisecond of the day or the second that a text names, in UTC.
+fn latest_time(text: &str, now: UnixMs) -> Option<UnixMs> {
+    let today_ms = now.0 - now.0 % DAY_MS;
+    let text = text.trim().to_uppercase();
+    let second = match text.as_str() {
+        "TODAY" => return Some(UnixMs(today_ms + DAY_MS - 1)),
+        "YESTERDAY" => return today_ms.checked_sub(1).map(UnixMs),
+        _ if text.contains(':') => text,
+        day => format!("{day}T23:59:59"),
+    };
+    let time = humantime::parse_rfc3339_weak(&second).ok()?;
+    Some(UnixMs(output::unix_ms(time).0 + 999))
+}
+
+impl Attach {
+    /// Returns the snapshot or backup that the arguments mean.
+    async fn find(&self, client: &Client) -> anyhow::Result<AttachPoint> {
+        // The VM may have been deleted or renamed since its backup, and stays as it is.
+        let vms = client.vms(false).await?.into_iter();
+        let mut surroundings = Surroundings {
+            vms: vms.map(|vm| (vm.id, vm.name)).collect(),
+            creates_vm: true,
+            ..Surroundings::default()
+        };
+        let wanted = match &self.point {
+            WantedPoint::Backup(wanted) => wanted.clone(),
+            WantedPoint::At(vm, when) => {
+                if self.target.is_none()
+                    && let Some(name) = snapshot_named(client, vm, when).await?
+                {
+                    let vm = vm.clone();
+                    return Ok(AttachPoint::Snapshot { vm, name });
+                }
+                let Some(time) = latest_time(when, output::now()) else {
+                    let text = format!("{when} is neither a snapshot of VM {vm}, nor {TIMES}");
+                    let next_step = format!("see `blixard vm snapshot list {vm}`");
+                    bail!(Failure::new(Exit::NotFound, text).next_step(next_step));
+                };
+                surroundings.latest_time = Some(time);
+                Wanted::Vm(vm.clone())
+            }
+        };
+        let (target, backup) =
+            choose(client, &wanted, self.target.clone(), &mut surroundings).await?;
+        let id = backup.id;
+        Ok(AttachPoint::Backup { target, id })
+    }
+
+    pub(super) async fn run(&self, client: &Client) -> anyhow::Result<()> {
+        let vm = &self.to;
+        let id = client.attach_point(vm, &self.find(client).await?).await?.id;
+        let is_waiting = |it: &AttachmentView| it.id == id && it.state != AttachmentState::Attached;
+        let gives_up =
+            format!("its node keeps trying, until `blixard backup detach {id} --from {vm}`");
+        let views = wait(client, vm, is_waiting, &gives_up).await?;
+        let Some(view) = views.into_iter().find(|it| it.id == id) else {
+            let text = format!("VM {vm} has stopped, or another user has detached {id}");
+            bail!(Failure::new(Exit::Conflict, text));
+        };
+
+        let text = |view: &AttachmentView| {
+            let age = output::age(view.created_at);
+            let mut text = format!("VM {vm} has {} ({age} old), read-only:\n", described(view));
+            for disk in &view.disks {
+                text += &format!("  {}\n", output::clean(&disk.path));
+            }
+            text + &format!("`blixard backup detach {id} --from {vm}` takes it away\n")
+        };
+        self.output.show(&view, text, |view| vec![view.id])
+    }
+}
+
+async fn snapshot_named(
+    client: &Client,
+    vm: &VmName,
+    text: &str,
+) -> anyhow::Result<Option<SnapshotName>> {
+    let snapshots = match client.points(vm).await {
+        Err(error) if error.code() == ErrorCode::VmNotFound => return Ok(None),
+        points => points?.snapshots,
+    };
+    let mut names = snapshots.into_iter().map(|it| it.name);
+    Ok(names.find(|name| name.as_str() == text))
+}
+
+/// Waits until no attachment of a VM is waiting, and returns them all. Fails if a waiting one keeps failing.
+async fn wait(
+    client: &Client,
+    vm: &VmName,
+    is_waiting: impl Fn(&AttachmentView) -> bool,
+    next_step: &str,
+) -> anyhow::Result<Vec<AttachmentView>> {
+    let begun = Instant::now();
+    loop {
+        let views = client.attachments(vm).await?;
+        let Some(view) = views.iter().find(|it| is_waiting(it)) else {
+            return Ok(views);
+        };
+        let subject = format!("{} is still {}", described(view), view.state);
+        if let Some(failure) = &view.failure
+            && begun.elapsed() > RETRY_TIME
+        {
+            let text = format!("{subject}: {}", output::clean(failure));
+            bail!(Failure::new(Exit::Conflict, text).next_step(next_step));
+        }
+        if begun.elapsed() > WAIT_MAX {
+            bail!(Failure::new(Exit::WaitEnded, subject).next_step(next_step));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+impl Detach {
+    pub(super) async fn run(&self, client: &Client) -> anyhow::Result<()> {
+        let vm = &self.from;
+        let mut points = self.points.clone();
+        if points.is_empty() {
+            points = client.vm(vm).await?.options.attachments;
+        }
+        for point in &points {
+            client.detach_point(vm, *point).await?;
+        }
+
+        let is_waiting = |it: &AttachmentView| it.state == AttachmentState::Detaching;
+        match wait(client, vm, is_waiting, "its node keeps trying").await {
+            Err(error) if !error.is::<Failure>() => {
+                output::note(&format!(
+                    "the guest may have the disks until its node answers: {error}"
+                ));
+            }
+            waited => drop(waited?),
+        }
+        let text = |_: &_| match points.is_empty() {
+            true => format!("VM {vm} has nothing attached\n"),
+            false => format!("VM {vm} no longer has {}\n", output::list(&points)),
+        };
+        let detached = serde_json::json!({ "detached": points });
+        self.output.show(&detached, text, |_| points.clone())
+    }
+}
+
+pub(super) async fn list(client: &Client, vm: &VmName, output: Output) -> anyhow::Result<()> {
+    let views = client.attachments(vm).await?;
+    let table = |views: &Vec<AttachmentView>| {
+        let mut table = Table::new(&["ID", "OF", "AGE", "STATE", "FETCHED", "SERIALS", "FAILURE"]);
+        for view in views {
+            let of = match (&view.snapshot, &view.target) {
+                (Some(snapshot), _) => format!("{}@{snapshot}", view.vm),
+                (None, Some(target)) => format!("{} on {target}", view.vm),
+                (None, None) => view.vm.to_string(),
+            };
+            table.row([
+                &view.id,
+                &of,
+                &output::age(view.created_at),
+                &view.state,
+                &output::bytes(view.fetched_bytes),
+                &output::list(view.disks.iter().map(|disk| &disk.serial)),
+                &view.failure.as_deref().unwrap_or("-"),
+            ]);
+        }
+        table.render()
+    };
+    output.show(&views, table, |views| {
+        views.iter().map(|it| it.id).collect()
+    })
+}
+
+fn described(view: &AttachmentView) -> String {
+    match &view.snapshot {
+        Some(name) => format!("snapshot {name} of VM {}", view.vm),
+        None => format!("backup {} of VM {}", view.id, view.vm),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_includes_its_whole_day_or_second() {
+        // Noon of 2 January 2027.
+        let now = UnixMs(1_798_891_200_000);
+        for (text, expected) in [
+            ("yesterday", Some("2027-01-01T23:59:59.999Z")),
+            ("Today", Some("2027-01-02T23:59:59.999Z")),
+            ("2026-12-24", Some("2026-12-24T23:59:59.999Z")),
+            ("2026-12-24T18:00:00Z", Some("2026-12-24T18:00:00.999Z")),
+            ("2026-12-24 18:00:00", Some("2026-12-24T18:00:00.999Z")),
+            ("2026-13-01", None),
+            ("before-upgrade", None),
+        ] {
+            let time = latest_time(text, now).map(blixard_runtime::clock::system_time);
+            let time = time.map(|it| humantime::format_rfc3339_millis(it).to_string());
+            assert_eq!(time.as_deref(), expected, "{text}");
+        }
+    }
+}
