@@ -2,15 +2,13 @@
 
 use std::path::PathBuf;
 
-use blixard_core::GuestStart;
-
 use crate::spec::DiskFormat;
 
 /// Disks that one start of a guest gets until it ends.
 #[derive(Debug, Clone)]
 pub struct ServedDisks {
-    /// The start. No other gets the disks.
-    pub start: GuestStart,
+    /// Time of that start, as in [`Running`](crate::Running). No other start gets the disks.
+    pub since_ms: u64,
     /// Folder with the sockets of the NBD servers. The hypervisor's user must be allowed to enter it and to connect.
     pub folder: PathBuf,
     /// The disks.

@@ -10,8 +10,8 @@ impl State {
     /// Returns the points that the present guest of a VM has, if there are any.
     pub fn attachments_of(&self, vm: VmId) -> Option<&GuestAttachments> {
         let attachments = self.points.attachments.get(&vm)?;
-        let start = GuestStart::of(self.vms.get(&vm)?)?;
-        (attachments.start == start).then_some(attachments)
+        let goes_on = attachments.start.goes_on_in(self.vms.get(&vm)?);
+        goes_on.then_some(attachments)
     }
 
     /// Returns the VMs whose guests have a point.
@@ -28,7 +28,7 @@ impl State {
         let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
         let present = self.attachments_of(id);
         let mut points = present.map(|it| it.points.clone()).unwrap_or_default();
-        let start = GuestStart::of(vm);
+        let start = present.map(|it| it.start).or(GuestStart::of(vm));
 
         match change {
             AttachmentChange::Attach(new) if points.iter().any(|it| it.id == new.id) => {}

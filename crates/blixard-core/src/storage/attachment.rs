@@ -18,10 +18,8 @@ const SERIAL_CHARS_MAX: usize = 36;
 pub struct GuestStart {
     /// Epoch of its placement.
     pub epoch: u64,
-    /// Its run.
-    pub run: u64,
-    /// Earlier restarts in that run.
-    pub restarts: u32,
+    /// Time at which it began, by the clock of its node. A guest that reboots keeps its run, and gets another time.
+    pub since: UnixMs,
 }
 
 /// The points that one start of a guest has.
@@ -72,21 +70,30 @@ pub enum AttachmentChange {
 }
 
 impl GuestStart {
-    /// Describes a start.
-    pub fn new(epoch: u64, run: u64, restarts: u32) -> Self {
-        Self {
-            epoch,
-            run,
-            restarts,
-        }
+    /// Returns the start of a VM's guest, if its node has last reported that it runs.
+    pub(crate) fn of(vm: &Vm) -> Option<Self> {
+        let seen = vm
+            .observed
+            .as_ref()
+            .filter(|it| it.phase == Phase::Running)?;
+        Some(Self {
+            epoch: seen.epoch,
+            since: seen.since,
+        })
     }
 
-    /// Returns the start of a VM's guest, if its node has last reported one that has not ended.
-    pub(crate) fn of(vm: &Vm) -> Option<Self> {
-        let seen = vm.observed.as_ref()?;
-        let has_guest = matches!(seen.phase, Phase::Running | Phase::Stopping);
-        let is_present = vm.placement.is_some_and(|at| at.epoch == seen.epoch);
-        (has_guest && is_present).then(|| Self::new(seen.epoch, seen.run, seen.restarts))
+    /// Returns true unless the last report about a VM shows that this start has ended.
+    pub(crate) fn goes_on_in(self, vm: &Vm) -> bool {
+        let is_placed = vm.placement.is_some_and(|at| at.epoch == self.epoch);
+        let Some(seen) = vm.observed.as_ref().filter(|_| is_placed) else {
+            return false;
+        };
+        match seen.phase {
+            Phase::Running => seen.since == self.since,
+            // A guest that is paused, for example on a full disk, is reported as failed.
+            Phase::Stopping | Phase::Failed { retrying: true, .. } => true,
+            Phase::Preparing | Phase::Stopped { .. } | Phase::Failed { .. } => false,
+        }
     }
 }
 

@@ -38,13 +38,13 @@ pub(crate) fn any_change() -> impl Strategy<Value = Change> {
     ]
 }
 
-fn report(bench: &mut Bench, phase: Phase, restarts: u32) {
+fn report(bench: &mut Bench, phase: Phase, since_ms: u64) {
     let observed = Observed {
         epoch: 1,
         run: 1,
         phase,
-        since: UnixMs(1_000),
-        restarts,
+        since: UnixMs(since_ms),
+        restarts: 0,
     };
     bench.report(Change::ReportVm {
         id: vm_id(1),
@@ -118,9 +118,16 @@ fn an_attachment_ends_with_its_start_of_the_guest() {
     );
     check_refused(&mut bench, suspend(), "backup detach --from db");
 
-    report(&mut bench, Phase::Stopping, 0);
-    assert_eq!(count(&bench), 1, "a guest that shuts down may still read");
-    report(&mut bench, Phase::Running, 1);
+    let paused = Phase::Failed {
+        reason: "the disk of its host is full".to_owned(),
+        retrying: true,
+    };
+    for (phase, since_ms) in [(paused, 5), (Phase::Running, 0), (Phase::Stopping, 6)] {
+        report(&mut bench, phase, since_ms);
+        assert_eq!(count(&bench), 1);
+    }
+    // A guest that has rebooted is in the same run.
+    report(&mut bench, Phase::Running, 7);
     assert_eq!(count(&bench), 0);
     check_refused(&mut bench, detach(PointId([7; 8])), "is not attached");
     bench.ask(delete()).unwrap();

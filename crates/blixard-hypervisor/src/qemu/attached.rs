@@ -7,10 +7,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 
-use blixard_core::GuestStart;
-
 use super::drives::served_node;
-use super::live::recorded_launch;
 use super::machine::{Device, Machine, PluggedVolume};
 use super::point::running::delete_node;
 use crate::attached::{ServedDisk, ServedDisks};
@@ -41,8 +38,8 @@ pub(super) fn check_none(machine: &Machine) -> Result<(), GuestError> {
 }
 
 pub(super) fn attach(folder: &Folder, served: &ServedDisks) -> Result<(), GuestError> {
-    let launch = recorded_launch(folder)?;
-    if GuestStart::new(launch.epoch, launch.run, launch.restarts) != served.start {
+    let guard = folder.guard().map_err(io::Error::other)?;
+    if guard.is_none_or(|it| it.since_ms != served.since_ms) {
         return Err(GuestError::NotRunning);
     }
     let machine = Machine::read(folder)?;

@@ -4,12 +4,11 @@ use std::fs::{Permissions, set_permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use blixard_core::GuestStart;
 use blixard_hypervisor::control::{DiskControl, GuestControl, RunControl};
-use blixard_hypervisor::{DiskFormat, GuestError, ServedDisk, ServedDisks};
+use blixard_hypervisor::{DiskFormat, GuestError, ServedDisk, ServedDisks, VmState};
 
 use crate::Case;
-use crate::bench::{Bench, QemuBench, READY, await_log, with_empty_disk};
+use crate::bench::{Bench, QemuBench, READY, await_log, state, with_empty_disk};
 use crate::lazy::serve_file;
 use crate::points::hypervisor_pid;
 use crate::qemu::type_line;
@@ -46,8 +45,11 @@ fn read_only_and_outlives_its_server(bench: &QemuBench) {
     let vm = &launch.vm;
     driver.start(&launch).unwrap();
     await_log(&driver, vm, READY);
-    let served = |restarts| ServedDisks {
-        start: GuestStart::new(launch.epoch, launch.run, restarts),
+    let VmState::Running(running) = state(&driver, vm) else {
+        panic!("the guest does not run");
+    };
+    let served = |earlier_ms: u64| ServedDisks {
+        since_ms: running.since_ms - earlier_ms,
         folder: folder.path().to_owned(),
         disks: vec![ServedDisk {
             serial: "old".to_owned(),

@@ -225,7 +225,7 @@ impl Attachments {
 
     async fn plug(&self, vm: VmId, start: GuestStart, server: &PointServer) -> io::Result<()> {
         let disks = ServedDisks {
-            start,
+            since_ms: start.since.0,
             folder: self.folder_of(vm),
             disks: server.disks.clone(),
         };

@@ -195,6 +195,7 @@ fn deletions_take_several_names_and_actions_on_vms_also_labels() {
 /// Flags that take different kinds of values in different commands, and the reason.
 const AMBIGUOUS_FLAGS: &[(&str, &str)] = &[
     ("allow", "a rule of a VM, and a key that a relay serves"),
+    ("from", "the location of backups, and the VM that loses one"),
     (
         "label",
         "sets the label of a new thing, and selects among existing ones",
@@ -206,6 +207,10 @@ const AMBIGUOUS_FLAGS: &[(&str, &str)] = &[
     (
         "restart",
         "the policy of a VM, and the reboot around a restore",
+    ),
+    (
+        "to",
+        "the host that gets a VM, and the VM that gets a backup",
     ),
     ("unset", "a property of a VM, and a label of a host"),
 ];

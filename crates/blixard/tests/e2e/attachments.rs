@@ -88,11 +88,14 @@ fn a_guest_reads_a_snapshot_and_a_backup_of_another_node() {
     a_snapshot_is_read_and_kept(&mut guest, &good);
     a_backup_is_read_only_where_the_guest_asks(&mut guest, &good);
 
-    // A new start of the guest must not find the file systems of another VM.
-    guest.run("vm restart rescue").ends_with(0);
+    // A guest that boots again must not find the file systems of another VM.
+    let mut console = guest.cluster.console(1, "rescue");
+    console.press(b"reboot -f\r");
     guest.cluster.wait_for_boots(1, "rescue", 2);
     in_rescue(&guest, "load-volumes");
-    assert_eq!(guest.json("backup attachments rescue"), json!([]));
+    eventually("the end of the attachment", || {
+        (guest.json("backup attachments rescue") == json!([])).then_some(())
+    });
     await_no_disks(&guest);
 }
 

@@ -199,20 +199,21 @@ impl Detach {
         }
 
         let is_waiting = |it: &AttachmentView| it.state == AttachmentState::Detaching;
-        match wait(client, vm, is_waiting, "its node keeps trying").await {
-            Err(error) if !error.is::<Failure>() => {
+        let ids = output::list(&points);
+        let text = match wait(client, vm, is_waiting, "its node keeps trying").await {
+            Err(error) if error.is::<Failure>() => return Err(error),
+            _ if points.is_empty() => format!("VM {vm} has nothing attached\n"),
+            Ok(_) => format!("VM {vm} no longer has {ids}\n"),
+            Err(unreachable) => {
                 output::note(&format!(
-                    "the guest may have the disks until its node answers: {error}"
+                    "warning: {}",
+                    output::clean(&unreachable.to_string())
                 ));
+                format!("VM {vm} loses {ids} when its node is back\n")
             }
-            waited => drop(waited?),
-        }
-        let text = |_: &_| match points.is_empty() {
-            true => format!("VM {vm} has nothing attached\n"),
-            false => format!("VM {vm} no longer has {}\n", output::list(&points)),
         };
         let detached = serde_json::json!({ "detached": points });
-        self.output.show(&detached, text, |_| points.clone())
+        self.output.show(&detached, |_| text, |_| points.clone())
     }
 }
 

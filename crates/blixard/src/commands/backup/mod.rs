@@ -87,7 +87,7 @@ The exit code is 13 if a backup is damaged.")]
   blixard backup attach db@yesterday --to rescue        the last one before today
   blixard backup attach db@before-upgrade --to rescue   a snapshot
 
-Only what the guest reads is fetched. The guest has the disks until its VM stops or restarts.")]
+Only what the guest reads is fetched. The guest has the disks until it stops or reboots.")]
     Attach(attach::Attach),
     /// Take attached backups and snapshots from a guest. Unmount them first.
     #[command(after_help = "Examples:
