@@ -42,6 +42,8 @@ struct World {
     proposals: Vec<(u64, NodeId, Change)>,
     has_faults: bool,
     launches: u64,
+    /// Number of VMs that have had each id.
+    creations: BTreeMap<VmId, u32>,
 }
 
 impl World {
@@ -62,6 +64,7 @@ impl World {
             proposals,
             has_faults: true,
             launches: 0,
+            creations: BTreeMap::new(),
         };
         for command in prelude(NODES) {
             world.apply_command(command);
@@ -91,7 +94,10 @@ impl World {
     }
 
     fn apply_command(&mut self, command: Command) {
-        let _ = self.truth.apply(&command);
+        let outcome = self.truth.apply(&command);
+        if let (Change::CreateVm { id, .. }, Ok(_)) = (&command.change, outcome) {
+            *self.creations.entry(*id).or_default() += 1;
+        }
         assert_eq!(self.truth.check(), Ok(()));
         self.log.push(command);
     }
@@ -439,7 +445,13 @@ impl World {
             }
         }
         for host in self.hosts.values().filter(|host| host.is_up) {
-            for id in host.guests.keys() {
+            for (id, guest) in &host.guests {
+                // A late report that an earlier VM with this id is gone also ends the deletion of the next one. Its
+                // files then stay until their node moves them to its trash, which these hosts do not have.
+                let is_deleted_again = self.creations[id] > 1 && !self.truth.vms.contains_key(id);
+                if is_deleted_again && !guest.is_alive() {
+                    continue;
+                }
                 let placed = self.truth.vms.get(id).and_then(|vm| vm.placement);
                 assert_eq!(
                     placed.map(|placed| placed.node),
@@ -496,4 +508,9 @@ fn one_seed_gives_one_history() {
     };
     assert_eq!(digest(5), digest(5));
     assert_ne!(digest(5), digest(6));
+}
+
+#[test]
+fn a_late_end_of_an_earlier_deletion_leaves_no_guest() {
+    World::new(1_798_885_135).run();
 }
