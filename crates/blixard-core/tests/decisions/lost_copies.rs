@@ -18,6 +18,7 @@ mod duties;
 mod found;
 mod hosts;
 mod oracle;
+mod snapshots;
 mod steps;
 
 use std::collections::BTreeMap;

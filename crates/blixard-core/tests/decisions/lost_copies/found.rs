@@ -294,3 +294,14 @@ fn no_scheduled_snapshot_expires_before_the_replicas_have_a_newer_one() {
         HourPasses(1),
     ]);
 }
+
+#[test]
+fn a_snapshot_stays_while_a_guest_reads_it() {
+    check(&[
+        Settle,
+        Snapshot(1),
+        Settle,
+        AttachSnapshot(1),
+        DeleteSnapshot(1),
+    ]);
+}

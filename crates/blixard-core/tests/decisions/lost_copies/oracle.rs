@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::{Change, DiskGroup, DiskId, NodeId, PointId, Power, VmId};
+use blixard_core::{Change, DiskGroup, DiskId, NodeId, PointId, Power, UnixMs, VmId};
 
 use super::World;
 use super::hosts::{Content, File, Host, Trashed, is_running};
@@ -33,6 +33,8 @@ pub(super) struct Oracle {
     /// Snapshots and saved guests that must not be lost.
     pub(super) snapshots: BTreeMap<PointId, VmId>,
     pub(super) memories: BTreeMap<VmId, NodeId>,
+    /// The snapshot that the guest of each VM reads, with the node and the start of that guest.
+    pub(super) readers: BTreeMap<VmId, (PointId, NodeId, UnixMs)>,
 }
 
 impl Oracle {

@@ -21,7 +21,7 @@ use crate::storage::{define, disk, name};
 const VMS: u8 = 2;
 const VOLUME: u8 = 1;
 /// Number of kinds of random steps. Frequent steps have several.
-const KINDS: u64 = 74;
+const KINDS: u64 = 75;
 const HOUR_MS: u64 = 3_600_000;
 
 /// A step. Numbers name a VM or a host.
@@ -44,6 +44,8 @@ pub(super) enum Step {
     DeleteSnapshot(u8),
     /// The VM gets a schedule that keeps one snapshot. Its node follows that schedule an hour later.
     HourPasses(u8),
+    /// Gives the guest the last snapshot of the first VM.
+    AttachSnapshot(u8),
     RestoreSnapshot(u8),
     BackUp(u8),
     RestoreBackup(u8),
@@ -221,6 +223,7 @@ impl Step {
             62 => Self::DeletePolicy,
             63 | 64 => Self::SetLabel(vm, rng.one_in(2)),
             65 | 66 => Self::HourPasses(vm),
+            67 => Self::AttachSnapshot(vm),
             _ => Self::Returns(host),
         }
     }
@@ -284,9 +287,10 @@ impl World {
                 if let Some(id) = self.last_snapshot(vm_id(vm))
                     && self.add_job(vm_id(vm), JobTask::DeleteSnapshot(id))
                 {
-                    self.oracle.snapshots.remove(&id);
+                    self.expect_snapshot_deletion(id);
                 }
             }
+            Step::AttachSnapshot(vm) => self.attach_snapshot(vm_id(vm)),
             Step::HourPasses(vm) => {
                 self.edit(vm, |it| it.snapshots = "hourly:1".parse().ok());
                 self.now_ms += HOUR_MS;
@@ -540,48 +544,6 @@ impl World {
 
     fn last_snapshot(&self, vm: VmId) -> Option<PointId> {
         Some(self.state.points_of(vm).snapshots.last()?.point.id)
-    }
-
-    /// Has the node of a VM do the next job of its schedule. Only a replica that is up tells which snapshots it has.
-    fn follow_schedule(&mut self, vm: VmId) {
-        let job_id = self.new_id();
-        let Some(node) = self.node_of(vm).filter(|it| self.up_nodes().contains(it)) else {
-            return;
-        };
-        let has_copy = |node, id| {
-            let host = &self.hosts[&node];
-            let replica = host.replicas.get(&DiskId::of_vm(vm));
-            !host.is_dead && replica.is_some_and(|it| it.snapshots.contains_key(&id))
-        };
-        let now = UnixMs(self.now_ms);
-        let state = &self.state;
-        let Some(job) = state.plan_snapshot(&state.vms[&vm], job_id, now, &has_copy) else {
-            return;
-        };
-
-        let task = job.task.clone();
-        if self.propose(node, Change::AddJob { id: vm, job })
-            && let JobTask::DeleteSnapshot(id) = task
-        {
-            self.expect_expiry(vm, id);
-        }
-        self.work(node);
-    }
-
-    /// A replica that loses a snapshot by a schedule must keep a newer one.
-    fn expect_expiry(&mut self, vm: VmId, expired: PointId) {
-        self.oracle.snapshots.remove(&expired);
-        let listed = self.listed_snapshots(vm);
-        for node in self.state.whole_replicas(&self.state.vms[&vm]) {
-            let Some(replica) = self.hosts[&node].replicas.get(&DiskId::of_vm(vm)) else {
-                continue;
-            };
-            let has = |id| replica.snapshots.contains_key(id);
-            if has(&expired) && !listed.iter().any(has) {
-                let detail = format!("snapshot {expired} on node {node}");
-                self.oracle.report("a snapshot expires early", detail);
-            }
-        }
     }
 
     fn add_job(&mut self, id: VmId, task: JobTask) -> bool {
