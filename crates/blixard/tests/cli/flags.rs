@@ -52,7 +52,8 @@ fn every_command_shows_examples() {
         );
     }
     seen.sort();
-    let expected = "api openapi|api proxy|apply|backup create|backup delete|backup extract|backup list|\
+    let expected = "api openapi|api proxy|apply|backup attach|backup attachments|backup create|backup delete|\
+                    backup detach|backup extract|backup list|\
                     backup restore|backup show|backup target add|backup target delete|backup target export-key|\
                     backup target list|backup target show|backup verify|catalog follow|catalog list|\
                     catalog publish|catalog pull|catalog show|catalog unfollow|catalog withdraw|client create|\
