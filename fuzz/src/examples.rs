@@ -686,6 +686,20 @@ pub(crate) fn requests() -> Examples {
             ),
         ),
         (
+            "pool",
+            with_body(
+                "PUT /v1/pools/fast?node=1",
+                json!({ "path": "/mnt/fast", "dry_run": true }),
+            ),
+        ),
+        (
+            "device",
+            with_body(
+                "PUT /v1/devices/zigbee?node=1",
+                json!({ "usb": "10c4:ea60", "port": "1-4.2" }),
+            ),
+        ),
+        (
             "sign_on",
             with_body(
                 "PUT /v1/sign-on",

@@ -11,6 +11,7 @@ pub mod lazy;
 pub mod login_authority;
 pub mod nbd;
 pub mod network;
+pub mod pools;
 #[doc(hidden)]
 #[allow(clippy::unwrap_used)]
 pub mod testing;

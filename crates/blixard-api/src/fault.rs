@@ -235,6 +235,8 @@ impl From<Rejection> for Fault {
             | Rejection::UnknownProject(_)
             | Rejection::UnknownRule(_)
             | Rejection::UnknownPolicy(_)
+            | Rejection::UnknownPool(..)
+            | Rejection::UnknownDevice(..)
             | Rejection::NotAttached { .. }
             | Rejection::UnknownSnapshot { .. } => (NotFound, ErrorCode::NotFound),
             Rejection::VmNameTaken(_)

@@ -13,6 +13,7 @@ mod availability;
 mod cluster;
 mod confinement;
 mod definitions;
+mod devices;
 mod disks;
 mod grants;
 mod guests;
@@ -28,6 +29,7 @@ mod notifications;
 mod operations;
 mod points;
 mod policies;
+mod pools;
 mod projects;
 mod quota;
 mod released;
@@ -319,6 +321,8 @@ impl State {
             Change::Operation(id, change) => self.change_operation(*id, change, command),
             Change::Policy(change) => self.change_policy(by, change, at),
             Change::Attachment(id, change) => self.change_attachments(*id, change),
+            Change::Pool(change) => self.change_pools(by, change),
+            Change::Device(change) => self.change_devices(by, change),
             Change::Team(change) => self.change_teams(change, at),
             Change::Trash(change) => self.change_trash(change, at),
             Change::RecordAccess { node, .. } => check_reporter(by, *node).map(|()| Answer::Done),

@@ -62,6 +62,7 @@ impl State {
             format!("node {lost:?} is noted as lost, but is not a member")
         })?;
         self.check_nodes()?;
+        self.check_hosts()?;
         let is_readable = self
             .nodes
             .values()
@@ -267,6 +268,15 @@ impl State {
             "one request id has two answers".into()
         })?;
         limits::settings(&self.settings).map_err(|broken| broken.to_string())
+    }
+
+    /// Checks that pools, devices and the places of copies belong to members.
+    fn check_hosts(&self) -> Check {
+        let of_pools = self.pools.by_node.keys().chain(self.pools.locations.keys());
+        let mut nodes = of_pools.chain(self.devices.by_node.keys());
+        ensure(nodes.all(|node| self.nodes.contains_key(node)), || {
+            "a pool or device belongs to no member".into()
+        })
     }
 
     fn check_nodes(&self) -> Check {

@@ -461,6 +461,10 @@ pub enum Change {
     Policy(crate::PolicyChange),
     /// Gives the running guest of a VM a snapshot or backup as read-only disks, or takes one away.
     Attachment(VmId, crate::AttachmentChange),
+    /// Adds or removes a pool, or reports on the pools of a node.
+    Pool(crate::PoolChange),
+    /// Names a device of a host, removes a name, or reports on the devices of a node.
+    Device(crate::DeviceChange),
 }
 
 impl Change {

@@ -161,6 +161,16 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.policies),
         decode: |state, json| from_json(json).map(|value| state.policies = value),
     },
+    Section {
+        name: "pools",
+        encode: |state| unless_default(&state.pools),
+        decode: |state, json| from_json(json).map(|value| state.pools = value),
+    },
+    Section {
+        name: "devices",
+        encode: |state| unless_default(&state.devices),
+        decode: |state, json| from_json(json).map(|value| state.devices = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

@@ -138,6 +138,10 @@ bytes_id!(
     RuleId, 8, "the id of a rule"
 );
 bytes_id!(
+    /// Identifies a pool of one host. Its folder is named after it.
+    PoolId, 8, "the id of a pool"
+);
+bytes_id!(
     /// Identifies an entry of a node's trash.
     EntryId, 8, "the id of an entry of the trash"
 );

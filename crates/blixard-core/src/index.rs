@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use crate::index_tables::{Tables, VmIndex, VmSet};
+use crate::storage::space::Space;
 use crate::{DiskId, NodeId, Replica, Resources, State, Vm, VmDefinition, VmId, VmName};
 
 fn node_of(vm: &Vm) -> Option<NodeId> {
@@ -39,9 +40,11 @@ impl VmSet {
 }
 
 impl VmDefinition {
-    /// Returns true if its group or its ports can keep another VM from its node.
+    /// Returns true if its group, its ports or its devices can keep another VM from its node.
     pub(crate) fn is_exclusive(&self) -> bool {
-        self.placement.anti_affinity.is_some() || self.ports().next().is_some()
+        self.placement.anti_affinity.is_some()
+            || self.ports().next().is_some()
+            || !self.hardware.devices.is_empty()
     }
 }
 
@@ -50,35 +53,53 @@ impl Tables {
         let mut tables = Self::default();
         state.vms.values().for_each(|vm| tables.add(state, vm));
         state
-            .stored_disks()
+            .all_disks()
             .for_each(|disk| tables.update_disk(state, disk));
         tables
     }
 
     fn update_disk(&mut self, state: &State, disk: DiskId) {
-        for (node, mib) in self.entered_disks.remove(&disk).unwrap_or_default() {
-            let (disks, sum) = self.disks.entry(node).or_default();
-            disks.remove(&disk);
-            *sum = sum.saturating_sub(mib);
-            if disks.is_empty() && *sum == 0 {
+        for node in self.entered_disks.remove(&disk).unwrap_or_default() {
+            if self
+                .disks
+                .get_mut(&node)
+                .is_some_and(|it| it.remove(&disk) && it.is_empty())
+            {
                 self.disks.remove(&node);
             }
         }
-        for (node, mib) in state.nodes_of_disk(disk) {
-            self.entered_disks
-                .entry(disk)
-                .or_default()
-                .push((node, mib));
-            let (disks, sum) = self.disks.entry(node).or_default();
-            disks.insert(disk);
-            *sum = sum.saturating_add(mib);
+        for node in state.nodes_of_disk(disk) {
+            self.entered_disks.entry(disk).or_default().push(node);
+            self.disks.entry(node).or_default().insert(disk);
         }
+        self.update_space(state, disk);
+    }
+
+    fn update_space(&mut self, state: &State, disk: DiskId) {
+        let (space, nodes) = self.entered_space.remove(&disk).unwrap_or_default();
+        for node in nodes {
+            let sum = self.space.entry(node).or_default();
+            sum.remove_all(&space);
+            if sum.total_mib() == 0 {
+                self.space.remove(&node);
+            }
+        }
+
+        let space = state.space_of_disk(disk);
+        let nodes = Vec::from_iter(state.nodes_reserving(disk));
+        if space.total_mib() == 0 || nodes.is_empty() {
+            return;
+        }
+        for node in &nodes {
+            self.space.entry(*node).or_default().add_all(&space);
+        }
+        self.entered_space.insert(disk, (space, nodes));
     }
 
     fn add(&mut self, state: &State, vm: &Vm) {
         let node = node_of(vm);
         self.entered
-            .insert(vm.id, (vm.name.clone(), node, vm.reserved()));
+            .insert(vm.id, (vm.name.clone(), node, vm.reserved_for_guest()));
         self.by_name.insert(vm.name.clone(), vm.id);
         let of_project = self.by_project.entry(vm.name.project_name()).or_default();
         of_project.insert(vm.name.clone(), vm.id);
@@ -89,7 +110,7 @@ impl Tables {
             self.sets.entry(set).or_default().insert(vm.id);
         }
         let sum = self.reserved.entry(node).or_default();
-        *sum = sum.plus(vm.reserved());
+        *sum = sum.plus(vm.reserved_for_guest());
     }
 
     fn remove(&mut self, id: VmId) {
@@ -141,7 +162,7 @@ impl State {
         self.index.0 = Some(tables);
     }
 
-    /// Updates the index after a change of a volume's node or size, or of the replicas or the promotion of a disk.
+    /// Updates the index after a change of a volume's node, size or pool, or of the replicas or the promotion of a disk.
     pub(crate) fn reindex_disk(&mut self, disk: DiskId) {
         let Some(mut tables) = self.index.0.take() else {
             return;
@@ -160,68 +181,71 @@ impl State {
             .copied()
     }
 
-    /// Returns the nodes that have one of those disks or a replica of it, with the MiB that it reserves there. A VM
-    /// reserves its own disk itself.
-    fn nodes_of_disk(&self, disk: DiskId) -> impl Iterator<Item = (NodeId, u64)> {
+    /// Returns those disks, and the own disks of all other VMs.
+    fn all_disks(&self) -> impl Iterator<Item = DiskId> {
+        let own = self.vms.keys().map(|vm| DiskId::of_vm(*vm));
+        self.stored_disks()
+            .chain(own.filter(|disk| !self.storage.replicas.contains_key(disk)))
+    }
+
+    /// Returns the nodes that have a volume or replicated disk, or a replica of it.
+    fn nodes_of_disk(&self, disk: DiskId) -> impl Iterator<Item = NodeId> {
         let replicas = self.storage.replicas.get(&disk);
-        let vm = self.vm_with_disk(disk);
-        let (own, mib) = match self.storage.volumes.get(&disk) {
-            Some(volume) => (
-                volume.node.map(|node| (node, volume.definition.size.0)),
-                volume.definition.size.0,
-            ),
-            None => (
-                replicas.and(vm).and_then(node_of).map(|node| (node, 0)),
-                vm.map_or(0, |vm| vm.reserved().disk_mib),
-            ),
-        };
+        let is_stored = replicas.is_some() || self.storage.volumes.contains_key(&disk);
+        let own = self.node_of_disk(disk).filter(|_| is_stored);
+        own.into_iter()
+            .chain(replicas.into_iter().flatten().map(|(node, _)| *node))
+    }
+
+    /// Returns the space of one copy of a disk.
+    fn space_of_disk(&self, disk: DiskId) -> Space {
+        match (self.storage.volumes.get(&disk), self.vm_with_disk(disk)) {
+            (Some(volume), _) => Space::of_volume(&volume.definition),
+            (None, Some(vm)) => Space::of_vm(&self.definition(vm)),
+            (None, None) => Space::default(),
+        }
+    }
+
+    /// Returns the node of each copy for which a disk reserves space.
+    fn nodes_reserving(&self, disk: DiskId) -> impl Iterator<Item = NodeId> {
         // The disk itself reserves the space on the node that promotes it.
         let promoter = self
             .storage
             .promotions
             .get(&disk)
             .map(|promotion| promotion.node);
-        let reserved = move |(node, replica): (&NodeId, &Replica)| {
-            (
-                *node,
-                if replica.is_wanted() && Some(*node) != promoter {
-                    mib
-                } else {
-                    0
-                },
-            )
+        let reserves = move |(node, replica): &(&NodeId, &Replica)| {
+            replica.is_wanted() && Some(**node) != promoter
         };
-        own.into_iter()
-            .chain(replicas.into_iter().flatten().map(reserved))
+        let replicas = self.storage.replicas.get(&disk).into_iter().flatten();
+        self.node_of_disk(disk)
+            .into_iter()
+            .chain(replicas.filter(reserves).map(|(node, _)| *node))
     }
 
     /// Returns the volumes and replicated disks that a node has, or has a replica of.
     pub(crate) fn disks_on(&self, node: NodeId) -> BTreeSet<DiskId> {
         match &self.index.0 {
-            Some(tables) => tables
-                .disks
-                .get(&node)
-                .map(|(disks, _)| disks.clone())
-                .unwrap_or_default(),
+            Some(tables) => tables.disks.get(&node).cloned().unwrap_or_default(),
             None => self
                 .stored_disks()
-                .filter(|disk| self.nodes_of_disk(*disk).any(|(on, _)| on == node))
+                .filter(|disk| self.nodes_of_disk(*disk).any(|on| on == node))
                 .collect(),
         }
     }
 
-    /// Returns the space that volumes and replicas reserve on a node, in MiB.
-    pub(crate) fn storage_mib_on(&self, node: NodeId) -> u64 {
-        match &self.index.0 {
-            Some(tables) => tables.disks.get(&node).map_or(0, |(_, mib)| *mib),
-            None => {
-                let all = self
-                    .stored_disks()
-                    .flat_map(|disk| self.nodes_of_disk(disk));
-                all.filter(|(on, _)| *on == node)
-                    .fold(0, |sum, (_, mib)| sum.saturating_add(mib))
+    /// Returns the space that disks, volumes and replicas reserve on a node.
+    pub(crate) fn space_on(&self, node: NodeId) -> Space {
+        if let Some(tables) = &self.index.0 {
+            return tables.space.get(&node).cloned().unwrap_or_default();
+        }
+        let mut sum = Space::default();
+        for disk in self.all_disks() {
+            for _ in self.nodes_reserving(disk).filter(|on| *on == node) {
+                sum.add_all(&self.space_of_disk(disk));
             }
         }
+        sum
     }
 
     /// Returns the number of VMs and disks that the plans for replicas and protections look at.
@@ -283,7 +307,7 @@ impl State {
         }
     }
 
-    /// Returns the sum of what the VMs on a node reserve.
+    /// Returns the processors and the memory that the VMs on a node reserve.
     pub(crate) fn reserved_on(&self, node: NodeId) -> Resources {
         match &self.index.0 {
             Some(tables) => tables
@@ -293,7 +317,7 @@ impl State {
                 .unwrap_or_default(),
             None => self
                 .vms_on(node)
-                .map(Vm::reserved)
+                .map(Vm::reserved_for_guest)
                 .fold(Resources::default(), Resources::plus),
         }
     }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use crate::storage::space::Space;
 use crate::{DiskId, NodeId, ProjectName, Resources, VmId, VmName};
 
 /// Set of VMs that the index lists.
@@ -35,12 +36,16 @@ pub(crate) struct Tables {
     pub(crate) by_project: BTreeMap<ProjectName, BTreeMap<VmName, VmId>>,
     /// Sets that are not empty.
     pub(crate) sets: BTreeMap<VmSet, BTreeSet<VmId>>,
-    /// Sums for the sets [`VmSet::On`]. The limits of VMs keep them far from an overflow.
+    /// Sums of processors and memory for the sets [`VmSet::On`]. The limits of VMs keep them far from an overflow.
     pub(crate) reserved: BTreeMap<Option<NodeId>, Resources>,
-    /// Nodes with which each volume or replicated disk was entered, and the MiB that it reserves there.
-    pub(crate) entered_disks: BTreeMap<DiskId, Vec<(NodeId, u64)>>,
-    /// Those disks by node, with the sum of their MiB.
-    pub(crate) disks: BTreeMap<NodeId, (BTreeSet<DiskId>, u64)>,
+    /// Nodes with which each volume or replicated disk was entered.
+    pub(crate) entered_disks: BTreeMap<DiskId, Vec<NodeId>>,
+    /// Those disks by node.
+    pub(crate) disks: BTreeMap<NodeId, BTreeSet<DiskId>>,
+    /// Space with which each disk was entered, and the nodes on which it reserves that.
+    pub(crate) entered_space: BTreeMap<DiskId, (Space, Vec<NodeId>)>,
+    /// Sums of that space, unless they are 0.
+    pub(crate) space: BTreeMap<NodeId, Space>,
 }
 
 impl Clone for VmIndex {

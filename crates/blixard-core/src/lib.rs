@@ -39,6 +39,9 @@ pub use cluster::access::{Actor, Client, ClientRole, ParseRoleError, Token};
 pub use cluster::architecture::Architecture;
 pub use cluster::audit::{AUDIT_MAX, Audit, AuditEntry, AuditOperation, DataAccess};
 pub use cluster::consensus_error::ConsensusError;
+pub use cluster::device::{
+    Device, DeviceChange, DeviceDefinition, DeviceIds, Devices, PciAddress, PciGroup, UsbPort,
+};
 pub use cluster::document::{
     ConfigFile, ConfigSource, ConfigSourceError, DocumentKey, DocumentKeyError, DocumentName,
     DocumentsSecret, GuestPath, GuestPathError,
@@ -75,7 +78,7 @@ pub use failover::protection::{
 pub use format::DecodeError;
 pub use ids::{
     BlobHash, ClusterId, ContentHash, DiskId, EndpointId, EntryId, HolderId, ImageId, NodeId,
-    OperationId, ParseIdError, PointId, PointMark, RequestId, Revision, RuleId, SecretHash,
+    OperationId, ParseIdError, PointId, PointMark, PoolId, RequestId, Revision, RuleId, SecretHash,
     ShareId, TokenId, UnixMs, VmId,
 };
 pub use image::boot::{BootRecord, ByteRange};
@@ -94,7 +97,9 @@ pub use migration::record::{
     Cordon, Departure, Drain, EndedMove, Hypervisor, Migration, MoveChange, MoveEvent,
     MoveEventKind, MoveStage, MoveStep, Moves,
 };
-pub use names::{LanName, NameError, PolicyName, ProjectName, TargetName, VolumeName};
+pub use names::{
+    DeviceName, LanName, NameError, PolicyName, PoolName, ProjectName, TargetName, VolumeName,
+};
 pub use network::addresses::{ConnectedClient, PrivateNetwork, SUBNET_PATTERN, Subnet};
 pub use network::guests::{
     Grant, ListenedPort, MeshRoutes, NameScope, Reachability, RoutedGuest, RouterConfig,
@@ -125,6 +130,11 @@ pub use storage::point::{
     PointLogin, PointVolume, Points, Pruning, RestoreSource, Snapshot, SnapshotName, Verification,
     VmPoints,
 };
+#[doc(hidden)]
+pub use storage::pool::POOL_FOLDER_PREFIX;
+pub use storage::pool::{DiskLocation, Pool, PoolChange, PoolDefinition, PoolStatus, Pools};
+#[doc(hidden)]
+pub use storage::relocation::{CopyKind, Relocation};
 pub use storage::trash::{Deletion, DiskOwner, OwningVm, Restoration, TrashChange};
 pub use storage::volume::{
     Failover, GroupName, Promotion, Replica, Salvage, Storage, StorageEvent, StorageEventKind,

@@ -102,6 +102,16 @@ pub const IMPORTS_MAX: usize = 16;
 pub const REBALANCE_MOVES_MAX: usize = 1000;
 /// Longest wait between two moves of a rebalancing, in milliseconds: a day.
 pub const PACE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
+/// Pools of one host, beside its data directory.
+pub const POOLS_PER_NODE_MAX: usize = 32;
+/// Length of the path of a pool. The paths of its files must fit into a symbolic link on any file system.
+pub const POOL_PATH_BYTES_MAX: usize = 512;
+/// Disks in one report about their pools.
+pub const LOCATIONS_PER_REPORT_MAX: usize = 256;
+/// Named devices of one host, and those that one project may use.
+pub const DEVICES_PER_NODE_MAX: usize = 64;
+/// Devices of one VM. Its USB controller has a port for each.
+pub const DEVICES_PER_VM_MAX: usize = 8;
 /// Volumes of one VM, and of the cluster.
 pub const VOLUMES_PER_VM_MAX: usize = 8;
 /// See [`VOLUMES_PER_VM_MAX`].

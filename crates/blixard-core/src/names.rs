@@ -229,3 +229,34 @@ name_type!(
     /// Name of a LAN: lower-case letters, digits and `-`, at most 32.
     LanName, "a network name", 32, is_label_char
 );
+
+name_type!(
+    /// Name of a pool: lower-case letters, digits and `-`, at most 32.
+    PoolName,
+    "a pool name",
+    32,
+    is_label_char
+);
+
+impl PoolName {
+    const DEFAULT: &str = "default";
+
+    /// Returns true for the pool `default`, which is the data directory of each node.
+    pub fn is_default(&self) -> bool {
+        self.0 == Self::DEFAULT
+    }
+}
+
+impl Default for PoolName {
+    fn default() -> Self {
+        Self(Self::DEFAULT.to_owned())
+    }
+}
+
+name_type!(
+    /// Name of a host's device: lower-case letters, digits and `-`, at most 32.
+    DeviceName,
+    "a device name",
+    32,
+    is_label_char
+);

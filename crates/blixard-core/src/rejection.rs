@@ -217,4 +217,10 @@ pub enum Rejection {
         /// The snapshot or backup.
         point: crate::PointId,
     },
+    /// A node has no pool of this name.
+    #[error("node {0} has no pool named {1}: see `blixard pool list`")]
+    UnknownPool(NodeId, crate::PoolName),
+    /// A node has no device of this name.
+    #[error("node {0} has no device named {1}: see `blixard device list`")]
+    UnknownDevice(NodeId, crate::DeviceName),
 }

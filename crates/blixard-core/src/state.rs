@@ -121,6 +121,12 @@ pub struct State {
     /// Settings for the VMs with certain labels.
     #[serde(skip)]
     pub policies: crate::Policies,
+    /// Folders of hosts for disks, and the copies in them.
+    #[serde(skip)]
+    pub pools: crate::Pools,
+    /// Devices of hosts that guests may get.
+    #[serde(skip)]
+    pub devices: crate::Devices,
     /// See [`State::build_index`]. No snapshot has it.
     #[serde(skip)]
     #[doc(hidden)]

@@ -7,6 +7,7 @@
 //! replica is an empty file. A guest that executes nothing keeps every lease. The start of a run is not flushed.
 
 mod console;
+mod disks;
 mod migration;
 mod steady;
 
@@ -23,9 +24,11 @@ use std::time::{Duration, Instant};
 use blixard_core::Architecture;
 use serde::{Deserialize, Serialize};
 
+use blixard_core::{DeviceDefinition, DeviceName, PciAddress};
+
 use crate::driver::{
-    Capabilities, ConsoleError, DiskControl, GuestControl, GuestError, LaunchError, ListError,
-    LogError, RemoveError, RunControl, SettleError, StopError, VmDriver,
+    Capabilities, ConsoleError, GuestControl, GuestError, LaunchError, ListError, LogError,
+    RemoveError, RunControl, SettleError, StopError, VmDriver,
 };
 use crate::exit::ExitRecord;
 use crate::folder::{DISK_FILE, Folder, SPEC_FILE, now_ms, read_record, write_record};
@@ -35,7 +38,6 @@ use crate::log::{self, LogChunk, LogPosition, LogSpan};
 use crate::observed::{Accelerator, Confinement, ExitReason, Halt, ObservedVm, Running, VmState};
 use crate::order::{LaunchCheck, check_launch};
 use crate::permit::LeaseTerms;
-use crate::point::{GuestActivity, Piece, StoredDisk, Tracking};
 use crate::released::StoredLaunch;
 use crate::root::Root;
 use crate::spec::LAZY_SOCKET;
@@ -679,6 +681,18 @@ impl GuestControl for FakeDriver {
         Ok(())
     }
 
+    fn set_usb_devices(
+        &self,
+        _: &str,
+        _: &[DeviceDefinition],
+    ) -> Result<BTreeMap<DeviceName, String>, GuestError> {
+        Ok(BTreeMap::new())
+    }
+
+    fn return_pci_devices(&self, _: &BTreeSet<PciAddress>) -> io::Result<()> {
+        Ok(())
+    }
+
     fn console(&self, vm: &str) -> Result<UnixStream, ConsoleError> {
         self.shared.open_console(vm)
     }
@@ -710,89 +724,5 @@ impl GuestControl for FakeDriver {
 
     fn migrator(&self) -> &dyn crate::Migrator {
         self
-    }
-}
-
-impl DiskControl for FakeDriver {
-    fn has_disk(&self, vm: &str) -> bool {
-        self.shared.has_disk(&self.shared.lock(), vm)
-    }
-
-    fn create_volume(&self, _volume: &Volume) -> Result<(), GuestError> {
-        Err(GuestError::Unsupported)
-    }
-
-    fn copy_to_volume(&self, _image: &crate::BaseDisk, _volume: &Volume) -> Result<(), GuestError> {
-        Err(GuestError::Unsupported)
-    }
-
-    fn read_point(
-        &self,
-        launch: &Launch,
-        tracking: Option<&Tracking>,
-        sink: &mut dyn FnMut(Piece) -> io::Result<()>,
-    ) -> Result<GuestActivity, GuestError> {
-        let tracking = tracking
-            .filter(|tracking| tracking.is_replica)
-            .ok_or(GuestError::Unsupported)?;
-        let bytes = launch.disks.iter().find_map(|disk| disk.bytes);
-        let is_incremental = !tracking.since.is_empty();
-        sink(Piece::Disk {
-            volume: None,
-            bytes: bytes.unwrap_or(0),
-            chunks: 0,
-            is_incremental,
-        })?;
-        Ok(GuestActivity::Running)
-    }
-
-    fn read_stored(
-        &self,
-        _: &StoredDisk,
-        _: Option<&Tracking>,
-        _: &mut dyn FnMut(Piece) -> io::Result<()>,
-    ) -> Result<(), GuestError> {
-        Ok(())
-    }
-
-    fn write_stored(
-        &self,
-        disk: &StoredDisk,
-        content: &mut dyn Iterator<Item = io::Result<Piece>>,
-    ) -> Result<(), GuestError> {
-        let folder = self.shared.root.stored(disk.place, &disk.id)?;
-        content
-            .collect::<io::Result<Vec<_>>>()
-            .and_then(|_| folder.create())?;
-        Ok(std::fs::write(folder.path().join(DISK_FILE), [])?)
-    }
-
-    fn promote(&self, id: &str, vm: Option<&Launch>) -> Result<(), GuestError> {
-        Ok(self
-            .shared
-            .change(id, || self.shared.root.promote(id, vm))?)
-    }
-
-    fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError> {
-        self.shared.write_disk_file(id)?;
-        Ok(self
-            .shared
-            .change(id, || self.shared.root.demote(id, is_vm))?)
-    }
-
-    fn changed_bytes(&self, _vm: &str, _receiver: &str, _mark: &str) -> Option<u64> {
-        None
-    }
-
-    fn end_point(&self, _vm: &str) -> Result<(), GuestError> {
-        Ok(())
-    }
-
-    fn restore_point(
-        &self,
-        _launch: &Launch,
-        _pieces: &mut dyn Iterator<Item = io::Result<Piece>>,
-    ) -> Result<(), GuestError> {
-        Err(GuestError::Unsupported)
     }
 }

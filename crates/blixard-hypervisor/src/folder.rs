@@ -49,6 +49,10 @@ pub(crate) const DEPARTURE_FILE: &str = "departure";
 /// Memory and devices of a suspended guest, and the record that makes them valid.
 pub(crate) const MEMORY_FILE: &str = "memory.img";
 pub(crate) const SAVED_FILE: &str = "saved.json";
+/// Record of the disk that QEMU may be copying to another pool.
+pub(crate) const MIRROR_FILE: &str = "mirror.json";
+/// Empty file that exists while the guest may have a USB device of the host.
+pub(crate) const USB_FILE: &str = "usb";
 pub(crate) const SPEC_FILE: &str = "spec.json";
 const PLAN_FILE: &str = "plan.json";
 const GUARD_FILE: &str = "guard.json";
@@ -151,6 +155,12 @@ pub(crate) struct Plan {
     /// Descriptors at which the hypervisor inherits a vhost-net device each.
     #[serde(default)]
     pub(crate) vhost_descriptors: Vec<i32>,
+    /// True if the guard commits the change of a disk's pool. That of an earlier release does not.
+    #[serde(default)]
+    pub(crate) commits_mirrors: bool,
+    /// Files of the IOMMU groups that the hypervisor opens.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) vfio_groups: Vec<PathBuf>,
 }
 
 /// State that a guard records while it runs.
@@ -283,6 +293,11 @@ impl Folder {
         self.write(EXIT_FILE, record)
     }
 
+    /// Returns true if the folder has a disk, or a link to one in a pool. It does not touch that pool.
+    pub(crate) fn has_disk(&self) -> bool {
+        fs::symlink_metadata(self.path.join(DISK_FILE)).is_ok()
+    }
+
     /// Returns true if the folder has had a disk.
     pub(crate) fn is_disk_marked(&self) -> io::Result<bool> {
         self.path.join(DISK_MARK_FILE).try_exists()
@@ -296,9 +311,7 @@ impl Folder {
                 .iter()
                 .any(|file| file.path == Path::new(DISK_FILE))
         };
-        let has_had_disk = || {
-            self.path.join(DISK_FILE).exists() || self.plan().ok().flatten().is_some_and(names_disk)
-        };
+        let has_had_disk = || self.has_disk() || self.plan().ok().flatten().is_some_and(names_disk);
         if !self.is_disk_marked()? && has_had_disk() {
             replace_file(&self.path.join(DISK_MARK_FILE), &[])?;
         }
@@ -326,6 +339,8 @@ impl Folder {
             GUARD_STDERR_FILE,
             DEPARTURE_FILE,
             ARRIVAL_FILE,
+            MIRROR_FILE,
+            USB_FILE,
         ] {
             remove_file(&self.path.join(file))?;
         }

@@ -34,6 +34,12 @@ pub struct LaunchHardware {
     pub rtc: bool,
     /// Processor features that the guest gets (true) or loses (false), by QEMU's names.
     pub cpu_features: std::collections::BTreeMap<String, bool>,
+    /// True for a USB controller, unless the guest is a microvm. Release 0.3.0 cannot continue such a guest.
+    pub usb_controller: bool,
+    /// True if the guest is to get devices of its host, which a microvm cannot.
+    pub has_host_devices: bool,
+    /// IOMMU groups of the host that the guest gets.
+    pub pci_groups: Vec<blixard_core::PciGroup>,
 }
 
 impl LaunchHardware {
@@ -49,6 +55,7 @@ impl LaunchHardware {
             balloon: wanted.balloon == Some(true),
             huge_pages: wanted.huge_pages,
             watchdog: wanted.watchdog,
+            has_host_devices: !wanted.devices.is_empty(),
             ..Self::default()
         }
     }

@@ -10,6 +10,7 @@ use crate::bridge::Port;
 use crate::devices::TAP_FD;
 use crate::hardware::LaunchHardware;
 use crate::permit::LeaseTerms;
+use crate::pools::PoolFolder;
 use crate::spec::{
     BaseDisk, CMDLINE_BYTES_MAX, DISK_BYTES_MAX, MEMORY_MIB_MIN, PORTS_MAX, PortForward, Seed,
     SpecError, VCPUS_MAX, VM_ID_CHARS_MAX, ensure, is_vm_id,
@@ -102,6 +103,9 @@ pub struct Disk {
     /// False if the disk has been made before: the launch then fails if its file is missing. Even with true, a driver
     /// does not create a disk again while the VM's folder shows that it had one.
     pub may_create: bool,
+    /// Pool in which a new file for it is created.
+    #[doc(hidden)]
+    pub pool: PoolFolder,
 }
 
 /// Disk with a folder of its own. On a virtio bus, a running guest can get and lose it.
@@ -114,6 +118,9 @@ pub struct Volume {
     pub serial: String,
     /// Size in bytes. It can grow, but not shrink.
     pub bytes: u64,
+    /// Pool in which a new file for it is created.
+    #[doc(hidden)]
+    pub pool: PoolFolder,
 }
 
 /// Network card of a guest.
@@ -315,6 +322,12 @@ impl Launch {
         })
     }
 
+    /// Returns the ids of the folders with its disks.
+    pub(crate) fn disk_ids(&self) -> impl Iterator<Item = &str> {
+        let volumes = self.volumes.iter().map(|volume| volume.id.as_str());
+        volumes.chain([self.vm.as_str()])
+    }
+
     /// Returns the bases of the disks, then the CD.
     pub(crate) fn images(&self) -> impl Iterator<Item = &BaseDisk> {
         self.disks
@@ -362,6 +375,7 @@ impl Disk {
             base,
             bytes,
             may_create: true,
+            pool: PoolFolder::Root,
         }
     }
 
@@ -384,6 +398,7 @@ impl Volume {
             id: id.into(),
             serial: serial.into(),
             bytes,
+            pool: PoolFolder::Root,
         }
     }
 

@@ -47,7 +47,7 @@
 //! | `guard.json` | guard | process ids with start times (to detect reused ids), state, and missing confinement with its reason |
 //! | `exit.json` | guard, or driver if the guard could not | exit reason of the run |
 //! | `halt.json` | guard | the reason why the guest does not execute although its hypervisor runs, or `null` |
-//! | `disk.qcow2` | driver, then the guest | the vm's own disk, on top of the read-only base |
+//! | `disk.qcow2` | driver, then the guest | the vm's own disk, on top of the read-only base; in a pool, a link to it |
 //! | `disk.made` | driver | nothing; it shows that a missing disk was lost, and must not be created |
 //! | `seed.img` | driver | cloud-init's NoCloud seed |
 //! | `console-<position>.log` | guard | the console log, two files of 2 MiB at most |
@@ -59,6 +59,8 @@
 //! | `departure`, `arrival` | driver | nothing, or the id of the move; they exist while the guest moves |
 //! | `memory.img`, `saved.json` | guard | memory and description of a suspended guest |
 //! | `restored.qcow2` | driver | the disk that a restore is writing |
+//! | `mirror.json` | driver | the disk that QEMU copies to another pool; `disk_move.rs` names its files |
+//! | `usb` | driver | nothing; it exists while the guest may have a USB device of the host |
 //! | `lock` | guard | a file lock held while the guard lives: a vm never has two guards |
 //! | `guard.stderr` | guard | the first messages of QEMU and swtpm, and a panic of the guard |
 //!
@@ -97,6 +99,7 @@ mod confinement;
 pub mod decoders;
 #[doc(hidden)]
 pub mod devices;
+mod disk_move;
 mod driver;
 mod exit;
 mod fake;
@@ -113,8 +116,12 @@ mod nbd;
 mod observe;
 mod observed;
 mod order;
+#[doc(hidden)]
+pub mod passthrough;
 mod permit;
 mod point;
+#[doc(hidden)]
+pub mod pools;
 mod process;
 mod qemu;
 mod qmp;
@@ -168,6 +175,7 @@ pub use spec::{
 
 /// The parts of a [`VmDriver`]. They stay out of the root, whose [`Driver`] has methods of the same names.
 pub mod control {
+    pub use crate::disk_move::DiskMove;
     pub use crate::driver::{DiskControl, GuestControl, RunControl};
 }
 

@@ -191,9 +191,9 @@ pub(crate) fn unfinished(root: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Deletes what an arrival has added to the folder of a replica. Its guard has ended.
-pub(crate) fn clear_arrival(folder: &Folder) -> io::Result<()> {
-    if !folder.path().join(crate::folder::DISK_FILE).exists() {
-        return fs::remove_dir_all(folder.path());
+pub(crate) fn clear_arrival(folder: &Folder, files: &crate::pools::PoolFiles) -> io::Result<()> {
+    if !crate::pools::has_entry(&folder.path().join(crate::folder::DISK_FILE))? {
+        return files.release(folder.path());
     }
     remove_file(&folder.path().join(SEED_FILE))?;
     folder.clear_run()

@@ -2,7 +2,7 @@
 
 use crate::confinement;
 use crate::exit::ExitRecord;
-use crate::folder::{DISK_FILE, Folder, GuardRecord, now_ms};
+use crate::folder::{Folder, GuardRecord, now_ms};
 use crate::identity::boot_id;
 use crate::observed::{ExitReason, ObservedVm, Running, VmState};
 
@@ -34,7 +34,7 @@ pub(crate) fn observe(folder: &Folder, id: &str, is_locked: bool) -> Option<Obse
         }
         // The disk is created after the first record, so this record was lost. The disk may still be intact, and a vm
         // without a record would be removed.
-        Ok(None) if folder.path().join(DISK_FILE).exists() => (
+        Ok(None) if folder.has_disk() => (
             String::new(),
             0,
             0,
@@ -147,7 +147,7 @@ mod tests {
         let folder = Folder::new(dir.path().to_owned());
         let state = || observe(&folder, "a", true).unwrap().vm.state;
         assert!(matches!(state(), VmState::Exited { .. }));
-        std::fs::write(dir.path().join(DISK_FILE), "").unwrap();
+        std::fs::write(dir.path().join(crate::folder::DISK_FILE), "").unwrap();
         let VmState::Damaged { detail } = state() else {
             panic!("the vm would be removed, with its disk")
         };

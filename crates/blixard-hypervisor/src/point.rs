@@ -89,6 +89,9 @@ pub struct StoredDisk {
     pub base: Option<BaseDisk>,
     /// Size to which a smaller file grows.
     pub bytes: u64,
+    /// Pool in which a missing file is created.
+    #[doc(hidden)]
+    pub pool: crate::pools::PoolFolder,
 }
 
 impl StoredDisk {
@@ -100,6 +103,7 @@ impl StoredDisk {
             volume,
             base: None,
             bytes,
+            pool: crate::pools::PoolFolder::Root,
         }
     }
 }

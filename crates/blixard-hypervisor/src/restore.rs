@@ -3,7 +3,7 @@
 //! The new files are complete before a record commits the restore. After a crash, that record lets the next use of the
 //! VM finish the renames. The replaced files end in [`Place::SetAside`], in one folder for each disk.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -14,6 +14,7 @@ use crate::folder::{
     DISK_FILE, Folder, now_ms, read_record, remove_file, replace_file, write_record,
 };
 use crate::point::{FirmwareFile, FirmwareFiles, Place};
+use crate::pools::has_entry;
 use crate::root::{Root, rename};
 
 /// File in which a restore builds a new disk.
@@ -105,12 +106,12 @@ impl Root {
             }
         }
         for volume in &volumes {
-            replace_disk(
+            self.replace_disk(
                 &self.stored(Place::Volumes, volume)?,
                 &replaced.join(volume),
             )?;
         }
-        replace_disk(&folder, &replaced.join(vm))?;
+        self.replace_disk(&folder, &replaced.join(vm))?;
         folder.mark_disk()?;
 
         if replaced.exists() {
@@ -121,24 +122,28 @@ impl Root {
         remove_file(&record)?;
         File::open(folder.path())?.sync_all()
     }
-}
 
-/// Gives a folder its restored disk, unless it has that already, and moves the earlier one to `replaced`.
-fn replace_disk(folder: &Folder, replaced: &Path) -> io::Result<()> {
-    let new = folder.path().join(RESTORED_FILE);
-    let disk = folder.path().join(DISK_FILE);
-    if !fs::exists(&new)? {
-        return Ok(());
+    /// Gives a folder its restored disk, unless it has that already, and moves the earlier one to `replaced`.
+    fn replace_disk(&self, folder: &Folder, replaced: &Path) -> io::Result<()> {
+        let new = folder.path().join(RESTORED_FILE);
+        let disk = folder.path().join(DISK_FILE);
+        if !has_entry(&new)? {
+            return Ok(());
+        }
+        self.files.tidy(folder.path())?;
+        if has_entry(&disk)? && may_have_content(&disk) {
+            rename(&disk, &replaced.join(DISK_FILE))?;
+        }
+        self.files.release(&disk)?;
+        rename(&new, &disk)
     }
-    if fs::exists(&disk)? && may_have_content(&disk) {
-        rename(&disk, &replaced.join(DISK_FILE))?;
-    }
-    rename(&new, &disk)
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::fs;
+
     use super::*;
 
     /// Returns a root in which the restore of the VM `a` with the volume `b` is committed.

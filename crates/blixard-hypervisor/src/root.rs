@@ -7,11 +7,13 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use crate::disk_move::{DiskMove, DiskUses, has_leftovers};
 use crate::exit::ExitRecord;
 use crate::folder::{Folder, now_ms};
 use crate::launch::Launch;
 use crate::observed::ExitReason;
 use crate::point::Place;
+use crate::pools::PoolFiles;
 use crate::spec::is_vm_id;
 
 /// Prefix of folders that are being deleted. A folder is renamed first, so that no half-deleted vm is ever visible.
@@ -20,6 +22,8 @@ const REMOVED_PREFIX: &str = ".removed-";
 /// Root folder of a driver, with a lock per vm.
 pub(crate) struct Root {
     path: PathBuf,
+    pub(crate) files: PoolFiles,
+    pub(crate) uses: DiskUses,
     locks: Mutex<HashMap<String, Arc<Mutex<()>>>>,
 }
 
@@ -29,6 +33,7 @@ impl Root {
         DirBuilder::new().recursive(true).mode(0o700).create(path)?;
         // Guards and hypervisors have other working directories, so the path must be absolute.
         let path = fs::canonicalize(path)?;
+        let files = PoolFiles::new(&path);
         for entry in fs::read_dir(&path)? {
             let entry = entry?;
             if entry
@@ -36,11 +41,13 @@ impl Root {
                 .to_string_lossy()
                 .starts_with(REMOVED_PREFIX)
             {
-                fs::remove_dir_all(entry.path())?;
+                files.release(&entry.path())?;
             }
         }
         let root = Root {
             path,
+            files,
+            uses: DiskUses::default(),
             locks: Mutex::new(HashMap::new()),
         };
         for vm in root.vms()? {
@@ -65,6 +72,35 @@ impl Root {
         folder.ok_or_else(|| {
             io::Error::new(io::ErrorKind::InvalidInput, "the id of the disk is invalid")
         })
+    }
+
+    /// Returns the folder of a disk that is to change its pool.
+    pub(crate) fn folder_to_move(&self, order: &DiskMove) -> io::Result<Folder> {
+        match order.place {
+            Some(place) => self.stored(place, &order.disk),
+            None => self
+                .folder(&order.disk)
+                .ok_or_else(|| io::Error::other("the VM's id is invalid")),
+        }
+    }
+
+    /// Deletes the files that interrupted changes of pool have left.
+    pub(crate) fn tidy_disks(&self) -> io::Result<()> {
+        let parents = [
+            self.path.clone(),
+            Place::Volumes.folder(&self.path),
+            Place::Replicas.folder(&self.path),
+        ];
+        for entry in parents.iter().flat_map(fs::read_dir).flatten() {
+            let entry = entry?;
+            // A disk that cannot be claimed is being moved now.
+            if has_leftovers(&entry.path())
+                && let Ok(_claim) = self.uses.claim(&entry.file_name().to_string_lossy())
+            {
+                self.files.tidy(&entry.path())?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the ids of all vms that have a folder, sorted.
@@ -162,7 +198,7 @@ impl Root {
             result => result?,
         }
         File::open(&self.path)?.sync_all()?;
-        fs::remove_dir_all(&removed)
+        self.files.release(&removed)
     }
 }
 

@@ -1,11 +1,14 @@
 //! The parts of the node that all work on disks uses.
 
+use std::fs::{DirBuilder, File};
 use std::io;
-use std::path::PathBuf;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_agent::agent::Agent;
+use blixard_agent::pools::{NodePools, SNAPSHOTS_FOLDER};
 use blixard_agent::transfers::Transfers;
 use blixard_agent::trash::Trash;
 use blixard_api::MoveProgress;
@@ -23,6 +26,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::failure::driver_error;
 use crate::replica_files::ReplicaFiles;
+use crate::space::Space;
 use crate::wire::client::Peers;
 use crate::wire::{Request, Status};
 
@@ -90,6 +94,7 @@ pub(crate) struct Context {
     pub(crate) driver: Arc<dyn VmDriver>,
     pub(crate) vms: PathBuf,
     pub(crate) files: ReplicaFiles,
+    pub(crate) pools: NodePools,
 }
 
 pub(crate) fn random_id() -> io::Result<PointId> {
@@ -112,10 +117,12 @@ impl Context {
             vms,
             attachments: _,
         } = services;
+        let pools = NodePools::new(runner.node(), raft.clone(), &vms);
         Self {
             me: runner.node(),
             peers: Peers::new(raft.clone(), transport, transfers.limits().clone()),
-            files: ReplicaFiles::new(vms.clone(), driver.clone(), trash.clone()),
+            files: ReplicaFiles::new(vms.clone(), driver.clone(), trash.clone(), pools.clone()),
+            pools,
             raft,
             runner,
             images,
@@ -164,33 +171,22 @@ impl Context {
             .await
     }
 
-    /// Fails if the file system of the disks has less free space than this.
-    pub(crate) fn check_space(&self, reserve_bytes: u64) -> io::Result<()> {
-        let space = nix::sys::statvfs::statvfs(&self.vms)?;
-        let free_bytes = space
-            .blocks_available()
-            .saturating_mul(space.fragment_size());
-        if free_bytes >= reserve_bytes {
-            return Ok(());
-        }
-        let text = format!(
-            "node {} has less than {} MiB of free space: delete snapshots, VMs or images there",
-            self.me,
-            reserve_bytes >> 20
-        );
-        Err(io::Error::new(io::ErrorKind::StorageFull, text))
+    /// Returns the file systems to which work on some disks may write.
+    pub(crate) fn space_of(&self, disks: &[DiskId]) -> Space {
+        self.raft
+            .read(|state| Space::of(state, self.me, &self.vms, disks))
     }
 
     /// Returns a counter for work that writes to disks. The work ends when the guard is dropped, or space gets short.
-    pub(crate) fn guarded_progress(self: &Arc<Self>) -> (Progress, DropGuard) {
+    pub(crate) fn guarded_progress(&self, disks: &[DiskId]) -> (Progress, DropGuard) {
         let cancel = CancellationToken::new();
         let guard = cancel.clone().drop_guard();
-        let context = self.clone();
+        let space = self.space_of(disks);
         let progress = Progress::new(move || {
             if cancel.is_cancelled() {
                 return Err(io::Error::other("it was interrupted"));
             }
-            context.check_space(RESERVE_BYTES)
+            space.check(RESERVE_BYTES)
         });
         (progress, guard)
     }
@@ -209,14 +205,41 @@ impl Context {
         Ok(exists.then_some(base))
     }
 
-    /// Returns the store of the snapshots in a VM's own folder.
-    pub(crate) fn snapshots_of(&self, vm: VmId) -> VmStore {
-        VmStore::of_snapshots(&self.vms.join(vm.to_string()))
+    /// Returns the store of the snapshots in the folder of a VM or of its replica. Fails while their pool is
+    /// unavailable, because the store would seem empty. It blocks.
+    pub(crate) fn snapshots_in(&self, folder: &Path) -> io::Result<VmStore> {
+        self.pools.exists(&folder.join(SNAPSHOTS_FOLDER))?;
+        Ok(VmStore::of_snapshots(folder))
     }
 
-    /// Returns the store of the snapshots in the replica of a group.
-    pub(crate) fn snapshots_in_replica(&self, group: DiskId) -> VmStore {
-        VmStore::of_snapshots(&self.files.folder(Place::Replicas, group))
+    /// Returns that store in a VM's own folder.
+    pub(crate) fn snapshots_of(&self, vm: VmId) -> io::Result<VmStore> {
+        self.snapshots_in(&self.vms.join(vm.to_string()))
+    }
+
+    /// Returns that store in the replica of a group.
+    pub(crate) fn snapshots_in_replica(&self, group: DiskId) -> io::Result<VmStore> {
+        self.snapshots_in(&self.files.folder(Place::Replicas, group))
+    }
+
+    /// Returns that store for a new snapshot. The first one goes to the pool of the disk.
+    pub(crate) fn snapshots_to_write(&self, folder: &Path, disk: DiskId) -> io::Result<VmStore> {
+        let path = folder.join(SNAPSHOTS_FOLDER);
+        if !self.pools.exists(&path)? && folder.exists() {
+            // The link of a lost store is in the way.
+            self.pools.files.release(&path)?;
+            let make = |real: &Path| DirBuilder::new().mode(0o700).create(real);
+            self.pools
+                .files
+                .create(&path, &self.pools.folder_for_copy(disk), make)?;
+            File::open(folder)?.sync_all()?;
+        }
+        Ok(VmStore::of_snapshots(folder))
+    }
+
+    /// Returns that store in a VM's own folder.
+    pub(crate) fn own_snapshots_to_write(&self, vm: VmId) -> io::Result<VmStore> {
+        self.snapshots_to_write(&self.vms.join(vm.to_string()), DiskId::of_vm(vm))
     }
 
     /// Returns the point that this node's replica of a group has.
@@ -227,9 +250,10 @@ impl Context {
     }
 
     /// Returns the snapshots that this node's replica of a group has, unless they cannot be listed.
-    pub(crate) async fn own_snapshots(&self, group: DiskId) -> Option<Vec<PointId>> {
-        let store = self.snapshots_in_replica(group);
-        tasks::blocking(move || store.points()).await.ok()?.ok()
+    pub(crate) async fn own_snapshots(self: &Arc<Self>, group: DiskId) -> Option<Vec<PointId>> {
+        self.blocking(move |context| context.snapshots_in_replica(group)?.points())
+            .await
+            .ok()
     }
 
     /// Describes the folder that a VM has on this node. It blocks.

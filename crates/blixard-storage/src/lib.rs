@@ -9,10 +9,12 @@
 //! volumes.rs         creates volumes, and takes them from guests
 //! replicas/          updates, serves, promotes and deletes replicas
 //! moves/             both sides of the move of a VM
+//! pools/             watches the pools, and moves disks between them
 //! queries.rs         questions to any node about its replicas, moves and trash
 //! server.rs          answers other nodes
 //! wire/              the messages between nodes, and their streams
 //! replica_files.rs   records and journals of replicas
+//! space.rs           checks the free space before and during writes
 //! context.rs         the parts of the node that all of these use
 //! ```
 //!
@@ -23,10 +25,12 @@ mod context;
 mod failure;
 mod moves;
 mod points;
+mod pools;
 mod queries;
 mod replica_files;
 mod replicas;
 mod server;
+mod space;
 mod volumes;
 mod wire;
 
@@ -46,6 +50,7 @@ pub use context::{Activity, Runner, StorageServices};
 pub use failure::driver_error;
 use moves::Moves;
 pub use points::{PointWorker, pacing};
+pub use pools::PoolWorker;
 pub use queries::Queries;
 use replicas::{Receivers, ReplicaCopier, collect, discard, promote, salvage};
 use server::Server;
@@ -61,6 +66,8 @@ pub struct Storage {
     pub points: PointWorker,
     /// Snapshots and backups that guests read.
     pub attachments: Attachments,
+    /// The pools, and the moves between them.
+    pub pools: PoolWorker,
     /// Questions to any node.
     pub queries: Queries,
     copier: ReplicaCopier,
@@ -78,6 +85,7 @@ impl Storage {
         Self {
             points: PointWorker::new(context.clone()),
             attachments: Attachments::new(context.clone(), sockets),
+            pools: PoolWorker::new(context.clone()),
             queries: Queries::new(context.clone(), receivers.clone()),
             moves: Moves::new(context.clone(), copier.clone()),
             copier,

@@ -139,7 +139,8 @@ fn own_copies(context: &Context) -> io::Result<BTreeSet<DiskId>> {
     // A folder that moves meanwhile must not be missed, so the places are read in the order in which it moves.
     let mut disks = context.trash.originals()?;
     for (place, disk) in context.files.stored_disks() {
-        if place == Place::Replicas && context.files.record(disk)?.is_some() {
+        // A replica in an unavailable pool may be intact.
+        if place == Place::Replicas && !matches!(context.files.record(disk), Ok(None)) {
             disks.insert(disk);
         }
     }

@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use blixard_api::TrashReason;
 use blixard_core::steps::PointInfo;
 use blixard_core::{DiskId, PointId};
+use blixard_hypervisor::pools::has_entry;
 use blixard_hypervisor::{BaseDisk, FirmwareFile, Piece, Place, StoredDisk, VmDriver};
 use blixard_repository::stream;
 use blixard_runtime::private_file::write_private;
@@ -26,11 +27,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::driver_error;
 use crate::wire::{counted, read_message};
+use blixard_agent::pools::{DISK_FILE, NodePools};
 use blixard_agent::trash::{Disposal, Trash};
 
 const RECORD_FILE: &str = "replica.json";
 
-const DISK_FILE: &str = "disk.qcow2";
 const JOURNALS: &str = "journals";
 const READY: &str = "ready";
 const PARTIAL: &str = "partial";
@@ -83,6 +84,7 @@ pub(crate) struct ReplicaFiles {
     root: PathBuf,
     driver: Arc<dyn VmDriver>,
     trash: Trash,
+    pools: NodePools,
     /// Held while the journal of an earlier attempt is applied. It may have disks of what is another group by now.
     recovery: Mutex<()>,
 }
@@ -104,8 +106,8 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 /// Reads the record in the folder of a disk. A damaged one, or one without its disk, counts as none.
 pub(crate) fn record_in(folder: &Path) -> io::Result<Option<Record>> {
-    let json = unless_missing(fs::read(folder.join(RECORD_FILE)))?
-        .filter(|_| folder.join(DISK_FILE).exists());
+    let has_disk = has_entry(&folder.join(DISK_FILE))?;
+    let json = unless_missing(fs::read(folder.join(RECORD_FILE)))?.filter(|_| has_disk);
     Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
 }
 
@@ -120,11 +122,17 @@ fn remove_record_in(folder: &Path) -> io::Result<()> {
 }
 
 impl ReplicaFiles {
-    pub(crate) fn new(root: PathBuf, driver: Arc<dyn VmDriver>, trash: Trash) -> Self {
+    pub(crate) fn new(
+        root: PathBuf,
+        driver: Arc<dyn VmDriver>,
+        trash: Trash,
+        pools: NodePools,
+    ) -> Self {
         Self {
             root,
             driver,
             trash,
+            pools,
             recovery: Mutex::default(),
         }
     }
@@ -133,12 +141,31 @@ impl ReplicaFiles {
         place.folder(&self.root).join(disk.to_string())
     }
 
+    /// Returns false only if the file is known to be missing. A pool that is unavailable may still have it.
     pub(crate) fn has_content(&self, disk: DiskId) -> bool {
-        self.folder(Place::Replicas, disk).join(DISK_FILE).exists()
+        self.file_exists(disk).unwrap_or(true)
     }
 
+    fn file_exists(&self, disk: DiskId) -> io::Result<bool> {
+        self.pools
+            .exists(&self.folder(Place::Replicas, disk).join(DISK_FILE))
+    }
+
+    /// Reads the record of a replica that has its file. Fails while its pool is unavailable.
     pub(crate) fn record(&self, disk: DiskId) -> io::Result<Option<Record>> {
+        if !self.file_exists(disk)? {
+            return Ok(None);
+        }
         record_in(&self.folder(Place::Replicas, disk))
+    }
+
+    /// Gives a replica to the trash whose pool has lost its file, so that a new one can take its place.
+    pub(crate) fn discard_if_lost(&self, disk: DiskId) -> io::Result<()> {
+        let link = self.folder(Place::Replicas, disk).join(DISK_FILE);
+        if has_entry(&link)? && !self.file_exists(disk)? {
+            self.discard(disk, TrashReason::Dropped)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn write_record(&self, disk: DiskId, record: Record) -> io::Result<()> {
@@ -158,7 +185,7 @@ impl ReplicaFiles {
             let entries = fs::read_dir(place.folder(&self.root)).into_iter().flatten();
             for entry in entries.flatten() {
                 if let Ok(disk) = entry.file_name().to_string_lossy().parse()
-                    && entry.path().join(DISK_FILE).exists()
+                    && has_entry(&entry.path().join(DISK_FILE)).unwrap_or(false)
                 {
                     found.push((place, disk));
                 }
@@ -395,7 +422,9 @@ impl ReplicaFiles {
         self.give_up_damaged_journals(&[disk])?;
         // A disk with a journal may have a part of it.
         let is_at_rest = self.ready_journals(&[disk])?.is_empty();
-        let point = self.record(disk)?.filter(|_| is_at_rest).map(|it| it.point);
+        // The trash keeps the replica in an unavailable pool with its point.
+        let record = record_in(&self.folder(Place::Replicas, disk))?;
+        let point = record.filter(|_| is_at_rest).map(|it| it.point);
         let disposal = Disposal {
             reason,
             occasion: point.map(|point| point.mark.into()),

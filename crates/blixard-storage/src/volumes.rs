@@ -21,7 +21,8 @@ pub(crate) async fn create(
         return Ok(None);
     };
     let bytes = record.definition.size.0 << 20;
-    let volume = Volume::new(id.to_string(), record.serial.as_str(), bytes);
+    let mut volume = Volume::new(id.to_string(), record.serial.as_str(), bytes);
+    volume.pool = context.pools.folder_for_copy(id);
     let image = match record.source {
         Some(image) => Some(
             context

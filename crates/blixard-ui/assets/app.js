@@ -44,6 +44,8 @@ const later = (title, load) => (signal) => {
   return () =>
     page.value ? page.value() : [h("header.page", h("h1", { tabindex: -1 }, title)), loaded(page, () => null)];
 };
+const devicesPage = later("Devices", async () => (await import("./setup/devices.js")).devicesPage);
+const poolsPage = later("Pools", async () => (await import("./setup/pools.js")).poolsPage);
 const policiesPage = later("Policies", async () => (await import("./setup/policies.js")).policiesPage);
 const projectsPage = later("Projects", async () => (await import("./setup/projects.js")).projectsPage);
 const usersPage = later("Users", async () => (await import("./setup/users.js")).usersPage);
@@ -52,6 +54,8 @@ const HOSTS = section(
   "Hosts",
   "host",
   ["hosts", "Hosts", hostsPage],
+  ["pools", "Pools", poolsPage],
+  ["devices", "Devices", devicesPage],
   ["network", "Paths", networkPage],
   ["transfers", "Traffic", trafficPage],
 );

@@ -21,7 +21,7 @@ use program::dashboard::Browser;
 use test_node::{Node, TestEnv};
 
 /// Pages, each with a text that it shows once it has loaded.
-const PAGES: [(&str, &str); 28] = [
+const PAGES: [(&str, &str); 30] = [
     ("nodes", "office"),
     ("hosts", "site=office"),
     ("vms/web/hardware", "Firmware"),
@@ -49,6 +49,8 @@ const PAGES: [(&str, &str); 28] = [
     ("users", "Audience for CI jobs"),
     ("projects", "no limit"),
     ("policies", "No policies"),
+    ("pools", "data directory"),
+    ("devices", "No devices"),
     ("settings", "Voters"),
 ];
 /// Width and height of a phone, a laptop and a 4K screen.
@@ -418,6 +420,46 @@ fn an_admin_creates_the_first_project_and_gives_roles_in_it() {
     browser.press("[aria-label='Delete shop']");
     browser.submit();
     browser.lacks("a[href='#/projects']");
+    assert_eq!(browser.errors(), [""; 0]);
+}
+
+#[test]
+fn pools_and_devices_are_added_used_and_removed() {
+    let env = TestEnv::new();
+    let node = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
+    let browser = Browser::open(&run(&env, &node, "ui --node 1"));
+    go(&browser, "pools", "data directory");
+    browser.click("Add pool");
+    browser.fill("pool", "fast");
+    browser.fill("path", env.path("fast").to_str().unwrap());
+    browser.submit();
+    browser.sees("tbody", "/fast");
+    assert_usable(&browser, "pools");
+
+    run(&env, &node, "volume create data --size 8M");
+    go(&browser, "volumes", "pool default");
+    browser.press("[aria-label='Move data']");
+    browser.type_into("dialog [name=pool]", "fast");
+    browser.submit();
+    browser.sees("tbody", "pool fast");
+
+    go(&browser, "devices", "No devices");
+    browser.click("Name a device");
+    browser.fill("device", "zigbee");
+    browser.fill("usb", "ffff:fffe");
+    browser.sees("dialog", "--usb ffff:fffe");
+    browser.submit();
+    browser.sees("tbody", "USB ffff:fffe");
+    assert_usable(&browser, "devices");
+    browser.press("[aria-label^='Remove zigbee']");
+    browser.submit();
+    browser.sees("main", "No devices");
+
+    run(&env, &node, "volume delete data --yes");
+    go(&browser, "pools", "/fast");
+    browser.press("[aria-label^='Remove fast']");
+    browser.submit();
+    browser.sees("body", "Pool fast is removed");
     assert_eq!(browser.errors(), [""; 0]);
 }
 

@@ -18,7 +18,8 @@ const MODULES: &[(&str, &[&str])] = &[
     ("nbd", &[]),
     ("login_authority", &[]),
     ("network", &[]),
-    ("trash", &["login_authority"]),
+    ("pools", &[]),
+    ("trash", &["login_authority", "pools"]),
     (
         "agent",
         &[
@@ -26,6 +27,7 @@ const MODULES: &[(&str, &[&str])] = &[
             "lazy",
             "login_authority",
             "network",
+            "pools",
             "testing",
             "trash",
         ],

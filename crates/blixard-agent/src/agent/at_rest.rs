@@ -56,7 +56,10 @@ impl Agent {
         // The guest may still write to a volume that is being detached.
         let with_all_volumes = |state: &State| {
             let mut launch = describe(state, id, numbers, files)?;
-            launch.volumes = state.ready_volumes(id).map(volume_of).collect();
+            launch.volumes = state
+                .ready_volumes(id)
+                .map(|it| volume_of(state, it))
+                .collect();
             Some(launch)
         };
         self.inner.raft.read(with_all_volumes).ok_or(NOT_HERE)

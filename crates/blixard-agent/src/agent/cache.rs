@@ -200,7 +200,7 @@ impl Agent {
     async fn make_room_in_trash(&self, needed_bytes: u64) {
         let trash = self.inner.trash.clone();
         // The task of the trash meets the same failure, and logs it.
-        let _ = blixard_runtime::tasks::blocking(move || trash.make_room(needed_bytes)).await;
+        let _ = blixard_runtime::tasks::blocking(move || trash.make_room(None, needed_bytes)).await;
     }
 
     /// Removes the partial image whose fetch was abandoned longest ago, if it [can be

@@ -211,7 +211,7 @@ impl Agent {
         }
     }
 
-    /// Gives a running guest the ports, the disks, their limits and the CDs that the replica has for its vm.
+    /// Gives a running guest the ports, the disks, their limits, the CDs and the USB devices that the replica has for its vm.
     pub async fn adjust(&self, vm: VmId) -> Result<(), GuestError> {
         let devices = self.inner.raft.read(|state| {
             let definition = state.definition(state.vms.get(&vm)?);
@@ -229,6 +229,7 @@ impl Agent {
             self.plug_volumes(vm).await,
             self.limit_disks(vm, &hardware).await,
             self.change_cds(vm).await,
+            self.plug_usb_devices(vm).await,
             self.inner
                 .network
                 .adjust(vm)

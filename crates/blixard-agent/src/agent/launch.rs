@@ -18,6 +18,7 @@ use hypervisor::{
 
 use crate::lazy::LazyDisks;
 use crate::login_authority;
+use crate::pools;
 use blixard_blobs::Images;
 
 /// Numbers that identify a launch of a vm.
@@ -118,6 +119,7 @@ pub(super) fn describe(
     launch.memory_mib = size.memory_mib;
     for disk in &mut launch.disks {
         disk.may_create = !state.is_disk_made(id);
+        disk.pool = pools::folder_for(state, DiskId::of_vm(id));
     }
     for (index, card) in definition.network_cards.iter().enumerate() {
         let Some(name) = card.lan() else { continue };
@@ -157,15 +159,14 @@ pub(super) fn listed_volumes(state: &State, vm: VmId) -> Vec<hypervisor::Volume>
             .iter()
             .position(|name| *name == volume.definition.name)
     });
-    volumes.into_iter().map(volume_of).collect()
+    volumes.into_iter().map(|it| volume_of(state, it)).collect()
 }
 
-pub(super) fn volume_of((id, volume): (DiskId, &Volume)) -> hypervisor::Volume {
-    hypervisor::Volume::new(
-        id.to_string(),
-        volume.serial.as_str(),
-        volume.definition.size.0 << 20,
-    )
+pub(super) fn volume_of(state: &State, (id, volume): (DiskId, &Volume)) -> hypervisor::Volume {
+    let bytes = volume.definition.size.0 << 20;
+    let mut described = hypervisor::Volume::new(id.to_string(), volume.serial.as_str(), bytes);
+    described.pool = pools::folder_for(state, id);
+    described
 }
 
 /// Rejects a vm that no driver would launch, before it is created.

@@ -15,6 +15,7 @@
 
 mod at_rest;
 mod cache;
+mod devices;
 mod execute;
 mod guests;
 mod launch;
@@ -137,6 +138,8 @@ struct AgentState {
     has_logged_no_lazy_boot: bool,
     /// Time of the last attempt to switch each guest to its image file.
     settled: BTreeMap<VmId, Instant>,
+    /// USB devices that the guests of their VMs could not get, with the reason.
+    usb_failures: BTreeMap<blixard_core::DeviceName, String>,
     /// Time for which each vm has been in its state.
     ages: Ages,
 }

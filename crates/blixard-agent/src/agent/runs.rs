@@ -5,17 +5,28 @@ use std::time::Duration;
 use anyhow::Context;
 use blixard_core::limits::EVENT_REASON_BYTES_MAX;
 use blixard_core::{
-    Actor, Change, Command, FeatureLevel, Migration, MoveChange, OnHostShutdown, RunReport, State,
-    VmId,
+    Actor, Change, Command, DiskId, FeatureLevel, Migration, MoveChange, NodeId, OnHostShutdown,
+    RunReport, State, VmId,
 };
 use blixard_hypervisor::Launch;
 use blixard_runtime::clock;
 
 use super::Agent;
+use super::devices::pci_groups;
 use super::launch::{LaunchNumbers, describe, image_files};
 
 /// Time limit for the first report of this node about its hypervisor, which takes about a second.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Checks that no disk of a VM is in a pool that has failed. The launch could hang with that pool.
+fn check_pools(state: &State, me: NodeId, vm: VmId) -> anyhow::Result<()> {
+    let volumes = state.ready_volumes(vm).map(|(id, _)| id);
+    let mut disks = [DiskId::of_vm(vm)].into_iter().chain(volumes);
+    match disks.find_map(|disk| state.pools.obstacle_of_copy(me, disk)) {
+        Some(obstacle) => anyhow::bail!("a disk cannot be used: {obstacle}"),
+        None => Ok(()),
+    }
+}
 
 impl Agent {
     /// Describes a run with all that depends on this host, and prepares its network.
@@ -53,6 +64,7 @@ impl Agent {
             launch.cpu_model = state.cpu_model_on(inner.me, &definition);
             launch.hardware.cpu_features = state.cpu_features_on(inner.me, state.vms.get(&vm)?);
             launch.hardware.rtc = state.level >= FeatureLevel::FOURTH;
+            launch.hardware.usb_controller = state.level >= FeatureLevel::FOURTH;
             launch.machine_type = state
                 .moves
                 .hypervisors
@@ -64,6 +76,10 @@ impl Agent {
             Some(launch)
         });
         let mut launch = launch.context(gone)?;
+        inner.raft.read(|state| check_pools(state, inner.me, vm))?;
+        launch.hardware.pci_groups = inner
+            .raft
+            .read(|state| pci_groups(state, inner.me, &definition))?;
         launch.hardware.cds = self.cds(vm, false).await?;
         if let (Some(router), Some(card)) = (
             inner.network.prepare(vm).await?,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,7 @@ use blixard_api::{TrashEntry, TrashReason, TrashedDisk};
 use blixard_core::{DiskOwner, EntryId, State};
 use blixard_runtime::{clock, tasks};
 
-use super::store::{Key, delete_tree};
+use super::store::Key;
 use super::{Item, Trash};
 
 /// Intervals at which the free space and the ages are checked, while the trash has entries.
@@ -89,47 +90,63 @@ impl Trash {
             self.inner.store.begin_deletion(key)?
         };
         tracing::info!(entry = %key.0, disk = %key.1, "deleting a disk of the trash");
-        folder.map_or(Ok(()), |folder| delete_tree(&folder))?;
+        folder.map_or(Ok(()), |folder| self.inner.store.delete_tree(&folder))?;
         Ok(true)
     }
 
-    /// Returns the free bytes of the file system, and all its bytes.
-    fn space(&self) -> io::Result<(u64, u64)> {
-        let space = nix::sys::statvfs::statvfs(&self.inner.root)?;
+    /// Returns the free bytes of a pool or of the data directory, and all its bytes.
+    fn space(&self, pool: Option<&Path>) -> io::Result<(u64, u64)> {
+        let space = nix::sys::statvfs::statvfs(pool.unwrap_or(&self.inner.root))?;
         let bytes_of = |blocks: u64| blocks.saturating_mul(space.fragment_size());
         Ok((bytes_of(space.blocks_available()), bytes_of(space.blocks())))
     }
 
-    /// Returns true if the file system would be short of space after it has taken further bytes.
-    pub(super) fn is_short_after(&self, bytes: u64) -> io::Result<bool> {
-        let (free_bytes, total_bytes) = self.space()?;
+    /// Returns true if a pool or the data directory would be short of space after it has taken further bytes.
+    pub(super) fn is_short_after(&self, pool: Option<&Path>, bytes: u64) -> io::Result<bool> {
+        if let Some(pool) = pool {
+            self.inner.store.pools.files.free_released(pool)?;
+        }
+        let (free_bytes, total_bytes) = self.space(pool)?;
         let wanted_bytes = self.inner.config.reserve_bytes(total_bytes);
         Ok(free_bytes < wanted_bytes.saturating_add(bytes))
     }
 
-    /// Deletes the oldest entries, as far as the file system needs their space for further bytes.
-    pub fn make_room(&self, bytes: u64) -> io::Result<()> {
-        if !self.is_short_after(bytes)? {
+    /// Returns true if an entry may be deleted for the space that it takes in a pool or in the data directory.
+    fn is_spare_in(&self, entry: &TrashEntry, pool: Option<&Path>) -> bool {
+        let mut pools = entry
+            .disks
+            .iter()
+            .map(|it| self.inner.store.pool_of((entry.id, it.id)));
+        entry.expires_at.is_some() && pools.any(|own| own.as_deref() == pool)
+    }
+
+    /// Deletes the oldest entries, as far as the pool with this folder needs their space for further bytes. Without a
+    /// folder, as far as the data directory does.
+    pub fn make_room(&self, pool: Option<&Path>, bytes: u64) -> io::Result<()> {
+        if !self.is_short_after(pool, bytes)? {
             return Ok(());
         }
         let entries = self.entries()?;
-        let spare = entries.iter().filter(|entry| entry.expires_at.is_some());
+        let spare = entries.iter().filter(|entry| self.is_spare_in(entry, pool));
         let spare_bytes: u64 = spare.map(|entry| entry.bytes).sum();
         // What would not fit even then must not cost an entry.
-        if self.space()?.0.saturating_add(spare_bytes) >= bytes {
-            self.expire(bytes)?;
+        if spare_bytes > 0 && self.space(pool)?.0.saturating_add(spare_bytes) >= bytes {
+            self.expire(pool, bytes)?;
         }
-        Ok(())
+        pool.map_or(Ok(()), |pool| {
+            self.inner.store.pools.files.free_released(pool)
+        })
     }
 
     /// Deletes the entries that are too old, and makes room. Returns true if entries are left.
-    fn expire(&self, needed_bytes: u64) -> io::Result<bool> {
+    fn expire(&self, pool: Option<&Path>, needed_bytes: u64) -> io::Result<bool> {
         let mut has_entries = false;
         for entry in self.entries()? {
             let is_chosen = || self.chosen().contains_key(&entry.id);
             let is_old = entry.expires_at.is_some_and(|at| at <= clock::now());
-            let gives_way =
-                entry.expires_at.is_some() && !is_old && self.is_short_after(needed_bytes)?;
+            let gives_way = self.is_spare_in(&entry, pool)
+                && !is_old
+                && self.is_short_after(pool, needed_bytes)?;
             let is_due = is_old || gives_way;
             has_entries |= !is_due || is_chosen();
 
@@ -162,7 +179,7 @@ impl Trash {
                 if round == 0 {
                     trash.inner.store.finish_deletions()?;
                 }
-                trash.expire(0)
+                trash.expire(None, 0)
             };
             let result = tasks::blocking(expire).await.flatten();
             let failure = result.as_ref().err().map(ToString::to_string);
@@ -185,7 +202,7 @@ impl Trash {
         while started.elapsed() < AGE_CHECK_EVERY {
             tokio::time::sleep(SPACE_CHECK_EVERY).await;
             let trash = self.clone();
-            let is_short = tasks::blocking(move || trash.is_short_after(0)).await;
+            let is_short = tasks::blocking(move || trash.is_short_after(None, 0)).await;
             if self.inner.config.keep_hours == 0 || is_short.flatten().unwrap_or(false) {
                 return;
             }

@@ -22,17 +22,16 @@ use std::time::Instant;
 use blixard_api::TrashReason;
 use blixard_consensus::Raft;
 use blixard_core::{DiskId, DiskOwner, EntryId, NodeId, PointId, PointLogin, UnixMs, VmId};
+use blixard_hypervisor::pools::{has_entry, pool_of};
 use blixard_hypervisor::{GuestError, Launch, Piece, Place, REPLACED_PREFIX, VmDriver};
 use blixard_runtime::clock;
 use tokio::sync::Notify;
 
 use crate::login_authority;
+use crate::pools::{DISK_FILE, NodePools, SNAPSHOTS_FOLDER};
 pub use config::TrashConfig;
 pub use store::Item;
-use store::{DISK_FILE, Store, rename};
-
-/// Folder of a VM with its snapshots.
-const SNAPSHOTS_FOLDER: &str = "snapshots";
+use store::{Store, rename};
 
 /// Trash of one node. Clones share their state.
 #[derive(Clone)]
@@ -97,7 +96,7 @@ fn id_from(facts: &[u8]) -> EntryId {
 /// Returns false for a folder that has only records and logs.
 fn has_data(folder: &Path) -> bool {
     // A folder that cannot be read may have anything.
-    let has = |name: &&str| fs::exists(folder.join(name)).unwrap_or(true);
+    let has = |name: &&str| has_entry(&folder.join(name)).unwrap_or(true);
     [DISK_FILE, SNAPSHOTS_FOLDER].iter().any(has)
 }
 
@@ -129,11 +128,11 @@ impl Trash {
         config: TrashConfig,
     ) -> Self {
         let inner = Inner {
+            store: Store::new(&root, NodePools::new(me, raft.clone(), &root)),
             me,
             raft,
             driver,
             config,
-            store: Store::new(&root),
             root,
             moving: Mutex::default(),
             chosen: Mutex::default(),
@@ -189,7 +188,7 @@ impl Trash {
             driver.remove_to(&name, to).map_err(io::Error::other)
         });
         // A user deletes a VM on a full disk to get space, and the trash would free it at once.
-        if added.is_err() && reason == TrashReason::Deleted && self.is_short_after(0)? {
+        if added.is_err() && reason == TrashReason::Deleted && self.blocks_full_root(&folder)? {
             return driver.remove(&name).map_err(io::Error::other);
         }
         added
@@ -215,10 +214,15 @@ impl Trash {
         };
         let is_spare = disposal.reason != TrashReason::Forgotten
             && !self.inner.raft.read(|state| state.needs_its_copies(disk));
-        if added.is_err() && is_spare && self.is_short_after(0)? {
+        if added.is_err() && is_spare && self.blocks_full_root(&folder)? {
             return self.inner.store.delete_folder(&folder);
         }
         added
+    }
+
+    /// Returns true if the data directory is nearly full, and the disk in a folder takes its space.
+    fn blocks_full_root(&self, folder: &Path) -> io::Result<bool> {
+        Ok(pool_of(&folder.join(DISK_FILE)).is_none() && self.is_short_after(None, 0)?)
     }
 
     fn purge_earlier_entries(&self, disk: DiskId) -> io::Result<()> {
@@ -240,7 +244,11 @@ impl Trash {
         take: impl FnOnce(&Path) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut owner = self.inner.raft.read(|state| state.owner_of(disk));
-        let written_at = store::written_at(folder).unwrap_or_else(clock::now);
+        let written_at = self
+            .inner
+            .store
+            .written_at(folder)
+            .unwrap_or_else(clock::now);
         if let Some(DiskOwner::Vm(vm)) = &mut owner {
             // The record must not have the secret from which the keys of other VMs follow.
             let login = disposal.point.map_or(vm.login, |(_, login)| login);
@@ -252,7 +260,7 @@ impl Trash {
             reason: disposal.reason,
             trashed_at: clock::now(),
             content_at: disposal.point.map_or(written_at, |(at, _)| at),
-            bytes: store::bytes_below(folder),
+            bytes: self.inner.store.bytes_below(folder),
             owner,
         };
         self.inner.store.add(&item, take)?;
@@ -350,7 +358,7 @@ impl Trash {
         let _moving = self.lock();
         let name = item.disk.to_string();
         let present = root.join(&name).join(SNAPSHOTS_FOLDER);
-        if keeps_snapshots && fs::exists(&present)? {
+        if keeps_snapshots && has_entry(&present)? {
             let snapshots = store.folder(item.key()).join(SNAPSHOTS_FOLDER);
             store.delete_folder(&snapshots)?;
             rename(&present, &snapshots)?;

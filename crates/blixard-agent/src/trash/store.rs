@@ -15,11 +15,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use blixard_api::TrashReason;
 use blixard_core::{DiskId, DiskOwner, EntryId, UnixMs};
+use blixard_hypervisor::pools::{has_entry, pool_of};
 use blixard_runtime::clock;
 use blixard_runtime::private_file::write_private;
 use serde::{Deserialize, Serialize};
 
-pub(super) const DISK_FILE: &str = "disk.qcow2";
+use crate::pools::{DISK_FILE, NodePools};
+
 const DELETED_PREFIX: &str = ".deleted-";
 const RECORD: &str = "json";
 const IMAGE: &str = "image";
@@ -54,6 +56,7 @@ impl Item {
 
 pub(super) struct Store {
     path: PathBuf,
+    pub(super) pools: NodePools,
     deletions: AtomicU64,
 }
 
@@ -86,40 +89,58 @@ pub(super) fn folders_in(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Returns the space that the files below a folder take, as far as they can be read.
-pub(super) fn bytes_below(folder: &Path) -> u64 {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    entries
-        .map(|entry| match entry.metadata() {
-            Ok(facts) if facts.is_dir() => bytes_below(&entry.path()),
-            Ok(facts) => facts.blocks() * 512,
-            Err(_) => 0,
-        })
-        .sum()
-}
-
-/// Returns the time of the last write to the disk in a folder.
-pub(super) fn written_at(folder: &Path) -> Option<UnixMs> {
-    let modified = fs::metadata(folder.join(DISK_FILE)).ok()?.modified().ok()?;
-    let since_epoch = modified.duration_since(std::time::UNIX_EPOCH).ok()?;
-    Some(UnixMs(u64::try_from(since_epoch.as_millis()).ok()?))
-}
-
 fn name_as<T: std::str::FromStr>(path: &Path) -> Option<T> {
     path.file_name()?.to_str()?.parse().ok()
 }
 
 impl Store {
     /// Describes the trash in the root folder of a driver.
-    pub(super) fn new(root: &Path) -> Self {
+    pub(super) fn new(root: &Path, pools: NodePools) -> Self {
         Self {
             path: root.join("trash"),
+            pools,
             deletions: AtomicU64::new(clock::now().0),
         }
     }
 
     pub(super) fn folder(&self, (entry, disk): Key) -> PathBuf {
         self.path.join(entry.to_string()).join(disk.to_string())
+    }
+
+    /// Returns the space that the files below a folder take in all pools, as far as they can be read.
+    pub(super) fn bytes_below(&self, folder: &Path) -> u64 {
+        let bytes_of = |entry: fs::DirEntry| {
+            let mut path = entry.path();
+            if entry.file_type().ok()?.is_symlink() {
+                pool_of(&path)?;
+                path = self.pools.readable(&path)?;
+            }
+            let facts = fs::symlink_metadata(&path).ok()?;
+            Some(if facts.is_dir() {
+                self.bytes_below(&path)
+            } else {
+                facts.blocks() * 512
+            })
+        };
+        fs::read_dir(folder)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(bytes_of)
+            .sum()
+    }
+
+    /// Returns the time of the last write to the disk in a folder.
+    pub(super) fn written_at(&self, folder: &Path) -> Option<UnixMs> {
+        let file = self.pools.readable(&folder.join(DISK_FILE))?;
+        let modified = fs::metadata(file).ok()?.modified().ok()?;
+        let since_epoch = modified.duration_since(std::time::UNIX_EPOCH).ok()?;
+        Some(UnixMs(u64::try_from(since_epoch.as_millis()).ok()?))
+    }
+
+    /// Returns the folder of the pool with the disk of an item, unless it is in the data directory.
+    pub(super) fn pool_of(&self, key: Key) -> Option<PathBuf> {
+        pool_of(&self.folder(key).join(DISK_FILE))
     }
 
     /// Writes the record of an item, and has `take` move its folder into the trash.
@@ -165,14 +186,14 @@ impl Store {
         let json = fs::read(folder.with_extension(RECORD)).unwrap_or_default();
         let item = serde_json::from_slice::<Item>(&json).ok();
         item.filter(|item| item.key() == key).unwrap_or_else(|| {
-            let written_at = written_at(&folder).unwrap_or(UnixMs(0));
+            let written_at = self.written_at(&folder).unwrap_or(UnixMs(0));
             Item {
                 entry: key.0,
                 disk: key.1,
                 reason: TrashReason::Forgotten,
                 trashed_at: written_at,
                 content_at: written_at,
-                bytes: bytes_below(&folder),
+                bytes: self.bytes_below(&folder),
                 owner: None,
             }
         })
@@ -199,7 +220,7 @@ impl Store {
         self.path.join(format!("{DELETED_PREFIX}{number}"))
     }
 
-    /// Takes an item out of the trash, if it is there. Returns the folder that [`delete_tree`] then has to delete.
+    /// Takes an item out of the trash, if it is there. Returns the folder that [`Self::delete_tree`] then has to delete.
     pub(super) fn begin_deletion(&self, key: Key) -> io::Result<Option<PathBuf>> {
         if !fs::exists(self.folder(key))? {
             return Ok(None);
@@ -210,14 +231,14 @@ impl Store {
 
     /// Deletes a folder at once, if it exists.
     pub(super) fn delete_folder(&self, folder: &Path) -> io::Result<()> {
-        if !fs::exists(folder)? {
+        if !has_entry(folder)? {
             return Ok(());
         }
         let path = self.path_for_deletion();
         match rename(folder, &path) {
-            Ok(()) => delete_tree(&path),
+            Ok(()) => self.delete_tree(&path),
             // A full disk may have no room for another name.
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => delete_tree(folder),
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => self.delete_tree(folder),
             Err(error) => Err(error),
         }
     }
@@ -226,17 +247,14 @@ impl Store {
     pub(super) fn finish_deletions(&self) -> io::Result<()> {
         for folder in folders_in(&self.path)? {
             if name_as::<String>(&folder).is_some_and(|name| name.starts_with(DELETED_PREFIX)) {
-                delete_tree(&folder)?;
+                self.delete_tree(&folder)?;
             }
         }
         Ok(())
     }
-}
 
-/// Deletes a folder with its content, unless another thread has done so.
-pub(super) fn delete_tree(folder: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
+    /// Deletes a folder with its content, unless another thread has done so. Pools delete their files a moment later.
+    pub(super) fn delete_tree(&self, folder: &Path) -> io::Result<()> {
+        self.pools.files.release(folder)
     }
 }

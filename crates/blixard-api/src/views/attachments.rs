@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 /// Request to give a running guest the disks of a point of its project.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[non_exhaustive]
 pub enum AttachPoint {
     /// A snapshot.
     Snapshot {
@@ -94,6 +95,7 @@ impl AttachmentView {
                 (found.map(|it| it.name.clone()), None)
             }
             AttachmentSource::Backup(target) => (None, Some(target.clone())),
+            _ => (None, None),
         };
         Self {
             id: attachment.id,

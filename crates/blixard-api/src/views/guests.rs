@@ -97,6 +97,12 @@ pub struct VmOptionsView {
     /// Snapshots and backups that its guest has as read-only disks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attachments: Vec<blixard_core::PointId>,
+    /// Pool of its own disk.
+    #[serde(default)]
+    pub pool: super::DiskPoolView,
+    /// Devices of its host that it lists.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<super::VmDeviceView>,
 }
 
 /// Result of applying the changes of a vm to its running guest, which then has its ports and its disk size.

@@ -30,6 +30,9 @@ pub struct VolumeView {
     pub copies: Vec<CopyView>,
     /// Time of its creation.
     pub created_at: UnixMs,
+    /// Its pool.
+    #[serde(default)]
+    pub pool: super::DiskPoolView,
 }
 
 /// State of a volume.
@@ -77,6 +80,9 @@ pub struct PutVolume {
     /// Image whose disk a new volume begins as a copy of.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<blixard_core::ImageName>,
+    /// Its pool. Without a value, a new volume is in the pool `default`, and an existing one keeps its pool.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pool: Option<blixard_core::PoolName>,
     /// True to refuse the request if the volume exists.
     pub only_new: bool,
     /// True to check the request, and change nothing.
@@ -159,6 +165,10 @@ impl VolumeView {
         let size_mib = definition.size.0;
         let replicas = definition.replicas;
         let state = VolumeState::Detached;
+        let pool = super::DiskPoolView {
+            name: definition.pool.clone(),
+            ..Default::default()
+        };
         Self {
             name,
             id,
@@ -170,6 +180,7 @@ impl VolumeView {
             node: None,
             copies: Vec::new(),
             created_at,
+            pool,
         }
     }
 
@@ -177,6 +188,7 @@ impl VolumeView {
     pub fn definition(&self) -> VolumeDefinition {
         let mut definition = VolumeDefinition::new(self.name.clone(), Mebibytes(self.size_mib));
         definition.replicas = self.replicas;
+        definition.pool = self.pool.name.clone();
         definition
     }
 }

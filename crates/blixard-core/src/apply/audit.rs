@@ -297,6 +297,8 @@ impl State {
                 self.operation_object(*id, change)?,
             ),
             Change::Policy(change) => change.audit_operation(),
+            Change::Pool(change) => (AuditOperation::ChangeSettings, change.audit_object()?),
+            Change::Device(change) => (AuditOperation::ChangeSettings, change.audit_object()?),
             Change::Team(change) => self.team_operation(change, command.at)?,
             Change::Trash(change) => self.trash_operation(change),
             // An operation that needs other nodes is audited with its own command, not by a report of one node.

@@ -28,7 +28,7 @@ impl Project {
         )
     }
 
-    /// Checks that the project may use the LANs, ports, networks and target of a VM.
+    /// Checks that the project may use the LANs, devices, ports, networks and target of a VM.
     pub(crate) fn check_allowances(&self, definition: &VmDefinition) -> Checked {
         for (lan, _) in definition.lan_cards() {
             if !self.lans.contains(lan) {
@@ -36,6 +36,13 @@ impl Project {
             }
         }
 
+        if let Some(device) = definition.hardware.devices.difference(&self.devices).next() {
+            return refuse(
+                self,
+                format!("device {device}"),
+                format!("--device {device}"),
+            );
+        }
         let card = definition.card();
         for published in &card.publish {
             let port = published.port.host_port;

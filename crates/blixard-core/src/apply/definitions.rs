@@ -119,6 +119,7 @@ impl State {
     pub(super) fn replace_vm(&mut self, record: Record) -> Outcome {
         let id = record.vm.id;
         let run = record.vm.desired.run;
+        self.leave_pool(DiskId::of_vm(id), &record.definition.pool);
         self.store(record);
         self.assign_address(id);
         self.assign_volumes(id);
@@ -154,6 +155,8 @@ impl State {
         self.check_volumes(id, None, &definition)?;
         self.check_cards(id, &definition)?;
         self.check_cds(&definition)?;
+        self.check_pool_of(DiskId::of_vm(id), &definition.pool)?;
+        self.check_added_devices(&definition.hardware.devices, None)?;
         self.check_vm_quota(id, &definition)?;
         Ok(Record::new(id, definition, image, files, UnixMs(0)))
     }
@@ -183,6 +186,12 @@ impl State {
         )?;
         self.check_cards(before.id, &definition)?;
         self.check_cds(&definition)?;
+        self.check_pool_of(DiskId::of_vm(before.id), &definition.pool)?;
+        let present = self.definition(before);
+        self.check_added_devices(
+            &definition.hardware.devices,
+            Some(&present.hardware.devices),
+        )?;
         self.check_vm_quota(before.id, &definition)?;
         let mut record = Record::replacing(before, definition, files);
 
@@ -316,6 +325,23 @@ impl State {
                     Some("a guest keeps a volume while it may have it mounted".to_owned()),
                 )
             }
+            Applies::Now
+                if property == "hardware.devices"
+                    && vm.may_have_guest()
+                    && self.changes_pci_devices(vm, new) =>
+            {
+                (
+                    Applies::NextStart,
+                    Some("a running guest keeps its PCI devices".to_owned()),
+                )
+            }
+            Applies::Now if property == "pool" && !is_blank => (
+                Applies::Now,
+                Some(format!(
+                    "the disk moves in the background: see `blixard vm show {}`",
+                    vm.name
+                )),
+            ),
             Applies::Now if property == "hardware.cds" && self.changes_drives(vm, new) => (
                 Applies::NextStart,
                 Some("a running guest keeps its number of drives".to_owned()),

@@ -325,7 +325,9 @@ impl State {
     fn suspend(&mut self, id: VmId) -> Outcome {
         self.check_not_moving(id)?;
         if let Some(vm) = self.vms.get(&id)
-            && let Some(reason) = self.attachment_obstacle(vm)
+            && let Some(reason) = self
+                .attachment_obstacle(vm)
+                .or_else(|| self.device_obstacle(vm))
         {
             let text = format!("VM {} cannot be suspended, because {reason}", vm.name);
             return Err(Rejection::Impossible(text));

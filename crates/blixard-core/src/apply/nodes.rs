@@ -157,6 +157,9 @@ impl State {
         self.host_names.remove(&id);
         self.node_labels.remove(&id);
         self.remove_storage_of(id);
+        self.pools.by_node.remove(&id);
+        self.pools.locations.remove(&id);
+        self.devices.by_node.remove(&id);
         self.detach_vms_of(id);
         self.remove_copies_of(id);
         self.finish_deletions();

@@ -521,8 +521,7 @@ impl State {
         }
         self.check_import_goes_on(job.into(), at)?;
         let mut command = command.clone();
-        command.definition.volumes =
-            self.add_volumes_for(&command.definition.name, job, volumes, at)?;
+        command.definition.volumes = self.add_volumes_for(&command.definition, job, volumes, at)?;
         self.add_vm_from(&command, job, source, at)
             .inspect_err(|_| self.remove_new_volumes(&command.definition.volumes))
     }

@@ -34,10 +34,11 @@ impl State {
         if name.is_default() {
             let has_allowances = !project.lans.is_empty()
                 || !project.targets.is_empty()
-                || !project.ports.is_empty();
+                || !project.ports.is_empty()
+                || !project.devices.is_empty();
             if has_allowances || project.outbound != crate::Outbound::All {
                 return limits::invalid(
-                    "project default may use all networks, ports and targets: give it only limits, and outbound all"
+                    "project default may use all networks, ports, devices and targets: give it only limits, and outbound all"
                         .to_owned(),
                 );
             }
@@ -45,6 +46,13 @@ impl State {
         }
 
         limits::at_most("ranges of ports", project.ports.len(), PUBLISH_MAX)?;
+        limits::at_most(
+            "devices",
+            project.devices.len(),
+            limits::DEVICES_PER_NODE_MAX,
+        )?;
+        let present = self.teams.projects.get(name).map(|it| &it.devices);
+        self.check_added_devices(&project.devices, present)?;
         for lan in &project.lans {
             self.lan(lan)?;
         }
@@ -68,7 +76,7 @@ impl State {
         match listed(affected.map(|vm| &vm.name)) {
             vms if vms.is_empty() => Ok(()),
             vms => impossible(format!(
-                "VMs use a network, port or target that project {name} would lose: first `blixard vm set` for {vms}"
+                "VMs use a network, port, device or target that project {name} would lose: first `blixard vm set` for {vms}"
             )),
         }
     }

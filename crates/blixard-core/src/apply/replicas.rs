@@ -254,6 +254,12 @@ impl State {
                 group.name
             )));
         }
+        let mut disks = group.disks.iter();
+        if let Some(obstacle) = disks.find_map(|disk| self.pools.obstacle_of_copy(to, disk.id)) {
+            return Err(Rejection::Impossible(format!(
+                "node {to} cannot use its replica: {obstacle}"
+            )));
+        }
         let Some(vm) = group.vm().and_then(|vm| self.vms.get(&vm)) else {
             return Ok(());
         };

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::volumes::check_definition;
 use crate::limits::{self, Checked, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most, check_limit};
+use crate::storage::space::Space;
 use crate::{
     Answer, AuditOperation, DefineVm, Deletion, Disk, DiskId, DiskOwner, EventKind, Failover,
     FeatureLevel, GroupName, NodeId, Outcome, OwningVm, PointId, Power, Promotion, Rejection,
@@ -167,7 +168,7 @@ impl State {
         if self.replica(DiskId::of_vm(vm.id), node).is_some() {
             return Ok(());
         }
-        self.check_space(node, vm.reserved().disk_mib)
+        self.check_space(node, &Space::of_vm(definition))
     }
 
     fn add_restored_volume(
@@ -191,7 +192,7 @@ impl State {
         check_limit(self.storage.volumes.len(), VOLUMES_MAX, "volumes")?;
         self.check_project(&name.project_name())?;
         self.check_volume_quota(definition)?;
-        self.check_space(node, definition.size.0)?;
+        self.check_space(node, &Space::of_volume(definition))?;
 
         let stored = VolumeDefinition {
             image: None,

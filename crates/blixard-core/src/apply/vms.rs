@@ -1,6 +1,7 @@
 //! Vms: requests of users, decisions of the scheduler and reports of nodes.
 
 use super::definitions::check_revision;
+use crate::storage::space::Space;
 use crate::{
     Answer, DiskId, GuestHalt, NodeId, Observed, Outcome, Phase, Placement, Power, Rejection,
     Revision, State, UnixMs, Vm, VmId, limits,
@@ -187,12 +188,16 @@ impl State {
         let (Some(vm), Some(member)) = (self.vms.get(&id), self.nodes.get(&node)) else {
             return false;
         };
-        let needs = vm.reserved();
+        let needs = Space::of_vm(&self.definition(vm));
         let used = self.used_on(node);
         let offered = member.capacity.allocatable();
         used.vcpus <= offered.vcpus
             && used.memory_mib <= offered.memory_mib
-            && (needs.disk_mib == 0 || used.disk_mib <= offered.disk_mib)
+            && (needs.default_mib == 0 || used.disk_mib <= offered.disk_mib)
+            && needs
+                .named
+                .keys()
+                .all(|pool| self.reserved_in(node, pool) <= self.allocatable_in(member, pool))
     }
 
     pub(super) fn report_vm(

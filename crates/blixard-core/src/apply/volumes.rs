@@ -6,9 +6,10 @@ use crate::limits::{
     self, Checked, DISK_MIB_MAX, REPLICAS_MAX, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most,
     check_limit,
 };
+use crate::storage::space::Space;
 use crate::{
     Answer, DiskId, ImageId, NodeId, Outcome, PointId, PointVolume, Promotion, Rejection, Replica,
-    State, UnixMs, Vm, VmDefinition, VmId, VmName, Volume, VolumeDefinition, VolumeName,
+    State, UnixMs, Vm, VmDefinition, VmId, Volume, VolumeDefinition, VolumeName,
 };
 
 fn impossible<T>(text: String) -> Result<T, Rejection> {
@@ -34,6 +35,7 @@ impl State {
         let VolumeDefinition { name, size, .. } = definition;
         check_definition(definition)?;
         self.check_project(&name.project_name())?;
+        self.check_pool_of(id, &definition.pool)?;
         let Ok((known_id, known)) = self.volume_named(name) else {
             let is_taken =
                 self.storage.volumes.contains_key(&id) || self.storage.replicas.contains_key(&id);
@@ -50,16 +52,17 @@ impl State {
                 "a volume named {name} exists already: choose another name"
             ));
         }
-        let Some(more_mib) = size.0.checked_sub(known.definition.size.0) else {
+        if *size < known.definition.size {
             return impossible(format!(
                 "volume {name} has {}, and cannot shrink to {size}",
                 known.definition.size
             ));
-        };
+        }
         self.check_volume_quota(definition)?;
+        let more = Space::of_volume(definition).beyond(&Space::of_volume(&known.definition));
         known
             .node
-            .map_or(Ok(()), |node| self.check_space(node, more_mib))
+            .map_or(Ok(()), |node| self.check_space(node, &more))
     }
 
     pub(super) fn define_volume(
@@ -73,6 +76,7 @@ impl State {
             image: None,
             ..definition.clone()
         };
+        self.leave_pool(id, &stored.pool);
         match self.storage.volumes.get_mut(&id) {
             Some(volume) => volume.definition = stored,
             None => self.add_volume(
@@ -186,7 +190,7 @@ impl State {
     ) -> Checked {
         let mut all: Vec<&Volume> = self.volumes_of(vm).map(|(_, volume)| volume).collect();
         let mut listed = BTreeSet::new();
-        let mut more_mib = 0_u64;
+        let mut more = Space::default();
         for name in &definition.volumes {
             if !listed.insert(name) {
                 return limits::invalid(format!("volume {name} is named twice"));
@@ -205,11 +209,9 @@ impl State {
                     "volumes {other} and {name} have the serial number {serial}: detach {other} first"
                 ));
             }
-            more_mib += if volume.node == node {
-                0
-            } else {
-                volume.definition.size.0
-            };
+            if volume.node != node {
+                more.add(&volume.definition.pool, volume.definition.size.0);
+            }
             all.push(volume);
         }
         if all
@@ -224,7 +226,7 @@ impl State {
             all.len(),
             VOLUMES_PER_VM_MAX,
         )?;
-        node.map_or(Ok(()), |node| self.check_space(node, more_mib))
+        node.map_or(Ok(()), |node| self.check_space(node, &more))
     }
 
     /// Gives a VM the volumes that it lists, and those without a file its node. Releases the unlisted ones that its guest
@@ -346,10 +348,10 @@ impl State {
         ))
     }
 
-    /// Adds empty volumes for the copy of a point. Returns their names. It adds none if it fails.
+    /// Adds empty volumes for the copy of a point, in the pool of its VM. Returns their names. It adds none if it fails.
     pub(super) fn add_volumes_for(
         &mut self,
-        vm: &VmName,
+        vm: &VmDefinition,
         job: PointId,
         volumes: &[PointVolume],
         at: UnixMs,
@@ -363,12 +365,12 @@ impl State {
                 .update(serial.as_str().as_bytes())
                 .finalize_xof()
                 .fill(&mut id.0);
-            let project = vm.project_name();
+            let project = vm.name.project_name();
             let in_project =
                 |text: String| Some(text.parse::<VolumeName>().ok()?.in_project(&project));
             let choices = [
                 serial.base().to_string(),
-                format!("{}-{}", vm.base(), serial.base()),
+                format!("{}-{}", vm.name.base(), serial.base()),
             ];
             let name = choices
                 .into_iter()
@@ -378,7 +380,8 @@ impl State {
                 .or_else(|| in_project(id.to_string()))
                 .expect("hexadecimal digits are a name");
 
-            let definition = VolumeDefinition::new(name.clone(), *size);
+            let mut definition = VolumeDefinition::new(name.clone(), *size);
+            definition.pool = vm.pool.clone();
             let is_new = !self.storage.volumes.contains_key(&id);
             let checked = if is_new {
                 self.check_volume(id, &definition)

@@ -5,6 +5,7 @@ pub(crate) mod access;
 pub(crate) mod architecture;
 pub(crate) mod audit;
 pub(crate) mod consensus_error;
+pub(crate) mod device;
 pub(crate) mod document;
 pub(crate) mod handover;
 pub(crate) mod history;

@@ -1,8 +1,8 @@
 //! Feature level and role that each kind of change needs.
 
 use crate::{
-    Allow, Change, ClientRole, FeatureLevel, Job, JobResult, JobTask, MoveChange, MoveStep,
-    StorageReport, VmName, VolumeName,
+    Allow, Change, ClientRole, DeviceChange, FeatureLevel, Job, JobResult, JobTask, MoveChange,
+    MoveStep, PoolChange, StorageReport, VmName, VolumeName,
 };
 
 impl Change {
@@ -54,6 +54,8 @@ impl Change {
             | Self::Team(_)
             | Self::Policy(_)
             | Self::Attachment(..)
+            | Self::Pool(_)
+            | Self::Device(_)
             | Self::AddJob {
                 job: Job {
                     schedule: Some(_), ..
@@ -86,6 +88,9 @@ impl Change {
                 FeatureLevel::FOURTH
             }
             Self::DefineVm(vm) | Self::DefineVmFrom { vm, .. } => vm.definition.level(),
+            Self::DefineVolume { definition, .. } if !definition.pool.is_default() => {
+                FeatureLevel::FOURTH
+            }
             Self::AddTarget { target, .. } => target.level(),
             Self::DeleteVmAt { .. }
             | Self::ReportVmDisk { .. }
@@ -159,6 +164,8 @@ impl Change {
             | Self::SetSubnet(_)
             | Self::LabelNode(..)
             | Self::Move(MoveChange::Cordon(_) | MoveChange::Drain(..) | MoveChange::Uncordon(_))
+            | Self::Pool(PoolChange::Add(_) | PoolChange::Remove { .. })
+            | Self::Device(DeviceChange::Define(_) | DeviceChange::Remove(..))
             | Self::RevokeClient(_) => Some(ClientRole::Admin),
             Self::AddImage(_)
             | Self::DeleteImage(_)
@@ -220,6 +227,8 @@ impl Change {
             | Self::ReportHalt { .. }
             | Self::ReportRun { .. }
             | Self::RecordAccess { .. }
+            | Self::Pool(_)
+            | Self::Device(_)
             | Self::RaiseLevel { .. } => None,
         }
     }

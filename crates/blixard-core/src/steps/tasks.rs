@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::ReplicaSource;
-use crate::{DiskDuty, DiskId, GuestAttachments, NodeId, OperationId, Replica, State, VmId};
+use crate::{
+    DiskDuty, DiskId, GuestAttachments, NodeId, OperationId, Relocation, Replica, State, VmId,
+};
 
 /// Work of a node that takes time. Each attempt may be interrupted at any moment, and can be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,6 +22,8 @@ pub enum NodeTask {
     Import(OperationId),
     /// Serves the snapshots and backups that the guest of a VM has attached.
     Attachments(VmId),
+    /// Moves the copy of a disk to another pool.
+    Relocate(DiskId),
 }
 
 /// Facts that a task waits for between two attempts. A change ends the wait.
@@ -36,6 +40,8 @@ pub enum AwaitedFacts {
     },
     /// The points that a guest has to have.
     Attachments(Option<GuestAttachments>),
+    /// The change of pool that is due.
+    Relocation(Option<Relocation>),
 }
 
 impl NodeTask {
@@ -52,6 +58,7 @@ impl NodeTask {
             Self::Disk(DiskDuty::Collect(_)) => (200, 600_000),
             Self::Import(_) => (1_000, 30_000),
             Self::Attachments(_) => (500, 8_000),
+            Self::Relocate(_) => (500, 60_000),
             Self::Schedules | Self::Disk(_) | Self::Moves(_) => (200, 5_000),
         };
         (first_ms << doublings).min(longest_ms)
@@ -67,6 +74,7 @@ impl NodeTask {
             | Self::Disk(_)
             | Self::Moves(_)
             | Self::Import(_)
+            | Self::Relocate(_)
             | Self::Attachments(_) => false,
         }
     }
@@ -88,6 +96,9 @@ impl State {
             }
         }
 
+        let located = self.pools.located_on(me);
+        let misplaced = located.filter(|disk| self.relocation_of(*disk, me).is_some());
+        tasks.extend(misplaced.map(NodeTask::Relocate));
         // The leader gives the import of a witness to another node.
         if self.nodes.get(&me).is_some_and(|node| !node.is_witness()) {
             let imports = self.operations.running();
@@ -115,6 +126,9 @@ impl State {
                     replica: self.replica(DiskId::of_vm(salvage.vm), salvage.at.node),
                 })
             }
+            NodeTask::Relocate(disk) => {
+                Some(AwaitedFacts::Relocation(self.relocation_of(disk, me)))
+            }
             NodeTask::Attachments(vm) => {
                 Some(AwaitedFacts::Attachments(self.attachments_of(vm).cloned()))
             }
@@ -133,6 +147,7 @@ impl State {
             NodeTask::Import(id) => return format!("import the image for operation {id}"),
             NodeTask::Job(vm, _) => ("carry out a job of", own_disk(Some(vm))),
             NodeTask::Attachments(vm) => ("serve what is attached to", own_disk(Some(vm))),
+            NodeTask::Relocate(disk) => ("change the pool of", Some(disk)),
             NodeTask::Moves(vm) => ("clean up after a move of", own_disk(Some(vm))),
             NodeTask::Disk(duty) => match duty {
                 DiskDuty::Create(disk) => ("create", Some(disk)),

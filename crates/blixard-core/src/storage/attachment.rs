@@ -51,6 +51,7 @@ pub struct Attachment {
 /// Place of an attached point.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum AttachmentSource {
     /// The snapshots of this VM, on whichever node has it.
     Snapshot(VmId),

@@ -80,7 +80,7 @@ impl State {
     }
 
     /// Returns true if a node has work with the files that a failover or move has left of a disk.
-    fn has_left_files(&self, disk: DiskId, node: NodeId) -> bool {
+    pub(crate) fn has_left_files(&self, disk: DiskId, node: NodeId) -> bool {
         let is_salvaged = self.storage.salvages.values().any(|it| {
             // Without a node that can collect a snapshot, the trash offers more: the whole disk.
             let has_work = it.saved.is_none() || !self.needs_its_copies(disk);

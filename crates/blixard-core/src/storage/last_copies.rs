@@ -13,7 +13,7 @@ pub enum Original {
     On(NodeId),
     /// This node is about to make it from a copy.
     Promoting(NodeId),
-    /// No node has it. Its VM may be placed on this node.
+    /// No node has it. Its VM may be placed on this node, or its pool there may have failed.
     Missing(Option<NodeId>),
     /// A user has deleted it.
     Deleted,
@@ -65,8 +65,12 @@ impl State {
         if let Some(promotion) = self.storage.promotions.get(&disk) {
             return Original::Promoting(promotion.node);
         }
+        let on = |node| match self.pools.obstacle_of_copy(node, disk) {
+            None => Original::On(node),
+            Some(_) => Original::Missing(Some(node)),
+        };
         if let Some(volume) = self.storage.volumes.get(&disk) {
-            return volume.node.map_or(Original::Missing(None), Original::On);
+            return volume.node.map_or(Original::Missing(None), on);
         }
         let vm = self.vm_with_disk(disk);
         let Some(vm) = vm.filter(|vm| !vm.desired.deleting) else {
@@ -74,7 +78,7 @@ impl State {
         };
         let node = vm.placement.map(|at| at.node);
         match (node, self.disks.get(&disk)) {
-            (Some(node), Some(record)) if record.holders.contains(&node) => Original::On(node),
+            (Some(node), Some(record)) if record.holders.contains(&node) => on(node),
             _ => Original::Missing(node),
         }
     }
@@ -114,6 +118,27 @@ impl State {
             .map(|(node, _)| *node)
             .chain(old.map(|it| it.at.node))
             .collect()
+    }
+
+    /// Returns the reason why the pool of a node's copy keeps it out of reach. Nodes report no place for old files, nor
+    /// for a copy that they promote, so these count as being in the pool of their disk.
+    fn failure_of_pool(&self, node: NodeId, disk: DiskId) -> Option<String> {
+        if self.pools.location(node, disk).is_some() {
+            return self.pools.obstacle_of_copy(node, disk);
+        }
+        self.pools.get(node, &self.pool_of_disk(disk)?)?.obstacle()
+    }
+
+    /// Returns the `reachable` nodes that can read their copy of a disk.
+    fn nodes_with_copy_at_hand(
+        &self,
+        disk: DiskId,
+        reachable: &BTreeSet<NodeId>,
+    ) -> BTreeSet<NodeId> {
+        let mut nodes = self.nodes_with_copy(disk);
+        nodes
+            .retain(|node| reachable.contains(node) && self.failure_of_pool(*node, disk).is_none());
+        nodes
     }
 
     pub(crate) fn name_of_disk(&self, disk: DiskId) -> Option<GroupName> {
@@ -156,7 +181,8 @@ impl State {
             .chain(volumes.map(|(id, _)| *id))
             .filter(|disk| self.is_out_of_reach(*disk, node, reachable))
             .filter(|disk| {
-                reachable.contains(&node) || self.nodes_with_copy(*disk).is_disjoint(reachable)
+                reachable.contains(&node)
+                    || self.nodes_with_copy_at_hand(*disk, reachable).is_empty()
             })
             .filter_map(|disk| self.name_of_disk(disk))
             .collect();
@@ -170,7 +196,6 @@ impl State {
         reachable: &BTreeSet<NodeId>,
         on_host: &BTreeSet<DiskId>,
     ) -> Vec<NeededCopy> {
-        let is_at_hand = |other: &NodeId| *other != node && reachable.contains(other);
         let salvages = self.storage.salvages.values();
         let mut disks = self.disks_on(node);
         disks.extend(salvages.flat_map(|salvage| salvage.disks()));
@@ -180,7 +205,8 @@ impl State {
         for disk in disks {
             let is_out_of_reach = self.is_out_of_reach(disk, node, reachable);
             let copies = self.nodes_with_copy(disk);
-            let is_only = !copies.iter().any(is_at_hand);
+            let at_hand = self.nodes_with_copy_at_hand(disk, reachable);
+            let is_only = at_hand.iter().all(|other| *other == node);
             // The state does not know which copy is the newest, so each copy within reach counts.
             if !is_out_of_reach || !(is_only || reachable.contains(&node)) {
                 continue;
@@ -319,7 +345,9 @@ impl State {
         };
         let first = group.disks[0].id;
         match self.original_of(first) {
-            Original::On(node) | Original::Promoting(node) if reachable.contains(&node) => {
+            Original::On(node) | Original::Promoting(node)
+                if reachable.contains(&node) && self.failure_of_pool(node, first).is_none() =>
+            {
                 return self.way_to_awaited_volume(group.vm()?, reachable);
             }
             Original::Deleted => return None,
@@ -329,13 +357,15 @@ impl State {
         let mut copies = self.nodes_with_copy(first);
         copies.retain(|node| Some(*node) != group.node);
         let command = group.name.command("failover");
-        if let Some(node) = copies.intersection(reachable).next() {
+        let at_hand = self.nodes_with_copy_at_hand(first, reachable);
+        if let Some(node) = copies.intersection(&at_hand).next() {
             return Some(format!("{command} continues from the copy on node {node}"));
         }
         if let Some(node) = copies.first() {
-            return Some(format!(
-                "node {node} has a copy: start it, then run {command}"
-            ));
+            return Some(match self.failure_of_pool(*node, first) {
+                Some(failure) => format!("node {node} has a copy, but {failure}"),
+                None => format!("node {node} has a copy: start it, then run {command}"),
+            });
         }
 
         let vm = group.vm()?;
@@ -345,14 +375,25 @@ impl State {
         Some(advice_on_trash(&group.name))
     }
 
-    /// Returns the next step for a VM that waits for a volume whose node is not `reachable`.
+    /// Returns the next step for a VM that waits for a volume whose node is not `reachable`, or whose pool has failed.
     fn way_to_awaited_volume(&self, vm: VmId, reachable: &BTreeSet<NodeId>) -> Option<String> {
         let volume = self.awaited_volume(vm).filter(|volume| volume.is_made)?;
-        let node = volume.node.filter(|node| !reachable.contains(node))?;
+        let node = volume.node?;
         let name = &volume.definition.name;
+        let cause = if reachable.contains(&node) {
+            let (id, _) = self
+                .volumes_of(vm)
+                .find(|(_, it)| it.definition.name == *name)?;
+            format!(
+                "where {}: repair that",
+                self.pools.obstacle_of_copy(node, id)?
+            )
+        } else {
+            "which does not answer: start that node".to_owned()
+        };
         Some(format!(
-            "volume {name} is on node {node}, which does not answer: start that node, run `blixard volume failover \
-             {name}`, or go on with `blixard volume detach {name}`"
+            "volume {name} is on node {node}, {cause}, run `blixard volume failover {name}`, or go on with `blixard \
+             volume detach {name}`"
         ))
     }
 

@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::hosts::Fallbacks;
 use crate::index_tables::VmSet;
+use crate::storage::space::Space;
 use crate::vm::fit::check_labels;
-use crate::{DiskGroup, DiskId, HostFeature, Node, NodeId, Original, Replica, State};
+use crate::{DiskGroup, DiskId, HostFeature, NodeId, Original, Replica, State};
 
-/// Nodes as the leader sees them, and the space that each has left in MiB.
+/// Nodes as the leader sees them, and the space that is reserved on each.
 struct Choice<'a> {
     present: &'a BTreeSet<NodeId>,
     reachable: &'a BTreeSet<NodeId>,
-    free_mib: BTreeMap<NodeId, u64>,
+    used: BTreeMap<NodeId, Space>,
 }
 
 impl State {
@@ -64,7 +65,7 @@ impl State {
         let mut choice = Choice {
             present,
             reachable,
-            free_mib: self.free_disk_mib(),
+            used: self.space_of_nodes(),
         };
 
         let groups = ids.into_iter().filter_map(|id| self.disk_group(id));
@@ -97,17 +98,10 @@ impl State {
             && self.replica(group.id, node).is_some_and(Replica::is_whole)
     }
 
-    fn free_disk_mib(&self) -> BTreeMap<NodeId, u64> {
-        let loads = self.loads(None);
-        let free = |node: &Node| {
-            node.capacity
-                .allocatable()
-                .minus(loads[&node.id].used())
-                .disk_mib
-        };
+    fn space_of_nodes(&self) -> BTreeMap<NodeId, Space> {
         self.nodes
-            .values()
-            .map(|node| (node.id, free(node)))
+            .keys()
+            .map(|node| (*node, self.space_on(*node)))
             .collect()
     }
 
@@ -122,7 +116,7 @@ impl State {
             &mut Choice {
                 present: nodes,
                 reachable: nodes,
-                free_mib: self.free_disk_mib(),
+                used: self.space_of_nodes(),
             },
         )
     }
@@ -153,27 +147,27 @@ impl State {
             let pairs = |node: NodeId| {
                 self.pairs_in_zones(chosen.iter().copied().chain(group.node).chain([node]))
             };
-            let fitting = choice.free_mib.iter().filter(|(node, free_mib)| {
+            let needs = self.space_of_group(group);
+            let fitting = choice.used.iter().filter(|(node, used)| {
                 let is_new = Some(**node) != group.node && !chosen.contains(node);
                 is_new
-                    && **free_mib >= group.mib()
+                    && self.check_pools(&self.nodes[*node], used, &needs).is_ok()
                     && choice.reachable.contains(node)
                     && self.may_copy_to(group, **node)
             });
-            let best = fitting
-                .map(|(node, free_mib)| {
-                    (
-                        pairs(*node),
-                        self.fallbacks_for(group, *node),
-                        Reverse(*free_mib),
-                        *node,
-                    )
-                })
-                .min();
-            let Some((.., Reverse(free_mib), node)) = best else {
+            let rank = |(node, used): (&NodeId, &Space)| {
+                let free_mib = self.free_mib_for(&self.nodes[node], used, &needs);
+                (
+                    pairs(*node),
+                    self.fallbacks_for(group, *node),
+                    Reverse(free_mib),
+                    *node,
+                )
+            };
+            let Some((.., node)) = fitting.map(rank).min() else {
                 break;
             };
-            choice.free_mib.insert(node, free_mib - group.mib());
+            choice.used.entry(node).or_default().add_all(&needs);
             chosen.insert(node);
         }
 
@@ -192,13 +186,17 @@ impl State {
         }
     }
 
-    /// Returns false if a host has reported that it cannot run a group's VM, or any VM.
+    /// Returns false if a host has reported that it cannot run a group's VM, or any VM, or if it lacks a pool.
     fn has_hardware_for(&self, group: &DiskGroup, node: NodeId) -> bool {
         match self.vm_with_disk(group.id) {
             Some(vm) => self
                 .missing_hardware(node, vm, &self.definition(vm))
                 .is_empty(),
-            None => !self.host_lacks(node, HostFeature::Guests),
+            None => {
+                let pool = self.pool_of_disk(group.id).unwrap_or_default();
+                !self.host_lacks(node, HostFeature::Guests)
+                    && self.missing_pool(node, &pool).is_none()
+            }
         }
     }
 

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{LanName, Mebibytes, Outbound, ProjectName, TargetName, limits};
+use crate::{DeviceName, LanName, Mebibytes, Outbound, ProjectName, TargetName, limits};
 
 /// Definition of a project. A limit without a value does not apply.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
@@ -46,6 +46,10 @@ pub struct Project {
     #[serde(default = "default_outbound")]
     #[schemars(with = "String", regex(pattern = "^(all|internet|none)$"))]
     pub outbound: Outbound,
+    /// Named devices of hosts that its VMs may get.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[schemars(length(max = limits::DEVICES_PER_NODE_MAX), !skip_serializing_if)]
+    pub devices: BTreeSet<DeviceName>,
 }
 
 fn default_outbound() -> Outbound {
@@ -65,6 +69,7 @@ impl Project {
             targets: BTreeSet::new(),
             ports: BTreeSet::new(),
             outbound: default_outbound(),
+            devices: BTreeSet::new(),
         }
     }
 
@@ -97,6 +102,7 @@ impl fmt::Display for Project {
             ("lans", list(&self.lans)),
             ("targets", list(&self.targets)),
             ("ports", list(&self.ports)),
+            ("devices", list(&self.devices)),
         ];
         for (key, value) in properties.iter().filter(|(_, value)| !value.is_empty()) {
             write!(f, "{key}={value} ")?;

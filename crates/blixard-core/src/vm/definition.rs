@@ -30,7 +30,8 @@ use serde::{Deserialize, Serialize};
 use crate::names::{LINE_PATTERN, TEXT_PATTERN};
 use crate::{
     BlobHash, ConfigFile, ConfigSource, FeatureLevel, Firmware, GuestSize, ImageName, LanName,
-    NodeId, PublishedPort, RestartPolicy, Revision, Strategy, VmId, VmName, VolumeName, limits,
+    NodeId, PoolName, PublishedPort, RestartPolicy, Revision, Strategy, VmId, VmName, VolumeName,
+    limits,
 };
 pub use backup::{BackupPolicy, Retention};
 pub(crate) use calendar::compact_time;
@@ -161,6 +162,10 @@ pub struct VmDefinition {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(!skip_serializing_if, with = "Vec<PolicySetting>")]
     pub ignore_policies: BTreeSet<PolicySetting>,
+    /// Pool of its own disk, with the snapshots and the replicas. A change moves them, also while the guest runs.
+    #[serde(default, skip_serializing_if = "PoolName::is_default")]
+    #[schemars(!skip_serializing_if)]
+    pub pool: PoolName,
 }
 
 /// Definition of a volume: a disk for data that outlives the VMs which use it.
@@ -179,6 +184,10 @@ pub struct VolumeDefinition {
     /// Image whose disk a new volume begins as a copy of. An existing volume ignores it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub image: Option<ImageName>,
+    /// Pool of the volume and its replicas. A change moves them, also while a guest uses the volume.
+    #[serde(default, skip_serializing_if = "PoolName::is_default")]
+    #[schemars(!skip_serializing_if)]
+    pub pool: PoolName,
 }
 
 impl VolumeDefinition {
@@ -189,6 +198,7 @@ impl VolumeDefinition {
             size,
             replicas: 0,
             image: None,
+            pool: PoolName::default(),
         }
     }
 }
@@ -308,6 +318,7 @@ impl VmDefinition {
             hardware: Hardware::default(),
             snapshots: None,
             ignore_policies: BTreeSet::new(),
+            pool: PoolName::default(),
         }
     }
 
@@ -337,6 +348,7 @@ impl VmDefinition {
             card.mac = None;
         }
         clone.hardware.uuid = None;
+        clone.hardware.devices.clear();
         clone.labels.retain(|key, _| !key.starts_with("blixard."));
         clone
     }
@@ -350,6 +362,8 @@ impl VmDefinition {
     pub(crate) fn level(&self) -> FeatureLevel {
         let is_newer = self.hardware.nested.is_some()
             || self.hardware.watchdog
+            || !self.hardware.devices.is_empty()
+            || !self.pool.is_default()
             || self.snapshots.is_some()
             || !self.ignore_policies.is_empty();
         if is_newer {

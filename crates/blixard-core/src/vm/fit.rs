@@ -4,6 +4,7 @@
 //! to users. All three get the same answer from the same code.
 
 mod load;
+mod pools;
 mod refusal;
 
 use std::borrow::Cow;
@@ -17,6 +18,7 @@ pub use refusal::{RefusalReason, Resource};
 
 use crate::cluster::hosts::Unfit;
 use crate::index_tables::VmSet;
+use crate::storage::space::Space;
 use crate::vm::definition::Record;
 use crate::{Network, Node, NodeId, Rejection, Resources, State, Strategy, Vm, VmDefinition};
 
@@ -69,36 +71,26 @@ impl fmt::Display for Fit {
 
 impl State {
     /// Returns the sum of the resources that the VMs, volumes and replicas on a node take, with those that move there.
+    /// The disk is that of its data directory.
     pub fn used_on(&self, node: NodeId) -> Resources {
-        let arriving = self.vms_moving_to(node).map(|vm| Resources {
-            disk_mib: 0,
-            ..vm.reserved()
-        });
-        arriving.fold(
-            self.reserved_on(node).plus(disk(self.storage_mib_on(node))),
-            Resources::plus,
-        )
+        let arriving = self.vms_moving_to(node).map(Vm::reserved_for_guest);
+        let disks = Resources {
+            disk_mib: self.space_on(node).default_mib,
+            ..Resources::default()
+        };
+        arriving.fold(self.reserved_on(node).plus(disks), Resources::plus)
     }
 
-    /// Returns the size of a VM's volumes that a node would have to make or fetch, in MiB.
-    pub(crate) fn volumes_mib_for(&self, vm: &Vm, node: NodeId) -> u64 {
-        self.volumes_of(vm.id)
-            .filter(|(_, it)| it.node != Some(node))
-            .map(|(_, it)| it.definition.size.0)
-            .sum()
-    }
-
-    /// Checks that a node has this much disk space left.
-    pub(crate) fn check_space(&self, node: NodeId, mib: u64) -> Result<(), Rejection> {
-        let Some(member) = self.nodes.get(&node).filter(|_| mib > 0) else {
+    /// Checks that the pools of a node have this much space left.
+    pub(crate) fn check_space(&self, node: NodeId, needs: &Space) -> Result<(), Rejection> {
+        let Some(member) = self.nodes.get(&node) else {
             return Ok(());
         };
-        check_resources(member.capacity.allocatable(), self.used_on(node), disk(mib)).map_err(
-            |reason| Rejection::DoesNotFit {
-                node,
-                reason: reason.to_string(),
-            },
-        )
+        let checked = self.check_pools(member, &self.space_on(node), needs);
+        checked.map_err(|reason| Rejection::DoesNotFit {
+            node,
+            reason: reason.to_string(),
+        })
     }
 
     /// Checks that a node with a replica of a VM can run it. The replica has reserved the disk space, and an operator's
@@ -116,14 +108,11 @@ impl State {
     ) -> Result<(), RefusalReason> {
         self.check_host(node.id, vm, definition)?;
         self.neighbours(node, vm)
-            .try_for_each(|other| check_ports(definition, &other))?;
+            .try_for_each(|other| check_claims(definition, &other))?;
         check_resources(
             node.capacity.allocatable(),
             self.used_on(node.id),
-            Resources {
-                disk_mib: 0,
-                ..vm.reserved()
-            },
+            vm.reserved_for_guest(),
         )
     }
 
@@ -140,20 +129,15 @@ impl State {
                 .and_then(|placement| loads.get_mut(&placement.node))
         {
             load.remove(vm);
-            load.used = load.used.minus(disk(vm.reserved().disk_mib));
+            load.space.remove_all(&Space::of_vm(&self.definition(vm)));
         }
         for (vm, to) in self
             .moves
             .arrivals()
             .filter_map(|(vm, it)| Some((self.vms.get(&vm)?, it.to)))
         {
-            loads
-                .entry(to)
-                .and_modify(|load| load.add_moving(self, vm, 0));
+            loads.entry(to).and_modify(|load| load.add_guest(self, vm));
         }
-        loads
-            .iter_mut()
-            .for_each(|(node, load)| load.add_disk(self.storage_mib_on(*node)));
         loads
     }
 
@@ -177,15 +161,15 @@ impl State {
             .collect();
         Load {
             used: self.reserved_on(node),
+            space: self.space_on(node),
             vms,
         }
     }
 
     pub(crate) fn load_of(&self, node: NodeId) -> Load<'_> {
         let mut load = self.load_of_vms(node);
-        load.used = load.used.plus(disk(self.storage_mib_on(node)));
         self.vms_moving_to(node)
-            .for_each(|arriving| load.add_moving(self, arriving, 0));
+            .for_each(|arriving| load.add_guest(self, arriving));
         load
     }
 
@@ -203,19 +187,16 @@ impl State {
         self.check_host(node.id, vm, &definition)?;
         let mut others = load.vms.iter().filter(|other| other.name != vm.name);
         others.try_for_each(|other| {
-            check_group(&definition, other).and(check_ports(&definition, other))
+            check_group(&definition, other).and(check_claims(&definition, other))
         })?;
         let holds_image = self.image_for(node, vm, is_reachable)?;
         check_resources(
             node.capacity.allocatable(),
             load.used,
-            Resources {
-                disk_mib: 0,
-                ..vm.reserved()
-            },
+            vm.reserved_for_guest(),
         )?;
         Ok(Fit {
-            fullness_ppm: load.fullness_ppm(&node.capacity, vm),
+            fullness_ppm: load.fullness_ppm(self, node, vm, &definition),
             holds_image,
         })
     }
@@ -230,12 +211,8 @@ impl State {
     ) -> Result<Fit, RefusalReason> {
         let fit = self.can_restart(node, vm, load, |node| open.contains(node))?;
         self.check_no_cordon(node.id)?;
-        check_resources(
-            node.capacity.allocatable(),
-            load.used,
-            disk(self.mib_to_copy(vm, node.id)),
-        )
-        .map(|()| fit)
+        self.check_pools(node, &load.space, &self.space_to_copy(vm, node.id))
+            .map(|()| fit)
     }
 
     fn check_no_cordon(&self, node: NodeId) -> Result<(), RefusalReason> {
@@ -269,7 +246,7 @@ impl State {
         after: &Record,
     ) -> Result<(), RefusalReason> {
         self.neighbours(node, before)
-            .try_for_each(|other| check_ports(&after.definition, &other))?;
+            .try_for_each(|other| check_claims(&after.definition, &other))?;
         let present = self.definition(before);
         let mut added = after
             .definition
@@ -287,8 +264,13 @@ impl State {
         if let Some(unfit) = missing.into_iter().find(|it| !tolerated.contains(it)) {
             return Err(unfit.into());
         }
-        let more = after.vm.reserved().minus(before.reserved());
-        check_resources(node.capacity.allocatable(), self.used_on(node.id), more)
+        let more = after
+            .vm
+            .reserved_for_guest()
+            .minus(before.reserved_for_guest());
+        check_resources(node.capacity.allocatable(), self.used_on(node.id), more)?;
+        let more = Space::of_vm(&after.definition).beyond(&Space::of_vm(&present));
+        self.check_pools(node, &self.space_on(node.id), &more)
     }
 
     /// Returns the first placement rule of a definition that the VM's own node does not meet.
@@ -339,13 +321,19 @@ impl State {
         self.check_host(node.id, vm, definition)?;
         for other in load.vms.iter().filter(|_| definition.is_exclusive()) {
             check_group(definition, other)?;
-            check_ports(definition, other)?;
+            check_claims(definition, other)?;
         }
         let holds_image = self.holds_images(node, images.iter().copied(), is_reachable)?;
-        let needs = vm.reserved().plus(disk(self.volumes_mib_for(vm, node.id)));
-        check_resources(node.capacity.allocatable(), load.used, needs)?;
+        check_resources(
+            node.capacity.allocatable(),
+            load.used,
+            vm.reserved_for_guest(),
+        )?;
+        let mut needs = self.volumes_space_for(vm, node.id);
+        needs.add(&definition.pool, definition.disk_mib());
+        self.check_pools(node, &load.space, &needs)?;
         Ok(Fit {
-            fullness_ppm: load.fullness_ppm(&node.capacity, vm),
+            fullness_ppm: load.fullness_ppm(self, node, vm, definition),
             holds_image,
         })
     }
@@ -399,13 +387,6 @@ impl State {
     }
 }
 
-fn disk(disk_mib: u64) -> Resources {
-    Resources {
-        disk_mib,
-        ..Resources::default()
-    }
-}
-
 fn check_node(vm: &VmDefinition, node: &Node) -> Result<(), RefusalReason> {
     if let Some(pinned) = vm.placement.node.filter(|pinned| *pinned != node.id) {
         return Err(RefusalReason::PinnedElsewhere { node: pinned });
@@ -447,7 +428,16 @@ fn check_group(vm: &VmDefinition, other: &VmDefinition) -> Result<(), RefusalRea
     }
 }
 
-fn check_ports(vm: &VmDefinition, other: &VmDefinition) -> Result<(), RefusalReason> {
+/// Checks that two VMs need no device or port of their host at the same time.
+fn check_claims(vm: &VmDefinition, other: &VmDefinition) -> Result<(), RefusalReason> {
+    if let Some(name) = vm
+        .hardware
+        .devices
+        .intersection(&other.hardware.devices)
+        .next()
+    {
+        return Err(RefusalReason::device_taken(name));
+    }
     match vm
         .ports()
         .find(|port| other.ports().any(|taken| taken.collides_with(port)))
@@ -463,6 +453,7 @@ fn check_ports(vm: &VmDefinition, other: &VmDefinition) -> Result<(), RefusalRea
     }
 }
 
+/// Checks the processors and the memory.
 fn check_resources(
     offered: Resources,
     used: Resources,
@@ -476,12 +467,6 @@ fn check_resources(
             needs.memory_mib,
             free.memory_mib,
             offered.memory_mib,
-        ),
-        (
-            Resource::Disk,
-            needs.disk_mib,
-            free.disk_mib,
-            offered.disk_mib,
         ),
     ] {
         // A vm that needs none of a resource fits on any node, even where more is reserved than the node now offers.

@@ -461,7 +461,7 @@ pub struct Vm {
 
 impl Vm {
     /// Returns true unless it is certain that no guest of the VM runs, or is being launched.
-    pub(crate) fn may_have_guest(&self) -> bool {
+    pub fn may_have_guest(&self) -> bool {
         self.has_been_started() && !self.is_run_over()
     }
 

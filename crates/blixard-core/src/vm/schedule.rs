@@ -213,7 +213,7 @@ impl State {
     fn cost_on(&self, node: NodeId, demand: &Demand<'_>, fit: Fit) -> Cost {
         Cost {
             fallbacks: self.fallbacks_on(node, &demand.definition),
-            volumes_mib: self.volumes_mib_for(demand.vm, node),
+            volumes_mib: self.volumes_space_for(demand.vm, node).total_mib(),
             fit: fit.cost(demand.definition.placement.strategy),
         }
     }

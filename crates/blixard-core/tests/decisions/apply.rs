@@ -5,9 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::{
-    Actor, Answer, Change, Client, ClientRole, ClusterId, Command, ContentHash, EndpointId, NodeId,
-    Observed, Outcome, Phase, Power, Rejection, RequestId, RequestKey, SecretHash, Seed, Settings,
-    State, Token, TokenId, UnixMs, VmId, VmSpec, limits,
+    Actor, Answer, Change, Client, ClientRole, ClusterId, Command, ContentHash, DeviceChange,
+    EndpointId, NodeId, Observed, Outcome, Phase, PoolChange, Power, Rejection, RequestId,
+    RequestKey, SecretHash, Seed, Settings, State, Token, TokenId, UnixMs, VmId, VmSpec, limits,
 };
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
@@ -889,7 +889,14 @@ fn each_change_requires_its_role() {
             "AddTarget",
             "RemoveTarget",
         ],
-        &["DefineLan", "DeleteLan", "SetSubnet", "LabelNode"],
+        &[
+            "DefineLan",
+            "DeleteLan",
+            "SetSubnet",
+            "LabelNode",
+            "Pool",
+            "Device",
+        ],
     ]
     .concat();
     let operator = [
@@ -954,6 +961,8 @@ fn each_change_requires_its_role() {
             Change::Move(change) => crate::moves::least_role(change),
             Change::Operation(_, change) => crate::operations::least_role(change),
             Change::Team(change) => crate::teams::least_role(change),
+            Change::Pool(PoolChange::Report(..) | PoolChange::Locate(..))
+            | Change::Device(DeviceChange::Report(..)) => None,
             _ if operator.contains(&word.as_str()) => Some(ClientRole::Operator),
             _ => (!nodes_only.contains(&word.as_str())).then_some(ClientRole::Admin),
         };

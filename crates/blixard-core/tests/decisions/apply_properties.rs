@@ -195,6 +195,8 @@ proptest! {
                 | Change::SetReplicas { .. } | Change::ReportStorage { .. } | Change::Availability(_)
                 | Change::ReportHostName { .. } | Change::ReportNetworks { .. } | Change::ReportHalt { .. }
                 | Change::ReportRun { .. } | Change::Team(blixard_core::TeamChange::Expire) => false,
+                Change::Pool(blixard_core::PoolChange::Report(..) | blixard_core::PoolChange::Locate(..))
+                | Change::Device(blixard_core::DeviceChange::Report(..)) => false,
                 Change::Move(change) => matches!(command.by, Actor::Client(_)) && crate::moves::least_role(change).is_some(),
                 Change::Operation(_, change) => matches!(command.by, Actor::Client(_)) && crate::operations::least_role(change).is_some(),
                 Change::RotateLogins(_) | Change::AddJob { .. } => matches!(command.by, Actor::Client(_)),

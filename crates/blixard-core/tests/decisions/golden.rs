@@ -352,6 +352,8 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
             "backup": { "target": "offsite", "every": "6h" }, "snapshots": "daily@02:30 Europe/Berlin:7d,4w",
         })),
         crate::attachments::example(),
+        crate::pools::add(member, 1024),
+        crate::devices::define_usb("zigbee", member),
     ];
     all.into_iter()
         .map(|change| (file_of(&change), change))
@@ -441,6 +443,8 @@ fn file_of(change: &Change) -> &'static str {
         Change::Team(_) => "team",
         Change::Policy(_) => "policy",
         Change::Attachment(..) => "attachment",
+        Change::Pool(_) => "pool",
+        Change::Device(_) => "device",
     }
 }
 

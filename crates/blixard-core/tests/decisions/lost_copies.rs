@@ -1,13 +1,14 @@
 //! A model of what users may expect of the copies of their disks, checked against random sequences.
 //!
 //! A sequence mixes all commands that touch a VM, volume, snapshot, replica, suspended guest or node with hosts that die,
-//! return, fill up and are removed. The product's own functions take each decision. The model keeps the files of the
+//! return, fill up, lose a pool and are removed. The product's own functions take each decision. The model keeps the files of the
 //! hosts, and knows from those alone where the newest content of each disk is.
 //!
 //! ```text
 //! steps.rs    the steps of a sequence, and the commands of users
 //! hosts.rs    the files and guests of hosts, and the work of agents and of the leader
 //! duties.rs   the work of nodes on volumes, replicas, moves and the trash
+//! pools.rs    the pool of each host, its failures, and the moves of files into and out of it
 //! oracle.rs   the expectations
 //! found.rs    fixed sequences
 //! ```
@@ -18,6 +19,7 @@ mod duties;
 mod found;
 mod hosts;
 mod oracle;
+mod pools;
 mod snapshots;
 mod steps;
 

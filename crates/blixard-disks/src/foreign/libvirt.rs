@@ -4,8 +4,8 @@ use blixard_core::DiskBus;
 
 use super::xml::Element;
 use super::{
-    ForeignDisk, ForeignVm, HOST_DEVICES, HUGE_PAGES, SHARED_FOLDERS, SOUND_CARD, TOPOLOGY, number,
-    scaled, shortened,
+    ForeignDisk, ForeignVm, HUGE_PAGES, SHARED_FOLDERS, SOUND_CARD, TOPOLOGY, number, scaled,
+    shortened,
 };
 
 /// Elements that describe the old host, or hardware that each VM has here.
@@ -163,7 +163,10 @@ fn read_devices(devices: &Element, vm: &mut ForeignVm) -> Result<(), String> {
             "serial" if device.attribute("type") == Some("pty") => None,
             "channel" if is_usual_channel(device) => None,
             "redirdev" => Some("the USB devices of a SPICE client"),
-            "hostdev" => Some(HOST_DEVICES),
+            "hostdev" => {
+                vm.lose(super::host_devices::of_libvirt(device));
+                None
+            }
             "filesystem" => Some(SHARED_FOLDERS),
             "sound" => Some(SOUND_CARD),
             _ => continue,

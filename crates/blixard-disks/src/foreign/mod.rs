@@ -4,6 +4,7 @@
 //! guest can tell. Each one that it has not asked for is listed too.
 
 mod files;
+mod host_devices;
 mod libvirt;
 mod ovf;
 mod proxmox;
@@ -22,7 +23,6 @@ pub use files::ForeignFiles;
 const NOTES_MAX: usize = 128;
 const FURTHER_NOTES: &str = "further settings, which are too many to list";
 /// Losses that several formats have.
-const HOST_DEVICES: &str = "the devices of the host that are passed through";
 const SHARED_FOLDERS: &str = "the folders that the host shares";
 const SOUND_CARD: &str = "the sound card";
 const TOPOLOGY: &str = "its sockets and cores: it keeps only the number of its processors";

@@ -3,9 +3,7 @@
 use blixard_core::DiskBus;
 
 use super::settings::Settings;
-use super::{
-    ForeignDisk, ForeignVm, HOST_DEVICES, HUGE_PAGES, SHARED_FOLDERS, SOUND_CARD, TOPOLOGY, number,
-};
+use super::{ForeignDisk, ForeignVm, HUGE_PAGES, SHARED_FOLDERS, SOUND_CARD, TOPOLOGY, number};
 
 /// Buses in the order in which a VM without a boot order tries them.
 const BUSES: [&str; 4] = ["ide", "scsi", "virtio", "sata"];
@@ -177,7 +175,7 @@ fn read_devices(settings: &Settings, vm: &mut ForeignVm) {
             "scsi" if has_virtio_scsi => read_drive(vm, key, value(), DiskBus::Scsi),
             "scsi" | "sata" | "ide" => read_drive(vm, key, value(), DiskBus::Sata),
             "net" => read_card(vm, key, value()),
-            "hostpci" | "usb" => Some(HOST_DEVICES.to_owned()),
+            "hostpci" | "usb" => Some(super::host_devices::of_proxmox(kind, value())),
             "virtiofs" => Some(SHARED_FOLDERS.to_owned()),
             "audio" => Some(SOUND_CARD.to_owned()),
             "unused" => Some(format!(

@@ -85,7 +85,8 @@ fn libvirt_domain() {
     let hardware = json!({ "disk_bus": "scsi", "uuid": "8f4e1c52-7a3b-4d09-9c61-2b5e0d7a4f13", "secure_boot": true });
     let disks = ["/var/lib/libvirt/images/web.qcow2", "/dev/vg/web-data"];
     let lost = [
-        "the devices of the host that are passed through",
+        "the host's PCI device 0000:0a:00.1: name it with `blixard device add NAME --host HOST --pci 0000:0a:00.1`, \
+         and add --device NAME",
         "the UEFI variables",
     ];
     let text = example("libvirt.xml");

@@ -6,7 +6,7 @@ use blixard_core::DiskBus;
 
 use super::settings::Settings;
 use super::{
-    ForeignDisk, ForeignVm, HOST_DEVICES, SHARED_FOLDERS, SOUND_CARD, TOPOLOGY, number, unescaped,
+    ForeignDisk, ForeignVm, SHARED_FOLDERS, SOUND_CARD, TOPOLOGY, host_devices, number, unescaped,
 };
 
 /// Controllers in the order in which the firmware tries their disks.
@@ -156,7 +156,7 @@ fn report_the_rest(settings: &Settings, vm: &mut ForeignVm) {
         }
         match kind {
             "sound" => vm.lose(SOUND_CARD),
-            "pcipassthru" => vm.lose(HOST_DEVICES),
+            "pcipassthru" => vm.lose(host_devices::UNKNOWN),
             "sharedfolder" | "hgfs" => vm.lose(SHARED_FOLDERS),
             _ if !is_kept_device && settings.has(device) => vm.lose_setting(device),
             _ => vm.lose_setting(key),
@@ -214,7 +214,7 @@ fn read_drives(settings: &Settings, vm: &mut ForeignVm) {
         if kind == "cdrom-image" {
             vm.lose_cd(file);
         } else if kind.contains("passthru") {
-            vm.lose(HOST_DEVICES);
+            vm.lose(host_devices::UNKNOWN);
         } else if !kind.contains("cdrom") {
             if file.is_empty() {
                 vm.lose(format!("the disk {drive}, which has no file"));

@@ -3,12 +3,14 @@
 use std::io;
 
 use super::GuestError;
+use crate::disk_move::DiskMove;
 use crate::launch::{Launch, Volume};
 use crate::point::{GuestActivity, Piece, StoredDisk, Tracking};
+use crate::pools::MoveProgress;
 
 /// Creates, reads and replaces the disks of VMs, volumes and replicas.
 pub trait DiskControl {
-    /// Returns true if the file of a VM's first disk exists.
+    /// Returns true if the file of a VM's first disk exists, or a link to it in a pool.
     fn has_disk(&self, vm: &str) -> bool;
 
     /// Creates the empty file of a volume, unless it has one.
@@ -52,6 +54,15 @@ pub trait DiskControl {
 
     /// Returns an upper bound of the bytes that a running guest has written since a receiver's point, if it has a record.
     fn changed_bytes(&self, vm: &str, receiver: &str, mark: &str) -> Option<u64>;
+
+    /// Moves a disk to another pool, also while a guest uses it. No point of that guest can be read meanwhile. After an
+    /// error or a crash, the disk is complete in one of the two pools.
+    #[doc(hidden)]
+    fn move_disk(&self, order: &DiskMove, progress: MoveProgress<'_>) -> Result<(), GuestError>;
+
+    /// Ends the changes of pool that no call is working on, and deletes their files.
+    #[doc(hidden)]
+    fn end_disk_moves(&self) -> Result<(), GuestError>;
 
     /// Frees what [`read_point`](Self::read_point) of an earlier process has left in a running hypervisor.
     fn end_point(&self, vm: &str) -> Result<(), GuestError>;

@@ -1,7 +1,10 @@
 //! The part of a driver that reaches and changes running guests.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+
+use blixard_core::{DeviceDefinition, DeviceName, PciAddress};
 
 use super::migrator::Migrator;
 use super::{ConsoleError, GuestError, LogError};
@@ -52,6 +55,17 @@ pub trait GuestControl {
 
     /// Takes all served disks from a guest but those with these serial numbers. Succeeds if the VM has no guest.
     fn detach_served(&self, vm: &str, kept_serials: &[String]) -> Result<(), GuestError>;
+
+    /// Gives a running guest those of these USB devices that are plugged in, and takes all others away. Returns the
+    /// devices that it cannot get, with the reason.
+    fn set_usb_devices(
+        &self,
+        vm: &str,
+        devices: &[DeviceDefinition],
+    ) -> Result<BTreeMap<DeviceName, String>, GuestError>;
+
+    /// Gives the PCI devices that launches have taken back to the host, except these and those that a guest has.
+    fn return_pci_devices(&self, kept: &BTreeSet<PciAddress>) -> std::io::Result<()>;
 
     /// Connects to the serial console. The stream carries raw bytes both ways, and several viewers can be connected at
     /// once. It begins with the last few KiB of output, so that a prompt is visible. A viewer that does not read loses

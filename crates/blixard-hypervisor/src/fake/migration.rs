@@ -117,7 +117,7 @@ impl Migrator for FakeDriver {
     fn abandon(&self, vm: &str) -> io::Result<()> {
         let folder = self.shared.root.stored(Place::Replicas, vm)?;
         if folder.path().join(ARRIVAL_FILE).exists() {
-            migration::clear_arrival(&folder)
+            migration::clear_arrival(&folder, &self.shared.root.files)
         } else {
             Ok(())
         }

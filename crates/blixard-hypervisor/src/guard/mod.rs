@@ -23,6 +23,7 @@ mod files;
 mod health;
 mod lease;
 mod migration;
+mod mirror;
 mod orders;
 mod rights;
 mod spawn;
@@ -141,6 +142,7 @@ fn guard(dir: &Path) -> Result<(), String> {
         Ok(isolation) => supervise::supervise(&folder, &plan, isolation, &claim),
         Err(detail) => (ExitReason::LaunchFailed { detail }, None),
     };
+    rights::take_pci_devices_back(&plan);
     let at_ms = now_ms();
     let since_ms = folder
         .guard()
@@ -195,6 +197,7 @@ fn isolate(plan: &Plan) -> Result<Isolation, String> {
             .map_err(|error| format!("enter the control group: {error}"))
     });
     let (rights, shared_user) = rights::choose(plan);
+    rights::allow_pci_devices(plan, &rights)?;
     Ok(Isolation {
         rights,
         shared_user,

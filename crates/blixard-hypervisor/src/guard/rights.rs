@@ -7,9 +7,10 @@
 //! folders nor the user of an earlier run matter.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 
+use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use nix::unistd::geteuid;
 use rustix::thread::CapabilitySet;
 
@@ -49,6 +50,38 @@ pub(super) fn choose(plan: &Plan) -> (Rights, Option<String>) {
             },
             Some(reason),
         ),
+    }
+}
+
+/// Lets a hypervisor open its IOMMU groups, and lock all memory of its guest for them. Its control group still limits
+/// that memory.
+pub(super) fn allow_pci_devices(plan: &Plan, rights: &Rights) -> Result<(), String> {
+    if plan.vfio_groups.is_empty() {
+        return Ok(());
+    }
+    // Without the right to raise the hard limit, QEMU reports if that is too low.
+    setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY)
+        .or_else(|_| {
+            let (_, hard) = getrlimit(Resource::RLIMIT_MEMLOCK)?;
+            setrlimit(Resource::RLIMIT_MEMLOCK, hard, hard)
+        })
+        .map_err(|error| format!("raise the limit of locked memory: {error}"))?;
+
+    let Some(account) = &rights.account else {
+        return Ok(());
+    };
+    for group in &plan.vfio_groups {
+        let given = chown(group, Some(account.id), None);
+        given.map_err(|error| format!("give {} to the guest's user: {error}", group.display()))?;
+    }
+    Ok(())
+}
+
+/// Takes the IOMMU groups from the user of a hypervisor that has ended, because a later one may get its id.
+pub(super) fn take_pci_devices_back(plan: &Plan) {
+    for group in plan.vfio_groups.iter().filter(|_| geteuid().is_root()) {
+        // The file is gone if the host has its device back.
+        let _ = chown(group, Some(0), None);
     }
 }
 

@@ -21,6 +21,7 @@ use super::health::Health;
 use super::health::abort_message;
 use super::lease::LeaseThread;
 use super::migration::{Migration, Parts};
+use super::mirror::Mirror;
 use super::orders::{Orders, Step};
 use super::thaw::Thaw;
 use super::{Isolation, Report, launch_timeout, send_report, spawn};
@@ -74,6 +75,7 @@ struct Supervisor<'a> {
     thaw: Thaw,
     clock: Clock,
     migration: Migration,
+    mirror: Mirror,
     suspends_with_host: bool,
     is_host_ending: bool,
     lease: LeaseThread,
@@ -230,6 +232,7 @@ impl<'a> Supervisor<'a> {
             health: Health::default(),
             thaw: Thaw::default(),
             clock: Clock::default(),
+            mirror: Mirror::default(),
             migration: Migration::new(plan.epoch, plan.origin),
             suspends_with_host: plan.suspends_with_host,
             is_host_ending: false,
@@ -418,6 +421,15 @@ impl<'a> Supervisor<'a> {
                 Event::Suspended => self.monitor.wake_up(),
                 Event::Panicked => self.health.panicked(),
                 Event::Settled(result) => self.record_settling(result),
+                // The old file of a hypervisor that has ended is complete.
+                Event::MirrorPending if self.has_ended => {}
+                Event::MirrorPending => self.monitor.end_mirror(self.mirror.commit(self.folder)),
+                Event::MirrorEnded { has_failed } => {
+                    if self.mirror.ended(has_failed) {
+                        // The next start would lack all further writes.
+                        let _ = self.hypervisor.kill();
+                    }
+                }
             }
         }
         true

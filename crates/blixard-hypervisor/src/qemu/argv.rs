@@ -7,6 +7,7 @@ mod disks;
 use std::path::Path;
 
 use blixard_core::SystemUuid;
+use blixard_core::limits::DEVICES_PER_VM_MAX;
 
 use super::drives::Drives;
 use super::machine::{Device, Machine};
@@ -25,6 +26,9 @@ use crate::tpm::TPM_FD;
 pub(super) const VARIABLES_NODE: &str = "variables0";
 /// Object of the thread that serves the virtio disks.
 pub(super) const IO_THREAD: &str = "iothread,id=io0";
+/// Id of the controller for USB devices of the host.
+pub(super) const USB_CONTROLLER: &str = "usb0";
+
 /// Filter of system calls that denies all that it can.
 pub(super) const SANDBOX: &str =
     "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
@@ -320,6 +324,23 @@ impl Builder<'_> {
                 self.option("device", "i6300esb");
                 // A reset would look like a regular reboot, which no user learns of.
                 self.option("watchdog-action", "pause");
+            }
+            Device::UsbController => {
+                let ports = format!("p2={DEVICES_PER_VM_MAX},p3={DEVICES_PER_VM_MAX}");
+                self.option("device", format!("qemu-xhci,id={USB_CONTROLLER},{ports}"));
+            }
+            Device::HostSlot {
+                index,
+                ref functions,
+            } => {
+                self.option(
+                    "device",
+                    format!("pcie-root-port,id=host{index},chassis={}", index + 1),
+                );
+                for (number, address) in functions.iter().enumerate() {
+                    let place = format!("bus=host{index},addr=0.{number},multifunction=on");
+                    self.option("device", format!("vfio-pci,host={address},{place}"));
+                }
             }
             Device::Tpm => {
                 self.option("chardev", format!("socket,id=swtpm0,fd={TPM_FD}"));

@@ -180,6 +180,21 @@ pub(super) fn volume_node(name: &str, filename: String, uses_io_uring: bool) -> 
     )
 }
 
+/// Describes the new file of a disk that changes its pool. The descriptor sets have that file, and the image below it.
+pub(super) fn moved_node(
+    name: &str,
+    sets: [u32; 2],
+    base: Option<&BaseDisk>,
+    uses_io_uring: bool,
+) -> BlockNode {
+    let [own, image] = sets.map(|set| format!("/dev/fdset/{set}"));
+    let backing = match base {
+        Some(base) => Backing::Node(Box::new(image_node(base, Storage::file(image)))),
+        None => Backing::Nothing,
+    };
+    overlay_node(name, writable_file(own, None, uses_io_uring), Some(backing))
+}
+
 /// Describes a disk whose servers have their sockets in the folder with this descriptor.
 pub(super) fn served_node(disk: &ServedDisk, folder_fd: u32) -> BlockNode {
     let node = |format, socket: &str, backing| {

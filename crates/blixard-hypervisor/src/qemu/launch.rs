@@ -95,12 +95,11 @@ impl QemuDriver {
                     .write_launch(launch)
                     .map_err(context("write spec.json"))?;
             }
-            let plan = self.prepare(
+            self.start_run(
                 &folder,
                 launch,
                 saved.as_ref().map(|guest| (guest, Place::Volumes)),
-            )?;
-            self.start_guard(&folder, &plan)
+            )
         });
         if let Err(error) = &result {
             self.record_failure(&folder, launch, error);
@@ -129,7 +128,33 @@ impl QemuDriver {
         Ok(false)
     }
 
-    pub(super) fn start_guard(&self, folder: &Folder, plan: &Plan) -> Result<(), LaunchError> {
+    /// Prepares a run, and starts its guard. The disks and devices are reserved until QEMU has opened them.
+    pub(super) fn start_run(
+        &self,
+        folder: &Folder,
+        launch: &Launch,
+        earlier: Option<(&crate::GuestDescription, Place)>,
+    ) -> Result<(), LaunchError> {
+        let _opening = self.root.uses.open(launch.disk_ids());
+        let groups = &launch.hardware.pci_groups;
+        if groups.is_empty() {
+            let plan = self.prepare(folder, launch, earlier, Vec::new())?;
+            return self.start_guard(folder, &plan);
+        }
+
+        let vfio = self.vfio.lock().unwrap_or_else(PoisonError::into_inner);
+        let files = groups.iter().map(|group| vfio.take(group));
+        let files = files
+            .collect::<io::Result<_>>()
+            .map_err(|source| LaunchError::Prepare {
+                doing: "take a PCI device from the host".to_owned(),
+                source,
+            })?;
+        let plan = self.prepare(folder, launch, earlier, files)?;
+        self.start_guard(folder, &plan)
+    }
+
+    fn start_guard(&self, folder: &Folder, plan: &Plan) -> Result<(), LaunchError> {
         let failed = |doing: &str, error: io::Error| LaunchError::Hypervisor {
             detail: format!("{doing}: {error}"),
         };

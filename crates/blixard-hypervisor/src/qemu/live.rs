@@ -9,10 +9,10 @@ use std::path::PathBuf;
 use std::sync::PoisonError;
 
 use super::argv::forward_rule;
-use super::drives::disk_node;
 use super::launch::cannot_publish;
-use super::point::{bitmaps, running};
-use super::{QemuDriver, guest_agent};
+use super::nodes::DiskNode;
+use super::point::bitmaps;
+use super::{QemuDriver, guest_agent, mirror};
 use crate::driver::GuestError;
 use crate::folder::Folder;
 use crate::guard;
@@ -165,7 +165,7 @@ impl QemuDriver {
         }
 
         if larger.is_some() {
-            running::end_all(&folder)?;
+            mirror::end_jobs(&folder)?;
         }
         let mut monitor = monitor(&folder)?;
         for port in removed {
@@ -179,7 +179,10 @@ impl QemuDriver {
             let disk = launch.disks.first_mut().ok_or(GuestError::NeedsRestart(
                 "the vm was started without a disk",
             ))?;
-            resize(&mut monitor, disk_node(0), bytes)?;
+            let found = DiskNode::first(vm, None).query(&mut monitor)?;
+            let (node, _) =
+                found.ok_or_else(|| io::Error::other("QEMU does not have the VM's disk"))?;
+            resize(&mut monitor, node, bytes)?;
             disk.bytes = Some(bytes);
             folder.write_launch(&launch)?;
         }

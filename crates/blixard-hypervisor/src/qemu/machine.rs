@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use blixard_core::{Architecture, BootDevice, CardModel, DiskBus};
+use blixard_core::{Architecture, BootDevice, CardModel, DiskBus, PciAddress};
 use serde::{Deserialize, Serialize};
 
 use super::cpu;
@@ -141,9 +141,9 @@ impl PluggedVolume {
         }
     }
 
-    /// Returns the name of its block node and of its device.
+    /// Returns the name of its device, and the first name of its block node.
     pub(super) fn node(&self) -> String {
-        format!("volume{}", self.lun)
+        volume_node_name(self.lun)
     }
 
     pub(super) fn device(&self) -> ScsiDisk {
@@ -160,6 +160,10 @@ impl PluggedVolume {
             serial,
         }
     }
+}
+
+pub(super) fn volume_node_name(lun: u8) -> String {
+    format!("volume{lun}")
 }
 
 /// Room for DIMMs.
@@ -208,6 +212,13 @@ pub(super) enum Device {
     Tpm,
     /// Watchdog of Intel's 6300ESB. When it expires, QEMU stops the guest.
     Watchdog,
+    /// Controller for USB devices of the host. The root bus cannot get one while the guest runs.
+    UsbController,
+    /// Root port with the functions of one slot of the host.
+    HostSlot {
+        index: usize,
+        functions: Vec<PciAddress>,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -353,7 +364,12 @@ fn needs_pc(launch: &Launch) -> bool {
         .any(|card| card.model != CardModel::Virtio);
     let has_pc_device =
         !hardware.disk_bus.is_virtio() || !hardware.cds.is_empty() || hardware.tpm || has_pci_card;
-    launch.screen || launch.uefi || hardware.huge_pages || hardware.watchdog || has_pc_device
+    launch.screen
+        || launch.uefi
+        || hardware.huge_pages
+        || hardware.watchdog
+        || hardware.has_host_devices
+        || has_pc_device
 }
 
 /// Lists the devices of a launch. Guests name their disks and network cards by addresses, which follow from this order.
@@ -390,10 +406,27 @@ fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
     devices.extend(
         (hardware.disk_bus == DiskBus::Virtio && !has_scsi_first).then_some(Device::ScsiController),
     );
-    devices.extend((hardware.balloon && !hardware.huge_pages).then_some(Device::Balloon));
+    // The memory of a guest with a PCI device is locked.
+    let can_return_memory = !hardware.huge_pages && hardware.pci_groups.is_empty();
+    devices.extend((hardware.balloon && can_return_memory).then_some(Device::Balloon));
     devices.extend((!hardware.disk_bus.is_virtio()).then_some(Device::Volumes));
     devices.extend(hardware.tpm.then_some(Device::Tpm));
     devices.extend(hardware.watchdog.then_some(Device::Watchdog));
+    devices.extend((hardware.usb_controller && !is_microvm).then_some(Device::UsbController));
+
+    // The driver of a video card expects its sound in the same slot.
+    let addresses = Vec::from_iter(
+        hardware
+            .pci_groups
+            .iter()
+            .flat_map(|group| group.keys().cloned()),
+    );
+    let slot_of = |address: &PciAddress| address.as_str().split('.').next().map(str::to_owned);
+    let slots = addresses.chunk_by(|one, next| slot_of(one) == slot_of(next));
+    devices.extend(slots.enumerate().map(|(index, it)| Device::HostSlot {
+        index,
+        functions: it.to_vec(),
+    }));
     devices
 }
 

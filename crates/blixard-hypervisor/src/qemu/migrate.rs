@@ -12,7 +12,7 @@ use blixard_core::{Hypervisor, RunHardware, RunReport};
 use super::live::recorded_launch;
 use super::machine::Machine;
 use super::point::{bitmaps, running};
-use super::{QemuDriver, attached, cpu, uefi};
+use super::{QemuDriver, attached, cpu, mirror, uefi, usb};
 use crate::Accelerator;
 use crate::folder::{
     ARRIVAL_FILE, DEPARTURE_FILE, Folder, SAVED_FILE, VARIABLES_FILE, remove_file,
@@ -101,7 +101,7 @@ impl QemuDriver {
         self.end_run(&folder, vm)?;
         self.reap();
         self.remove_group(&folder);
-        migration::clear_arrival(&folder)
+        migration::clear_arrival(&folder, &self.root.files)
     }
 }
 
@@ -141,6 +141,7 @@ impl Migrator for QemuDriver {
         let folder = self.running(vm)?;
         let machine = machine_of(&folder)?;
         attached::check_none(&machine)?;
+        usb::check_no_host_devices(&folder, &machine)?;
         let mut hardware = RunHardware::default();
         // QEMU 10.0 then resets the record of writes for the wrong memory. It may miss some, or abort.
         if machine.accelerator == Accelerator::Tcg && !machine.dimms.is_empty() {
@@ -162,6 +163,7 @@ impl Migrator for QemuDriver {
                     io::Error::other("the guest has restarted or changed meanwhile").into(),
                 );
             }
+            mirror::end(folder)?;
             File::create(folder.path().join(DEPARTURE_FILE))?;
 
             let mut monitor = monitor(folder)?;
@@ -305,8 +307,7 @@ impl Migrator for QemuDriver {
             folder.write_launch(launch)
         };
         mark().map_err(context("prepare the folder of the replica"))?;
-        self.prepare(&folder, launch, Some((guest, Place::Replicas)))
-            .and_then(|plan| self.start_guard(&folder, &plan))?;
+        self.start_run(&folder, launch, Some((guest, Place::Replicas)))?;
 
         let listen = || {
             let mut monitor = monitor(&folder).map_err(io::Error::other)?;
@@ -383,9 +384,10 @@ impl Migrator for QemuDriver {
         let waited = self.with_guest(vm, |folder| {
             let machine = machine_of(folder)?;
             attached::check_none(&machine)?;
+            usb::check_no_host_devices(folder, &machine)?;
             let limit = guard::LAUNCH_TIMEOUT
                 + Duration::from_secs(machine.memory_mib / SAVE_MIB_PER_S_MIN);
-            running::end_all(folder)?;
+            mirror::end_jobs(folder)?;
             guard::order_suspend(folder)?;
 
             let begun = Instant::now();

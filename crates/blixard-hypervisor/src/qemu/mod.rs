@@ -15,14 +15,17 @@ mod live;
 mod machine;
 mod media;
 mod migrate;
+mod mirror;
+mod nodes;
 mod offer;
 mod point;
 mod prepare;
 mod uefi;
+mod usb;
 mod volumes;
 mod watch;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -34,11 +37,12 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{WaitId, WaitIdOptions};
 
+use crate::disk_move::DiskMove;
 use crate::driver::{
     Capabilities, ConsoleError, DiskControl, GuestControl, GuestError, LaunchError, ListError,
     LogError, RemoveError, RunControl, SettleError, StopError, VmDriver,
 };
-use crate::folder::{CONSOLE_SOCKET, DISK_FILE, Folder, read_record, write_record};
+use crate::folder::{CONSOLE_SOCKET, Folder, read_record, write_record};
 use crate::guard;
 use crate::guest::{GuestFacts, TunnelEnd};
 use crate::host::{self, Probed, cgroup};
@@ -46,11 +50,13 @@ use crate::launch::{Launch, Volume};
 use crate::log::{self, LogChunk, LogPosition, LogSpan};
 use crate::observe::{Observation, observe};
 use crate::observed::{Halt, ObservedVm, VmState};
+use crate::passthrough::{HostDevices, Vfio};
 use crate::permit::LeaseTerms;
 use crate::point::{GuestActivity, StoredDisk, Tracking};
+use crate::pools::MoveProgress;
 use crate::root::Root;
 use crate::spec::{BaseDisk, PortForward};
-use blixard_core::Architecture;
+use blixard_core::{Architecture, DeviceDefinition, DeviceName, PciAddress};
 use blixard_disks::tool::search_path;
 use features::Features;
 use known::KnownGuests;
@@ -138,6 +144,8 @@ pub struct QemuDriver {
     known: KnownGuests,
     /// Points of running guests that are being read.
     point_slots: point::Slots,
+    /// A launch holds the lock until its QEMU has the devices, so that they do not go back to the host meanwhile.
+    vfio: Mutex<Vfio>,
 }
 
 impl QemuDriver {
@@ -148,8 +156,10 @@ impl QemuDriver {
         guard_command: Vec<OsString>,
         options: QemuOptions,
     ) -> io::Result<QemuDriver> {
+        let root = Root::open(root)?;
         Ok(QemuDriver {
-            root: Root::open(root)?,
+            vfio: Mutex::new(Vfio::new(HostDevices::default(), root.path())),
+            root,
             guard_command,
             options,
             architecture: Architecture::NATIVE,
@@ -216,6 +226,14 @@ impl QemuDriver {
             write_record(&cache, &found)?;
         }
         Ok(features.insert(found).clone())
+    }
+
+    fn can_use_io_uring(&self) -> bool {
+        let features = self
+            .options
+            .program()
+            .and_then(|program| self.features(&program).ok());
+        features.is_some_and(|features| features.can_use_io_uring())
     }
 
     fn folder(&self, vm: &str) -> Option<Folder> {
@@ -474,6 +492,29 @@ impl GuestControl for QemuDriver {
         }
     }
 
+    fn set_usb_devices(
+        &self,
+        vm: &str,
+        devices: &[DeviceDefinition],
+    ) -> Result<BTreeMap<DeviceName, String>, GuestError> {
+        // Most guests have never had one, and need no lock for that.
+        if devices.is_empty()
+            && self
+                .folder(vm)
+                .is_none_or(|folder| !usb::may_have_devices(&folder))
+        {
+            return Ok(BTreeMap::new());
+        }
+        self.with_guest(vm, |folder| usb::set_devices(folder, devices))
+    }
+
+    fn return_pci_devices(&self, kept: &BTreeSet<PciAddress>) -> io::Result<()> {
+        self.vfio
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .give_back(kept)
+    }
+
     fn console(&self, vm: &str) -> Result<UnixStream, ConsoleError> {
         let unknown = || ConsoleError::Unknown { vm: vm.to_owned() };
         let folder = self.folder(vm).ok_or_else(unknown)?;
@@ -515,9 +556,7 @@ impl GuestControl for QemuDriver {
 
 impl DiskControl for QemuDriver {
     fn has_disk(&self, vm: &str) -> bool {
-        self.root
-            .folder(vm)
-            .is_some_and(|folder| folder.path().join(DISK_FILE).exists())
+        self.root.folder(vm).is_some_and(|folder| folder.has_disk())
     }
 
     fn create_volume(&self, volume: &Volume) -> Result<(), GuestError> {
@@ -571,6 +610,14 @@ impl DiskControl for QemuDriver {
             receiver,
             mark,
         )
+    }
+
+    fn move_disk(&self, order: &DiskMove, progress: MoveProgress<'_>) -> Result<(), GuestError> {
+        self.move_any_disk(order, progress)
+    }
+
+    fn end_disk_moves(&self) -> Result<(), GuestError> {
+        self.end_all_idle_mirrors()
     }
 
     fn end_point(&self, vm: &str) -> Result<(), GuestError> {

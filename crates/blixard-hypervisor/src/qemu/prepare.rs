@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::argv::{self, Backends};
 use super::features::Features;
@@ -16,6 +16,7 @@ use crate::host::{self, cgroup};
 use crate::launch::{DISKS_MAX, Disk, Launch};
 use crate::observed::Accelerator;
 use crate::point::Place;
+use crate::pools::{self, PoolFiles};
 use crate::seed;
 use crate::spec::{BaseDisk, DiskFormat};
 use blixard_disks::overlay;
@@ -36,6 +37,7 @@ impl QemuDriver {
         folder: &Folder,
         launch: &Launch,
         earlier: Option<(&GuestDescription, Place)>,
+        vfio_groups: Vec<PathBuf>,
     ) -> Result<Plan, LaunchError> {
         if let Some(needed) = launch
             .hardware
@@ -74,13 +76,14 @@ impl QemuDriver {
         }
 
         for disk in &launch.disks {
-            prepare_disk(folder, disk)?;
+            prepare_disk(&self.root.files, folder, disk)?;
         }
         for volume in &launch.volumes {
-            let sized = self
-                .root
-                .stored(place, &volume.id)
-                .and_then(|folder| grow_to(&folder, volume.bytes));
+            let doing = || context(format!("find volume {}", volume.serial));
+            let own = self.root.stored(place, &volume.id).map_err(doing())?;
+            // A pool that is not mounted may return, unlike a missing file.
+            pools::exists(&own.path().join(DISK_FILE)).map_err(doing())?;
+            let sized = grow_to(&own, volume.bytes);
             sized.map_err(|error| unsuitable(format!("volume {}: {error}", volume.serial)))?;
         }
         if let Some(seed) = launch.seed.as_ref().filter(|_| earlier.is_none()) {
@@ -178,6 +181,8 @@ impl QemuDriver {
             swtpm,
             cd_files: command_line.cd_files,
             vhost_descriptors: command_line.vhost_descriptors,
+            commits_mirrors: true,
+            vfio_groups,
         };
         folder
             .write_plan(&plan)
@@ -297,7 +302,7 @@ fn unsuitable(detail: String) -> LaunchError {
 }
 
 /// Creates the vm's disk on its first run. On later runs it checks the disk, and grows it to the wanted size.
-fn prepare_disk(folder: &Folder, disk: &Disk) -> Result<(), LaunchError> {
+fn prepare_disk(files: &PoolFiles, folder: &Folder, disk: &Disk) -> Result<(), LaunchError> {
     let path = &folder.path().join(DISK_FILE);
     let base = disk.base.as_ref();
     let base_bytes = base.map(base_bytes).transpose()?.unwrap_or(0);
@@ -311,11 +316,18 @@ fn prepare_disk(folder: &Folder, disk: &Disk) -> Result<(), LaunchError> {
         )));
     }
 
-    if !path.try_exists().map_err(context("find the disk"))? {
-        if !disk.may_create || folder.is_disk_marked().map_err(context("find disk.made"))? {
+    if !pools::exists(path).map_err(context("find the disk"))? {
+        if !disk.may_create
+            || folder.has_disk()
+            || folder.is_disk_marked().map_err(context("find disk.made"))?
+        {
             return Err(LaunchError::missing_disk(path));
         }
-        overlay::create(path, disk_bytes, base).map_err(context("create the disk"))?;
+        files
+            .create(path, &disk.pool, |real| {
+                overlay::create(real, disk_bytes, base)
+            })
+            .map_err(context("create the disk"))?;
         return folder.mark_disk().map_err(context("write disk.made"));
     }
 

@@ -7,26 +7,25 @@ use std::io;
 use std::os::fd::AsFd;
 use std::sync::PoisonError;
 
-use super::QemuDriver;
 use super::drives::volume_node;
 use super::live::resize;
 use super::machine::{Device, Machine, PluggedVolume, first_lun};
+use super::nodes::DiskNode;
 use super::point::running;
 use super::point::stopped::create_if_missing;
+use super::{QemuDriver, mirror};
 use crate::driver::GuestError;
-use crate::folder::{DISK_FILE, FIRST_FILE_FD, Folder};
+use crate::folder::{DISK_FILE, Folder};
 use crate::launch::{VOLUMES_MAX, Volume};
 use crate::point::Place;
 use crate::qmp::agent::GuestGetFsinfo;
 use crate::qmp::commands::{
-    AddFd, AddScsiDisk, BlockdevAdd, DeviceDel, QomList, QueryNamedBlockNodes, RemoveFd,
+    AddFd, AddScsiDisk, BlockdevAdd, DeviceDel, QomList, RemoveFd, ScsiDisk,
 };
 use crate::sessions::{agent, monitor};
 use crate::spec::BaseDisk;
 use blixard_disks::overlay;
 
-/// Descriptor set of the first volume that a running guest gets. Those of points are below it.
-const FIRST_SET: u32 = 2000;
 /// File of a volume while it is being copied from an image.
 const COPY_FILE: &str = "copy.qcow2";
 const FIXED_BUS: &str = "a guest with SATA or NVMe gets and loses volumes only at its start";
@@ -34,11 +33,8 @@ const FIXED_BUS: &str = "a guest with SATA or NVMe gets and loses volumes only a
 impl QemuDriver {
     pub(super) fn create_empty_volume(&self, volume: &Volume) -> io::Result<()> {
         volume.validate().map_err(io::Error::other)?;
-        create_if_missing(
-            &self.root.stored(Place::Volumes, &volume.id)?,
-            volume.bytes,
-            None,
-        )
+        let folder = self.root.stored(Place::Volumes, &volume.id)?;
+        create_if_missing(&self.root.files, &folder, &volume.pool, volume.bytes, None)
     }
 
     pub(super) fn copy_image(&self, image: &BaseDisk, volume: &Volume) -> io::Result<()> {
@@ -46,14 +42,19 @@ impl QemuDriver {
         let folder = self.root.stored(Place::Volumes, &volume.id)?;
         let copy = folder.path().join(COPY_FILE);
         let path = folder.path().join(DISK_FILE);
-        if path.try_exists()? {
+        if crate::pools::has_entry(&path)? {
             return Ok(());
         }
         folder.create()?;
-        let copied =
-            overlay::create(&copy, volume.bytes, None).and_then(|()| overlay::fill(&copy, image));
+        let files = &self.root.files;
+        let copied = files
+            .prepare(&copy, DISK_FILE, &volume.pool)
+            .and_then(|real| {
+                overlay::create(&real, volume.bytes, None)?;
+                overlay::fill(&real, image)
+            });
         // The next attempt replaces a file that remains.
-        copied.inspect_err(|_| drop(std::fs::remove_file(&copy)))?;
+        copied.inspect_err(|_| drop(files.release(&copy)))?;
         crate::root::rename(&copy, &path)?;
         folder
             .path()
@@ -109,17 +110,10 @@ impl QemuDriver {
         bytes: u64,
     ) -> Result<(), GuestError> {
         let name = volume.node();
-        let size = || {
-            let nodes = monitor(folder)?.execute(&QueryNamedBlockNodes { flat: true })?;
-            Ok::<_, GuestError>(
-                nodes
-                    .into_iter()
-                    .find(|node| node.node_name == name)
-                    .map(|node| node.image.virtual_size),
-            )
-        };
-
-        if size()?.is_none() {
+        let present =
+            || Ok::<_, GuestError>(DiskNode::of_volume(volume).query(&mut monitor(folder)?)?);
+        if present()?.is_none() {
+            let _opening = self.root.uses.open([volume.id.as_str()]);
             let path = self
                 .root
                 .stored(Place::Volumes, &volume.id)?
@@ -129,13 +123,9 @@ impl QemuDriver {
             let file = file
                 .map_err(|error| io::Error::other(format!("open {}: {error}", path.display())))?;
 
-            let features = self
-                .options
-                .program()
-                .and_then(|program| self.features(&program).ok());
-            let uses_io_uring = features.is_some_and(|features| features.can_use_io_uring());
+            let uses_io_uring = self.can_use_io_uring();
             let mut monitor = monitor(folder)?;
-            let fdset_id = FIRST_SET + u32::from(volume.lun);
+            let fdset_id = DiskNode::plugged_set(volume.lun);
             // QEMU refuses this unless an earlier call has left the set behind.
             let _ = monitor.execute(&RemoveFd { fdset_id });
             monitor.execute_with_fd(&AddFd { fdset_id }, file.as_fd())?;
@@ -143,10 +133,14 @@ impl QemuDriver {
                 node: volume_node(&name, format!("/dev/fdset/{fdset_id}"), uses_io_uring),
             })?;
         }
-        if size()? < Some(bytes) {
-            running::end_all(folder)?;
-            resize(&mut monitor(folder)?, name.clone(), bytes)?;
+        let node = || present()?.ok_or(GuestError::NotRunning);
+        let (_, present_bytes) = node()?;
+        if present_bytes < bytes {
+            mirror::end_jobs(folder)?;
+            let (node_name, _) = node()?;
+            resize(&mut monitor(folder)?, node_name, bytes)?;
         }
+        let (drive, _) = node()?;
 
         let mut monitor = monitor(folder)?;
         if !monitor
@@ -157,7 +151,10 @@ impl QemuDriver {
             .any(|device| device.name == name)
         {
             monitor.execute(&AddScsiDisk {
-                disk: volume.device(),
+                disk: ScsiDisk {
+                    drive,
+                    ..volume.device()
+                },
             })?;
         }
         Ok(())
@@ -229,29 +226,16 @@ impl QemuDriver {
         if !machine.disk_bus.is_virtio() {
             return Err(GuestError::NeedsRestart(FIXED_BUS));
         }
-        running::end_all(&folder)?;
+        mirror::end_jobs(&folder)?;
 
         // QEMU refuses to remove what an earlier call has removed. A device that stays keeps its node, which is an error.
         let mut monitor = monitor(&folder)?;
         let _ = monitor.execute(&DeviceDel { id: plugged.node() });
-        running::delete_node(&mut monitor, &plugged.node())?;
-
-        // A volume that the guest has had from its start is in the set with the number of its descriptor.
-        // Its folder was that of a replica then, if the guest has moved here.
-        let path = std::path::Path::new(volume).join(DISK_FILE);
-        let inherited = folder.plan().map_err(io::Error::other)?.and_then(|plan| {
-            (FIRST_FILE_FD as u32..)
-                .zip(plan.files)
-                .find(|(_, file)| file.path.ends_with(&path))
-                .map(|(fd, _)| fd)
-        });
-        for fdset_id in inherited
-            .into_iter()
-            .chain([FIRST_SET + u32::from(plugged.lun)])
-        {
-            let _ = monitor.execute(&RemoveFd { fdset_id });
+        let first = DiskNode::of_volume(&plugged);
+        for node in [first, first.other()] {
+            running::delete_node(&mut monitor, &node.name())?;
+            node.close_files(&mut monitor, &folder)?;
         }
-
         machine.volumes.retain(|other| other.id != volume);
         Ok(machine.write(&folder)?)
     }

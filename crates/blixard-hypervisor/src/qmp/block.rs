@@ -49,6 +49,9 @@ pub(crate) const POINT_SLOTS: usize = 6;
 /// Nodes of one point: the disk, the UEFI variables and the volumes.
 pub(crate) const POINT_NODES: usize = 2 + VOLUMES_MAX;
 
+/// Id of the job that copies a disk to another pool.
+pub(crate) const MIRROR_JOB: &str = "mirror";
+
 /// Returns the name of a job of a point, and of the scratch node to which it copies what the guest overwrites.
 pub(crate) fn point_name(slot: usize, index: usize) -> String {
     format!("point{slot}-{index}")

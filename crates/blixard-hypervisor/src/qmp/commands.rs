@@ -46,6 +46,22 @@ commands! {
     /// Begins to end a job. An event reports the end.
     JobCancel "job-cancel" { id: String } -> IgnoredAny;
 
+    /// Starts a job that copies a node, and later puts the copy in its place. With `sync` set to `top`, it leaves out
+    /// the image below. The mode `write-blocking` copies each write of the guest at once, so that the job always ends.
+    BlockdevMirror "blockdev-mirror" {
+        job_id: &'static str,
+        device: String,
+        target: String,
+        sync: &'static str,
+        copy_mode: &'static str,
+        auto_finalize: bool,
+        auto_dismiss: bool
+    } -> IgnoredAny;
+    QueryBlockJobs "query-block-jobs" {} -> Vec<BlockJob>;
+    /// Lets a job that is ready finish its copy. It then holds the guest's writes back until it is finalized.
+    JobComplete "job-complete" { id: &'static str } -> IgnoredAny;
+    JobFinalize "job-finalize" { id: &'static str } -> IgnoredAny;
+    JobDismiss "job-dismiss" { id: &'static str } -> IgnoredAny;
     QueryNamedBlockNodes "query-named-block-nodes" { flat: bool } -> Vec<NamedNode>;
     BlockDirtyBitmapRemove "block-dirty-bitmap-remove" { node: String, name: String } -> IgnoredAny;
 
@@ -69,6 +85,8 @@ commands! {
     QomListTypes "qom-list-types" { implements: &'static str } -> Vec<QomProperty>;
     DeviceListProperties "device-list-properties" { typename: &'static str } -> Vec<QomProperty>;
     AddScsiDisk "device_add" { #[serde(flatten)] disk: ScsiDisk } -> IgnoredAny;
+    /// Adds a USB device of the host, whose file is in a descriptor set.
+    AddUsbHost "device_add" { driver: &'static str, id: String, bus: String, hostdevice: String } -> IgnoredAny;
     DeviceDel "device_del" { id: String } -> IgnoredAny;
 
     QueryCpusFast "query-cpus-fast" {} -> Vec<IgnoredAny>;
@@ -115,6 +133,30 @@ pub(crate) enum Action {
         target: String,
         bitmaps: Vec<String>,
     },
+    /// Adds the bitmaps of other nodes to one.
+    #[serde(rename = "block-dirty-bitmap-merge")]
+    MergeAcrossNodes {
+        node: String,
+        target: String,
+        bitmaps: Vec<NodeBitmap>,
+    },
+}
+
+#[derive(Serialize)]
+pub(crate) struct NodeBitmap {
+    pub(crate) node: String,
+    pub(crate) name: String,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct BlockJob {
+    /// Id of the job.
+    pub(crate) device: String,
+    pub(crate) status: String,
+    /// Bytes that are done, and all bytes that are known so far.
+    pub(crate) offset: u64,
+    pub(crate) len: u64,
+    pub(crate) error: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -193,6 +235,12 @@ pub(crate) struct Bitmap {
     pub(crate) inconsistent: bool,
     /// Bytes that it marks.
     pub(crate) count: u64,
+    /// Bytes for each of its bits.
+    #[serde(default)]
+    pub(crate) granularity: u64,
+    /// True if QEMU stores it in the disk's file.
+    #[serde(default)]
+    pub(crate) persistent: bool,
 }
 
 #[derive(Deserialize)]

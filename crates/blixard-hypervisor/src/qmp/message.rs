@@ -6,6 +6,8 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::block::MIRROR_JOB;
+
 /// Byte with which the guest agent marks the end of earlier output, and which resets its parser. JSON never has it.
 pub(crate) const AGENT_MARK: u8 = 0xff;
 
@@ -116,6 +118,11 @@ pub(super) enum QemuEvent {
     },
     Shutdown(ShutdownCause),
     JobStatusChange,
+    /// The copy of a disk is complete, and the guest's writes wait.
+    MirrorPending,
+    MirrorEnded {
+        has_failed: bool,
+    },
     /// A migration has got this status.
     Migration(String),
 }
@@ -157,6 +164,10 @@ struct EventData {
     action: Option<String>,
     reason: Option<String>,
     status: Option<String>,
+    /// Id of a job, under either name.
+    id: Option<String>,
+    device: Option<String>,
+    error: Option<IgnoredAny>,
 }
 
 impl Message {
@@ -197,6 +208,13 @@ impl QemuEvent {
                 has_paused: data.action.as_deref() == Some("stop"),
             },
             "JOB_STATUS_CHANGE" => Self::JobStatusChange,
+            "BLOCK_JOB_PENDING" if data.id.as_deref() == Some(MIRROR_JOB) => Self::MirrorPending,
+            "BLOCK_JOB_COMPLETED" | "BLOCK_JOB_CANCELLED"
+                if data.device.as_deref() == Some(MIRROR_JOB) =>
+            {
+                let has_failed = data.error.is_some() || name == "BLOCK_JOB_CANCELLED";
+                Self::MirrorEnded { has_failed }
+            }
             "MIGRATION" => Self::Migration(data.status.clone()?),
             "SHUTDOWN" => Self::Shutdown(match data.reason.as_deref() {
                 Some("guest-shutdown") => ShutdownCause::GuestShutdown,

@@ -4,10 +4,11 @@ use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 
-use super::block::{POINT_NODES, POINT_SLOTS, point_name};
+use super::block::{MIRROR_JOB, POINT_NODES, POINT_SLOTS, point_name};
 use super::client::Client;
 use super::commands::{
-    Cont, Getfd, JobCancel, QmpCapabilities, QueryStatus, Quit, Stop, SystemPowerdown, SystemWakeup,
+    Cont, Getfd, JobCancel, JobFinalize, QmpCapabilities, QueryStatus, Quit, Stop, SystemPowerdown,
+    SystemWakeup,
 };
 use super::message::{Message, QemuEvent, Reply, Request, ShutdownCause};
 use super::migration::{
@@ -57,6 +58,10 @@ pub(crate) enum Event {
     Migration(String),
     /// The hypervisor has refused a command of [`Monitor::save`], for this reason.
     NotSaved(String),
+    /// The copy of a disk in another pool is complete. The guest's writes wait for [`Monitor::end_mirror`].
+    MirrorPending,
+    /// The job of that copy has ended. After a failure, the guest is still on the old file.
+    MirrorEnded { has_failed: bool },
 }
 
 /// Guard's end of the monitor. Commands are dropped while the hypervisor is not ready, because it would reject them.
@@ -106,6 +111,17 @@ impl Monitor {
             .flat_map(|slot| (0..POINT_NODES).map(move |index| point_name(slot, index)))
         {
             self.execute(&Request::new(&JobCancel { id }));
+        }
+    }
+
+    /// Lets the guest write again: to the copy of its disk, or to the old file.
+    pub(crate) fn end_mirror(&mut self, takes_copy: bool) {
+        if takes_copy {
+            self.execute(&Request::new(&JobFinalize { id: MIRROR_JOB }));
+        } else {
+            self.execute(&Request::new(&JobCancel {
+                id: MIRROR_JOB.to_owned(),
+            }));
         }
     }
 
@@ -236,6 +252,10 @@ impl Monitor {
             Message::Event(QemuEvent::Shutdown(cause)) => Some(Event::Shutdown(cause)),
             Message::Event(QemuEvent::Migration(status)) => Some(Event::Migration(status)),
             Message::Event(QemuEvent::JobStatusChange) => None,
+            Message::Event(QemuEvent::MirrorPending) => Some(Event::MirrorPending),
+            Message::Event(QemuEvent::MirrorEnded { has_failed }) => {
+                Some(Event::MirrorEnded { has_failed })
+            }
         }
     }
 

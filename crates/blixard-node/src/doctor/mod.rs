@@ -7,6 +7,7 @@
 mod abilities;
 mod backups;
 mod disks;
+mod equipment;
 mod group;
 mod host;
 mod local;
@@ -23,6 +24,7 @@ pub(crate) use backups::backup_findings;
 pub use blixard_api::{Checkup, Finding, Severity};
 use blixard_core::VmName;
 pub(crate) use disks::Disks;
+pub(crate) use equipment::{device_findings, pool_findings};
 pub(crate) use group::{Group, KeyConflict, Transfer};
 pub(crate) use host::Host;
 pub(crate) use local::LocalHost;
@@ -37,6 +39,8 @@ pub(crate) use routes::SubnetConflict;
 pub(crate) struct Facts {
     pub(crate) host: Host,
     pub(crate) disks: Disks,
+    /// Findings about its pools and devices.
+    pub(crate) equipment: Vec<Finding>,
     pub(crate) protection: Protection,
     pub(crate) router: Router,
     /// VMs of this node whose guests may still trust a login secret that was replaced.
@@ -52,6 +56,7 @@ pub(crate) struct Facts {
 pub(crate) fn evaluate(facts: &Facts) -> Vec<Finding> {
     let mut findings = facts.host.findings();
     findings.extend(facts.disks.findings());
+    findings.extend(facts.equipment.iter().cloned());
     findings.extend(facts.protection.findings());
     findings.extend(facts.router.findings());
     findings.extend(facts.earlier_logins.iter().map(|name| {

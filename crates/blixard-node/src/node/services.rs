@@ -342,6 +342,12 @@ impl Services {
         tasks.keep("strays", self, |s| {
             may_start(s.signals.begin.subscribe()).then(|()| s.storage.discard_strays())
         });
+        tasks.keep("pools", self, |s| {
+            may_start(s.signals.begin.subscribe()).then(|()| s.storage.pools.run())
+        });
+        tasks.keep("devices", self, |s| {
+            may_start(s.signals.begin.subscribe()).then(|()| s.agent.watch_devices())
+        });
         tasks.keep("hypervisor", self, |s| {
             super::hypervisor::report(s.core.raft, s.config, s.probe)
         });

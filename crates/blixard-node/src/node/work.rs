@@ -43,6 +43,7 @@ async fn attempt(
         NodeTask::Disk(duty) => storage.attempt_duty(duty, failures).boxed().await,
         NodeTask::Moves(vm) => storage.follow_move(vm).boxed().await,
         NodeTask::Attachments(vm) => storage.attachments.update(vm).boxed().await,
+        NodeTask::Relocate(disk) => storage.pools.relocate(disk).boxed().await,
         NodeTask::Import(id) => imports::attempt(&server, id).boxed().await,
     }
 }

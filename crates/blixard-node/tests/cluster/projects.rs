@@ -65,6 +65,8 @@ const OPEN: &[&str] = &[
     "POST /v1/trash/restore",
     "POST /v1/trash/empty",
     "GET /v1/policies",
+    "GET /v1/pools",
+    "GET /v1/devices",
     "GET /v1/volumes",
     "GET /v1/cluster/cordons",
     "GET /v1/subnet",

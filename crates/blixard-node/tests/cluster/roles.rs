@@ -189,6 +189,13 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("GET", "/v1/policies/{policy}", Viewer),
     ("PUT", "/v1/policies/{policy}", Operator),
     ("DELETE", "/v1/policies/{policy}", Operator),
+    ("GET", "/v1/pools", Viewer),
+    ("PUT", "/v1/pools/{pool}", Admin),
+    ("DELETE", "/v1/pools/{pool}", Admin),
+    ("GET", "/v1/devices", Viewer),
+    ("GET", "/v1/host-devices", Admin),
+    ("PUT", "/v1/devices/{device}", Admin),
+    ("DELETE", "/v1/devices/{device}", Admin),
     ("GET", "/v1/volumes", Viewer),
     ("GET", "/v1/volumes/{volume}", Viewer),
     ("PUT", "/v1/volumes/{volume}", Operator),
@@ -294,6 +301,8 @@ pub(crate) fn filled(path: &str) -> String {
         .replace("{part}", "disk")
         .replace("{point}", &"0".repeat(16))
         .replace("{policy}", "nothing")
+        .replace("{pool}", "nothing")
+        .replace("{device}", "nothing")
         .replace("{project}", "nothing")
         .replace("{rule}", &"0".repeat(16))
         .replace("{document}", "nothing")

@@ -60,7 +60,12 @@ pub(super) async fn open(
                 };
                 snapshot = Some(reader.clone());
                 let fetch = move |object| reader.read(SnapshotPart::Object(object));
-                context.snapshots_of(vm).open_point(id, fetch)?
+                context.snapshots_of(vm)?.open_point(id, fetch)?
+            }
+            _ => {
+                return Err(io::Error::other(
+                    "this node does not know the kind of the point",
+                ));
             }
         };
 
@@ -181,7 +186,7 @@ impl SnapshotReader {
 /// Returns a part of a snapshot of one of this node's VMs. It blocks.
 fn read_own(context: &Context, vm: VmId, part: SnapshotPart) -> io::Result<Vec<u8>> {
     let number = match part {
-        SnapshotPart::Object(object) => return context.snapshots_of(vm).stored(object),
+        SnapshotPart::Object(object) => return context.snapshots_of(vm)?.stored(object),
         SnapshotPart::Image(number) => number,
     };
     let image_of = |state: &State| {

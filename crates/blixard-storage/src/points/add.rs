@@ -47,7 +47,7 @@ impl PointWorker {
         let add = move || {
             // The closure owns the whole turn, so that the disk stays locked until the work ends.
             let turn = turn;
-            let store = context.snapshots_of(vm);
+            let store = context.own_snapshots_to_write(vm)?;
             // All attempts use one id, so that each finds what an earlier one has left.
             let temporary = PointId(id.0.map(|byte| !byte));
             let work = Work {

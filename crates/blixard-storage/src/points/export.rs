@@ -65,7 +65,7 @@ impl PointWorker {
             let read = move || {
                 // The closure owns the whole turn, so that it lasts until the export ends.
                 let turn = turn;
-                let store = context.snapshots_of(vm);
+                let store = context.snapshots_of(vm)?;
                 let mut pieces = store.pieces(
                     &store.manifest(point)?,
                     &|serial| serial == volume.as_deref(),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use blixard_consensus::runner::{DiskLock, HeldLocks};
-use blixard_core::{JobTask, VmId};
+use blixard_core::{DiskId, JobTask, VmId};
 use blixard_repository::Progress;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
@@ -79,6 +79,14 @@ impl PointWorker {
         let locks = self.context.runner.locks().take(subjects).await;
 
         let is_interrupted = Arc::new(AtomicBool::new(false));
+        let disks = self.context.raft.read(|state| {
+            let volumes = vms
+                .iter()
+                .flat_map(|vm| state.volumes_of(*vm))
+                .map(|(id, _)| id);
+            Vec::from_iter(vms.iter().map(|vm| DiskId::of_vm(*vm)).chain(volumes))
+        });
+        let space = self.context.space_of(&disks);
         let context = self.context.clone();
         let flag = is_interrupted.clone();
         let check = move || {
@@ -92,7 +100,7 @@ impl PointWorker {
                     "the VM was started, killed or deleted meanwhile",
                 ));
             }
-            context.check_space(needs.reserve_bytes)
+            space.check(needs.reserve_bytes)
         };
         Turn {
             progress: Progress::new(check),

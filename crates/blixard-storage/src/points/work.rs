@@ -56,7 +56,7 @@ impl Work<'_> {
     pub(super) fn run(&self, job: &Job) -> io::Result<JobResult> {
         match &job.task {
             JobTask::Snapshot(_) => {
-                let store = self.context.snapshots_of(self.vm);
+                let store = self.context.own_snapshots_to_write(self.vm)?;
                 let raft = &self.context.raft;
                 let made = match raft.read(|state| state.check_accepted_snapshot(job)) {
                     Ok(()) => self.make_point(&store, job.id, Some(&job.task)),
@@ -80,14 +80,14 @@ impl Work<'_> {
             }
             JobTask::VerifyBackups(target) => self.verify(&self.backups_on(target)?),
             JobTask::DeleteSnapshot(point) => {
-                self.delete(&self.context.snapshots_of(self.vm), &[*point])
+                self.delete(&self.context.snapshots_of(self.vm)?, &[*point])
             }
             JobTask::DeleteBackup(target, point) => {
                 self.delete(&self.backups_on(target)?, &[*point])
             }
             JobTask::Restore(RestoreSource::Vm(original)) => self.copy_from(*original),
             JobTask::Restore(RestoreSource::Snapshot(of, point)) => {
-                self.restore(&self.context.snapshots_of(*of), *point)
+                self.restore(&self.context.snapshots_of(*of)?, *point)
             }
             JobTask::Restore(RestoreSource::Backup(target, point)) => {
                 // The request has just read this backup, so a target that fails now will return.

@@ -23,7 +23,7 @@ pub(crate) async fn collect(
     let (vm, _) = wanted.map_err(io::Error::other)?;
     let report = Some(StorageReport::Collected(id));
 
-    let has_snapshot = move |context: &Context| Ok(context.snapshots_of(vm).manifest(id).is_ok());
+    let has_snapshot = move |context: &Context| Ok(context.snapshots_of(vm)?.manifest(id).is_ok());
     if context.blocking(has_snapshot).await? {
         return Ok(report);
     }

@@ -10,7 +10,6 @@ use blixard_consensus::runner::Repeat;
 use blixard_core::steps::{CopyRound, CopyStep, PointInfo, ReceiveMode, ReplicaSource};
 use blixard_core::{DiskId, PointId, StorageReport, VmId};
 use blixard_repository::{Object, Progress, VmStore};
-use blixard_runtime::tasks;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::receive::{self, Received};
@@ -287,10 +286,12 @@ impl ReplicaCopier {
         until: Instant,
     ) -> io::Result<()> {
         let context = &self.context;
-        let store = context.snapshots_in_replica(source.group.id);
-        let listed = store.clone();
-        let list = move || io::Result::Ok((listed.points()?, listed.points_with_lists()?));
-        let (present, mut unwanted) = tasks::blocking(list).await??;
+        let group = source.group.id;
+        let list = move |context: &Context| {
+            let store = context.snapshots_in_replica(group)?;
+            Ok((store.points()?, store.points_with_lists()?))
+        };
+        let (present, mut unwanted) = context.blocking(list).await?;
         unwanted.extend(&present);
         unwanted.retain(|id| !source.snapshots.contains(id) && !source.uncollected.contains(id));
         let mut missing = source.snapshots.clone();
@@ -300,17 +301,21 @@ impl ReplicaCopier {
         }
 
         let locks = context.lock(&source.group.disk_ids()).await;
-        let (progress, _cancel_on_drop) = context.guarded_progress();
+        let (progress, _cancel_on_drop) = context.guarded_progress(&[group]);
         let session = context.peers.session(source.node, progress).await?;
-        let copy = move || {
+        let copy = move |context: &Context| {
             let _locks = locks;
+            let folder = context
+                .files
+                .folder(blixard_hypervisor::Place::Replicas, group);
+            let store = context.snapshots_to_write(&folder, group)?;
             if !unwanted.is_empty() {
                 store.delete(&unwanted)?;
                 store.free_space(&Progress::new(|| Ok(())))?;
             }
             fetch_snapshots(&session, &store, vm, &missing, until)
         };
-        tasks::blocking(copy).await??;
+        context.blocking(copy).await?;
         self.send_heartbeat(source, None).await;
         Ok(())
     }

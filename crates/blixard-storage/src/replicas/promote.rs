@@ -78,7 +78,7 @@ pub(crate) async fn promote(
 
 /// Deletes the snapshots that a VM no longer has, and returns the others.
 fn keep_listed_snapshots(context: &Context, vm: VmId) -> io::Result<Vec<PointId>> {
-    let store = context.snapshots_of(vm);
+    let store = context.snapshots_of(vm)?;
     let present = store.points()?;
     let fates = context
         .raft

@@ -18,6 +18,7 @@ use blixard_runtime::{clock, tasks};
 use crate::context::{Context, RESERVE_BYTES};
 use crate::failure::driver_error;
 use crate::replica_files::{Journal, JournalHead, content_until_next_disk};
+use crate::space::Space;
 use crate::wire::client::Session;
 use crate::wire::flow::Incoming;
 use crate::wire::{self, ChunkHash, Held, Request};
@@ -31,6 +32,7 @@ pub(super) struct Received {
     journal: Journal,
     /// Bytes by which the journal may let the files grow.
     growth_bytes: u64,
+    space: Space,
     /// This is the last field, so that the locks outlast the removal of the journal.
     _locks: HeldLocks,
 }
@@ -50,7 +52,7 @@ pub(super) async fn receive(
     compares: bool,
 ) -> io::Result<Option<Received>> {
     let locks = context.lock(&source.group.disk_ids()).await;
-    let (progress, _cancel_on_drop) = context.guarded_progress();
+    let (progress, _cancel_on_drop) = context.guarded_progress(&source.group.disk_ids());
     let session = context.peers.session(source.node, progress).await?;
     let group = source.group.clone();
     let work = move |context: &Context| receive_point(context, &group, &session, compares, locks);
@@ -81,8 +83,8 @@ impl Received {
 
     fn apply(&mut self, context: &Context, needed_bytes: u64) -> io::Result<()> {
         // A journal that cannot be applied would leave the replica without any usable point until space is freed.
-        context.trash.make_room(needed_bytes)?;
-        context.check_space(RESERVE_BYTES + needed_bytes)?;
+        self.space
+            .make_room(&context.trash, RESERVE_BYTES, needed_bytes)?;
 
         let path = self.journal.commit()?;
         let runtime = tasks::bulk();
@@ -137,6 +139,7 @@ fn receive_point(
         point,
         journal,
         growth_bytes,
+        space: context.space_of(&group.disk_ids()),
         _locks: locks,
     }))
 }
@@ -152,6 +155,8 @@ fn describe(
     let serial = disk.serial.as_ref().map(ToString::to_string);
     let mut file = StoredDisk::new(Place::Replicas, disk.id.to_string(), serial, 0);
     file.base = context.base_of(&session.link.runtime, disk.id)?.flatten();
+    file.pool = context.pools.folder_for_copy(disk.id);
+    files.discard_if_lost(disk.id)?;
 
     let mark = files.record(disk.id)?.map(|record| record.point.mark);
     if mark.is_none() {

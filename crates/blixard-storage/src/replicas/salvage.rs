@@ -71,8 +71,8 @@ pub(crate) async fn salvage(
 fn facts_of(context: &Context, id: PointId, vm: VmId, is_saved: bool) -> io::Result<SalvageFacts> {
     let disk = DiskId::of_vm(vm);
     // The snapshot moves with the VM's folder, which may move in either direction between two looks.
-    let own = context.snapshots_of(vm);
-    let stores = [own.clone(), context.snapshots_in_replica(disk), own];
+    let own = context.snapshots_of(vm)?;
+    let stores = [own.clone(), context.snapshots_in_replica(disk)?, own];
     let snapshot = stores
         .iter()
         .find_map(|store| Some(store.manifest(id).ok()?.point));
@@ -163,10 +163,10 @@ async fn save(
         }
     }
 
-    let (progress, _cancel_on_drop) = context.guarded_progress();
+    let (progress, _cancel_on_drop) = context.guarded_progress(&disks);
     let point = Point::new(id, at.min(clock::now()), Consistency::Crash);
     let write = move |context: &Context| {
-        let store = context.snapshots_of(vm);
+        let store = context.own_snapshots_to_write(vm)?;
         let written = store.write(&[], &progress, |_, sink| {
             context
                 .driver

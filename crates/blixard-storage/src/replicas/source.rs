@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use blixard_agent::login_authority;
@@ -9,7 +10,7 @@ use blixard_consensus::runner::DiskLock;
 use blixard_core::steps::PointInfo;
 use blixard_core::{DiskGroup, DiskId, NodeId, PointLogin, State, VmId};
 use blixard_hypervisor::{GuestError, Launch, Piece, Place, StoredDisk, Tracking};
-use blixard_repository::{Object, Progress, VmStore, stream};
+use blixard_repository::{Object, Progress, stream};
 use blixard_runtime::{clock, tasks};
 
 use super::receivers::{Receivers, served_group};
@@ -42,15 +43,18 @@ fn login_of(state: &State, group: &DiskGroup) -> Option<PointLogin> {
 
 /// Sends objects of the snapshots of a VM.
 pub(crate) async fn send_objects(
-    context: &Context,
+    context: &Arc<Context>,
     vm: VmId,
     objects: Vec<Object>,
     asker: Asker,
     mut streams: AnswerStreams,
 ) -> io::Result<()> {
-    let store = context
+    let folder = context
         .raft
-        .read(|state| store_for(context, state, vm, asker.node));
+        .read(|state| folder_for(context, state, vm, asker.node));
+    let store = context
+        .blocking(move |context| context.snapshots_in(&folder?))
+        .await;
     streams.begin(store.as_ref().map(drop)).await?;
     let store = store?;
 
@@ -67,24 +71,25 @@ pub(crate) async fn send_objects(
     .await?
 }
 
-/// Returns the snapshots of a VM, for one of its replicas, or for its node after a failover from here.
-fn store_for(context: &Context, state: &State, vm: VmId, asking: NodeId) -> io::Result<VmStore> {
+/// Returns the folder with the snapshots of a VM, for one of its replicas, or for its node after a failover from here.
+fn folder_for(context: &Context, state: &State, vm: VmId, asking: NodeId) -> io::Result<PathBuf> {
+    let own = context.vms.join(vm.to_string());
     let disk = DiskId::of_vm(vm);
     let placement = state.vms.get(&vm).and_then(|vm| vm.placement);
     let has_vm = placement.is_some_and(|at| at.node == asking);
     if !has_vm || state.uncollected_snapshots(vm, context.me).is_empty() {
         served_group(state, disk, context.me, asking)?;
-        return Ok(context.snapshots_of(vm));
+        return Ok(own);
     }
 
     // The folder of a VM whose last writes could not be saved has not become a replica.
     let has_replica = state
         .replica(disk, context.me)
         .is_some_and(|it| it.is_whole());
-    if !has_replica && context.vms.join(vm.to_string()).exists() {
-        return Ok(context.snapshots_of(vm));
+    if !has_replica && own.exists() {
+        return Ok(own);
     }
-    Ok(context.snapshots_in_replica(disk))
+    Ok(context.files.folder(Place::Replicas, disk))
 }
 
 /// Sends a point of a group.
@@ -190,6 +195,7 @@ fn interruptible_progress(context: &Arc<Context>, planned: &Planned) -> Progress
     let id = planned.group.id;
     let vm = planned.group.vm();
     let version = planned.info.version;
+    let space = context.space_of(&planned.group.disk_ids());
     Progress::new(move || {
         let mut is_wanted = vm.is_some_and(|vm| context.agent.needs_disk(vm));
         if version.is_some() {
@@ -203,7 +209,7 @@ fn interruptible_progress(context: &Arc<Context>, planned: &Planned) -> Progress
         if is_wanted {
             return Err(io::Error::other("other work needs the disks"));
         }
-        context.check_space(SCRATCH_RESERVE_BYTES)
+        space.check(SCRATCH_RESERVE_BYTES)
     })
 }
 

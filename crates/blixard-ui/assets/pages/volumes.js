@@ -16,15 +16,24 @@ import { h } from "../dom.js";
 import { mebibytes, withUnit } from "../format.js";
 import { runOperation } from "../operations.js";
 import { NAME, inProject, loadOwnProjects, projectChoice } from "../projects.js";
-import { projectOf, resource, vms } from "../state.js";
+import { hostName, projectOf, resource, vms } from "../state.js";
 import { natural, table } from "../table.js";
 import { failoverText } from "../vm/actions.js";
 import { redefine } from "../vm/work.js";
-import { badge, card, header, joined, loaded, nodeLink, nothingYet, vmLink } from "../widgets.js";
+import { badge, card, header, hint, joined, loaded, nodeLink, nothingYet, vmLink } from "../widgets.js";
 
 /** @typedef {Api["VolumeView"]} Volume */
 
 const REPLICAS = { type: "number", min: 0, placeholder: "0" };
+
+/** Describes the pool of a disk, and the copies that have yet to move there. @param {Api["DiskPoolView"]} [pool] */
+export function poolText({ name = "default", moves = [], problem } = {}) {
+  const moving = moves.map(
+    ({ node, percent, failure }) =>
+      `${hostName(node)}: ${failure ?? (percent == null ? "waits" : `${percent} % moved`)}`,
+  );
+  return [`pool ${name}`, problem, ...moving].filter(Boolean).join(" · ");
+}
 
 /** @type {(volume: string, vm: string) => Promise<unknown>} */
 const attach = (volume, vm) =>
@@ -41,19 +50,27 @@ export async function openVolumeForm(vm) {
       projectChoice(projects),
       field("Size", "size", { required: true, placeholder: "100G" }),
       field("Replicas on other hosts", "replicas", REPLICAS),
+      field("Pool", "pool", { placeholder: "default" }),
       choice("Content", "image", [["", "empty"], ...images]),
     ],
     submit: "Create",
-    plan({ volume: name, project, size: typed, replicas, image }) {
+    plan({ volume: name, project, size: typed, replicas, pool, image }) {
       const volume = inProject(name, vm ? projectOf(vm) : project);
       const size = withUnit(typed);
-      const body = { size, replicas: Number(replicas), image: image || undefined, only_new: true };
+      const body = {
+        size,
+        replicas: Number(replicas),
+        pool: pool || undefined,
+        image: image || undefined,
+        only_new: true,
+      };
       const line = command(
         "volume",
         "create",
         volume || "NAME",
         flag("--size", size),
         flag("--replicas", replicas),
+        flag("--pool", pool),
         flag("--image", image),
       );
       return {
@@ -80,6 +97,22 @@ function openChangeForm({ name: volume, size_mib, replicas }) {
       command: command("volume", "set", volume, "--size", withUnit(size), "--replicas", Number(replicas)),
       run: () => request("PUT /v1/volumes/{volume}", { volume }, { size: withUnit(size), replicas: Number(replicas) }),
       done: `Volume ${volume} is changed.`,
+    }),
+  });
+}
+
+/** @param {Volume} view */
+async function openMoveForm({ name: volume, node, pool: present }) {
+  const pools = (await request("GET /v1/pools")).filter((it) => node == null || it.node === node);
+  openForm({
+    title: `Move ${volume} to another pool`,
+    text: "Its guest keeps running. Its replicas follow.",
+    fields: choice("Pool", "pool", [...new Set(pools.map(({ name }) => name))], present?.name),
+    submit: "Move",
+    plan: ({ pool }) => ({
+      command: command("volume", "move", volume, "--pool", pool),
+      run: () => request("PUT /v1/volumes/{volume}", { volume }, { pool }),
+      done: `Volume ${volume} moves to pool ${pool}.`,
     }),
   });
 }
@@ -130,6 +163,7 @@ function buttons(view) {
       ? button("Detach", () => openDetachForm(view, vm), { subject: volume, project })
       : button("Attach", () => openAttachForm(view), { subject: volume, project }),
     button("Change", () => openChangeForm(view), { subject: volume, project }),
+    button("Move", () => openMoveForm(view), { subject: volume, project }),
     !vm &&
       view.copies.length > 0 &&
       confirmButton("Fail over", volume, "Its newest replica takes its place.", {
@@ -167,7 +201,7 @@ export const volumeTable = (empty, hasFilter) =>
       ["State", (it) => it.state, (it) => badge(it.state)],
       ["Size", (it) => it.size_mib, (it) => mebibytes(it.size_mib)],
       ["VM", (it) => it.vm, (it) => it.vm && vmLink(it.vm)],
-      ["Host", (it) => it.node, (it) => nodeLink(it.node)],
+      ["Host", (it) => it.node, (it) => [nodeLink(it.node), hint(poolText(it.pool))]],
       [
         "Replicas",
         (it) => it.copies.length,

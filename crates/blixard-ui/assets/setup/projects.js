@@ -17,6 +17,7 @@ const LIMITS = /** @type {const} */ (["vms", "vcpus", "memory", "disk"]);
 const LISTS = /** @type {const} */ ([
   ["lans", "--lan"],
   ["targets", "--target"],
+  ["devices", "--device"],
   ["ports", "--ports"],
 ]);
 /** @type {Record<string, string>} */
@@ -40,9 +41,13 @@ function commandOf(before, after) {
 
 /** @param {Project} [before] */
 async function openProjectForm(before) {
-  const [lans, targets] = await Promise.all([request("GET /v1/lans"), request("GET /v1/targets")]);
+  const [lans, targets, devices] = await Promise.all([
+    request("GET /v1/lans"),
+    request("GET /v1/targets"),
+    request("GET /v1/devices"),
+  ]);
   // A project keeps what it names, even if that has been deleted since.
-  /** @type {(key: "lans" | "targets", noun: string, all: { name: string }[]) => Content} */
+  /** @type {(key: "lans" | "targets" | "devices", noun: string, all: { name: string }[]) => Content} */
   const switches = (key, noun, all) =>
     [...new Set([...all.map(({ name }) => name), ...(before?.[key] ?? [])])].map((name) =>
       checkbox(`May use ${noun} ${name}`, `${key}/${name}`, before?.[key]?.includes(name)),
@@ -62,6 +67,11 @@ async function openProjectForm(before) {
         choice("Guests may reach", "outbound", Object.entries(OUTBOUND), before?.outbound ?? "internet"),
         switches("lans", "LAN", lans),
         switches("targets", "target", targets),
+        switches(
+          "devices",
+          "device",
+          devices.map(({ definition }) => definition),
+        ),
       ],
     ],
     submit: before ? "Save" : "Create",
@@ -78,6 +88,7 @@ async function openProjectForm(before) {
         disk: withUnit(values.disk) || undefined,
         lans: checked("lans"),
         targets: checked("targets"),
+        devices: checked("devices"),
         ports: values.ports?.split(/[\s,]+/).filter(Boolean),
         outbound: values.outbound ?? before?.outbound,
       };
@@ -128,11 +139,12 @@ const quotaColumn = (title, limit, use, format) => [
 ];
 
 /** @param {View} view */
-function allowed({ definition: { name, lans = [], targets = [], ports = [], outbound = "internet" } }) {
+function allowed({ definition: { name, lans = [], targets = [], devices = [], ports = [], outbound = "internet" } }) {
   if (name === DEFAULT_PROJECT) return "everything";
   const others = [
     ...lans.map((lan) => `LAN ${lan}`),
     ...targets.map((target) => `target ${target}`),
+    ...devices.map((device) => `device ${device}`),
     ...ports.map((range) => `ports ${range}`),
   ];
   return [OUTBOUND[outbound], ...others].join(", ");

@@ -7,6 +7,7 @@ import { icon } from "../icons.js";
 import { resource } from "../state.js";
 import { hint, loaded, toolCard } from "../widgets.js";
 import { editButton } from "./details.js";
+import { poolText } from "../pages/volumes.js";
 import { drivesOf } from "./disks.js";
 
 /** @type {(picture: import("../icons.js").IconName, title: string, text: string, ...notes: unknown[]) => Content} */
@@ -55,10 +56,11 @@ function devices(vm, definition) {
       hardware.local_time && "clock in local time",
       hardware.watchdog && "watchdog",
     ),
-    vm.disk_mib > 0 && device("volume", "Disk", mebibytes(vm.disk_mib), bus, ...limits),
+    vm.disk_mib > 0 && device("volume", "Disk", mebibytes(vm.disk_mib), bus, ...limits, poolText(vm.options?.pool)),
     vm.options?.volumes?.map(({ name, size_mib }) => device("volume", `Volume ${name}`, mebibytes(size_mib), bus)),
     drivesOf(vm, definition).map(({ image }, index) => device("image", `CD drive ${index + 1}`, image ?? "empty")),
     cards.map(networkCard),
+    vm.options?.devices?.map(({ name, problem }) => device("host", "Device of the host", name, problem)),
     vm.options?.screen && device("vm", "Screen", "with a tablet"),
     hardware.tpm && device("shield", "TPM", "2.0"),
     device("shell", "Serial console", "first port"),

@@ -15,12 +15,12 @@ pub(super) const COMMAND_GROUPS: &[(&str, Groups)] = &[
         "blixard",
         &[
             ("Every day", "run vm host ui top"),
-            ("Disks", "image volume backup policy trash"),
+            ("Disks", "image volume pool backup policy trash"),
             (
                 "Watch and diagnose",
                 "doctor events logs operation notify peer transfer",
             ),
-            ("Set up", "node cluster net context config relay"),
+            ("Set up", "node cluster net device context config relay"),
             ("Teams", "login client project sso"),
             (
                 "Automate",
@@ -67,7 +67,7 @@ pub(super) const WITH_PROPERTIES: [&str; 4] = [
 pub(super) const FLAG_GROUPS: Groups = &[
     (
         "Image and size",
-        "image* cdrom* vcpus* memory* disk* volume* os",
+        "image* cdrom* vcpus* memory* disk* volume* pool os",
     ),
     (
         "First boot",
@@ -92,7 +92,7 @@ pub(super) const FLAG_GROUPS: Groups = &[
     (
         "Hardware",
         "firmware secure-boot tpm screen cd boot disk-bus net-model cpu uuid local-time hyperv balloon huge-pages nested \
-         watchdog disk-bandwidth disk-iops",
+         watchdog device disk-bandwidth disk-iops",
     ),
 ];
 

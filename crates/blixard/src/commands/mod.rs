@@ -12,6 +12,7 @@ mod catalog;
 mod client;
 mod cluster;
 mod context;
+mod device;
 mod discover;
 mod disk_export;
 mod dns;
@@ -22,6 +23,7 @@ mod events;
 mod fetch;
 mod help;
 mod host;
+mod host_entries;
 mod image;
 mod inventory;
 mod level;
@@ -33,6 +35,7 @@ mod notify;
 mod operation;
 mod peer;
 mod policy;
+mod pool;
 mod project;
 mod provider;
 mod provision;
@@ -124,6 +127,12 @@ enum Verb {
     /// Give HA, replicas, backups and snapshots to all VMs with a label.
     #[command(subcommand)]
     Policy(policy::Verb),
+    /// Keep disks in further folders of a host, such as an SSD and a hard disk.
+    #[command(subcommand)]
+    Pool(pool::Verb),
+    /// Name USB and PCI devices of hosts, which VMs can then get.
+    #[command(subcommand)]
+    Device(device::Verb),
     /// Separate teams: each has its own VMs, keys and limits.
     #[command(subcommand)]
     Project(project::Verb),
@@ -312,6 +321,7 @@ impl Verb {
             Self::Client(verb) => matches!(verb, client::Verb::Id { .. }),
             Self::Host(verb) => matches!(verb, host::Verb::Init(_)),
             Self::Node(_) | Self::Config(_) | Self::Fetch(_) | Self::Provider(_) => true,
+            Self::Pool(_) | Self::Device(_) => false,
             Self::Policy(_) | Self::Project(_) | Self::Sso(_) | Self::Login(_) => false,
             Self::Completions(_)
             | Self::Man(_)
@@ -432,6 +442,8 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Config(verb) => local::show_config(verb),
         Verb::Client(verb) => ask(&full_name, client::run(node, verb)),
         Verb::Policy(verb) => ask(&full_name, policy::run(node, verb)),
+        Verb::Pool(verb) => ask(&full_name, pool::run(node, verb)),
+        Verb::Device(verb) => ask(&full_name, device::run(node, verb)),
         Verb::Project(verb) => ask(&full_name, project::run(node, verb)),
         Verb::Sso(verb) => ask(&full_name, sso::run(node, verb)),
         Verb::Login(login) => ask(&full_name, sso::log_in(node, login)),

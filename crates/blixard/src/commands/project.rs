@@ -16,7 +16,7 @@ pub(super) enum Verb {
   blixard project create shop --vms 20 --vcpus 40 --memory 64G --disk 1T
   blixard vm create web --image debian --project shop")]
     Create(Definition),
-    /// Change the limits of a project, or allow it LANs, ports and targets.
+    /// Change the limits of a project, or allow it LANs, ports, devices and targets.
     #[command(after_help = "Examples:
   blixard project set shop --lan office --target offsite --ports 8000-8099
   blixard project set shop --unset memory
@@ -78,6 +78,9 @@ pub(super) struct Definition {
     /// Allow it backups on this target. May be repeated.
     #[arg(long, value_name = "TARGET")]
     target: Vec<TargetName>,
+    /// Allow its VMs this device of a host. May be repeated.
+    #[arg(long, value_name = "DEVICE")]
+    device: Vec<blixard_core::DeviceName>,
     /// Allow its VMs to publish at these ports of hosts, as in 8000-8099. May be repeated.
     #[arg(long, value_name = "PORT[-PORT]", value_delimiter = ',')]
     ports: Vec<PortRange>,
@@ -98,6 +101,7 @@ pub(super) enum Property {
     Disk,
     Lans,
     Targets,
+    Devices,
     Ports,
 }
 
@@ -110,6 +114,7 @@ impl Property {
             Self::Disk => project.disk = None,
             Self::Lans => project.lans.clear(),
             Self::Targets => project.targets.clear(),
+            Self::Devices => project.devices.clear(),
             Self::Ports => project.ports.clear(),
         }
     }
@@ -129,6 +134,7 @@ impl Definition {
         project.disk = self.disk.or(project.disk);
         project.lans.extend(self.lan);
         project.targets.extend(self.target);
+        project.devices.extend(self.device);
         project.ports.extend(self.ports);
         project.outbound = self.outbound.unwrap_or(project.outbound);
 
@@ -230,6 +236,7 @@ fn details(view: &ProjectView) -> String {
     if !project.name.is_default() {
         table.row([&"LANs", &output::list(&project.lans)]);
         table.row([&"targets", &output::list(&project.targets)]);
+        table.row([&"devices", &output::list(&project.devices)]);
         table.row([&"ports", &output::list(&project.ports)]);
         table.row([&"outbound", &project.outbound]);
     }

@@ -7,7 +7,7 @@ use blixard_api::{
     BeginDetach, BeginOperation, Client, ClientError, PutVolume, ReplicaView, VolumeState,
     VolumeView,
 };
-use blixard_core::{GroupName, ImageName, Mebibytes, VmName, VmPhase, VolumeName};
+use blixard_core::{GroupName, ImageName, Mebibytes, PoolName, VmName, VmPhase, VolumeName};
 use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
 
@@ -23,7 +23,7 @@ use crate::support::connect::NodeAddress;
 use crate::support::hosts;
 use crate::support::listing;
 use crate::support::output::{self, Output, Table};
-use crate::support::progress::NodeBar;
+use crate::support::progress::{NodeBar, StatusLine};
 use crate::support::values;
 
 /// Interval at which the state of a volume is checked.
@@ -49,6 +49,21 @@ pub(super) enum Verb {
         /// Keep this many copies on other hosts, also while no VM has the volume.
         #[arg(long, value_name = "N", value_parser = values::replicas)]
         replicas: Option<u8>,
+        /// Keep it in this pool. Default: default.
+        #[arg(long, value_name = "POOL")]
+        pool: Option<PoolName>,
+    },
+    /// Move a volume and its replicas to another pool, also while a guest uses it.
+    #[command(after_help = "Examples:
+  blixard volume move archive --pool bulk")]
+    Move {
+        #[command(flatten)]
+        volume: Named,
+        /// The new pool. The old one ends a move that is in progress.
+        #[arg(long, value_name = "POOL")]
+        pool: PoolName,
+        #[command(flatten)]
+        waiting: Waiting,
     },
     /// List the volumes.
     #[command(after_help = "Examples:
@@ -155,8 +170,9 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             size,
             image,
             replicas,
+            pool,
         } => {
-            let view = create(client, &volume.name, size, image, replicas).await?;
+            let view = create(client, &volume.name, size, image, replicas, pool).await?;
             volume.show(
                 &view,
                 &format!(
@@ -170,6 +186,11 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             |all| table(all),
             |all| all.iter().map(|it| it.name.clone()).collect(),
         ),
+        Verb::Move {
+            volume,
+            pool,
+            waiting,
+        } => move_to_pool(client, &volume, pool, waiting).await,
         Verb::Show(volume) => status(client, &volume).await,
         Verb::Attach {
             volume,
@@ -253,6 +274,7 @@ pub(super) async fn create(
     size_mib: Option<u64>,
     image: Option<ImageName>,
     replicas: Option<u8>,
+    pool: Option<PoolName>,
 ) -> Result<VolumeView, ClientError> {
     let size_mib = match (size_mib, &image) {
         (None, Some(image)) => Some(
@@ -269,6 +291,7 @@ pub(super) async fn create(
     request.size = size_mib.map(Mebibytes);
     request.image = image;
     request.replicas = replicas;
+    request.pool = pool.filter(|it| !it.is_default());
     request.only_new = true;
     client.put_volume(name, &request).await
 }
@@ -319,6 +342,7 @@ async fn status(client: &Client, named: &Named) -> anyhow::Result<()> {
         table.row([&"size", &output::mebibytes(volume.size_mib)]);
         table.row([&"vm", &output::list(&volume.vm)]);
         table.row([&"host", &hosts::names(&volume.node)]);
+        table.row([&"pool", &super::pool::disk_text(&volume.pool)]);
         table.row([&"replicas", &volume.replicas]);
         replicas::add_rows(&mut table, replica_status);
         table.row([
@@ -471,4 +495,63 @@ async fn wait_for_arrival(
         }
     })
     .await
+}
+
+/// Gives a volume another pool, and waits until its own file is there. That has no time limit while it makes progress.
+async fn move_to_pool(
+    client: &Client,
+    volume: &Named,
+    pool: PoolName,
+    waiting: Waiting,
+) -> anyhow::Result<()> {
+    let name = &volume.name;
+    let mut request = PutVolume::default();
+    request.pool = Some(pool.clone());
+    let mut view = client.put_volume(name, &request).await?;
+    let own_move = |view: &VolumeView| {
+        view.pool
+            .moves
+            .iter()
+            .find(|it| Some(it.node) == view.node)
+            .cloned()
+    };
+
+    let wait = async {
+        let mut bar = None;
+        let mut last = own_move(&view);
+        let mut changed_at = Instant::now();
+        while let (Some(limit), Some(present)) = (waiting.limit(), own_move(&view)) {
+            let next_step = format!("the node keeps trying: see `blixard volume show {name}`");
+            if last.as_ref() != Some(&present) {
+                changed_at = Instant::now();
+            }
+            if let Some(failure) = &present.failure {
+                let text = format!(
+                    "volume {name} cannot move to pool {pool}: {}",
+                    output::clean(failure)
+                );
+                bail!(Failure::new(Exit::WaitFailed, text).next_step(next_step));
+            }
+            if changed_at.elapsed() > limit.time {
+                let text = format!("volume {name} is not in pool {pool} yet");
+                bail!(Failure::new(limit.exit, text).next_step(next_step));
+            }
+            if let Some(percent) = present.percent {
+                bar.get_or_insert_with(StatusLine::start)
+                    .set(&format!("moving: {percent} %"));
+            }
+            last = Some(present);
+            tokio::time::sleep(POLL).await;
+            view = client.volume(name).await?;
+        }
+        Ok(())
+    };
+    until_interrupted(wait).await?;
+    volume.show(
+        &view,
+        &format!(
+            "has pool {}",
+            output::clean(&super::pool::disk_text(&view.pool))
+        ),
+    )
 }

@@ -62,7 +62,8 @@ fn every_command_shows_examples() {
                     cluster rotate-logins|cluster set|cluster status|cluster token create|cluster token list|\
                     cluster token revoke|cluster token show|cluster transfer-leader|cluster upgrade|\
                     cluster voters|cluster what-if|completions|config show|context add|context delete|\
-                    context list|context show|context use|doc create|doc delete|doc export|doc get|doc join|\
+                    context list|context show|context use|device add|device list|device remove|device show|\
+                    doc create|doc delete|doc export|doc get|doc join|\
                     doc leave|doc list|doc set|doc share|doc show|doc watch|doctor|events|export|fetch|\
                     host add|host cordon|host drain|host init|host label|host list|host remove|host show|\
                     host uncordon|\
@@ -72,6 +73,7 @@ fn every_command_shows_examples() {
                     net show|net subnet|node|notify add|notify delete|notify list|notify show|notify test|\
                     operation cancel|operation list|operation show|operation wait|peer list|peer ping|peer show|\
                     peer trace|policy add|policy delete|policy list|policy set|policy show|\
+                    pool add|pool list|pool remove|pool show|\
                     project create|project delete|project list|project set|project show|\
                     provider install|relay|run|share delete|share list|share show|ssh-config|sso allow|\
                     sso delete|sso list|sso set|sso show|sso unset|top|transfer cancel|\
@@ -82,7 +84,7 @@ fn every_command_shows_examples() {
                     vm restart|vm resume|vm screen|vm set|vm show|vm snapshot create|vm snapshot delete|\
                     vm snapshot list|vm snapshot restore|vm snapshot show|vm ssh|vm start|vm stop|vm suspend|\
                     volume attach|volume create|volume delete|volume detach|volume failover|volume list|\
-                    volume set|volume show";
+                    volume move|volume set|volume show";
     assert_eq!(seen.join("|"), expected);
 }
 
@@ -125,6 +127,9 @@ fn the_examples_are_valid_commands() {
         "vm clone",
         "vm export-disk",
         "vm failover",
+        "pool add",
+        "device add",
+        "volume move",
         "volume attach",
         "volume create",
         "volume delete",

@@ -28,6 +28,7 @@ mod nodes;
 mod output;
 mod pasted;
 mod policies;
+mod pools;
 #[path = "../program/mod.rs"]
 #[allow(dead_code, reason = "each test program uses its own part of it")]
 mod program;

@@ -2,8 +2,8 @@
 
 use super::KVM;
 use crate::{
-    CardModel, DiskBus, Firmware, HostAbilities, HostFeature, Hypervisor, Network, NodeId, State,
-    Vm, VmDefinition,
+    CardModel, DiskBus, Firmware, HostAbilities, HostFeature, Hypervisor, Network, NodeId,
+    PoolName, State, Vm, VmDefinition,
 };
 
 /// Reason why a host cannot run a VM, however much room it has.
@@ -17,6 +17,8 @@ pub(crate) enum Unfit {
     /// The text names the feature and the cause.
     Feature(String),
     Network(Network),
+    /// A pool is full or has failed, as the text says. That may pass.
+    Pool(String),
 }
 
 /// Substitutes that a guest would get on a host. Hosts with a lower value come first.
@@ -80,7 +82,45 @@ impl State {
             && self.nodes.get(&node).is_some_and(|node| !node.is_witness())
     }
 
-    /// Lists the virtual hardware of a definition that a host has reported to lack.
+    /// Returns the reason why a node cannot keep disks in a pool, however small they are.
+    pub(crate) fn missing_pool(&self, node: NodeId, name: &PoolName) -> Option<Unfit> {
+        if name.is_default() {
+            return None;
+        }
+        let Some(pool) = self.pools.get(node, name) else {
+            return Some(Unfit::Feature(format!("has no pool {name}")));
+        };
+        let problem = pool.status.problem.as_ref()?;
+        Some(Unfit::Pool(format!("cannot use pool {name} ({problem})")))
+    }
+
+    fn missing_pools_and_devices(
+        &self,
+        node: NodeId,
+        vm: &Vm,
+        definition: &VmDefinition,
+    ) -> Vec<Unfit> {
+        let of_volumes = self
+            .volumes_of(vm.id)
+            .map(|(_, volume)| &volume.definition.pool);
+        let pools = [&definition.pool].into_iter().chain(of_volumes);
+        let mut missing = Vec::from_iter(pools.filter_map(|pool| self.missing_pool(node, pool)));
+
+        for name in &definition.hardware.devices {
+            let text = match self.devices.get(node, name) {
+                None => format!("has no device {name}"),
+                // A guest starts without a USB device, and gets it when it is plugged in.
+                Some(device) => match device.problem.as_ref().filter(|_| device.is_pci()) {
+                    Some(problem) => format!("cannot use device {name} ({problem})"),
+                    None => continue,
+                },
+            };
+            missing.push(Unfit::Feature(text));
+        }
+        missing
+    }
+
+    /// Lists the virtual hardware, the pools and the devices of a definition that a host lacks.
     pub(crate) fn missing_hardware(
         &self,
         node: NodeId,
@@ -93,10 +133,10 @@ impl State {
             let text = format!("runs {offered} guests, and the VM's image is for {needed}");
             return vec![Unfit::Feature(text)];
         }
+        let mut missing = self.missing_pools_and_devices(node, vm, definition);
         let Some(hypervisor) = self.moves.hypervisors.get(&node) else {
-            return Vec::new();
+            return missing;
         };
-        let mut missing = Vec::new();
         if let Some(model) = definition.cpu.as_ref().and_then(|cpu| cpu.name())
             && !hypervisor.cpu_models.is_empty()
             && !hypervisor.cpu_models.contains(model)

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::target::Loads;
 use super::{MoveKind, MoveMode, Obstacle, PlannedMove};
+use crate::storage::space::Space;
 use crate::{
     Change, DiskGroup, DiskId, Drain, Image, Migration, MoveChange, NodeId, PointId, State, UnixMs,
     Vm,
@@ -163,7 +164,7 @@ impl State {
         let change = planned.as_ref().ok().map(|(to, mode)| {
             loads
                 .entry(*to)
-                .and_modify(|load| load.add_moving(self, vm, self.mib_to_copy(vm, *to)));
+                .and_modify(|load| load.add_moving(self, vm, *to));
             let facts = format!("{} {} {}", vm.id, at.epoch, now.0);
             let mut id = PointId([0; 8]);
             blake3::Hasher::new()
@@ -205,22 +206,18 @@ impl State {
             );
         }
 
-        let mib_for = |to| {
-            if self.replica(volume.id, to).is_some_and(|it| it.is_wanted()) {
-                0
-            } else {
-                volume.mib()
-            }
+        let space = self.space_of_group(volume);
+        let space_for = |to| match self.replica(volume.id, to).is_some_and(|it| it.is_wanted()) {
+            true => Space::default(),
+            false => space.clone(),
         };
         let rank = |to: &NodeId| {
-            let free_mib = self
-                .nodes
-                .get(to)?
-                .capacity
-                .allocatable()
-                .minus(loads.get(to)?.used())
-                .disk_mib;
-            (free_mib >= mib_for(*to)).then_some((mib_for(*to), std::cmp::Reverse(free_mib), *to))
+            let member = self.nodes.get(to)?;
+            let used = &loads.get(to)?.space;
+            let needs = space_for(*to);
+            self.check_pools(member, used, &needs).ok()?;
+            let free_mib = self.free_mib_for(member, used, &space);
+            Some((needs.total_mib(), std::cmp::Reverse(free_mib), *to))
         };
         let best = self
             .takers(node, open)
@@ -228,15 +225,17 @@ impl State {
             .filter_map(rank)
             .min()
             .filter(|_| open.contains(&node));
-        let Some((mib, _, to)) = best else {
+        let Some((_, _, to)) = best else {
             return (
                 line(Err(Obstacle::lasting(
-                    "its node does not answer, or no other one has the disk space",
+                    "its node does not answer, or no other one has the space in its pool",
                 ))),
                 None,
             );
         };
-        loads.entry(to).and_modify(|load| load.add_disk(mib));
+        loads
+            .entry(to)
+            .and_modify(|load| load.space.add_all(&space_for(to)));
         (
             line(Ok(to)),
             Some(Change::Move(MoveChange::SendVolume(volume.id, to))),

@@ -159,7 +159,7 @@ impl<'a> Rebalancing<'a> {
                 .and_modify(|load| load.remove(vm));
             self.loads
                 .entry(to)
-                .and_modify(|load| load.add_moving(state, vm, state.mib_to_copy(vm, to)));
+                .and_modify(|load| load.add_moving(state, vm, to));
         }
         self.moved.insert(vm.id);
         self.lines.push(PlannedMove {

@@ -281,6 +281,9 @@ impl State {
             _ if self.definition(vm).hardware.disk_bus == crate::DiskBus::Nvme => Err(
                 Obstacle::lasting("QEMU cannot move a running guest with NVMe: add --cold"),
             ),
+            _ if !self.definition(vm).hardware.devices.is_empty() => Err(Obstacle::lasting(
+                "a running guest cannot leave the devices of its host: add --cold",
+            )),
             _ if vm.is_running() => match self.attachment_obstacle(vm) {
                 Some(reason) => Err(Obstacle::lasting(format!("{reason}, or add --cold"))),
                 None => Ok(MoveMode::Live),
@@ -409,14 +412,6 @@ impl State {
 
     /// Returns the size of a VM's disks of which a node has no replica, in MiB.
     pub fn mib_to_copy(&self, vm: &Vm, node: NodeId) -> u64 {
-        let own = (DiskId::of_vm(vm.id), vm.reserved().disk_mib);
-        let disks = self
-            .volumes_of(vm.id)
-            .map(|(id, volume)| (id, volume.definition.size.0))
-            .chain([own]);
-        disks
-            .filter(|(id, _)| !self.replica(*id, node).is_some_and(|it| it.is_wanted()))
-            .map(|(_, mib)| mib)
-            .sum()
+        self.space_to_copy(vm, node).total_mib()
     }
 }

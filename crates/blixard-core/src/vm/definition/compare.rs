@@ -102,6 +102,7 @@ impl VmDefinition {
             hardware,
             snapshots,
             ignore_policies,
+            pool,
         } = self;
         let models = network_cards
             .iter()
@@ -140,6 +141,7 @@ impl VmDefinition {
             Property::new("vcpus", NextStart, [vcpus]),
             Property::new("memory", NextStart, [memory]),
             Property::new("disks", Now, disks),
+            Property::new("pool", Now, [pool]),
             Property::new("network_cards", Now, [ports]),
             Property::new("network_cards.network", NextStart, networks),
             Property::new(

@@ -1,5 +1,6 @@
 //! Virtual hardware of a VM, apart from its size and its network cards.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -11,7 +12,7 @@ use super::property::{Applies, Property};
 use super::text::{self, Text, shortened, traits_from_text};
 use super::{Mebibytes, OnHostShutdown, VmDefinition, is_default};
 use crate::limits::{self, Checked, at_most, invalid};
-use crate::{FeatureLevel, Firmware, ImageName};
+use crate::{DeviceName, FeatureLevel, Firmware, ImageName};
 
 /// Highest limit of the disks' bandwidth.
 const BANDWIDTH_MIB_MAX: u64 = 1 << 20;
@@ -78,6 +79,10 @@ pub struct Hardware {
     #[serde(skip_serializing_if = "is_default")]
     #[schemars(!skip_serializing_if)]
     pub watchdog: bool,
+    /// Named USB and PCI devices of its host. With any, the VM neither moves live nor suspends.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if, with = "Vec<DeviceName>", length(max = limits::DEVICES_PER_VM_MAX))]
+    pub devices: BTreeSet<DeviceName>,
 }
 
 /// CD drive of a VM.
@@ -194,6 +199,7 @@ impl Hardware {
             disk_bandwidth,
             disk_iops,
             watchdog,
+            devices,
         } = self;
         let cds = cds
             .iter()
@@ -211,6 +217,7 @@ impl Hardware {
             Property::new("hardware.huge_pages", NextStart, [huge_pages]),
             Property::new("hardware.nested", NextStart, nested),
             Property::new("hardware.watchdog", NextStart, [watchdog]),
+            Property::new("hardware.devices", Now, devices),
             Property::new("hardware.disk_bandwidth", Now, disk_bandwidth),
             Property::new("hardware.disk_iops", Now, disk_iops),
         ]
@@ -240,6 +247,11 @@ impl VmDefinition {
     pub(super) fn check_hardware(&self) -> Checked {
         let hardware = &self.hardware;
         at_most("CD drives", hardware.cds.len(), limits::CDS_MAX)?;
+        at_most(
+            "devices",
+            hardware.devices.len(),
+            limits::DEVICES_PER_VM_MAX,
+        )?;
         let problems = [
             (
                 hardware.needs_secure_firmware() && self.firmware == Some(Firmware::Bios),
@@ -257,6 +269,10 @@ impl VmDefinition {
                 hardware.disk_bus == DiskBus::Nvme
                     && self.on_host_shutdown == OnHostShutdown::Suspend,
                 "QEMU cannot suspend a guest with NVMe: choose another --disk-bus, or --on-host-shutdown shutdown",
+            ),
+            (
+                !hardware.devices.is_empty() && self.on_host_shutdown == OnHostShutdown::Suspend,
+                "a guest with a device of its host cannot be suspended: choose --on-host-shutdown shutdown",
             ),
             (
                 hardware.disk_iops == Some(0),
@@ -288,6 +304,7 @@ impl VmDefinition {
             tpm,
             huge_pages,
             watchdog,
+            devices,
             ..
         } = &self.hardware;
         let has_pci_card = self
@@ -300,6 +317,7 @@ impl VmDefinition {
             || *tpm
             || *huge_pages
             || *watchdog
+            || !devices.is_empty()
             || has_pci_card
     }
 }

@@ -107,6 +107,14 @@ impl Vm {
         self.spec.resources()
     }
 
+    /// Returns those resources without the disk, which each pool counts for itself.
+    pub(crate) fn reserved_for_guest(&self) -> Resources {
+        Resources {
+            disk_mib: 0,
+            ..self.reserved()
+        }
+    }
+
     /// Returns the files that cloud-init writes, with their content.
     pub fn config_files(&self) -> &[ConfigFile] {
         &self.spec.config_files

@@ -2,8 +2,9 @@
 
 use std::borrow::Cow;
 
-use super::{WHOLE_PPM, disk};
-use crate::{Capacity, Resources, State, Vm, VmDefinition};
+use super::WHOLE_PPM;
+use crate::storage::space::Space;
+use crate::{Capacity, Node, Resources, State, Vm, VmDefinition};
 
 /// A VM with what it needs of a node. The scheduler looks that up once for all nodes.
 pub(crate) struct Demand<'a> {
@@ -15,38 +16,35 @@ pub(crate) struct Demand<'a> {
 /// Vms on a node, with the resources that they take.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Load<'a> {
+    /// Processors and memory.
     pub(super) used: Resources,
+    pub(crate) space: Space,
     /// Those of the VMs that can keep another one from the node.
     pub(super) vms: Vec<Cow<'a, VmDefinition>>,
 }
 
 impl<'a> Load<'a> {
     pub(crate) fn add(&mut self, state: &'a State, vm: &Vm) {
-        self.used = self.used.plus(vm.reserved());
-        self.vms
-            .extend(Some(state.definition(vm)).filter(|it| it.is_exclusive()));
+        self.add_guest(state, vm);
+        self.space.add_all(&Space::of_vm(&state.definition(vm)));
     }
 
-    /// Adds a VM that moves here, with the disk space that no replica has reserved.
-    pub(crate) fn add_moving(&mut self, state: &'a State, vm: &Vm, disk_mib: u64) {
-        self.used = self.used.plus(Resources {
-            disk_mib,
-            ..vm.reserved()
-        });
-        self.vms
-            .extend(Some(state.definition(vm)).filter(|it| it.is_exclusive()));
+    /// Adds a VM that is to move to this node, with the disk space that no replica has reserved.
+    pub(crate) fn add_moving(&mut self, state: &'a State, vm: &Vm, node: crate::NodeId) {
+        self.add_guest(state, vm);
+        self.space.add_all(&state.space_to_copy(vm, node));
     }
 
-    pub(crate) fn add_disk(&mut self, mib: u64) {
-        self.used = self.used.plus(disk(mib));
+    /// Adds a VM whose replica has reserved the disk space.
+    pub(crate) fn add_guest(&mut self, state: &'a State, vm: &Vm) {
+        self.used = self.used.plus(vm.reserved_for_guest());
+        self.vms
+            .extend(Some(state.definition(vm)).filter(|it| it.is_exclusive()));
     }
 
     /// Removes the guest of a VM. Its disks may stay as a replica.
     pub(crate) fn remove(&mut self, vm: &Vm) {
-        self.used = self.used.minus(Resources {
-            disk_mib: 0,
-            ..vm.reserved()
-        });
+        self.used = self.used.minus(vm.reserved_for_guest());
         self.vms.retain(|other| other.name != vm.name);
     }
 
@@ -57,17 +55,21 @@ impl<'a> Load<'a> {
         share(used.vcpus, offered.vcpus).max(share(used.memory_mib, offered.memory_mib))
     }
 
-    pub(crate) fn used(&self) -> Resources {
-        self.used
-    }
-
-    /// Returns the largest of the three shares that would be reserved, in millionths.
-    pub(super) fn fullness_ppm(&self, capacity: &Capacity, vm: &Vm) -> u64 {
-        let used = self.used.plus(vm.reserved());
-        let offered = capacity.allocatable();
-        share(used.vcpus, offered.vcpus)
-            .max(share(used.memory_mib, offered.memory_mib))
-            .max(share(used.disk_mib, offered.disk_mib))
+    /// Returns the largest of the shares of processors, memory and the VM's pool that would be reserved, in millionths.
+    pub(super) fn fullness_ppm(
+        &self,
+        state: &State,
+        node: &Node,
+        vm: &Vm,
+        definition: &VmDefinition,
+    ) -> u64 {
+        let pool = &definition.pool;
+        let used_mib = self
+            .space
+            .mib_in(pool)
+            .saturating_add(definition.disk_mib());
+        let of_guest = self.guest_share_ppm(&node.capacity, vm.reserved());
+        of_guest.max(share(used_mib, state.allocatable_in(node, pool)))
     }
 }
 

@@ -16,6 +16,8 @@ const HOST_LABEL: &str = "blixard.host";
 const CORDON_LABEL: &str = "blixard.cordon";
 /// Key that stands for a port of a VM whose name the user may not see.
 const PORT_LABEL: &str = "blixard.port";
+/// Key that stands for a pool or device that may become free. The value is the whole text.
+const BUSY_LABEL: &str = "blixard.busy";
 const UNREPORTED: &str = "has not reported its hypervisor yet";
 
 /// Resource of which a node has a limited amount.
@@ -101,6 +103,7 @@ impl From<Unfit> for RefusalReason {
             Unfit::Package(package) => lacks(PACKAGE_LABEL, &package),
             Unfit::Feature(text) => lacks(HOST_LABEL, &text),
             Unfit::Network(network) => lacks(NETWORK_LABEL, &network),
+            Unfit::Pool(text) => lacks(BUSY_LABEL, &text),
         }
     }
 }
@@ -108,6 +111,14 @@ impl From<Unfit> for RefusalReason {
 impl RefusalReason {
     pub(super) fn cordoned() -> Self {
         lacks(CORDON_LABEL, &"off")
+    }
+
+    /// The text does not name the other VM, which may be in another project.
+    pub(super) fn device_taken(name: &crate::DeviceName) -> Self {
+        lacks(
+            BUSY_LABEL,
+            &format!("has given device {name} to another VM"),
+        )
     }
 
     pub(super) fn port_of_other_project(port: &PublishedPort) -> Self {
@@ -147,6 +158,7 @@ impl RefusalReason {
                     HOST_LABEL,
                     CORDON_LABEL,
                     PORT_LABEL,
+                    BUSY_LABEL,
                 ]
                 .contains(&key.as_str()) =>
             {
@@ -207,7 +219,9 @@ impl fmt::Display for RefusalReason {
             Self::LabelMissing { key, wanted, .. } if key == PORT_LABEL => {
                 write!(f, "published port {wanted} is taken in another project")
             }
-            Self::LabelMissing { key, wanted, .. } if key == HOST_LABEL => f.write_str(wanted),
+            Self::LabelMissing { key, wanted, .. } if key == HOST_LABEL || key == BUSY_LABEL => {
+                f.write_str(wanted)
+            }
             Self::LabelMissing { key, .. } if key == CORDON_LABEL => f.write_str("is cordoned"),
             Self::LabelMissing {
                 key,

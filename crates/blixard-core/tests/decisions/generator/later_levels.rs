@@ -1,8 +1,8 @@
 //! Commands of feature levels above 1.
 
 use blixard_core::{
-    Architecture, BackupPolicy, BootMode, DefineVm, FeatureLevel, Firmware, LoginSecret, Mebibytes,
-    Revision, Topic, VmChange, VmDefinition,
+    Architecture, BackupPolicy, BootMode, DefineVm, DeviceChange, FeatureLevel, Firmware,
+    LoginSecret, Mebibytes, PoolChange, Revision, Topic, VmChange, VmDefinition,
 };
 
 use super::*;
@@ -49,6 +49,8 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         4 => crate::teams::any_change(any_catalog_image()),
         3 => crate::policies::any_change(),
         3 => crate::attachments::any_change(),
+        5 => crate::pools::any_change(),
+        3 => crate::devices::any_change(),
         14 => crate::points::any_change(),
         8 => crate::operations::any_change(any_vm(), node_id()),
         16 => storage::change(),
@@ -95,6 +97,8 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             let has_jobs = |vm: &&blixard_core::VmId| !state.points_of(**vm).jobs.is_empty();
             *id = *state.vms.keys().find(has_jobs).unwrap_or(id);
         }
+        Change::Pool(PoolChange::Report(node, ..) | PoolChange::Locate(node, _))
+        | Change::Device(DeviceChange::Report(node, _)) => *by = Actor::Node(*node),
         Change::ReportDelivery { .. } => *by = Actor::Node(first),
         Change::ReportDisk { node, .. }
         | Change::ReportHostName { node, .. }
@@ -205,14 +209,18 @@ fn define() -> impl Strategy<Value = DefineVm> {
         revision,
     )
         .prop_map(
-            |(id, name, image, spec, change, [is_new, start, protect], revision)| {
-                let project = if name == 7 { ".shop" } else { "" };
-                let name = format!("vm-{name}{project}").parse().unwrap();
+            |(id, name_number, image, spec, change, [is_new, start, protect], revision)| {
+                let project = if name_number == 7 { ".shop" } else { "" };
+                let name = format!("vm-{name_number}{project}").parse().unwrap();
                 let image = format!("image-{image}").parse().unwrap();
                 let mut definition = VmDefinition::new(name, image);
                 definition.memory = Mebibytes(spec.memory_mib);
                 definition.protect = protect && start;
                 definition.ha = !protect;
+                if name_number == 6 {
+                    definition.pool = crate::pools::fast();
+                    definition.hardware.devices.extend("stick".parse().ok());
+                }
                 definition.backup =
                     (protect && !is_new).then(|| BackupPolicy::new(crate::points::nas()));
                 definition.placement.node = spec.node;

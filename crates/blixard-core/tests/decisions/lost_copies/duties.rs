@@ -8,6 +8,7 @@ use blixard_core::{
 
 use super::World;
 use super::hosts::{File, Trashed, ids_of, is_running};
+use super::pools::Place;
 
 impl World {
     /// Takes the next step of a move to a node.
@@ -56,6 +57,9 @@ impl World {
         match duty {
             DiskDuty::Create(volume) => {
                 if !self.hosts[&node].disks.contains_key(&volume) {
+                    if self.place_for(node, volume).is_none() {
+                        return;
+                    }
                     self.create_disk(node, volume);
                 }
                 self.report(node, StorageReport::VolumeMade(volume));
@@ -97,13 +101,22 @@ impl World {
             self.state
                 .replica(*disk, node)
                 .is_some_and(Replica::is_wanted)
-                && self.hosts[&source].disks.contains_key(disk)
+                && self.hosts[&source].can_read_disk(*disk)
+                && self.can_write_replica(node, *disk)
         };
         let can_serve = source != node
             && self.state.check_source(&group).is_ok()
             && !self.hosts[&node].is_full
             && ids_of(&group).iter().all(is_ready);
         can_serve.then_some((group, source))
+    }
+
+    fn can_write_replica(&self, node: NodeId, disk: DiskId) -> bool {
+        let host = &self.hosts[&node];
+        match host.replicas.get(&disk) {
+            Some(file) if file.place != Place::Gone => host.can_read(file),
+            _ => self.place_for(node, disk).is_some(),
+        }
     }
 
     /// Gets a point, unless the replica's version says that it has one. Returns true if the replica is up to date.
@@ -118,7 +131,11 @@ impl World {
             let point = Some((UnixMs(self.tick()), version));
             for disk in ids_of(&group) {
                 let content = self.hosts[&source].disks[&disk].content;
+                let place = self.place_for(node, disk);
                 let file = self.host(node).replicas.entry(disk).or_default();
+                if file.content == 0 {
+                    file.place = place.unwrap_or(file.place);
+                }
                 let before = std::mem::replace(&mut file.content, content);
                 file.point = point;
                 self.expect_overwrite(node, disk, before);
@@ -198,8 +215,8 @@ impl World {
         let vm = id.owning_vm();
         let is_restored = self.take_from_trash(node, promotion.id);
         let host = &self.hosts[&node];
-        let has_point =
-            |disk: &DiskId| host.replicas.get(disk).is_some_and(|it| it.point.is_some());
+        let is_usable = |file: &File| file.point.is_some() && host.can_read(file);
+        let has_point = |disk: &DiskId| host.replicas.get(disk).is_some_and(is_usable);
         let has_earlier_guest = disks.contains(&id) && host.vms.get(&vm).is_some_and(is_running);
         if !disks.iter().all(has_point) || has_earlier_guest {
             return;
@@ -285,7 +302,8 @@ impl World {
         file: Option<File>,
         is_forgotten: bool,
     ) {
-        let Some(file) = file.filter(|_| !self.state.is_purged(disk)) else {
+        let is_kept = |file: &File| file.place != Place::Gone && !self.state.is_purged(disk);
+        let Some(file) = file.filter(is_kept) else {
             return;
         };
         let entry = Trashed {
@@ -378,6 +396,13 @@ impl World {
         if host.is_full {
             return self.report(node, failed("no space"));
         }
+        let files = || salvage.disks().filter_map(|disk| host.disks.get(&disk));
+        if files().any(|it| it.place == Place::Gone) {
+            return self.report(node, failed("a file is missing"));
+        }
+        if !files().all(|it| host.can_read(it)) {
+            return;
+        }
 
         let is_back = |disk: &DiskId| {
             let volume = self.state.storage.volumes.get(disk);
@@ -400,13 +425,14 @@ impl World {
             .filter(|it| self.is_up(**it))
             .map(|it| &self.hosts[it]);
         let mut files = hosts.flat_map(|host| {
-            host.disks
-                .get(&own)
-                .into_iter()
+            let files = host.disks.get(&own).into_iter();
+            files
                 .chain(host.replicas.get(&own))
+                .filter(|it| host.can_read(it))
         });
         if let Some(snapshot) = files.find_map(|file| file.snapshots.get(&id).cloned())
             && !self.hosts[&node].is_full
+            && self.hosts[&node].can_read_disk(own)
             && let Some(file) = self.host(node).disks.get_mut(&own)
         {
             file.snapshots.insert(id, snapshot);

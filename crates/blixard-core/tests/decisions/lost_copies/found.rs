@@ -305,3 +305,53 @@ fn a_snapshot_stays_while_a_guest_reads_it() {
         DeleteSnapshot(1),
     ]);
 }
+
+/// Checks a sequence in which all hosts have the pool, and the first VM is in it.
+#[track_caller]
+fn check_in_pool(steps: &[Step]) {
+    check(
+        &[
+            &[AddPool(1), AddPool(2), AddPool(3), SetPool(1, true)],
+            steps,
+        ]
+        .concat(),
+    );
+}
+
+#[test]
+fn a_removal_spares_a_lost_replica_while_the_other_one_is_in_a_failed_pool() {
+    check_in_pool(&[
+        SetReplicas(1, 2),
+        Settle,
+        HostOfDies(1),
+        Dies(3),
+        PoolFails(2),
+        Remove(3),
+    ]);
+}
+
+#[test]
+fn a_vm_goes_back_when_the_pool_fails_before_its_promotion() {
+    check_in_pool(&[
+        SetReplicas(1, 2),
+        Settle,
+        Stop(1),
+        HostOfWorks(1),
+        HostOfWorks(1),
+        FailOver(1),
+        PoolFails(3),
+    ]);
+}
+
+#[test]
+fn a_vm_names_the_failed_pool_of_the_volume_that_it_waits_for() {
+    check_in_pool(&[
+        Attach(1),
+        SetPoolOfVolume(true),
+        SetReplicas(1, 1),
+        Settle,
+        SetReplicas(1, 0),
+        Settle,
+        PoolFails(1),
+    ]);
+}

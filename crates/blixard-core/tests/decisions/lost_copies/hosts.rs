@@ -10,6 +10,7 @@ use blixard_core::{
 };
 
 use super::World;
+use super::pools::Place;
 
 const HOLDER: HolderId = HolderId([1; 16]);
 /// Rounds after which the cluster has finished any work.
@@ -26,12 +27,14 @@ pub(super) struct File {
     pub(super) snapshots: BTreeMap<PointId, BTreeMap<DiskId, Content>>,
     /// Instant and version of the point of a replica.
     pub(super) point: Option<(UnixMs, Option<BlobHash>)>,
+    pub(super) place: Place,
 }
 
 #[derive(Debug, Default, Clone, PartialEq)]
 pub(super) struct Host {
     pub(super) is_dead: bool,
     pub(super) is_full: bool,
+    pub(super) has_failed_pool: bool,
     pub(super) vms: BTreeMap<VmId, LocalVm>,
     halted: BTreeMap<VmId, Halted>,
     /// Volumes that each running guest has open.
@@ -241,7 +244,13 @@ impl World {
         node: NodeId,
         group: &DiskGroup,
     ) -> Option<(UnixMs, Option<BlobHash>)> {
-        let point_of = |disk| self.hosts[&node].replicas.get(&disk)?.point;
+        let host = &self.hosts[&node];
+        let point_of = |disk| {
+            host.replicas
+                .get(&disk)
+                .filter(|it| host.can_read(it))?
+                .point
+        };
         let first = point_of(group.disks[0].id)?;
         let is_common = group.disks.iter().all(|it| point_of(it.id) == Some(first));
         is_common.then_some(first)
@@ -264,6 +273,7 @@ impl World {
         if !self.is_up(node) {
             return;
         }
+        self.relocate(node);
         self.run_agent(node);
         self.run_guests(node);
         self.run_jobs(node);
@@ -284,6 +294,7 @@ impl World {
                 self.carry_out(node, duty);
             }
         }
+        self.report_pools(node);
     }
 
     fn run_agent(&mut self, node: NodeId) {
@@ -299,6 +310,10 @@ impl World {
         };
         let now_ms = self.tick();
         for action in reconcile(node, &self.state, &view, UnixMs(now_ms)).actions {
+            // The agent refuses such a launch, and repeats it without an end.
+            if matches!(action, Action::Launch { vm, .. } if self.needs_failed_pool(node, vm)) {
+                continue;
+            }
             self.changes += 1;
             match action {
                 Action::Launch {
@@ -341,7 +356,13 @@ impl World {
         let disk = DiskId::of_vm(vm);
         let now_ms = self.tick();
         let has_disk = self.hosts[&node].disks.contains_key(&disk);
-        let state = if has_disk || !self.state.is_disk_made(vm) {
+        let host = &self.hosts[&node];
+        let can_create = !self.state.is_disk_made(vm) && self.place_for(node, disk).is_some();
+        let mut volumes = self.state.ready_volumes(vm);
+        let has_volumes =
+            volumes.all(|(id, _)| host.disks.get(&id).is_none_or(|it| host.can_read(it)));
+        drop(volumes);
+        let state = if has_volumes && (host.can_read_disk(disk) || !has_disk && can_create) {
             LocalVmState::Running {
                 stopping: false,
                 since: UnixMs(now_ms),
@@ -375,7 +396,11 @@ impl World {
 
     pub(super) fn create_disk(&mut self, node: NodeId, disk: DiskId) {
         self.expect_empty_disk(disk);
-        self.host(node).disks.insert(disk, File::default());
+        let file = File {
+            place: self.place_for(node, disk).unwrap(),
+            ..File::default()
+        };
+        self.host(node).disks.insert(disk, file);
         self.write(node, disk);
     }
 
@@ -400,7 +425,9 @@ impl World {
             }
             let attached = self.state.ready_volumes(vm);
             let attached = attached.filter(|(_, volume)| !self.state.is_detaching(volume));
-            let attached: Vec<DiskId> = attached.map(|(id, _)| id).collect();
+            let mut attached: Vec<DiskId> = attached.map(|(id, _)| id).collect();
+            let host = &self.hosts[&node];
+            attached.retain(|id| host.disks.get(id).is_none_or(|it| host.can_read(it)));
             let plugged = self.host(node).plugged.entry(vm).or_default();
             plugged.extend(attached);
 
@@ -432,7 +459,17 @@ impl World {
         let own = DiskId::of_vm(vm);
         let host = &self.hosts[&node];
         let failed = || JobResult::Failed("no space, or no disk".to_owned());
+        let volumes = self.state.ready_volumes(vm).map(|(disk, _)| disk);
+        let disks = Vec::from_iter(volumes.chain([own]));
+        let is_out_of_reach = |disk: &DiskId| match host.disks.get(disk) {
+            Some(file) if file.place != Place::Gone => !host.can_read(file),
+            _ => {
+                !matches!(task, JobTask::Restore(_) | JobTask::DeleteSnapshot(_))
+                    || self.place_for(node, *disk).is_none()
+            }
+        };
         match task {
+            _ if disks.iter().any(is_out_of_reach) => failed(),
             JobTask::DeleteSnapshot(point) => {
                 if let Some(file) = self.host(node).disks.get_mut(&own) {
                     file.snapshots.remove(point);
@@ -440,15 +477,12 @@ impl World {
                 JobResult::Deleted
             }
             _ if host.is_full => failed(),
-            JobTask::Snapshot(_) if host.disks.contains_key(&own) => {
-                let disks = self.state.ready_volumes(vm).map(|(disk, _)| disk);
-                let disks = Vec::from_iter(disks.chain([own]));
+            JobTask::Snapshot(_) => {
                 self.oracle.expect_snapshot(id, vm);
                 JobResult::Made(self.save_snapshot(node, vm, id, &disks))
             }
-            JobTask::Backup(_) if host.disks.contains_key(&own) => {
-                let disks = self.state.ready_volumes(vm).map(|(disk, _)| disk);
-                let contents = host.contents_of(&Vec::from_iter(disks.chain([own])));
+            JobTask::Backup(_) => {
+                let contents = host.contents_of(&disks);
                 self.backups.insert(id, contents);
                 JobResult::Made(Point::new(id, UnixMs(self.now_ms), Consistency::Crash))
             }
@@ -462,6 +496,7 @@ impl World {
                     RestoreSource::Vm(original) => host
                         .disks
                         .get(&DiskId::of_vm(*original))
+                        .filter(|file| host.can_read(file))
                         .map(|file| [(own, file.content)].into()),
                     other => panic!("{other:?} is not modelled"),
                 };
@@ -510,12 +545,16 @@ impl World {
             if *disk == own || attached.contains(disk) {
                 let replaced = self.hosts[&node].disks.get(disk).map(|it| File {
                     content: it.content,
+                    place: it.place,
                     ..File::default()
                 });
                 self.discard(node, *disk, replaced, false);
                 // The user has asked for this content, so it counts as the newest write.
                 let content = self.oracle.newest(*disk).unwrap_or(0);
-                self.host(node).disks.entry(*disk).or_default().content = content;
+                let place = self.place_for(node, *disk);
+                let file = self.host(node).disks.entry(*disk).or_default();
+                file.content = content;
+                file.place = place.unwrap_or(file.place);
                 self.write(node, *disk);
             }
         }

@@ -1,12 +1,14 @@
 //! What users may expect. The expectations come from the files of the hosts and from what users have asked for, and never
 //! from the state, which is only compared with them.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::{Change, DiskGroup, DiskId, NodeId, PointId, Power, UnixMs, VmId};
 
 use super::World;
 use super::hosts::{Content, File, Host, Trashed, is_running};
+use super::pools::Place;
 
 /// A broken expectation.
 #[derive(Debug)]
@@ -99,6 +101,10 @@ impl Oracle {
     }
 }
 
+fn asks_for_stop(refusal: &str) -> bool {
+    refusal.contains("stop it first") || refusal.contains("discard the memory")
+}
+
 impl Host {
     /// Returns the contents of the intact copies of a disk, also those in the trash.
     fn copies(&self, disk: DiskId) -> impl Iterator<Item = Content> {
@@ -109,7 +115,10 @@ impl Host {
 
     fn copies_in_use(&self, disk: DiskId) -> impl Iterator<Item = Content> {
         let files = [&self.disks, &self.replicas].into_iter();
-        files.filter_map(move |files| Some(files.get(&disk)?.content))
+        let files = files.filter_map(move |files| files.get(&disk));
+        files
+            .filter(|it| it.place != Place::Gone)
+            .map(|it| it.content)
     }
 
     fn has_snapshot(&self, id: PointId) -> bool {
@@ -124,8 +133,30 @@ impl Host {
 }
 
 impl World {
-    fn live_hosts(&self) -> impl Iterator<Item = &Host> {
-        self.hosts.values().filter(|host| !host.is_dead)
+    /// Returns the hosts that are up, each with the files that it can read.
+    fn live_hosts(&self) -> impl Iterator<Item = Cow<'_, Host>> {
+        let hosts = self.hosts.values().filter(|host| !host.is_dead);
+        hosts.map(Host::within_reach)
+    }
+
+    fn any_live_host(&self, has: impl Fn(&Host) -> bool) -> bool {
+        self.live_hosts().any(|host| has(&host))
+    }
+
+    /// Notes that an admin has given up a failed pool, with all that only this pool had.
+    pub(super) fn expect_loss_of_pool(&mut self) {
+        for disk in Vec::from_iter(self.oracle.branches.keys().copied()) {
+            if self
+                .hosts
+                .values()
+                .all(|it| it.copies(disk).next().is_none())
+            {
+                self.oracle.forget(disk);
+            }
+        }
+        let hosts = &self.hosts;
+        let is_left = |id: PointId| hosts.values().any(|host| host.has_snapshot_in_use(id));
+        self.oracle.snapshots.retain(|id, _| is_left(*id));
     }
 
     /// Returns true if a host that is up has the newest content of a disk, or if that does not matter.
@@ -200,7 +231,7 @@ impl World {
     /// Notes that a node has deleted a file for good.
     pub(super) fn expect_deletion(&mut self, node: NodeId, disk: DiskId, file: &File) {
         let is_as_new = |host: &Host| host.copies(disk).any(|content| content >= file.content);
-        if !self.has_newest_in_reach(disk) && !self.live_hosts().any(is_as_new) {
+        if !self.has_newest_in_reach(disk) && !self.any_live_host(is_as_new) {
             let detail = format!("node {node} has deleted disk {disk}");
             self.oracle
                 .report("the best living copy is deleted", detail);
@@ -272,10 +303,10 @@ impl World {
             let has_copy = |host: &Host| host.copies(disk).next().is_some();
             let is_left = self.oracle.left_volumes.contains(&(node, disk));
             let had_copy = removed.copies_in_use(disk).next().is_some();
-            let is_last = had_copy && !self.live_hosts().any(has_copy);
+            let is_last = had_copy && !self.any_live_host(has_copy);
             let best_left = self
                 .live_hosts()
-                .filter_map(|it| self.best_copy(it, disk))
+                .filter_map(|it| self.best_copy(&it, disk))
                 .max();
             let is_newest = !removed.is_dead && self.best_copy(&removed, disk) > best_left;
             if !is_forced && !is_left && (is_last || is_newest) {
@@ -369,8 +400,8 @@ impl World {
         self.state.movable_vms(&lost).iter().any(|it| it.id == vm)
     }
 
-    /// Ends the faults, and checks that each VM and volume with a living copy can be used again. The hosts that are dead
-    /// now stay so at first. Then they return, and must bring back their snapshots.
+    /// Ends the faults, and checks that each VM and volume with a living copy can be used again. The hosts and pools that
+    /// have failed stay so at first. Then they return, and must bring back their snapshots.
     pub(super) fn check_recovery(&mut self) {
         for host in self.hosts.values_mut() {
             host.is_full = false;
@@ -383,6 +414,7 @@ impl World {
 
         for host in self.hosts.values_mut() {
             host.is_dead = false;
+            host.has_failed_pool = false;
         }
         self.settle();
         for disk in Vec::from_iter(self.oracle.branches.keys().rev().copied()) {
@@ -415,11 +447,21 @@ impl World {
             return self.follow_advice_on_trash(disk);
         }
         let result = match self.fail_over(disk) {
+            // A node whose pool has failed still answers.
+            Err(refusal) if asks_for_stop(&refusal) => {
+                self.stop(vm);
+                self.settle();
+                self.fail_over(disk)
+            }
             Err(refusal) if refusal.contains("volume detach") => {
                 if refusal.contains("vm stop") {
                     self.stop(vm);
                 }
                 self.detach_from(vm);
+                // A node that answers releases the volume itself.
+                if let Some(node) = self.node_of(vm) {
+                    self.work(node);
+                }
                 self.fail_over(disk)
             }
             result => result,
@@ -439,7 +481,7 @@ impl World {
                 .or_else(|_| self.restore_entry(disk, true));
         }
         match result {
-            Err(refusal) if refusal.contains("stop it first") => {
+            Err(refusal) if asks_for_stop(&refusal) => {
                 self.stop(disk.owning_vm());
                 self.settle();
                 self.restore_from_trash(disk)
@@ -459,17 +501,21 @@ impl World {
         let is_usable = |world: &Self| {
             let group = world.state.disk_group(world.state.group_id_of(disk));
             let node = group.and_then(|group| group.node);
-            node.is_some_and(|it| world.is_up(it) && world.hosts[&it].disks.contains_key(&disk))
+            node.is_some_and(|it| world.is_up(it) && world.hosts[&it].can_read_disk(disk))
         };
         let has_copy = |host: &Host| host.copies(disk).next().is_some();
         // A volume is of no use without the VM that has it.
         let group = self.state.group_id_of(disk);
-        if group != disk || !self.live_hosts().any(has_copy) {
+        if group != disk || !self.any_live_host(has_copy) {
             return;
         }
 
         if !is_usable(self) {
-            let refusal = self.follow_advice(disk).err();
+            let mut refusal = self.follow_advice(disk).err();
+            if refusal.as_ref().is_some_and(|it| it.contains("pool fast")) {
+                self.leave_pool(disk.owning_vm());
+                refusal = self.follow_advice(disk).err();
+            }
             self.settle();
             if !is_usable(self) {
                 let detail = format!("disk {disk}: {refusal:?}");

@@ -11,6 +11,7 @@ use blixard_core::{
 use serde_json::json;
 
 use super::hosts::Host;
+use super::pools::pool_name;
 use super::{NODES, World};
 use crate::generator::{spec, vm_id};
 use crate::points::nas;
@@ -21,7 +22,7 @@ use crate::storage::{define, disk, name};
 const VMS: u8 = 2;
 const VOLUME: u8 = 1;
 /// Number of kinds of random steps. Frequent steps have several.
-const KINDS: u64 = 75;
+const KINDS: u64 = 83;
 const HOUR_MS: u64 = 3_600_000;
 
 /// A step. Numbers name a VM or a host.
@@ -72,6 +73,12 @@ pub(super) enum Step {
     RestoreFromTrash(u8),
     RestoreVolume,
     EmptyTrash,
+    AddPool(u8),
+    /// Removes the pool of a host, by force if it has failed.
+    RemovePool(u8),
+    /// Moves the disk of a VM into the pool, or out of it.
+    SetPool(u8, bool),
+    SetPoolOfVolume(bool),
     /// A new host takes the place of a removed one.
     Join,
     Drain(u8),
@@ -88,6 +95,8 @@ pub(super) enum Step {
     /// The host of this VM dies.
     HostOfDies(u8),
     Returns(u8),
+    PoolFails(u8),
+    PoolReturns(u8),
     Fills(u8),
     Frees(u8),
     /// The dead hosts stay away for more than ten minutes.
@@ -108,6 +117,10 @@ impl Step {
         let mut steps = vec![Self::Create(1), Self::DefineVolume(0)];
         if rng.one_in(2) {
             steps.push(Self::Attach(1));
+        }
+        if rng.one_in(3) {
+            steps.extend([1, 2, 3].map(Self::AddPool));
+            steps.extend([Self::SetPool(1, true), Self::SetPoolOfVolume(rng.one_in(2))]);
         }
         steps.push(Self::SetLabel(1, true));
         steps.push(match rng.up_to(5) {
@@ -224,6 +237,12 @@ impl Step {
             63 | 64 => Self::SetLabel(vm, rng.one_in(2)),
             65 | 66 => Self::HourPasses(vm),
             67 => Self::AttachSnapshot(vm),
+            68 => Self::AddPool(host),
+            69 => Self::RemovePool(host),
+            70 => Self::SetPool(vm, rng.one_in(2)),
+            71 => Self::SetPoolOfVolume(rng.one_in(2)),
+            72..=74 => Self::PoolFails(host),
+            75 => Self::PoolReturns(host),
             _ => Self::Returns(host),
         }
     }
@@ -325,8 +344,12 @@ impl World {
             Step::Migrate(vm, host) => self.migrate(vm_id(vm), node(host)),
             Step::FailOver(vm) => drop(self.fail_over(DiskId::of_vm(vm_id(vm)))),
             Step::DefineVolume(replicas) => {
+                let mut change = define(VOLUME, 100, replicas);
+                if let Change::DefineVolume { id, definition } = &mut change {
+                    definition.pool = self.state.pool_of_disk(*id).unwrap_or_default();
+                }
                 if !self.oracle.is_given_up(disk(VOLUME)) {
-                    self.ask(define(VOLUME, 100, replicas));
+                    self.ask(change);
                 }
             }
             Step::Attach(vm) => self.edit(vm, |it| it.volumes = vec![name(VOLUME)]),
@@ -350,6 +373,10 @@ impl World {
             Step::RestoreFromTrash(vm) => drop(self.restore_from_trash(DiskId::of_vm(vm_id(vm)))),
             Step::RestoreVolume => drop(self.restore_from_trash(disk(VOLUME))),
             Step::EmptyTrash => self.empty_trash(),
+            Step::AddPool(host) => self.add_pool(node(host)),
+            Step::RemovePool(host) => self.remove_pool(node(host)),
+            Step::SetPool(vm, is_fast) => self.edit(vm, |it| it.pool = pool_name(is_fast)),
+            Step::SetPoolOfVolume(is_fast) => self.set_pool_of_volume(VOLUME, is_fast),
             Step::Join => self.join(),
             Step::Drain(host) => drop(self.ask(Change::Move(MoveChange::Drain(node(host), true)))),
             Step::Uncordon(host) => drop(self.ask(Change::Move(MoveChange::Uncordon(node(host))))),
@@ -369,7 +396,12 @@ impl World {
                     self.kill(node);
                 }
             }
-            Step::Returns(host) => self.change_host(node(host), |it| it.is_dead = false),
+            Step::Returns(host) => {
+                self.change_host(node(host), |it| it.is_dead = false);
+                self.report_pools(node(host));
+            }
+            Step::PoolFails(host) => self.set_failure_of_pool(node(host), true),
+            Step::PoolReturns(host) => self.set_failure_of_pool(node(host), false),
             Step::Fills(host) => self.change_host(node(host), |it| it.is_full = true),
             Step::Frees(host) => self.change_host(node(host), |it| it.is_full = false),
             Step::TrashExpires => self.expire_trash(),
@@ -622,7 +654,9 @@ impl World {
         let hosts = self.hosts.iter().filter(|(_, host)| !host.is_dead);
         let entries = hosts.flat_map(|(node, host)| host.trash.iter().map(move |it| (*node, it)));
         let (node, (id, entry)) = entries
-            .filter(|(_, (_, entry))| entry.disk == disk)
+            .filter(|(node, (_, entry))| {
+                entry.disk == disk && self.hosts[node].can_read(&entry.file)
+            })
             .max_by_key(|(_, (_, entry))| entry.file.content)
             .ok_or("the trash has nothing")?;
 

@@ -58,7 +58,7 @@ impl Slots {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn is_idle(&self, vm: &str) -> bool {
+    pub(super) fn is_idle(&self, vm: &str) -> bool {
         !self.taken().iter().any(|(of, _)| of == vm)
     }
 
@@ -117,7 +117,7 @@ impl QemuDriver {
             .root
             .folder(&launch.vm)
             .ok_or_else(|| io::Error::other("the VM's id is invalid"))?;
-        if !launch.disks.is_empty() && !folder.path().join(DISK_FILE).exists() {
+        if !launch.disks.is_empty() && !crate::pools::exists(&folder.path().join(DISK_FILE))? {
             return Err(io::Error::other("the VM's disk is missing").into());
         }
         if !folder.exists() || !self.has_guard(&launch.vm, &folder)? {
@@ -127,12 +127,19 @@ impl QemuDriver {
         }
 
         let folder = self.running(&launch.vm)?;
+        self.end_idle_mirror(&folder)?;
         let plugged = plugged_volumes(&folder, launch)?;
         if self.point_slots.is_idle(&launch.vm) {
             running::end_all(&folder)?;
         }
+        let own = (!launch.disks.is_empty()).then(|| running::GuestDisk::own(&launch.vm, &folder));
+        let volumes = Place::Volumes.folder(self.root.path());
+        let others = plugged
+            .iter()
+            .map(|it| running::GuestDisk::volume(it, &volumes));
+        let disks = Vec::from_iter(own.into_iter().chain(others));
         let slot = self.point_slots.take(&launch.vm)?;
-        let taken = running::take(&folder, slot, !launch.disks.is_empty(), &plugged, tracking);
+        let taken = running::take(&folder, slot, &disks, tracking);
         // An order to stop the guest must not wait for the point.
         drop(locked);
 

@@ -1,6 +1,5 @@
 //! Writes disks that no guest uses: the restore of a point, the content of a replica, and its promotion.
 
-use std::fs;
 use std::io;
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -52,7 +51,7 @@ impl QemuDriver {
         let firmware = firmware.inspect_err(|_| {
             // The next restore replaces a file that remains.
             for folder in &built {
-                let _ = fs::remove_file(folder.path().join(RESTORED_FILE));
+                let _ = self.root.files.release(&folder.path().join(RESTORED_FILE));
             }
         })?;
 
@@ -83,11 +82,14 @@ impl QemuDriver {
             else {
                 return Err(misplaced());
             };
-            let (folder, base, size) = match (&volume, built.is_empty()) {
+            let (folder, base, new) = match (&volume, built.is_empty()) {
                 (None, true) => (
                     own.clone(),
                     base_of(launch)?,
-                    launch.disks.first().map(|it| it.bytes.unwrap_or(bytes)),
+                    launch
+                        .disks
+                        .first()
+                        .map(|it| (it.bytes.unwrap_or(bytes), &it.pool)),
                 ),
                 (Some(serial), false) => match launch
                     .volumes
@@ -97,13 +99,13 @@ impl QemuDriver {
                     Some(volume) => (
                         self.root.stored(Place::Volumes, &volume.id)?,
                         None,
-                        Some(volume.bytes),
+                        Some((volume.bytes, &volume.pool)),
                     ),
                     None => (own.clone(), None, None),
                 },
                 _ => return Err(misplaced()),
             };
-            let Some(size) = size.filter(|size| *size >= bytes) else {
+            let Some((size, pool)) = new.filter(|(size, _)| *size >= bytes) else {
                 let what = volume.map_or("disk".to_owned(), |it| format!("volume {it}"));
                 let mib = bytes.div_ceil(1 << 20);
                 return Err(io::Error::new(
@@ -114,7 +116,11 @@ impl QemuDriver {
 
             folder.create()?;
             built.push(folder.clone());
-            overlay::create(&folder.path().join(RESTORED_FILE), size, base)?;
+            let real =
+                self.root
+                    .files
+                    .prepare(&folder.path().join(RESTORED_FILE), DISK_FILE, pool)?;
+            overlay::create(&real, size, base)?;
             // An interrupted restore begins again, so it needs only the last flush.
             next = OpenDisk::start(self, &folder, RESTORED_FILE, base)?
                 .write(pieces, Duration::MAX)?;
@@ -132,7 +138,13 @@ impl QemuDriver {
         content: Pieces<'_>,
     ) -> io::Result<()> {
         let folder = self.root.stored(disk.place, &disk.id)?;
-        create_if_missing(&folder, disk.bytes, disk.base.as_ref())?;
+        create_if_missing(
+            &self.root.files,
+            &folder,
+            &disk.pool,
+            disk.bytes,
+            disk.base.as_ref(),
+        )?;
         if grow_to(&folder, disk.bytes)? > disk.bytes {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,

@@ -9,14 +9,15 @@
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::super::argv::{IO_THREAD, VARIABLES_NODE};
-use super::super::drives::disk_node;
 use super::super::machine::{Machine, PluggedVolume};
+use super::super::nodes::DiskNode;
 use super::{Sink, Source, bitmaps, export, firmware_in_file, firmware_piece};
 use crate::driver::GuestError;
-use crate::folder::{FROZEN_FILE, Folder, MEMORY_FILE, POINT_FILE, POINT_SOCKET};
+use crate::folder::{DISK_FILE, FROZEN_FILE, Folder, MEMORY_FILE, POINT_FILE, POINT_SOCKET};
 use crate::nbd::Export;
 use crate::point::{FirmwareFile, GuestActivity, Piece, Tracking};
 use crate::qmp::Session;
@@ -39,6 +40,38 @@ const SCRATCH_FILE: &str = "scratch.qcow2";
 const FIRST_SET: usize = 1001;
 /// Interval at which the removal of a node is repeated while its export or device lets go of it.
 const DELETE_POLL: Duration = Duration::from_millis(5);
+
+/// Disk of a running guest.
+pub(super) struct GuestDisk<'a> {
+    /// Serial number of a volume.
+    volume: Option<String>,
+    node: DiskNode<'a>,
+    file: PathBuf,
+}
+
+impl<'a> GuestDisk<'a> {
+    pub(super) fn own(vm: &'a str, folder: &Folder) -> Self {
+        Self {
+            volume: None,
+            node: DiskNode::first(vm, None),
+            file: folder.path().join(DISK_FILE),
+        }
+    }
+
+    pub(super) fn volume(volume: &'a PluggedVolume, volumes_folder: &Path) -> Self {
+        Self {
+            volume: Some(volume.serial.clone()),
+            node: DiskNode::of_volume(volume),
+            file: volumes_folder.join(&volume.id).join(DISK_FILE),
+        }
+    }
+
+    /// Returns the path for its scratch file in a pool, unless it is in the root folder.
+    fn scratch_in_pool(&self) -> Option<PathBuf> {
+        crate::pools::pool_of(&self.file)?;
+        Some(fs::read_link(&self.file).ok()?.with_file_name(SCRATCH_FILE))
+    }
+}
 
 /// A point of a running guest.
 pub(super) enum TakenPoint {
@@ -154,8 +187,7 @@ fn check_io_thread(folder: &Folder) -> Result<(), GuestError> {
 pub(super) fn take(
     folder: &Folder,
     slot: usize,
-    has_disk: bool,
-    volumes: &[PluggedVolume],
+    disks: &[GuestDisk<'_>],
     tracking: Option<&Tracking>,
 ) -> Result<TakenPoint, GuestError> {
     if folder
@@ -174,30 +206,21 @@ pub(super) fn take(
     }
 
     let nodes = session.execute(&QueryNamedBlockNodes { flat: true })?;
-    let size_of = |name: &str| {
-        nodes
-            .iter()
-            .find(|node| node.node_name == name)
-            .map(|node| node.image.virtual_size)
-    };
-    let source = |(volume, node): (Option<String>, String)| {
-        let bytes = size_of(&node).ok_or(GuestError::NeedsRestart(
+    let source = |disk: &GuestDisk<'_>| {
+        let node = disk.node.present(&nodes).ok_or(GuestError::NeedsRestart(
             "the guest was started without one of its disks",
         ))?;
         Ok(Source {
-            volume,
-            node,
-            bytes,
+            volume: disk.volume.clone(),
+            node: node.node_name.clone(),
+            bytes: node.image.virtual_size,
             changes: None,
         })
     };
-    let own = has_disk.then(|| (None, disk_node(0)));
-    let all = own.into_iter().chain(
-        volumes
-            .iter()
-            .map(|volume| (Some(volume.serial.clone()), volume.node())),
-    );
-    let sources = all.map(source).collect::<Result<Vec<_>, GuestError>>()?;
+    let sources = disks
+        .iter()
+        .map(source)
+        .collect::<Result<Vec<_>, GuestError>>()?;
 
     if let Some(tracking) = tracking.filter(|tracking| tracking.is_replica)
         && let Some(pieces) = take_unchanged(&mut session, folder, &nodes, &sources, tracking)?
@@ -206,8 +229,11 @@ pub(super) fn take(
     }
     // The monitor serves one client at a time.
     drop(session);
-    let variables_bytes = size_of(VARIABLES_NODE).filter(|_| has_disk);
-    keep(folder, slot, sources, variables_bytes, tracking).map(TakenPoint::Kept)
+    let variables = nodes.iter().find(|node| node.node_name == VARIABLES_NODE);
+    let variables_bytes = variables
+        .filter(|_| has_own_disk(&sources))
+        .map(|it| it.image.virtual_size);
+    keep(folder, slot, disks, sources, variables_bytes, tracking).map(TakenPoint::Kept)
 }
 
 /// Returns the pieces of a new point, if its disks are those of the receiver's point.
@@ -249,6 +275,7 @@ fn has_own_disk(sources: &[Source]) -> bool {
 fn keep(
     folder: &Folder,
     slot: usize,
+    disks: &[GuestDisk<'_>],
     mut sources: Vec<Source>,
     variables_bytes: Option<u64>,
     tracking: Option<&Tracking>,
@@ -270,7 +297,11 @@ fn keep(
     {
         let name = point_name(slot, index);
         let fdset_id = set_of(slot, index);
-        let file = scratch_file(folder, bytes)?;
+        let in_pool = disks.get(index).and_then(GuestDisk::scratch_in_pool);
+        let file = scratch_file(
+            &in_pool.unwrap_or_else(|| folder.path().join(SCRATCH_FILE)),
+            bytes,
+        )?;
         let mut monitor = monitor(folder)?;
         monitor.execute_with_fd(&AddFd { fdset_id }, file.as_fd())?;
         monitor.execute(&BlockdevAdd {
@@ -392,11 +423,10 @@ impl KeptPoint {
 }
 
 /// Creates an empty image without a name, so that its space is freed when QEMU closes it.
-fn scratch_file(folder: &Folder, bytes: u64) -> io::Result<File> {
-    let path = folder.path().join(SCRATCH_FILE);
-    overlay::create(&path, bytes, None)?;
-    let file = OpenOptions::new().read(true).write(true).open(&path);
-    fs::remove_file(&path).and(file)
+fn scratch_file(path: &Path, bytes: u64) -> io::Result<File> {
+    overlay::create(path, bytes, None)?;
+    let file = OpenOptions::new().read(true).write(true).open(path);
+    fs::remove_file(path).and(file)
 }
 
 fn scratch_node(name: &str, fdset_id: u32, source: &str) -> BlockNode {

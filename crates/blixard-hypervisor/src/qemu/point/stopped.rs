@@ -14,6 +14,7 @@ use super::{Pieces, Sink, Source, bitmaps, export};
 use crate::folder::{DISK_FILE, FIRST_FILE_FD, FileAccess, Folder, POINT_SOCKET};
 use crate::nbd::Export;
 use crate::point::{Piece, Tracking};
+use crate::pools::{PoolFiles, PoolFolder, has_entry};
 use crate::process::Converter;
 use crate::qmp::Session;
 use crate::qmp::commands::{AddFd, BlockdevAdd, Quit, Transaction};
@@ -47,6 +48,12 @@ impl OpenDisk {
             .options
             .program()
             .ok_or_else(|| io::Error::other("QEMU is not installed on this host"))?;
+        let id = folder
+            .path()
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy();
+        let _opening = driver.root.uses.open([&*id]);
         let (ours, theirs) = UnixStream::pair()?;
         let arguments = [
             ["-machine", "none"],
@@ -150,16 +157,18 @@ pub(super) fn read(
 
 /// Creates a folder with an empty disk, unless it has one.
 pub(in crate::qemu) fn create_if_missing(
+    files: &PoolFiles,
     folder: &Folder,
+    pool: &PoolFolder,
     bytes: u64,
     base: Option<&BaseDisk>,
 ) -> io::Result<()> {
     let path = folder.path().join(DISK_FILE);
-    if path.try_exists()? {
+    if has_entry(&path)? {
         return Ok(());
     }
     folder.create()?;
-    overlay::create(&path, bytes, base)?;
+    files.create(&path, pool, |real| overlay::create(real, bytes, base))?;
     // A power loss must not take the names of the new folders away.
     folder
         .path()

@@ -38,6 +38,11 @@ pub(crate) async fn attach(
         AttachPoint::Backup { target, id } => {
             of_backup(&server, &access, &name, target, id).await?
         }
+        _ => {
+            return Err(Fault::bad_request(
+                "this node does not know the kind of the point",
+            ));
+        }
     };
 
     let change = AttachmentChange::Attach(Box::new(attachment.clone()));

@@ -67,6 +67,7 @@ pub(crate) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>
     let facts = Facts {
         host,
         disks: disks(&server).await,
+        equipment: equipment(&server).await,
         protection: protection(&server),
         router,
         earlier_logins,
@@ -79,6 +80,18 @@ pub(crate) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>
         node: Some(server.inner.me),
         findings: doctor::evaluate(&facts),
     }))
+}
+
+async fn equipment(server: &Server) -> Vec<doctor::Finding> {
+    let me = server.inner.me;
+    let obstacles =
+        tasks::blocking(|| blixard_hypervisor::passthrough::HostDevices::default().obstacles());
+    let obstacles = obstacles.await.unwrap_or_default();
+    server.inner.raft.read(|state| {
+        let mut findings = doctor::pool_findings(state, me);
+        findings.extend(doctor::device_findings(state, me, &obstacles));
+        findings
+    })
 }
 
 fn emulated_vms(server: &Server) -> Vec<blixard_core::VmName> {

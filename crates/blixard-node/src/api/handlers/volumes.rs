@@ -82,6 +82,7 @@ pub(crate) async fn put(
     };
     definition.size = request.size.unwrap_or(definition.size);
     definition.replicas = request.replicas.unwrap_or(definition.replicas);
+    definition.pool = request.pool.unwrap_or(definition.pool);
 
     let change = Change::DefineVolume {
         id,
@@ -100,6 +101,7 @@ pub(crate) async fn put(
         let mut view = present.unwrap_or_else(|_| VolumeView::new(id, &definition, clock::now()));
         view.size_mib = definition.size.0;
         view.replicas = definition.replicas;
+        view.pool.name = definition.pool;
         return Ok(Json(view));
     }
     server.change(context, change).await?;

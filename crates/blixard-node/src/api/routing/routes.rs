@@ -19,10 +19,10 @@ use super::route::Scope::{Listed, Named, Open};
 use super::route::{Route, route};
 use crate::api::handlers::{
     attachments, audit, backups, batches, cache, catalogs, changes, clients, cluster, compare,
-    console, defaults, definitions, doctor, documents, events, guests, images, labels, leadership,
-    logins, logs, monitoring, moves, network, notifications, operations, peers, points, policies,
-    projects, queue, rate_limits, reach, recovery, relays, replicas, restores, shares, sign_on,
-    tokens, trash, vms, volumes, what_if,
+    console, defaults, definitions, devices, doctor, documents, events, guests, images, labels,
+    leadership, logins, logs, monitoring, moves, network, notifications, operations, peers, points,
+    policies, pools, projects, queue, rate_limits, reach, recovery, relays, replicas, restores,
+    shares, sign_on, tokens, trash, vms, volumes, what_if,
 };
 use crate::api::messages::openapi::{bytes, json, lines, stream};
 use crate::api::services::forward::Subject::{Image, Leader, Node, Transfer, Vm};
@@ -30,14 +30,14 @@ use crate::doctor::Checkup;
 use blixard_api::{
     AdjustedView, AttachmentView, AuditView, BackupLine, BlobView, CatalogView, ChangeView,
     ClientView, ClusterView, CollectedView, ComparedView, CordonView, CreatedDocumentShare,
-    CreatedShare, CreatedToken, DashboardLinkView, DefinedView, DefinitionView, DocumentShareView,
-    DocumentView, DrainView, EntryView, EventView, ExplainView, FailoverView, HistoryView,
-    ImageView, JobView, LanView, LevelView, LimitsView, LogPage, LoginView, MountsView, MovePlan,
-    MoveView, NodeCacheView, NodeNameView, NodeSharesView, NodeTransfersView, OperationView,
-    PathsView, PeerView, PingView, PointsView, PolicyView, ProbeView, ProgressView, ProjectView,
-    PullView, RecipientView, RecoveryView, RelayedView, ReplicaView, RestoredView, RotationView,
-    RuleView, SignOnView, TargetKeyView, TargetView, TokenView, TrashView, VerificationView,
-    VmView, VolumeView, WhatIfView,
+    CreatedShare, CreatedToken, DashboardLinkView, DefinedView, DefinitionView, DeviceView,
+    DocumentShareView, DocumentView, DrainView, EntryView, EventView, ExplainView, FailoverView,
+    HistoryView, HostDevicesView, ImageView, JobView, LanView, LevelView, LimitsView, LogPage,
+    LoginView, MountsView, MovePlan, MoveView, NodeCacheView, NodeNameView, NodeSharesView,
+    NodeTransfersView, OperationView, PathsView, PeerView, PingView, PointsView, PolicyView,
+    PoolView, ProbeView, ProgressView, ProjectView, PullView, RecipientView, RecoveryView,
+    RelayedView, ReplicaView, RestoredView, RotationView, RuleView, SignOnView, TargetKeyView,
+    TargetView, TokenView, TrashView, VerificationView, VmView, VolumeView, WhatIfView,
 };
 
 pub(crate) fn table() -> Vec<Route> {
@@ -970,6 +970,60 @@ pub(crate) fn table() -> Vec<Route> {
             json::<()>,
         )
         .scoped(Named),
+        route(Viewer, Method::GET, "/v1/pools", pools::list, "List the pools of all hosts.", json::<Vec<PoolView>>)
+            .scoped(Open),
+        route(
+            Admin,
+            Method::PUT,
+            "/v1/pools/{pool}",
+            pools::put,
+            "Add a pool to a host. The dry run of a new pool answers with `null`.",
+            json::<Option<PoolView>>,
+        )
+        .about(Node, "/pools/{pool}"),
+        route(
+            Admin,
+            Method::DELETE,
+            "/v1/pools/{pool}",
+            pools::delete,
+            "Remove a pool from a host. Its files stay.",
+            json::<()>,
+        ),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/devices",
+            devices::list,
+            "List the named devices of all hosts.",
+            json::<Vec<DeviceView>>,
+        )
+        .scoped(Listed),
+        route(
+            Admin,
+            Method::GET,
+            "/v1/host-devices",
+            devices::find,
+            "List the USB and PCI devices that a host has now.",
+            json::<HostDevicesView>,
+        )
+        .about(Node, "/host-devices"),
+        route(
+            Admin,
+            Method::PUT,
+            "/v1/devices/{device}",
+            devices::put,
+            "Name a device of a host, so that VMs can get it.",
+            json::<DeviceView>,
+        )
+        .about(Node, "/devices/{device}"),
+        route(
+            Admin,
+            Method::DELETE,
+            "/v1/devices/{device}",
+            devices::delete,
+            "Remove the name of a device from a host.",
+            json::<()>,
+        ),
         route(Viewer, Method::GET, "/v1/volumes", volumes::list, "List the volumes.", json::<Vec<VolumeView>>)
             .scoped(Listed),
         route(Viewer, Method::GET, "/v1/volumes/{volume}", volumes::show, "Show a volume.", json::<VolumeView>)

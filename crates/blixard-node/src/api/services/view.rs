@@ -421,6 +421,13 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
         view.attachments = attachments.points.iter().map(|it| it.id).collect();
     }
     view.inherited = inherited_settings(state, vm);
+    view.pool = blixard_api::DiskPoolView::of(state, DiskId::of_vm(vm.id));
+    for name in &definition.hardware.devices {
+        let device = vm.placement.and_then(|at| state.devices.get(at.node, name));
+        let problem = device.and_then(|it| it.problem.clone());
+        view.devices
+            .push(blixard_api::VmDeviceView::new(name.clone(), problem));
+    }
 
     view.mac = Some(blixard_agent::agent::main_mac(vm.id, &definition).to_string());
     view.volumes = state
@@ -481,6 +488,7 @@ pub(crate) fn volume_view(state: &State, (id, volume): (DiskId, &Volume)) -> Vol
     let vm = volume.vm.and_then(|vm| state.vms.get(&vm));
     view.serial = volume.serial.clone();
     view.node = volume.node;
+    view.pool = blixard_api::DiskPoolView::of(state, id);
     view.vm = vm.map(|vm| vm.name.clone());
     let replicas = state
         .storage

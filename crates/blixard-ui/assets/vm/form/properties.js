@@ -143,6 +143,7 @@ export const SECTIONS = {
       hint: "disk=ssd",
       set: "replaces",
     },
+    { path: "pool", label: "Pool of its disk", flag: "pool", hint: "default" },
     { path: "placement.anti_affinity", label: "Group on different hosts", flag: "anti-affinity" },
     {
       path: "placement.strategy",
@@ -208,6 +209,7 @@ export const SECTIONS = {
         ["cd", "CD"],
       ],
     },
+    { path: "hardware.devices", label: "Devices of its host", flag: "device", kind: "words", hint: "none, or zigbee" },
     { path: "cpu", label: "Processor model", flag: "cpu", hint: "host, cluster, EPYC-Rome" },
     { path: "hardware.uuid", label: "UUID", flag: "uuid", hint: "random" },
     {

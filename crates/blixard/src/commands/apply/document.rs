@@ -13,11 +13,13 @@ use serde::{Deserialize, Serialize};
 use serde_saphyr::Spanned;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 
+use super::super::host_entries::{DeviceEntry, PoolEntry};
 use super::file::ImageEntry;
 use super::names::Translated;
 
 const KEYS: &[&str] = &[
     "project", "images", "networks", "volumes", "vms", "policies", "projects", "grants", "sso",
+    "pools", "devices",
 ];
 /// Beginning of the keys that only hold anchors, as in the files of Docker Compose.
 const EXTENSION: &str = "x-";
@@ -34,6 +36,8 @@ pub(super) struct Document {
     pub(super) projects: Option<Vec<Spanned<Project>>>,
     pub(super) grants: Option<Vec<Spanned<GrantEntry>>>,
     pub(super) sso: Option<Vec<Spanned<SignOnRule>>>,
+    pub(super) pools: Option<Vec<Spanned<PoolEntry>>>,
+    pub(super) devices: Option<Vec<Spanned<DeviceEntry>>>,
 }
 
 /// Role that a key must have. It does not end.
@@ -89,6 +93,8 @@ impl<'de> Visitor<'de> for Document {
                 "projects" => self.projects = entries.next_value()?,
                 "grants" => self.grants = entries.next_value()?,
                 "sso" => self.sso = entries.next_value()?,
+                "pools" => self.pools = entries.next_value()?,
+                "devices" => self.devices = entries.next_value()?,
                 "images" => self.images = entries.next_value()?,
                 "networks" => self.networks = entries.next_value()?,
                 "volumes" => self.volumes = entries.next_value()?,

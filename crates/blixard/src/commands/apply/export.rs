@@ -86,6 +86,8 @@ pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyho
         projects: Vec::new(),
         grants: Vec::new(),
         sso: Vec::new(),
+        pools: Vec::new(),
+        devices: Vec::new(),
         project: None,
         images: Some(images.collect()),
         networks,

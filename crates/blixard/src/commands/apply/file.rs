@@ -18,6 +18,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_saphyr::{Location, Spanned};
 
+use super::super::host_entries::{DeviceEntry, PoolEntry};
 use super::document::{Document, GrantEntry, line_of_folded_script};
 use super::names;
 use crate::failure::{Exit, Failure};
@@ -59,6 +60,12 @@ pub(super) struct Content<Image, Network, Volume, Vm> {
     /// Policies that the cluster must have. `--prune` never deletes one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) policies: Vec<Policy>,
+    /// Pools that hosts must have. `--prune` never removes one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) pools: Vec<PoolEntry>,
+    /// Devices of hosts that must have a name. `--prune` never removes one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) devices: Vec<DeviceEntry>,
     /// Images that the cluster must have. Others that it has need not be listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) images: Option<Vec<Image>>,
@@ -106,6 +113,8 @@ pub(super) struct Source {
     pub(super) grants: Vec<Spanned<GrantEntry>>,
     pub(super) sso: Vec<Spanned<SignOnRule>>,
     pub(super) policies: Vec<Spanned<Policy>>,
+    pub(super) pools: Vec<Spanned<PoolEntry>>,
+    pub(super) devices: Vec<Spanned<DeviceEntry>>,
     pub(super) images: Vec<Spanned<ImageEntry>>,
     pub(super) networks: Vec<Spanned<LanDefinition>>,
     pub(super) volumes: Vec<Spanned<VolumeDefinition>>,
@@ -176,6 +185,8 @@ impl Source {
             grants: Vec::new(),
             sso: Vec::new(),
             policies: Vec::new(),
+            pools: Vec::new(),
+            devices: Vec::new(),
             images: Vec::new(),
             networks: Vec::new(),
             volumes: Vec::new(),
@@ -254,6 +265,8 @@ impl Source {
             self.projects.extend(document.projects.unwrap_or_default());
             self.grants.extend(document.grants.unwrap_or_default());
             self.policies.extend(document.policies.unwrap_or_default());
+            self.pools.extend(document.pools.unwrap_or_default());
+            self.devices.extend(document.devices.unwrap_or_default());
             self.sso.extend(document.sso.unwrap_or_default());
             self.images.extend(document.images.unwrap_or_default());
             self.networks.extend(document.networks.unwrap_or_default());
@@ -692,6 +705,8 @@ mod tests {
                 grants: Vec::new(),
                 sso: Vec::new(),
                 policies: Vec::new(),
+                pools: Vec::new(),
+                devices: Vec::new(),
                 project: None,
                 images: None,
                 networks: None,

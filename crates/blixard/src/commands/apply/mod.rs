@@ -7,6 +7,7 @@
 mod document;
 mod export;
 mod file;
+mod host_steps;
 mod names;
 mod networks;
 mod plan;
@@ -114,6 +115,7 @@ pub(super) async fn run(node: NodeAddress, mut apply: Apply) -> anyhow::Result<(
         }
         if plan.precedes_vms() {
             networks::write(&client.clone().in_project(None), &plan.networks, false).await?;
+            plan.hosts.write(&client.clone().in_project(None)).await?;
             plan.teams.write(client).await?;
             for step in &plan.policies {
                 step.write(client, false).await?;

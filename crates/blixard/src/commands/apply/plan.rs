@@ -15,6 +15,7 @@ use serde_saphyr::{Location, Spanned};
 
 use super::super::vm::retry::patiently;
 use super::file::{ImageEntry, Source};
+use super::host_steps::HostSteps;
 use super::networks::{self, NetworkStep};
 use super::policies::{self, PolicyStep};
 use super::teams::TeamSteps;
@@ -33,6 +34,8 @@ struct Missing {
     lans: BTreeSet<LanName>,
     volumes: BTreeSet<VolumeName>,
     projects: BTreeSet<ProjectName>,
+    pools: BTreeSet<String>,
+    devices: BTreeSet<String>,
 }
 
 /// What `apply` does, or has done.
@@ -40,6 +43,8 @@ struct Missing {
 pub(super) struct Plan {
     #[serde(flatten)]
     pub(super) teams: TeamSteps,
+    #[serde(flatten)]
+    pub(super) hosts: HostSteps,
     /// Policies to create or change.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) policies: Vec<PolicyStep>,
@@ -107,12 +112,14 @@ pub(super) async fn make(
         |vm: &Spanned<VmDefinition>| Step::of(vm, present.remove(&vm.value.name), source, apply);
     let networks = networks::plan(everywhere, source).await?;
     let lans = Vec::from_iter(networks.iter().map(|step| &step.definition.name));
-    let teams = TeamSteps::plan(client, source, &lans).await?;
+    let hosts = HostSteps::plan(everywhere, source).await?;
+    let teams = TeamSteps::plan(client, source, &lans, &hosts.device_names()).await?;
     let mut plan = Plan {
         networks,
-        volumes: volumes::plan(client, source, &images, &teams).await?,
+        volumes: volumes::plan(client, source, &images, &teams, &hosts.pool_names()).await?,
         policies: policies::plan(everywhere, source, &teams).await?,
         teams,
+        hosts,
         images,
         vms: source.vms.iter().map(step).collect(),
         left_over: Vec::new(),
@@ -153,6 +160,18 @@ pub(super) async fn make(
         lans: lans.collect(),
         volumes: new_volumes.collect(),
         projects: projects.collect(),
+        pools: plan
+            .hosts
+            .pool_names()
+            .into_iter()
+            .map(str::to_owned)
+            .collect(),
+        devices: plan
+            .hosts
+            .device_names()
+            .into_iter()
+            .map(str::to_owned)
+            .collect(),
     };
     plan.check(client, source, &missing).await?;
 
@@ -229,6 +248,7 @@ impl Plan {
             || !self.networks.is_empty()
             || !self.volumes.is_empty()
             || !self.policies.is_empty()
+            || !self.hosts.is_empty()
             || !self.teams.is_empty()
     }
 
@@ -377,6 +397,8 @@ impl Step {
             lans,
             volumes,
             projects,
+            pools,
+            devices,
         }: &Missing,
     ) -> Result<(), ClientError> {
         if let Some(old) = self.old.as_ref().filter(|old| !old.deleting) {
@@ -403,7 +425,10 @@ impl Step {
                 .hardware
                 .cd_images()
                 .any(|name| images.contains(name));
+            let mut own_devices = request.definition.hardware.devices.iter();
             if lacks_lan
+                || pools.contains(request.definition.pool.as_str())
+                || own_devices.any(|name| devices.contains(name.as_str()))
                 || projects.contains(self.name.project())
                 || lacks_volume
                 || lacks_cd

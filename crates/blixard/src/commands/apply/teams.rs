@@ -36,6 +36,7 @@ impl TeamSteps {
         client: &Client,
         source: &Source,
         missing: &[&LanName],
+        missing_devices: &[&str],
     ) -> anyhow::Result<Self> {
         let mut steps = Self::default();
         if !source.projects.is_empty() {
@@ -47,7 +48,12 @@ impl TeamSteps {
                     continue;
                 }
                 let step = TeamStep::new(source, wanted, known.is_none());
-                if !missing.iter().any(|lan| step.entry.lans.contains(lan)) {
+                let lacks_device = step
+                    .entry
+                    .devices
+                    .iter()
+                    .any(|it| missing_devices.contains(&it.as_str()));
+                if !lacks_device && !missing.iter().any(|lan| step.entry.lans.contains(lan)) {
                     step.write(client, true).await?;
                 }
                 steps.projects.push(step);

@@ -51,6 +51,9 @@ fn describe(
         lines.push(format!("network {}: {verb} ({lan})", lan.name));
     }
     let verb_for = |is_new| if is_new { create } else { change };
+    for (subject, is_new) in plan.hosts.subjects() {
+        lines.push(format!("{subject}: {}", verb_for(is_new)));
+    }
     for step in &plan.teams.projects {
         let project = &step.entry;
         lines.push(format!(
@@ -83,11 +86,17 @@ fn describe(
             name,
             size,
             replicas,
+            pool,
             ..
         } = &step.definition;
         let verb = if step.is_new { create } else { change };
+        let pool = if pool.is_default() {
+            String::new()
+        } else {
+            format!(", pool {pool}")
+        };
         lines.push(format!(
-            "volume {name}: {verb} (size {size}, replicas {replicas})"
+            "volume {name}: {verb} (size {size}, replicas {replicas}{pool})"
         ));
     }
     for step in plan

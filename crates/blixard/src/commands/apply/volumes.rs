@@ -15,6 +15,9 @@ pub(super) struct VolumeStep {
     #[serde(flatten)]
     pub(super) definition: VolumeDefinition,
     pub(super) is_new: bool,
+    /// Nodes of earlier releases refuse a request that names a pool.
+    #[serde(skip)]
+    changes_pool: bool,
     #[serde(skip)]
     position: String,
 }
@@ -26,6 +29,7 @@ pub(super) async fn plan(
     source: &Source,
     missing: &[ImageName],
     teams: &TeamSteps,
+    missing_pools: &[&str],
 ) -> anyhow::Result<Vec<VolumeStep>> {
     if source.volumes.is_empty() {
         return Ok(Vec::new());
@@ -47,7 +51,9 @@ pub(super) async fn plan(
         let mut definition = wanted.value.clone();
         definition.image = definition.image.filter(|_| known.is_none());
         if known.as_ref() != Some(&definition) {
+            let present_pool = known.as_ref().map(|it| it.pool.clone()).unwrap_or_default();
             let step = VolumeStep {
+                changes_pool: definition.pool != present_pool,
                 definition,
                 is_new: known.is_none(),
                 position: source.position(wanted.referenced),
@@ -57,6 +63,7 @@ pub(super) async fn plan(
                 .image
                 .as_ref()
                 .is_none_or(|image| !missing.contains(image))
+                && !missing_pools.contains(&step.definition.pool.as_str())
                 && !teams.changes_project(step.definition.name.project())
             {
                 write(client, std::slice::from_ref(&step), true).await?;
@@ -79,8 +86,10 @@ pub(super) async fn write(
                 size,
                 replicas,
                 image,
+                pool,
                 ..
             },
+        changes_pool,
         position,
         ..
     } in steps
@@ -89,6 +98,7 @@ pub(super) async fn write(
         request.image.clone_from(image);
         request.size = Some(*size);
         request.replicas = Some(*replicas);
+        request.pool = changes_pool.then(|| pool.clone());
         request.dry_run = dry_run;
         let put = async |client: &Client| client.put_volume(name, &request).await;
         let written = retry(&mut client.clone(), RETRY_TIMEOUT, "the cluster", put).await;

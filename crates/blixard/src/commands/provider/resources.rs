@@ -17,9 +17,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::super::host_entries::{DeviceEntry, PoolEntry};
 use super::super::image::{Purpose, import_source};
 use super::super::vm::retry::patiently;
-use super::{policies, vms};
+use super::{host_resources, policies, vms};
 use crate::failure::{Exit, Failure};
 
 pub(super) type Json = serde_json::Value;
@@ -34,6 +35,8 @@ pub(super) enum Resource {
     Project,
     Grant,
     Policy,
+    Pool,
+    Device,
 }
 
 /// Result of a write, or of its dry run.
@@ -169,7 +172,7 @@ pub(super) async fn check_sees(client: &Client, project: &str) -> anyhow::Result
     Ok(())
 }
 
-fn name_taken(what: String) -> anyhow::Error {
+pub(super) fn name_taken(what: String) -> anyhow::Error {
     let text = format!("{what} exists already");
     ClientError::from(Fault::with_code(
         FaultKind::Conflict,
@@ -180,7 +183,7 @@ fn name_taken(what: String) -> anyhow::Error {
 }
 
 impl Resource {
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::Vm,
         Self::Volume,
         Self::Image,
@@ -188,6 +191,8 @@ impl Resource {
         Self::Project,
         Self::Grant,
         Self::Policy,
+        Self::Pool,
+        Self::Device,
     ];
 
     pub(super) fn name(self) -> &'static str {
@@ -199,6 +204,8 @@ impl Resource {
             Self::Project => "blixard_project",
             Self::Grant => "blixard_grant",
             Self::Policy => "blixard_policy",
+            Self::Pool => "blixard_pool",
+            Self::Device => "blixard_device",
         }
     }
 
@@ -225,6 +232,8 @@ impl Resource {
             Self::Project => attributes_of::<Project>(),
             Self::Grant => attributes_of::<GrantSpec>(),
             Self::Policy => attributes_of::<Policy>(),
+            Self::Pool => attributes_of::<PoolEntry>(),
+            Self::Device => attributes_of::<DeviceEntry>(),
         };
         [own, computed_of::<Identifiers>()].concat()
     }
@@ -236,7 +245,7 @@ impl Resource {
             Self::Volume => &["image"],
             Self::Image => &["from", "checksum", "data", "project"],
             Self::Grant => &["ttl_s"],
-            Self::Network | Self::Project | Self::Policy => &[],
+            Self::Network | Self::Project | Self::Policy | Self::Pool | Self::Device => &[],
         }
     }
 
@@ -255,6 +264,8 @@ impl Resource {
             Self::Image if *prior.get("from") == Value::Null => vec!["name"],
             Self::Image => vec!["name", "from", "checksum", "project"],
             Self::Grant => vec!["client", "project"],
+            Self::Pool => vec!["name", "host", "path"],
+            Self::Device => vec!["name", "host"],
         };
         names.retain(|name| prior.get(name) != config.get(name));
 
@@ -273,6 +284,10 @@ impl Resource {
                 let (client, project) = text.split_once('/').unzip();
                 json!({ "client": client.unwrap_or(text), "project": project })
             }
+            Self::Pool | Self::Device => {
+                let (host, name) = text.split_once('/').unwrap_or(("", text));
+                json!({ "name": name, "host": host })
+            }
             _ => json!({ "name": text, "full_name": text }),
         }
     }
@@ -283,6 +298,7 @@ impl Resource {
         match (self, text("project")) {
             (Self::Grant, "") => text("client").to_owned(),
             (Self::Grant, project) => format!("{}/{project}", text("client")),
+            (Self::Pool | Self::Device, _) => format!("{}/{}", text("host"), text("name")),
             _ => text("name").to_owned(),
         }
     }
@@ -311,6 +327,8 @@ impl Resource {
         match self {
             Self::Vm => vms::read(client, stored).await,
             Self::Policy => policies::read(client, stored).await,
+            Self::Pool => host_resources::read::<PoolEntry>(client, stored).await,
+            Self::Device => host_resources::read::<DeviceEntry>(client, stored).await,
             Self::Volume => {
                 let name: VolumeName = decode(&stored["full_name"])?;
                 let client = &volume_client(client, Some(stored))?;
@@ -366,9 +384,15 @@ impl Resource {
             Self::Vm => return vms::write(client, wanted, stored, dry_run).await,
             Self::Volume => {
                 let client = volume_client(client, stored)?;
-                write_volume(&client, wanted, stored.is_none(), dry_run).await?
+                write_volume(&client, wanted, stored, dry_run).await?
             }
             Self::Policy => policies::write(client, wanted, stored, dry_run).await?,
+            Self::Pool => {
+                host_resources::write::<PoolEntry>(client, wanted, stored, dry_run).await?
+            }
+            Self::Device => {
+                host_resources::write::<DeviceEntry>(client, wanted, stored, dry_run).await?
+            }
             Self::Image => match stored {
                 Some(stored) => joined([stored.clone(), wanted.clone()]),
                 None => self.import_image(client, wanted, dry_run).await?,
@@ -442,6 +466,8 @@ impl Resource {
         let deleted = match self {
             Self::Vm => return vms::delete(client, stored).await,
             Self::Policy => return policies::delete(client, stored).await,
+            Self::Pool => return host_resources::delete::<PoolEntry>(client, stored).await,
+            Self::Device => return host_resources::delete::<DeviceEntry>(client, stored).await,
             Self::Volume => {
                 // Another volume may have the name by now.
                 if self.read(client, stored).await?.is_none() {
@@ -506,9 +532,10 @@ fn volume_fields(view: &blixard_api::VolumeView, name: &Json) -> Json {
 async fn write_volume(
     client: &Client,
     wanted: &Json,
-    is_new: bool,
+    stored: Option<&Json>,
     dry_run: bool,
 ) -> anyhow::Result<Json> {
+    let is_new = stored.is_none();
     let definition: VolumeDefinition = decode(wanted)?;
     let name = &definition.name;
     if is_new
@@ -520,6 +547,10 @@ async fn write_volume(
     request.size = Some(definition.size);
     request.replicas = Some(definition.replicas);
     request.image.clone_from(&definition.image);
+    // Nodes of earlier releases refuse a request that names a pool.
+    let had_pool =
+        stored.is_some_and(|it| it["pool"].as_str().is_some_and(|pool| pool != "default"));
+    request.pool = (had_pool || !definition.pool.is_default()).then(|| definition.pool.clone());
     request.only_new = is_new;
     request.dry_run = dry_run;
     let view = patiently(client, async |client| {

@@ -1,6 +1,6 @@
 //! Flags that choose the virtual hardware of a VM.
 
-use blixard_core::{BootDevice, CdDrive, DiskBus, Mebibytes, SystemUuid, VmDefinition};
+use blixard_core::{BootDevice, CdDrive, DeviceName, DiskBus, Mebibytes, SystemUuid, VmDefinition};
 use clap::Args;
 use clap::builder::BoolishValueParser;
 
@@ -53,6 +53,9 @@ pub(super) struct HardwareFlags {
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     watchdog: Option<bool>,
+    /// Give the VM this device of its host, which `blixard device add` has named. May be repeated.
+    #[arg(long = "device", value_name = "DEVICE")]
+    devices: Vec<DeviceName>,
     /// Limit the data that the guest reads and writes in a second, as in 100M.
     #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
     disk_bandwidth: Option<u64>,
@@ -75,6 +78,7 @@ impl HardwareFlags {
         if !self.cds.is_empty() {
             hardware.cds.clone_from(&self.cds);
         }
+        hardware.devices.extend(self.devices.iter().cloned());
         hardware.disk_bus = self.disk_bus.unwrap_or(hardware.disk_bus);
         hardware.boot = self.boot.unwrap_or(hardware.boot);
         hardware.uuid = self.uuid.or(hardware.uuid);

@@ -213,7 +213,15 @@ impl Import {
                     .bytes
                     .filter(|_| image.is_none())
                     .map(|bytes| bytes.div_ceil(1 << 20));
-                volume::create(client, name, size_mib, image.clone(), None).await?;
+                volume::create(
+                    client,
+                    name,
+                    size_mib,
+                    image.clone(),
+                    None,
+                    Some(request.definition.pool.clone()),
+                )
+                .await?;
                 volumes.push(name);
             }
             create::send(client, request).await

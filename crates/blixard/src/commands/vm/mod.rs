@@ -7,6 +7,7 @@ mod cd;
 pub(super) mod console;
 mod copy;
 mod create;
+mod equipment;
 mod explain;
 mod forward;
 mod hardware;

@@ -122,6 +122,9 @@ pub(super) struct Properties {
     /// Attach this volume. May be repeated.
     #[arg(long = "volume", value_name = "VOLUME")]
     volumes: Vec<VolumeName>,
+    /// Keep the VM's disk in this pool. An existing disk moves there, also while the guest runs. Default: default.
+    #[arg(long, value_name = "POOL")]
+    pool: Option<blixard_core::PoolName>,
     /// Set the order of such restarts, from -128 to 127. Higher ones come first. Default: 0.
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     priority: Option<i8>,
@@ -246,6 +249,9 @@ impl Edits<'_> {
 
         if !flags.ignored.is_empty() {
             definition.ignore_policies = flags.ignored.iter().copied().collect();
+        }
+        if let Some(pool) = &flags.pool {
+            definition.pool = pool.clone();
         }
         definition.priority = flags.priority.unwrap_or(definition.priority);
         definition.max_loss = flags.max_loss.or(definition.max_loss);

@@ -33,6 +33,7 @@ enum Unset {
     Snapshots,
     IgnorePolicy,
     Cd,
+    Device,
     Uuid,
     Mac,
     DiskBandwidth,
@@ -307,6 +308,7 @@ impl Unset {
             Self::Snapshots => definition.snapshots = None,
             Self::IgnorePolicy => definition.ignore_policies.clear(),
             Self::Cd => definition.hardware.cds.clear(),
+            Self::Device => definition.hardware.devices.clear(),
             Self::Uuid => definition.hardware.uuid = None,
             Self::Mac => definition
                 .network_cards
@@ -400,6 +402,20 @@ fn text(
     }
     for difference in differences {
         text += &format!("VM {}: {}\n", vm.name, difference_text(difference));
+    }
+    if differences
+        .iter()
+        .any(|it| it.property == "hardware.devices")
+    {
+        for device in &vm.options.devices {
+            if let Some(problem) = &device.problem {
+                text += &format!(
+                    "the guest does not have device {}: {}\n",
+                    device.name,
+                    output::clean(problem)
+                );
+            }
+        }
     }
     if differences
         .iter()

@@ -10,7 +10,9 @@ use crate::support::hosts;
 use crate::support::output::{self, Table};
 
 /// Properties of a definition that [`details`] shows in words of its own. It also shows the parts of `network_cards`.
-const IN_DETAILS: [&str; 13] = [
+const IN_DETAILS: [&str; 15] = [
+    "pool",
+    "hardware.devices",
     "ha",
     "volumes",
     "replicas",
@@ -423,6 +425,7 @@ fn optional_rows(table: &mut Table, view: &VmView) {
         ("HA", protection.unwrap_or_default()),
     ]
     .into_iter()
+    .chain(super::equipment::rows(options))
     .chain(super::backup_status::rows(options))
     .chain([("in progress", options.jobs.join(", "))])
     {

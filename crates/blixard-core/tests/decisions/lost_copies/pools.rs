@@ -1,0 +1,202 @@
+//! Each host may have the pool `fast`. A file in a failed pool is intact, but out of reach until the pool returns.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use blixard_core::{Change, CopyKind, DiskId, DiskLocation, NodeId, PoolChange, PoolName, VmId};
+
+use super::World;
+use super::hosts::{File, Host};
+use super::steps::Step;
+use crate::pools::{self, fast};
+use crate::storage::disk;
+
+const POOL_MIB: u64 = 20_000;
+
+/// Place of the content of a folder.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) enum Place {
+    #[default]
+    DataDirectory,
+    Pool,
+    /// A failed pool that an admin has given up.
+    Gone,
+}
+
+impl Host {
+    pub(super) fn can_read(&self, file: &File) -> bool {
+        match file.place {
+            Place::DataDirectory => true,
+            Place::Pool => !self.has_failed_pool,
+            Place::Gone => false,
+        }
+    }
+
+    pub(super) fn can_read_disk(&self, disk: DiskId) -> bool {
+        self.disks.get(&disk).is_some_and(|it| self.can_read(it))
+    }
+
+    /// Returns the host without the files that it cannot read.
+    pub(super) fn within_reach(&self) -> Cow<'_, Self> {
+        if !self.has_failed_pool {
+            return Cow::Borrowed(self);
+        }
+        let mut host = self.clone();
+        host.disks.retain(|_, it| self.can_read(it));
+        host.replicas.retain(|_, it| self.can_read(it));
+        host.trash.retain(|_, it| self.can_read(&it.file));
+        Cow::Owned(host)
+    }
+
+    fn copy(&mut self, disk: DiskId, kind: CopyKind) -> Option<&mut File> {
+        match kind {
+            CopyKind::Replica => self.replicas.get_mut(&disk),
+            CopyKind::Vm | CopyKind::Volume => self.disks.get_mut(&disk),
+        }
+    }
+}
+
+pub(super) fn pool_name(is_fast: bool) -> PoolName {
+    if is_fast { fast() } else { PoolName::default() }
+}
+
+impl World {
+    fn has_pool(&self, node: NodeId) -> bool {
+        self.state.pools.get(node, &fast()).is_some()
+    }
+
+    /// Returns the place for a new file of a disk, if the node can write there.
+    pub(super) fn place_for(&self, node: NodeId, disk: DiskId) -> Option<Place> {
+        if self.state.pool_of_disk(disk) != Some(fast()) {
+            return Some(Place::DataDirectory);
+        }
+        let is_usable = self.has_pool(node) && !self.hosts[&node].has_failed_pool;
+        is_usable.then_some(Place::Pool)
+    }
+
+    /// Returns true if a disk of a VM is in the failed pool of a node, or is to be created there.
+    pub(super) fn needs_failed_pool(&self, node: NodeId, vm: VmId) -> bool {
+        let host = &self.hosts[&node];
+        let is_in_pool = |disk| match host.disks.get(&disk) {
+            Some(file) => file.place == Place::Pool,
+            None => self.place_for(node, disk).is_none(),
+        };
+        let volumes = self.state.ready_volumes(vm).map(|(id, _)| id);
+        host.has_failed_pool && volumes.chain([DiskId::of_vm(vm)]).any(is_in_pool)
+    }
+
+    /// Gives up the pool for a VM and its volume, as a user does whose only copy is on a host without it.
+    pub(super) fn leave_pool(&mut self, vm: VmId) {
+        self.take(Step::SetPool(vm.0[0], false));
+        self.take(Step::SetPoolOfVolume(false));
+    }
+
+    pub(super) fn add_pool(&mut self, node: NodeId) {
+        if self.is_up(node) && !self.has_pool(node) {
+            self.ask(pools::add(node, POOL_MIB));
+        }
+    }
+
+    pub(super) fn set_pool_of_volume(&mut self, number: u8, is_fast: bool) {
+        let id = disk(number);
+        if let Some(volume) = self.state.storage.volumes.get(&id) {
+            let mut definition = volume.definition.clone();
+            definition.pool = pool_name(is_fast);
+            self.ask(Change::DefineVolume { id, definition });
+        }
+    }
+
+    /// Removes a pool. An admin adds `--force` only for a failed one, whose disk is gone for good.
+    pub(super) fn remove_pool(&mut self, node: NodeId) {
+        let has_failed = self.hosts.get(&node).is_some_and(|it| it.has_failed_pool);
+        if !self.is_up(node) || !self.ask(pools::remove(node, has_failed)) || !has_failed {
+            return;
+        }
+        let host = self.host(node);
+        host.has_failed_pool = false;
+        host.trash.retain(|_, it| it.file.place != Place::Pool);
+        for file in host.disks.values_mut().chain(host.replicas.values_mut()) {
+            if file.place == Place::Pool {
+                *file = File {
+                    place: Place::Gone,
+                    ..File::default()
+                };
+            }
+        }
+        self.expect_loss_of_pool();
+    }
+
+    /// Lets a pool fail or return. The guests that use a failed pool end.
+    pub(super) fn set_failure_of_pool(&mut self, node: NodeId, has_failed: bool) {
+        if !self.has_pool(node) {
+            return;
+        }
+        let now_ms = self.tick();
+        let host = self.host(node);
+        host.has_failed_pool = has_failed;
+        for vm in Vec::from_iter(host.vms.keys().copied()) {
+            let volumes = host.plugged.get(&vm).into_iter().flatten().copied();
+            if !volumes
+                .chain([DiskId::of_vm(vm)])
+                .all(|it| host.can_read_disk(it))
+            {
+                host.end_guest(vm, false, now_ms);
+            }
+        }
+        self.report_pools(node);
+    }
+
+    /// Moves the files of a node that are in another pool than their disks should be.
+    pub(super) fn relocate(&mut self, node: NodeId) {
+        for (disk, kind) in Vec::from_iter(self.state.copies_on(node)) {
+            let order = self.state.relocation_of(disk, node);
+            let Some(place) = order.and_then(|_| self.place_for(node, disk)) else {
+                continue;
+            };
+            let host = self.host(node);
+            let file = host.copy(disk, kind).cloned();
+            if file.is_some_and(|it| host.can_read(&it)) {
+                host.copy(disk, kind).unwrap().place = place;
+            }
+        }
+        self.report_pools(node);
+    }
+
+    /// Reports what a node sees within seconds: the condition of its pool, and the places of its copies.
+    pub(super) fn report_pools(&mut self, node: NodeId) {
+        if !self.is_up(node) {
+            return;
+        }
+        let status = pools::status(POOL_MIB, self.hosts[&node].has_failed_pool);
+        let known = self.state.pools.get(node, &fast());
+        if known.is_some_and(|it| it.status != status) {
+            self.propose(node, pools::report(node, status));
+        }
+
+        let copies = Vec::from_iter(self.state.copies_on(node));
+        let mut disks = BTreeSet::from_iter(self.state.pools.located_on(node));
+        disks.extend(copies.iter().map(|(disk, _)| *disk));
+        for disk in disks {
+            let kind = copies.iter().find(|it| it.0 == disk).map(|it| it.1);
+            let place = kind.and_then(|kind| Some(self.host(node).copy(disk, kind)?.place));
+            let location = place.map(|place| self.location_at(node, place));
+            let record = location
+                .clone()
+                .and_then(|it| self.state.record_of_location(disk, it));
+            if record.as_ref() != self.state.pools.location(node, disk) {
+                let change = PoolChange::Locate(node, [(disk, location)].into());
+                self.propose(node, Change::Pool(change));
+            }
+        }
+    }
+
+    fn location_at(&self, node: NodeId, place: Place) -> DiskLocation {
+        let mut location = DiskLocation::new(match place {
+            Place::DataDirectory => Some(PoolName::default()),
+            Place::Pool => self.has_pool(node).then(fast),
+            Place::Gone => None,
+        });
+        location.is_lost = place == Place::Gone;
+        location
+    }
+}

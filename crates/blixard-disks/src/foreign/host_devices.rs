@@ -1,0 +1,101 @@
+//! Describes the devices of its host that a VM has had. Only an admin can name them, and the new host may have them at
+//! other addresses.
+
+use blixard_core::{DeviceIds, PciAddress, UsbPort};
+
+use super::xml::Element;
+
+pub(super) const UNKNOWN: &str = "a device of the host that is passed through";
+
+fn loss(kind: &str, flag: &str, value: impl std::fmt::Display) -> String {
+    format!(
+        "the host's {kind} device {value}: name it with `blixard device add NAME --host HOST --{flag} {value}`, and \
+         add --device NAME"
+    )
+}
+
+/// Describes the value of `usbN` or `hostpciN` in a configuration of Proxmox VE.
+pub(super) fn of_proxmox(kind: &str, value: &str) -> String {
+    let option = |name: &str| {
+        value
+            .split(',')
+            .find_map(|it| it.strip_prefix(name)?.strip_prefix('='))
+    };
+    if let Some(mapping) = option("mapping") {
+        return format!(
+            "the host's device with the mapping {mapping:?}: name it with `blixard device add`"
+        );
+    }
+    let host = option("host")
+        .or(value.split(',').next())
+        .unwrap_or_default();
+    let first = host.split(';').next().unwrap_or_default().replace("0x", "");
+    if kind == "hostpci" {
+        // An address without a function stands for all functions of its slot.
+        let address = first
+            .parse::<PciAddress>()
+            .or_else(|_| format!("{first}.0").parse());
+        return address.map_or(UNKNOWN.to_owned(), |it| loss("PCI", "pci", it));
+    }
+    match (first.parse::<DeviceIds>(), first.parse::<UsbPort>()) {
+        (Ok(ids), _) => loss("USB", "usb", ids),
+        (_, Ok(port)) => loss("USB", "port", port),
+        _ => UNKNOWN.to_owned(),
+    }
+}
+
+/// Describes a `hostdev` of libvirt.
+pub(super) fn of_libvirt(device: &Element) -> String {
+    let number = |path: &str, name: &str| {
+        let text = device.attribute_at(path, name)?;
+        match text.strip_prefix("0x") {
+            Some(digits) => u16::from_str_radix(digits, 16).ok(),
+            None => text.parse().ok(),
+        }
+    };
+    let of_usb = || {
+        let [vendor, product] = ["source/vendor", "source/product"].map(|path| number(path, "id"));
+        Some(loss(
+            "USB",
+            "usb",
+            format!("{:04x}:{:04x}", vendor?, product?),
+        ))
+    };
+    let of_pci = || {
+        let [domain, bus, slot, function] =
+            ["domain", "bus", "slot", "function"].map(|it| number("source/address", it));
+        let address = format!(
+            "{:04x}:{:02x}:{:02x}.{}",
+            domain.unwrap_or(0),
+            bus?,
+            slot?,
+            function?
+        );
+        Some(loss("PCI", "pci", address))
+    };
+    of_usb().or_else(of_pci).unwrap_or(UNKNOWN.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_device_of_proxmox_gets_its_flag() {
+        for (kind, value, expected) in [
+            ("usb", "host=10C4:EA60,usb3=1", "--usb 10c4:ea60`"),
+            ("usb", "host=1-4.2", "--port 1-4.2`"),
+            ("hostpci", "0000:01:00,pcie=1", "--pci 0000:01:00.0`"),
+            (
+                "hostpci",
+                "pcie=1,host=02:00.1;02:00.2",
+                "--pci 0000:02:00.1`",
+            ),
+            ("hostpci", "mapping=gpu", "mapping \"gpu\""),
+            ("usb", "spice", UNKNOWN),
+        ] {
+            let text = of_proxmox(kind, value);
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+}

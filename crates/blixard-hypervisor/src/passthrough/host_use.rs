@@ -1,0 +1,92 @@
+//! Finds the disks and network cards behind a device that the host itself uses.
+
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use nix::libc;
+use nix::sys::socket::SockaddrStorage;
+
+use super::sysfs::{ALLOW_ADVICE, HostDevices, names_in};
+
+impl HostDevices {
+    /// Checks that the host uses no disk and no network card behind a device.
+    pub(super) fn check_unused(&self, device: &Path) -> io::Result<()> {
+        let device = fs::canonicalize(device)?;
+        for disk in self.behind(&device, "class/block") {
+            self.check_disk_unused(&shared_name(&disk))?;
+        }
+        for card in self.behind(&device, "class/net") {
+            let links = names_in(&self.sys("class/net").join(&card));
+            let is_member = links
+                .iter()
+                .any(|it| it == "master" || it.starts_with("upper_"));
+            if is_member || has_address(&card)? {
+                return Err(io::Error::other(format!(
+                    "the host uses its network card {card}: first remove its addresses, and take it out of bridges"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the members of a class that are behind a device.
+    fn behind(&self, device: &Path, class: &str) -> Vec<String> {
+        let folder = self.sys(class);
+        let mut names = names_in(&folder);
+        names.retain(|name| {
+            fs::canonicalize(folder.join(name)).is_ok_and(|it| it.starts_with(device))
+        });
+        names
+    }
+
+    /// The kernel refuses exclusive access to a disk that is mounted, is swap space, or belongs to LVM, RAID or ZFS.
+    fn check_disk_unused(&self, disk: &str) -> io::Result<()> {
+        let flags = libc::O_EXCL | libc::O_NONBLOCK;
+        let Err(error) = OpenOptions::new()
+            .read(true)
+            .custom_flags(flags)
+            .open(self.dev(disk))
+        else {
+            return Ok(());
+        };
+        let text = match error.raw_os_error() {
+            Some(libc::ENOMEDIUM | libc::ENXIO) => return Ok(()),
+            Some(libc::EBUSY) => {
+                format!("the host uses its disk {disk}: first unmount it, and stop its LVM or RAID")
+            }
+            Some(libc::EPERM | libc::EACCES) => {
+                format!(
+                    "the node may not check whether the host uses its disk {disk}: {ALLOW_ADVICE}"
+                )
+            }
+            _ => format!("cannot check whether the host uses its disk {disk}: {error}"),
+        };
+        Err(io::Error::other(text))
+    }
+}
+
+/// Returns the name under which the host uses a disk. With multipath, `nvme0c1n2` is a hidden path to `nvme0n2`.
+pub(super) fn shared_name(disk: &str) -> String {
+    let of_path = || {
+        let (subsystem, rest) = disk.strip_prefix("nvme")?.split_once('c')?;
+        let (_, namespace) = rest.split_once('n')?;
+        Some(format!("nvme{subsystem}n{namespace}"))
+    };
+    of_path().unwrap_or_else(|| disk.to_owned())
+}
+
+/// Returns true if a card has an address that it has not merely given itself.
+fn has_address(card: &str) -> io::Result<bool> {
+    let is_assigned =
+        |address: SockaddrStorage| match (address.as_sockaddr_in(), address.as_sockaddr_in6()) {
+            (Some(v4), _) => !v4.ip().is_link_local(),
+            (_, Some(v6)) => !v6.ip().is_unicast_link_local(),
+            _ => false,
+        };
+    // An address may have a label such as `eth0:1`.
+    let mut own =
+        nix::ifaddrs::getifaddrs()?.filter(|it| it.interface_name.split(':').next() == Some(card));
+    Ok(own.any(|it| it.address.is_some_and(is_assigned)))
+}

@@ -1,0 +1,192 @@
+//! Finds the PCI devices of this host, and their IOMMU groups.
+
+use std::io;
+use std::path::PathBuf;
+
+use blixard_core::{DeviceIds, PciAddress, PciGroup};
+use rustix::fs::Access;
+
+use super::sysfs::{ALLOW_ADVICE, FoundDevice, HostDevices, attribute, linked_name, names_in};
+
+pub(super) const VFIO_DRIVER: &str = "vfio-pci";
+
+/// Beginnings of the class codes of all bridges, and of those that only lead to another bus.
+const BRIDGE: &str = "0x06";
+const BUS_BRIDGE: &str = "0x0604";
+
+/// Kinds of devices, by the beginnings of their class codes.
+const KINDS: &[(&str, &str)] = &[
+    ("0x0106", "SATA controller"),
+    ("0x0108", "NVMe controller"),
+    ("0x01", "disk controller"),
+    ("0x02", "network card"),
+    ("0x03", "video card"),
+    ("0x04", "sound or video device"),
+    ("0x0c03", "USB controller"),
+    ("0x12", "accelerator"),
+];
+
+/// Files with the names of products, in the families of Debian and of Red Hat.
+const NAME_FILES: [&str; 2] = ["usr/share/misc/pci.ids", "usr/share/hwdata/pci.ids"];
+
+/// IOMMU group as the host has it now.
+pub(super) struct IommuGroup {
+    /// The kernel's number, which may change with each boot.
+    pub(super) number: String,
+    pub(super) functions: PciGroup,
+}
+
+impl HostDevices {
+    pub(super) fn pci_path(&self, address: &PciAddress) -> PathBuf {
+        self.sys("bus/pci/devices").join(address.as_str())
+    }
+
+    pub(super) fn driver_of(&self, address: &PciAddress) -> Option<String> {
+        linked_name(&self.pci_path(address), "driver")
+    }
+
+    fn ids_of(&self, address: &PciAddress) -> Option<DeviceIds> {
+        let [vendor, product] =
+            ["vendor", "device"].map(|name| attribute(&self.pci_path(address), name));
+        format!("{}:{}", vendor?, product?)
+            .replace("0x", "")
+            .parse()
+            .ok()
+    }
+
+    fn class_of(&self, address: &PciAddress) -> String {
+        attribute(&self.pci_path(address), "class").unwrap_or_default()
+    }
+
+    pub(super) fn check_iommu(&self) -> io::Result<()> {
+        if !names_in(&self.sys("kernel/iommu_groups")).is_empty() {
+            return Ok(());
+        }
+        Err(io::Error::other(
+            "the host has no IOMMU: turn on VT-d or AMD-Vi in its firmware, and on Intel add intel_iommu=on to the \
+             kernel's arguments",
+        ))
+    }
+
+    /// Returns the group of a device, unless the host cannot do without a part of it.
+    pub(super) fn group_of(&self, address: &PciAddress) -> io::Result<IommuGroup> {
+        let path = self.pci_path(address);
+        if !path.exists() {
+            return Err(io::Error::other(format!(
+                "the host has no PCI device {address}"
+            )));
+        }
+        if self.class_of(address).starts_with(BRIDGE) {
+            return Err(io::Error::other(format!(
+                "{address} is a bridge: choose a device behind it"
+            )));
+        }
+        self.check_iommu()?;
+        let number = linked_name(&path, "iommu_group");
+        let number =
+            number.ok_or_else(|| io::Error::other(format!("{address} is in no IOMMU group")))?;
+
+        let mut functions = PciGroup::new();
+        for name in names_in(&path.join("iommu_group/devices")) {
+            let needed = || {
+                io::Error::other(format!(
+                    "its IOMMU group also has {name}, which the host needs: put the card into another slot"
+                ))
+            };
+            let member: PciAddress = name.parse().map_err(|_| needed())?;
+            let class = self.class_of(&member);
+            if class.starts_with(BUS_BRIDGE) {
+                continue;
+            }
+            let ids = self.ids_of(&member).filter(|_| !class.starts_with(BRIDGE));
+            functions.insert(member, ids.ok_or_else(needed)?);
+        }
+        Ok(IommuGroup { number, functions })
+    }
+
+    /// Returns a group that was named earlier, if it still has the same devices.
+    pub(super) fn same_group(&self, named: &PciGroup) -> io::Result<IommuGroup> {
+        let first = named
+            .keys()
+            .next()
+            .ok_or_else(|| io::Error::other("the group is empty"))?;
+        let group = self.group_of(first)?;
+        if group.functions != *named {
+            return Err(io::Error::other(format!(
+                "the hardware at {first} has changed since it was named: name it again with `blixard device add`"
+            )));
+        }
+        Ok(group)
+    }
+
+    pub(super) fn check_group_unused(&self, group: &IommuGroup) -> io::Result<()> {
+        for address in group.functions.keys() {
+            let checked = self.check_unused(&self.pci_path(address));
+            checked.map_err(|error| io::Error::other(format!("{address}: {error}")))?;
+        }
+        Ok(())
+    }
+
+    /// Checks that this process may change the drivers of devices.
+    pub(super) fn check_can_bind(&self) -> io::Result<()> {
+        rustix::fs::access(self.sys("bus/pci/drivers_probe"), Access::WRITE_OK).map_err(|error| {
+            io::Error::other(format!(
+                "the node may not change the drivers of devices ({error}): {ALLOW_ADVICE}"
+            ))
+        })
+    }
+
+    /// Checks the same, unless an admin has given the whole group to VFIO.
+    pub(super) fn check_can_take(&self, group: &IommuGroup) -> io::Result<()> {
+        let is_bound = |address| self.driver_of(address).as_deref() == Some(VFIO_DRIVER);
+        if group.functions.keys().all(is_bound) {
+            return Ok(());
+        }
+        self.check_can_bind()
+    }
+
+    pub(super) fn list_pci(&self) -> Vec<FoundDevice> {
+        let names = NAME_FILES
+            .iter()
+            .find_map(|it| std::fs::read_to_string(self.root.join(it)).ok());
+        let found = |name: &String| {
+            let address: PciAddress = name.parse().ok()?;
+            let class = Some(self.class_of(&address)).filter(|it| !it.starts_with(BRIDGE))?;
+            let ids = self.ids_of(&address)?;
+            let kind = KINDS.iter().find(|(code, _)| class.starts_with(code));
+            let mut description = kind.map_or("device", |(_, kind)| kind).to_owned();
+            if let Some(product) = names.as_deref().and_then(|it| product_name(it, &ids)) {
+                description += &format!(" {product}");
+            }
+            let checked = self.group_of(&address).and_then(|group| {
+                self.check_can_take(&group)?;
+                self.check_group_unused(&group)
+            });
+            let obstacle = checked.err().map(|error| error.to_string());
+            Some(FoundDevice {
+                pci: Some(address),
+                port: None,
+                ids,
+                serial: None,
+                description,
+                obstacle,
+            })
+        };
+        names_in(&self.sys("bus/pci/devices"))
+            .iter()
+            .filter_map(found)
+            .collect()
+    }
+}
+
+/// Finds a product in a list in which each vendor begins a line, and its products follow after a tab.
+fn product_name<'a>(list: &'a str, ids: &DeviceIds) -> Option<&'a str> {
+    let (vendor, product) = ids.as_str().split_once(':')?;
+    let lines = list
+        .lines()
+        .skip_while(|line| !line.starts_with(vendor))
+        .skip(1);
+    let mut own = lines.take_while(|line| line.starts_with(['\t', '#']));
+    own.find_map(|line| line.strip_prefix('\t')?.strip_prefix(product))
+        .map(str::trim)
+}

@@ -1,0 +1,342 @@
+//! Moves a disk to another pool. QEMU copies that of a running guest with a mirror job.
+//!
+//! ```text
+//! driver:  blockdev-mirror ── ready ── bitmaps, job-complete                 concluded ── close the old node
+//! guard:                                  pending ── rename ── job-finalize ──┘
+//! ```
+//!
+//! The guest's writes wait only while the job is pending. That does not depend on the node's process.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::time::Duration;
+
+use blixard_disks::overlay;
+
+use super::QemuDriver;
+use super::drives::moved_node;
+use super::machine::Machine;
+use super::nodes::DiskNode;
+use super::point::running;
+use crate::disk_move::{self, DiskMove, MirrorRecord};
+use crate::driver::GuestError;
+use crate::folder::{
+    ARRIVAL_FILE, DEPARTURE_FILE, Folder, MEMORY_FILE, MIRROR_FILE, read_record, remove_file,
+    write_record,
+};
+use crate::pools::MoveProgress;
+use crate::qmp::Session;
+use crate::qmp::block::MIRROR_JOB;
+use crate::qmp::commands::{
+    Action, AddFd, BlockJob, BlockdevAdd, BlockdevDel, BlockdevMirror, JobCancel, JobComplete,
+    JobDismiss, NodeBitmap, QueryBlockJobs, QueryNamedBlockNodes, Transaction,
+};
+use crate::sessions::monitor;
+
+/// Intervals at which the job is checked while it copies, and while it ends.
+const COPY_POLL: Duration = Duration::from_millis(50);
+const END_POLL: Duration = Duration::from_millis(5);
+
+const READY: &str = "ready";
+const PENDING: &str = "pending";
+const CONCLUDED: &str = "concluded";
+
+fn job_of(monitor: &mut Session) -> io::Result<Option<BlockJob>> {
+    let jobs = monitor.execute(&QueryBlockJobs {})?;
+    Ok(jobs.into_iter().find(|job| job.device == MIRROR_JOB))
+}
+
+fn interrupted(reason: &str) -> GuestError {
+    io::Error::new(io::ErrorKind::Interrupted, reason).into()
+}
+
+fn record_of(folder: &Folder) -> io::Result<Option<MirrorRecord>> {
+    read_record(&folder.path().join(MIRROR_FILE))
+}
+
+/// Ends the change of pool and all points of a running guest. The caller holds the VM's lock.
+pub(super) fn end_jobs(folder: &Folder) -> Result<(), GuestError> {
+    end(folder)?;
+    running::end_all(folder)
+}
+
+/// Ends the change of pool of a running guest, and closes the file that is not its disk. The caller holds the VM's lock.
+pub(super) fn end(folder: &Folder) -> Result<(), GuestError> {
+    let Some(record) = record_of(folder)? else {
+        return Ok(());
+    };
+    disk_move::withdraw(&record.folder)?;
+
+    let mut monitor = monitor(folder)?;
+    while let Some(job) = job_of(&mut monitor)? {
+        // The guard may have committed a job that is pending, so only the guard ends that one. It commits no other job
+        // after the withdrawal. QEMU refuses a command whose job has got another status meanwhile.
+        let _ = match job.status.as_str() {
+            CONCLUDED => monitor.execute(&JobDismiss { id: MIRROR_JOB }).map(drop),
+            PENDING => Ok(()),
+            _ => monitor
+                .execute(&JobCancel {
+                    id: MIRROR_JOB.to_owned(),
+                })
+                .map(drop),
+        };
+        std::thread::sleep(END_POLL);
+    }
+
+    let first = DiskNode::first(&record.disk, record.lun);
+    let both = [first, first.other()];
+    let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
+    if both.iter().all(|it| it.among(&nodes).is_some()) {
+        for node in both {
+            // QEMU refuses to delete the node that the guest uses.
+            let _ = monitor.execute(&BlockdevDel {
+                node_name: node.name(),
+            });
+        }
+    }
+    let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
+    let closed = Vec::from_iter(both.into_iter().filter(|it| it.among(&nodes).is_none()));
+    if closed.is_empty() {
+        return Err(io::Error::other("QEMU does not close the unused file of a disk").into());
+    }
+    for node in closed {
+        node.close_files(&mut monitor, folder)?;
+    }
+    Ok(remove_file(&folder.path().join(MIRROR_FILE)).map(drop)?)
+}
+
+impl QemuDriver {
+    pub(super) fn move_any_disk(
+        &self,
+        order: &DiskMove,
+        progress: MoveProgress<'_>,
+    ) -> Result<(), GuestError> {
+        let folder = self.root.folder_to_move(order)?;
+        let claim = self.root.uses.claim(&order.disk)?;
+        let files = &self.root.files;
+        let Some((vm, record)) = self.use_by_guest(order, folder.path())? else {
+            return Ok(files.move_idle_disk(folder.path(), &claim, &order.to, progress)?);
+        };
+
+        let moved = self
+            .with_guest(vm, |own| self.begin_mirror(own, order, &record))
+            .and_then(|()| self.follow_mirror(vm, &record, progress));
+        let ended = match self.with_guest(vm, end) {
+            Err(GuestError::NotRunning) => Ok(()),
+            ended => ended,
+        };
+        let tidied = files.tidy(folder.path());
+        moved.and(ended).and(tidied.map_err(GuestError::from))
+    }
+
+    /// Returns the VM whose running guest has a disk, and the record for a copy of that disk.
+    fn use_by_guest<'a>(
+        &self,
+        order: &'a DiskMove,
+        folder: &Path,
+    ) -> io::Result<Option<(&'a str, MirrorRecord)>> {
+        let Some((vm, Ok(own))) = order.vm.as_deref().map(|vm| (vm, self.running(vm))) else {
+            return Ok(None);
+        };
+        let mut lun = None;
+        if order.place.is_some() {
+            let volumes = Machine::read(&own)?
+                .map(|it| it.volumes)
+                .unwrap_or_default();
+            let Some(volume) = volumes.iter().find(|it| it.id == order.disk) else {
+                return Ok(None);
+            };
+            lun = Some(volume.lun);
+        }
+        let record = MirrorRecord {
+            disk: order.disk.clone(),
+            folder: folder.to_owned(),
+            lun,
+        };
+        Ok(Some((vm, record)))
+    }
+
+    fn check_can_mirror(&self, own: &Folder, vm: &str) -> Result<(), GuestError> {
+        let plan = own.plan().map_err(io::Error::other)?;
+        if !plan.is_some_and(|plan| plan.commits_mirrors) {
+            return Err(GuestError::NeedsRestart(
+                "an earlier release of Blixard has started the guest",
+            ));
+        }
+        if own
+            .guard()
+            .map_err(io::Error::other)?
+            .is_some_and(|it| it.lazy)
+        {
+            return Err(interrupted(
+                "the guest still reads its image from other nodes",
+            ));
+        }
+        let is_marked = |name: &&str| own.path().join(name).exists();
+        if [DEPARTURE_FILE, ARRIVAL_FILE, MEMORY_FILE]
+            .iter()
+            .any(is_marked)
+        {
+            return Err(interrupted("the guest is being moved or resumed"));
+        }
+        if !self.point_slots.is_idle(vm) {
+            return Err(interrupted("a replica is reading the disks"));
+        }
+        Ok(())
+    }
+
+    /// Starts the job. The caller holds the VM's lock.
+    fn begin_mirror(
+        &self,
+        own: &Folder,
+        order: &DiskMove,
+        record: &MirrorRecord,
+    ) -> Result<(), GuestError> {
+        self.check_can_mirror(own, order.vm.as_deref().unwrap_or_default())?;
+        end_jobs(own)?;
+
+        // The guest may have lost the volume, and another one may have its logical unit.
+        if self
+            .use_by_guest(order, &record.folder)?
+            .is_none_or(|(_, now)| now.lun != record.lun)
+        {
+            return Err(interrupted("the volume was detached meanwhile"));
+        }
+        let first = DiskNode::first(&record.disk, record.lun);
+        let found = first.query(&mut monitor(own)?)?;
+        let (source, bytes) =
+            found.ok_or_else(|| interrupted("the guest does not have the disk yet"))?;
+        let target = if source == first.name() {
+            first.other()
+        } else {
+            first
+        };
+
+        let path = self.root.files.stage(&record.folder, &order.to)?;
+        overlay::create(&path, bytes, order.base.as_ref())?;
+        let file = OpenOptions::new().read(true).write(true).open(&path)?;
+        let image = order
+            .base
+            .as_ref()
+            .map(|it| File::open(&it.path))
+            .transpose()?;
+        write_record(&own.path().join(MIRROR_FILE), record)?;
+
+        let sets = target.moved_sets();
+        let node = moved_node(
+            &target.name(),
+            sets,
+            order.base.as_ref(),
+            self.can_use_io_uring(),
+        );
+        let mut monitor = monitor(own)?;
+        for (fdset_id, file) in sets.into_iter().zip([file].into_iter().chain(image)) {
+            monitor.execute_with_fd(&AddFd { fdset_id }, file.as_fd())?;
+        }
+        monitor.execute(&BlockdevAdd { node })?;
+        monitor.execute(&BlockdevMirror {
+            job_id: MIRROR_JOB,
+            device: source,
+            target: target.name(),
+            sync: "top",
+            copy_mode: "write-blocking",
+            auto_finalize: false,
+            auto_dismiss: false,
+        })?;
+        Ok(())
+    }
+
+    /// Waits for the end of the job, and lets it complete when it is ready.
+    fn follow_mirror(
+        &self,
+        vm: &str,
+        record: &MirrorRecord,
+        progress: MoveProgress<'_>,
+    ) -> Result<(), GuestError> {
+        let mut is_completing = false;
+        loop {
+            let job = job_of(&mut monitor(&self.running(vm)?)?)?;
+            let job =
+                job.ok_or_else(|| interrupted("other work on the guest has ended the copy"))?;
+            match (job.status.as_str(), job.error) {
+                (CONCLUDED, None) => return Ok(()),
+                (CONCLUDED, Some(error)) => {
+                    return Err(
+                        io::Error::other(format!("QEMU has ended the copy: {error}")).into(),
+                    );
+                }
+                (READY, _) if !is_completing => {
+                    self.with_guest(vm, |own| complete(own, record))?;
+                    is_completing = true;
+                }
+                _ => progress(job.offset, job.len)?,
+            }
+            std::thread::sleep(if is_completing { END_POLL } else { COPY_POLL });
+        }
+    }
+
+    /// Ends the change of pool of a guest, unless a call is working on it. The caller holds the VM's lock.
+    pub(super) fn end_idle_mirror(&self, own: &Folder) -> Result<(), GuestError> {
+        let Some(record) = record_of(own)? else {
+            return Ok(());
+        };
+        let _claim = self.root.uses.claim(&record.disk)?;
+        end(own)
+    }
+
+    pub(super) fn end_all_idle_mirrors(&self) -> Result<(), GuestError> {
+        for vm in self.root.vms()? {
+            if self
+                .folder(&vm)
+                .is_some_and(|own| own.path().join(MIRROR_FILE).exists())
+            {
+                // A job that stays cannot be committed after the files are tidied. The next point tries again.
+                let _ = self.with_guest(&vm, |own| self.end_idle_mirror(own));
+            }
+        }
+        Ok(self.root.tidy_disks()?)
+    }
+}
+
+/// Gives the copy the records of writes that the disk has, and lets the job end. The job writes each later change to the
+/// copy, so these records miss none.
+fn complete(own: &Folder, record: &MirrorRecord) -> Result<(), GuestError> {
+    let mut monitor = monitor(own)?;
+    let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
+    let first = DiskNode::first(&record.disk, record.lun);
+
+    let mut actions = Vec::new();
+    // The new node has no named bitmaps yet.
+    for source in [first, first.other()] {
+        let target = source.other().name();
+        let bitmaps = source
+            .among(&nodes)
+            .into_iter()
+            .flat_map(|it| &it.dirty_bitmaps);
+        for bitmap in bitmaps.filter(|it| !it.inconsistent) {
+            let Some(name) = bitmap.name.clone() else {
+                continue;
+            };
+            actions.push(Action::BlockDirtyBitmapAdd {
+                node: target.clone(),
+                name: name.clone(),
+                granularity: bitmap.granularity,
+                persistent: bitmap.persistent,
+                disabled: false,
+            });
+            actions.push(Action::MergeAcrossNodes {
+                node: target.clone(),
+                target: name.clone(),
+                bitmaps: vec![NodeBitmap {
+                    node: source.name(),
+                    name,
+                }],
+            });
+        }
+    }
+    monitor.execute(&Transaction { actions })?;
+    monitor.execute(&JobComplete { id: MIRROR_JOB })?;
+    Ok(())
+}

@@ -1,0 +1,113 @@
+//! Finds and closes the block nodes of a running guest's disks.
+//!
+//! QEMU cannot rename a node. So a disk has two names, and each change of pool takes it from one to the other.
+
+use std::io;
+use std::path::Path;
+
+use super::drives::disk_node;
+use super::machine::{PluggedVolume, volume_node_name};
+use crate::folder::{DISK_FILE, FIRST_FILE_FD, Folder};
+use crate::qmp::Session;
+use crate::qmp::commands::{NamedNode, QueryNamedBlockNodes, RemoveFd};
+
+/// Descriptor set of the first volume that a running guest gets. Those of points are below it.
+const FIRST_VOLUME_SET: u32 = 2000;
+
+/// First descriptor set of the files in new pools. Those of served disks are below it.
+const FIRST_MOVED_SET: u32 = 5000;
+
+/// One of the two names of a disk in its guest's QEMU.
+#[derive(Clone, Copy)]
+pub(super) struct DiskNode<'a> {
+    /// Id of the disk.
+    id: &'a str,
+    /// Logical unit of a volume.
+    lun: Option<u8>,
+    is_second: bool,
+}
+
+impl<'a> DiskNode<'a> {
+    /// Returns the name that a disk has at first.
+    pub(super) fn first(id: &'a str, lun: Option<u8>) -> Self {
+        Self {
+            id,
+            lun,
+            is_second: false,
+        }
+    }
+
+    pub(super) fn of_volume(volume: &'a PluggedVolume) -> Self {
+        Self::first(&volume.id, Some(volume.lun))
+    }
+
+    /// Returns the other name of the disk.
+    pub(super) fn other(self) -> Self {
+        Self {
+            is_second: !self.is_second,
+            ..self
+        }
+    }
+
+    pub(super) fn name(self) -> String {
+        let first = self.lun.map_or_else(|| disk_node(0), volume_node_name);
+        if self.is_second { first + "b" } else { first }
+    }
+
+    /// Returns the node with exactly this name.
+    pub(super) fn among(self, nodes: &[NamedNode]) -> Option<&NamedNode> {
+        let name = self.name();
+        nodes.iter().find(|node| node.node_name == name)
+    }
+
+    /// Returns the node of the disk under either name. During a change of pool it has both.
+    pub(super) fn present(self, nodes: &[NamedNode]) -> Option<&NamedNode> {
+        self.among(nodes).or_else(|| self.other().among(nodes))
+    }
+
+    /// Asks QEMU for the name and the size in bytes that the disk has now.
+    pub(super) fn query(self, monitor: &mut Session) -> io::Result<Option<(String, u64)>> {
+        let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
+        Ok(self
+            .present(&nodes)
+            .map(|node| (node.node_name.clone(), node.image.virtual_size)))
+    }
+
+    /// Returns the descriptor set of a volume that a running guest gets.
+    pub(super) fn plugged_set(lun: u8) -> u32 {
+        FIRST_VOLUME_SET + u32::from(lun)
+    }
+
+    /// Returns the descriptor sets of its file in a new pool, and of the image below that.
+    pub(super) fn moved_sets(self) -> [u32; 2] {
+        let disk = self.lun.map_or(0, |lun| u32::from(lun) + 1);
+        let first = FIRST_MOVED_SET + 4 * disk + 2 * u32::from(self.is_second);
+        [first, first + 1]
+    }
+
+    /// Closes the files of a node that does not exist, so that their space can be freed.
+    pub(super) fn close_files(self, monitor: &mut Session, folder: &Folder) -> io::Result<()> {
+        let mut sets = Vec::from(self.moved_sets());
+        if !self.is_second {
+            sets.extend(self.lun.map(Self::plugged_set));
+            sets.extend(self.inherited_set(folder)?);
+        }
+        for fdset_id in sets {
+            // QEMU refuses to remove a set that does not exist.
+            let _ = monitor.execute(&RemoveFd { fdset_id });
+        }
+        Ok(())
+    }
+
+    /// Returns the set of a disk that the guest has had from its start, which has the number of its descriptor.
+    fn inherited_set(self, folder: &Folder) -> io::Result<Option<u32>> {
+        let is_own = |path: &Path| match self.lun {
+            // The folder of a volume was that of a replica then, if the guest has moved here.
+            Some(_) => path.ends_with(Path::new(self.id).join(DISK_FILE)),
+            None => path == Path::new(DISK_FILE),
+        };
+        let plan = folder.plan().map_err(io::Error::other)?;
+        let mut files = (FIRST_FILE_FD as u32..).zip(plan.into_iter().flat_map(|it| it.files));
+        Ok(files.find(|(_, file)| is_own(&file.path)).map(|(fd, _)| fd))
+    }
+}

@@ -1,0 +1,187 @@
+//! `blixard pool`: the folders of hosts in which disks live.
+
+use blixard_api::{Client, DiskPoolView, PoolMoveView, PoolView, PutPool};
+use blixard_core::{NodeId, PoolName};
+use clap::Subcommand;
+
+use crate::support::confirmation::Confirmation;
+use crate::support::connect::NodeAddress;
+use crate::support::hosts;
+use crate::support::listing;
+use crate::support::output::{self, Output, Table};
+
+/// Commands of `blixard pool`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// Add a folder of a host as a pool. Pools of one name on several hosts take each other's replicas.
+    #[command(after_help = "Examples:
+  blixard pool add fast /mnt/nvme/blixard --host rack
+  blixard vm create db --image debian --pool fast")]
+    Add {
+        /// The name of the pool.
+        #[arg(value_name = "POOL")]
+        name: PoolName,
+        /// The folder on the host. Its file system must be mounted.
+        #[arg(value_name = "FOLDER")]
+        path: String,
+        /// The host that has the folder.
+        #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
+        host: NodeId,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// List the pools, and their space.
+    #[command(after_help = "Examples:
+  blixard pool list
+  blixard pool list --host rack")]
+    List {
+        /// List only those of this host.
+        #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
+        host: Option<NodeId>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Show the pools of one name on all hosts.
+    #[command(after_help = "Examples:
+  blixard pool show fast")]
+    Show {
+        /// The name of the pool.
+        #[arg(value_name = "POOL")]
+        name: PoolName,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Remove empty pools from a host. No file is deleted.
+    #[command(
+        visible_alias = "delete",
+        after_help = "Examples:
+  blixard pool remove fast --host rack"
+    )]
+    Remove {
+        /// The names of the pools.
+        #[arg(value_name = "POOL", required = true)]
+        names: Vec<PoolName>,
+        /// The host that has them.
+        #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
+        host: NodeId,
+        /// Remove a pool that still has disks, because its file system is gone for good.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
+        output: Output,
+    },
+}
+
+const POOLS: listing::Kind<PoolView> = listing::Kind {
+    noun: "pool",
+    list_command: "pool list",
+    name: |view| view.name.to_string(),
+    table,
+};
+
+pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
+    node.ask(async |client| match verb {
+        Verb::Add {
+            name,
+            path,
+            host,
+            output,
+        } => add(client, &name, path, host, output).await,
+        Verb::List { host, output } => {
+            let mut pools = client.pools().await?;
+            pools.retain(|it| host.is_none_or(|host| it.node == host));
+            POOLS.list(&pools, output)
+        }
+        Verb::Show { name, output } => {
+            let mut pools = client.pools().await?;
+            pools.retain(|it| it.name == name);
+            if pools.is_empty() {
+                return Err(POOLS.missing(name.as_str()).into());
+            }
+            POOLS.list(&pools, output)
+        }
+        Verb::Remove {
+            names,
+            host,
+            force,
+            confirmation,
+            output,
+        } => {
+            let remove = async |name: PoolName| {
+                if force {
+                    let host = hosts::name(host);
+                    let question =
+                        format!("This gives up the disks in pool {name} of {host}. Remove?");
+                    confirmation.ask(&question).await?;
+                }
+                client.delete_pool(host, &name, force).await?;
+                let text = |_: &PoolName| {
+                    format!("pool {name} is removed from node {host}; its folder stays\n")
+                };
+                output.show(&name, text, |_| vec![&name])
+            };
+            listing::for_each(names, remove).await
+        }
+    })
+    .await
+}
+
+async fn add(
+    client: &Client,
+    name: &PoolName,
+    path: String,
+    host: NodeId,
+    output: Output,
+) -> anyhow::Result<()> {
+    let view = client
+        .put_pool(host, name, &PutPool::new(path, false))
+        .await?;
+    let view = view.ok_or_else(|| POOLS.missing(name.as_str()))?;
+    let text = |view: &PoolView| {
+        let size = output::mebibytes(view.size_mib);
+        format!("node {host} has pool {name} with {size}. Put a disk into it: `--pool {name}`\n")
+    };
+    output.show(&view, text, |_| vec![name])
+}
+
+fn table(views: &[PoolView]) -> Table {
+    let mut table = Table::new(&["NAME", "HOST", "SIZE", "FREE", "RESERVED", "PATH", "STATE"]);
+    for view in views {
+        let [reserved, allocatable] =
+            [view.reserved_mib, view.allocatable_mib].map(output::mebibytes);
+        let state = view.problem.as_ref().map(|it| format!("unavailable: {it}"));
+        table.row([
+            &view.name,
+            &hosts::name(view.node),
+            &output::mebibytes(view.size_mib),
+            &output::list(view.free_mib.map(output::mebibytes)),
+            &format!("{reserved} of {allocatable}"),
+            &view.path.as_deref().unwrap_or("data directory"),
+            &state.as_deref().unwrap_or("ok"),
+        ]);
+    }
+    table
+}
+
+/// Describes the pool of a disk, with the copies that are not there yet.
+pub(super) fn disk_text(view: &DiskPoolView) -> String {
+    let mut parts = vec![view.name.to_string()];
+    parts.extend(view.problem.clone());
+    parts.extend(view.moves.iter().map(move_text));
+    parts.join("; ")
+}
+
+fn move_text(view: &PoolMoveView) -> String {
+    let from = view
+        .from
+        .as_ref()
+        .map_or("a removed pool", PoolName::as_str);
+    let progress = match (&view.failure, view.percent) {
+        (Some(failure), _) => failure.clone(),
+        (None, Some(percent)) => format!("{percent} % moved"),
+        (None, None) => "waiting".to_owned(),
+    };
+    format!("on {} still in {from} ({progress})", hosts::name(view.node))
+}

@@ -1,0 +1,19 @@
+//! Rows of `blixard vm show` about the pool and the host's devices of a VM.
+
+use blixard_api::{DiskPoolView, VmDeviceView, VmOptionsView};
+
+use super::super::pool;
+
+/// Returns the rows. Those with nothing to say have an empty value.
+pub(super) fn rows(options: &VmOptionsView) -> [(&'static str, String); 2] {
+    let mut pool = String::new();
+    if options.pool != DiskPoolView::default() {
+        pool = pool::disk_text(&options.pool);
+    }
+    let device = |VmDeviceView { name, problem, .. }: &VmDeviceView| match problem {
+        Some(problem) => format!("{name} ({problem})"),
+        None => name.to_string(),
+    };
+    let devices = Vec::from_iter(options.devices.iter().map(device));
+    [("pool", pool), ("host devices", devices.join(", "))]
+}
