@@ -23,7 +23,7 @@ pub(crate) struct Guest {
     pub(crate) boots: usize,
 }
 
-fn convert(from: &Path, to: &Path, format: &str) {
+pub(crate) fn convert(from: &Path, to: &Path, format: &str) {
     assert!(
         Command::new("qemu-img")
             .args(["convert", "-O", format])

@@ -59,6 +59,7 @@ mod outage;
 mod outside_services;
 mod partition;
 mod points;
+mod pools;
 mod port_mapping;
 #[path = "../program/mod.rs"]
 #[allow(dead_code, reason = "each test program uses its own part of it")]
