@@ -62,6 +62,7 @@ sed "s|^ExecStart=/usr/|ExecStart=$prefix/|" blixard.service >"$prefix/lib/syste
 # The file may get a ticket, which is a secret.
 [ -e "$settings" ] || install -m 600 blixard.toml "$settings"
 install -m 644 apparmor/blixard apparmor/swtpm "$prefix/share/blixard/apparmor"
+install -m 644 passthrough.conf "$prefix/share/blixard"
 sh apparmor/configure.sh "$prefix"
 
 if [ -d /run/systemd/system ]; then

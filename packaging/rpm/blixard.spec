@@ -25,7 +25,7 @@ It is one program on each host, and needs no VPN and no shared storage.
 mkdir -p %{buildroot}
 cp -a %{tree}/usr %{tree}/etc %{buildroot}
 mv %{buildroot}/usr/share/zsh/vendor-completions %{buildroot}/usr/share/zsh/site-functions
-rm -r %{buildroot}/usr/share/blixard
+rm -r %{buildroot}/usr/share/blixard/apparmor
 
 %post
 # The package never enables the service: a node that starts without a ticket creates a cluster of its own.
@@ -46,6 +46,7 @@ fi
 %dir /etc/blixard
 %config(noreplace) /etc/blixard/blixard.toml
 /usr/share/bash-completion/completions/blixard
+/usr/share/blixard
 /usr/share/fish/vendor_completions.d/blixard.fish
 /usr/share/zsh/site-functions/_blixard
 /usr/share/doc/blixard

@@ -224,7 +224,7 @@ fn write_files(
         read("packaging/blixard.service")?,
         0o644,
     )?;
-    // Earlier releases have no such folder.
+    // Earlier releases have neither this folder nor the drop-in.
     if source.join("packaging/apparmor").is_dir() {
         for name in [
             "apparmor/blixard",
@@ -237,6 +237,10 @@ fn write_files(
                 0o644,
             )?;
         }
+    }
+    if source.join("packaging/passthrough.conf").is_file() {
+        let drop_in = read("packaging/passthrough.conf")?;
+        tree.put("usr/share/blixard/passthrough.conf", drop_in, 0o644)?;
     }
     // The file may contain a ticket, which is a secret.
     tree.put(CONFIGURATION, read("packaging/blixard.toml")?, 0o600)?;

@@ -8,11 +8,12 @@ use std::path::Path;
 use std::process::Command;
 
 /// Files of the source tree that lie beside the program. A folder goes with its content.
-const FILES: [&str; 7] = [
+const FILES: [&str; 8] = [
     "packaging/setup.sh",
     "packaging/blixard.service",
     "packaging/blixard.toml",
     "packaging/apparmor",
+    "packaging/passthrough.conf",
     "LICENSE-APACHE",
     "LICENSE-MIT",
     "README.md",
