@@ -48,7 +48,7 @@ impl Arguments {
         let names = step_names().into_iter().filter(|name| {
             name.starts_with("qemu-")
                 || name.starts_with("arm-")
-                || ["crossings", "kvm"].contains(name)
+                || ["crossings", "kvm", "devices"].contains(name)
         });
         Self {
             only: names.map(str::to_owned).collect(),

@@ -21,7 +21,8 @@ const QEMU_ADVICE: &str = "put target/STEP first on the PATH, and run the test a
 const CONTRACT: &str = "(binary(contract) and not test(/^(fake|qemu_7_2)::/))";
 const LAZY_BOOT: &str = "test(/lazy|whole_base/)";
 const COPIES_OF_DISKS: &str =
-    "(binary(e2e) and test(/^(points|attachments|replicas|moves|failover)::/))";
+    "(binary(e2e) and test(/^(points|attachments|replicas|moves|failover|pools)::/))";
+const POOL_KILLS: &str = "(binary(e2e) and test(/^pools::no_kill/))";
 const DEVICES: &str = "(binary(e2e) and test(/^hardware::/))";
 
 /// A step: its name, its function, and advice for the case that it fails.
@@ -142,6 +143,11 @@ pub(super) const DEEP: &[Step] = &[
         advice: SERIES_ADVICE,
     },
     Step {
+        name: "pools",
+        run: |inputs| series(inputs, POOL_KILLS),
+        advice: SERIES_ADVICE,
+    },
+    Step {
         name: "routers",
         run: |inputs| series(inputs, "binary(e2e) and test(/^guest_network::/)"),
         advice: SERIES_ADVICE,
@@ -157,7 +163,7 @@ pub(super) const DEEP: &[Step] = &[
             with_qemu(
                 inputs,
                 Qemu::V5_2,
-                &format!("{CONTRACT} and not {LAZY_BOOT}"),
+                &format!("({CONTRACT} and not {LAZY_BOOT}) or {POOL_KILLS}"),
             )
         },
         advice: QEMU_ADVICE,
@@ -175,12 +181,18 @@ pub(super) const DEEP: &[Step] = &[
     },
     Step {
         name: "qemu-10.0",
-        run: |inputs| with_qemu(inputs, Qemu::V10_0, CONTRACT),
+        run: |inputs| with_qemu(inputs, Qemu::V10_0, &format!("{CONTRACT} or {POOL_KILLS}")),
         advice: QEMU_ADVICE,
     },
     Step {
         name: "qemu-newest",
-        run: |inputs| with_qemu(inputs, Qemu::NEWEST, &format!("{CONTRACT} or {DEVICES}")),
+        run: |inputs| {
+            with_qemu(
+                inputs,
+                Qemu::NEWEST,
+                &format!("{CONTRACT} or {DEVICES} or {POOL_KILLS}"),
+            )
+        },
         advice: QEMU_ADVICE,
     },
     Step {
@@ -192,6 +204,11 @@ pub(super) const DEEP: &[Step] = &[
         name: "kvm",
         run: |_| service::kvm::run(),
         advice: "the output shows the check that fails; target/kvm has the console of the host",
+    },
+    Step {
+        name: "devices",
+        run: |_| service::devices::run(),
+        advice: "the output shows the check that fails; target/devices has the console of the host",
     },
     Step {
         name: "arm-guests",

@@ -40,6 +40,12 @@ said() {
     grep -q -- "$1" output || fail "no '$1' in: $(cat output)"
 }
 
+prints() {
+    text=$1
+    shift
+    blixard "$@" 2>&1 | tee /dev/stderr | grep -aq -- "$text"
+}
+
 unit() {
     systemctl show --value --property "$1" blixard
 }

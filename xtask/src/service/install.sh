@@ -37,4 +37,6 @@ for generator in root/usr/lib/systemd/system-generators/*; do
     [ "${generator##*/}" = systemd-fstab-generator ] || ln -s /dev/null "root/etc/systemd/system-generators/${generator##*/}"
 done
 sed -i "s/console=tty0/mitigations=off $3/" root/boot/grub/grub.cfg
+# Only the general kernel has the drivers for USB. GRUB would prefer the one for clouds.
+if ls root/boot/vmlinuz-*[0-9]-amd64 >/dev/null 2>&1; then sed -i 's/-cloud-amd64/-amd64/' root/boot/grub/grub.cfg; fi
 umount root

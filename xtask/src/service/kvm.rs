@@ -21,10 +21,11 @@ const PACKAGES: &[&str] = &[
 ];
 /// Processor of the host. QEMU announces the features that it cannot emulate: `vme`, which each named model needs, and a
 /// defence. With a newer model, Linux would use such features.
-const CPU: &str = "Westmere,vendor=AuthenticAMD,family=23,model=1,vme=on,x2apic=on,svm=on,npt=on,ibpb=on,rdrand=on,x-force-features=on";
+pub(super) const CPU: &str = "Westmere,vendor=AuthenticAMD,family=23,model=1,vme=on,x2apic=on,svm=on,npt=on,ibpb=on,rdrand=on,x-force-features=on";
 /// Makes Linux take its time stamp counter for one of 16 GHz, and hides the clocks that would correct this. Time then
 /// passes several times slower, in step with the emulated processor, so the deadlines of the nodes hold.
-const SLOW_CLOCK: &str = "tsc_early_khz=16000000 tsc=reliable nohpet pmtmr=0 no_timer_check";
+pub(super) const SLOW_CLOCK: &str =
+    "tsc_early_khz=16000000 tsc=reliable nohpet pmtmr=0 no_timer_check";
 
 /// Runs `kvm.sh` in such a host.
 pub(crate) fn run() -> Result<()> {

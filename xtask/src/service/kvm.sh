@@ -12,12 +12,6 @@ as_ada() {
     setpriv --reuid ada --regid ada --init-groups env -C /home/ada HOME=/home/ada "$@"
 }
 
-prints() {
-    text=$1
-    shift
-    blixard "$@" 2>&1 | tee /dev/stderr | grep -aq -- "$text"
-}
-
 in_guest() {
     run blixard vm exec web --timeout 2m "$1"
 }

@@ -2,6 +2,7 @@
 //!
 //! `install.sh` puts the packages on the guest's disk. There `check.sh` does what an admin would, across a reboot.
 
+pub(crate) mod devices;
 pub(crate) mod kvm;
 
 use crate::cluster::{self, Profile};
