@@ -5,7 +5,11 @@
 //! guard:                                  pending ── rename ── job-finalize ──┘
 //! ```
 //!
-//! The guest's writes wait only while the job is pending. That does not depend on the node's process.
+//! The guest's writes wait while the job is pending. That does not depend on the node's process.
+//!
+//! After its first pass, the job copies each write of the guest at once, so that it always ends. Such a write waits for
+//! each flush of the copy, which takes long during that pass. A QEMU before 8.2 cannot change the mode of a job, and so
+//! has this one from the start.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -30,14 +34,17 @@ use crate::pools::MoveProgress;
 use crate::qmp::Session;
 use crate::qmp::block::MIRROR_JOB;
 use crate::qmp::commands::{
-    Action, AddFd, BlockJob, BlockdevAdd, BlockdevDel, BlockdevMirror, JobCancel, JobComplete,
-    JobDismiss, NodeBitmap, QueryBlockJobs, QueryNamedBlockNodes, Transaction,
+    Action, AddFd, BlockJob, BlockJobChange, BlockdevAdd, BlockdevDel, BlockdevMirror, JobCancel,
+    JobComplete, JobDismiss, NodeBitmap, QueryBlockJobs, QueryCommands, QueryNamedBlockNodes,
+    Transaction,
 };
 use crate::sessions::monitor;
 
 /// Intervals at which the job is checked while it copies, and while it ends.
 const COPY_POLL: Duration = Duration::from_millis(50);
 const END_POLL: Duration = Duration::from_millis(5);
+
+const WRITE_BLOCKING: &str = "write-blocking";
 
 const READY: &str = "ready";
 const PENDING: &str = "pending";
@@ -46,6 +53,23 @@ const CONCLUDED: &str = "concluded";
 fn job_of(monitor: &mut Session) -> io::Result<Option<BlockJob>> {
     let jobs = monitor.execute(&QueryBlockJobs {})?;
     Ok(jobs.into_iter().find(|job| job.device == MIRROR_JOB))
+}
+
+fn can_change_mode(monitor: &mut Session) -> io::Result<bool> {
+    let commands = monitor.execute(&QueryCommands {})?;
+    Ok(commands.iter().any(|it| it["name"] == "block-job-change"))
+}
+
+fn copy_writes_at_once(own: &Folder) -> Result<(), GuestError> {
+    let mut monitor = monitor(own)?;
+    if can_change_mode(&mut monitor)? {
+        monitor.execute(&BlockJobChange {
+            id: MIRROR_JOB,
+            r#type: "mirror",
+            copy_mode: WRITE_BLOCKING,
+        })?;
+    }
+    Ok(())
 }
 
 fn interrupted(reason: &str) -> GuestError {
@@ -236,12 +260,17 @@ impl QemuDriver {
             monitor.execute_with_fd(&AddFd { fdset_id }, file.as_fd())?;
         }
         monitor.execute(&BlockdevAdd { node })?;
+        let copy_mode = if can_change_mode(&mut monitor)? {
+            "background"
+        } else {
+            WRITE_BLOCKING
+        };
         monitor.execute(&BlockdevMirror {
             job_id: MIRROR_JOB,
             device: source,
             target: target.name(),
             sync: "top",
-            copy_mode: "write-blocking",
+            copy_mode,
             auto_finalize: false,
             auto_dismiss: false,
         })?;
@@ -255,17 +284,29 @@ impl QemuDriver {
         record: &MirrorRecord,
         progress: MoveProgress<'_>,
     ) -> Result<(), GuestError> {
+        let mut first_pass_bytes = 0;
+        let mut has_ended_first_pass = false;
         let mut is_completing = false;
         loop {
             let job = job_of(&mut monitor(&self.running(vm)?)?)?;
             let job =
                 job.ok_or_else(|| interrupted("other work on the guest has ended the copy"))?;
+            // The length is 0 until the job has found the data, and then grows with each write of the guest.
+            if first_pass_bytes == 0 {
+                first_pass_bytes = job.len;
+            }
+            let is_through = job.status == READY || job.len > 0 && job.offset >= first_pass_bytes;
             match (job.status.as_str(), job.error) {
                 (CONCLUDED, None) => return Ok(()),
                 (CONCLUDED, Some(error)) => {
                     return Err(
                         io::Error::other(format!("QEMU has ended the copy: {error}")).into(),
                     );
+                }
+                _ if is_through && !has_ended_first_pass => {
+                    self.with_guest(vm, copy_writes_at_once)?;
+                    has_ended_first_pass = true;
+                    continue;
                 }
                 (READY, _) if !is_completing => {
                     self.with_guest(vm, |own| complete(own, record))?;

@@ -57,6 +57,9 @@ commands! {
         auto_finalize: bool,
         auto_dismiss: bool
     } -> IgnoredAny;
+    /// Changes the mode of such a job. It came with QEMU 8.2.
+    BlockJobChange "block-job-change" { id: &'static str, r#type: &'static str, copy_mode: &'static str } -> IgnoredAny;
+    QueryCommands "query-commands" {} -> Vec<serde_json::Value>;
     QueryBlockJobs "query-block-jobs" {} -> Vec<BlockJob>;
     /// Lets a job that is ready finish its copy. It then holds the guest's writes back until it is finalized.
     JobComplete "job-complete" { id: &'static str } -> IgnoredAny;
