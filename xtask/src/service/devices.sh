@@ -154,6 +154,7 @@ give_them_back() {
     run blixard vm set home --unset device
     eventually guest_has ''
     run blixard device remove disks stick --host 1
+    run blixard vm stop home --force
 }
 
 echo -1 >/proc/sys/kernel/panic
