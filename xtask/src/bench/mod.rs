@@ -32,6 +32,7 @@ mod logs;
 mod memory;
 mod migrate;
 mod plan;
+mod pools;
 mod projects;
 mod reach;
 mod replicate;
@@ -184,6 +185,11 @@ const BENCHES: &[Bench] = &[
         name: "attach",
         about: "the bytes that a node fetches for one file of 1 MiB from a backup of 10 GiB; needs 25 GiB of disk",
         run: attach::run,
+    },
+    Bench {
+        name: "pools",
+        about: "a change of pool of 2 GiB under a writing guest, compared with cp and sync",
+        run: pools::run,
     },
     Bench {
         name: "replicate",
