@@ -79,6 +79,16 @@ resource "blixard_network" "spare" {
   bridge = "br0"
   vlan   = 20
 }
+resource "blixard_pool" "fast" {
+  name = "fast"
+  host = "2"
+  path = "$PWD/fast"
+}
+resource "blixard_device" "stick" {
+  name = "stick"
+  host = "2"
+  usb  = "ffff:fffe"
+}
 resource "blixard_image" "os" {
   name = "os"
   from = "../other.raw"
@@ -118,6 +128,7 @@ resource "blixard_vm" "full" {
   backup           = { target = "vault", every = "daily@02:30", keep = "7d,4w", verify = "weekly" }
   snapshots        = "weekly:4"
   ignore_policies  = ["rpo"]
+  pool             = "default"
   volumes          = [blixard_volume.data.name]
   replicas         = 1
   rpo              = "60s"
@@ -141,6 +152,7 @@ resource "blixard_vm" "full" {
     disk_iops      = 500
     nested         = true
     watchdog       = true
+    devices        = [blixard_device.stick.name]
   }
 }
 resource "blixard_policy" "prod" {
@@ -164,7 +176,7 @@ output "read" {
 output "plain" { value = "\${blixard_vm.plain.id} \${blixard_vm.plain.phase} \${blixard_vm.plain.vcpus}" }
 END
 tofu_exits 2 plan -detailed-exitcode
-says '9 to add'
+says '11 to add'
 says 'user_data = (sensitive value)'
 same "$(names vm)" ""
 apply
@@ -184,7 +196,7 @@ done
 step "after an import of each resource, the plan changes only the origin of the image"
 rm all/terraform.tfstate*
 for resource in policy.prod=prod project.lab=lab "grant.ada=$colleague/lab" network.office=office network.spare=spare \
-    image.os=os volume.data=data vm.full=full vm.plain=plain; do
+    pool.fast=2/fast device.stick=2/stick image.os=os volume.data=data vm.full=full vm.plain=plain; do
     tofu_exits 0 import "blixard_${resource%=*}" "${resource#*=}"
 done
 tofu_exits 0 apply -auto-approve -target blixard_image.os
