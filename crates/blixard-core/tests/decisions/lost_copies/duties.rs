@@ -16,6 +16,9 @@ impl World {
         let to = migration.to;
         let from = migration.from.node;
         let own = DiskId::of_vm(vm);
+        let needs_failed_pool =
+            |node: &NodeId| self.is_up(*node) && self.needs_failed_pool(*node, vm);
+        let has_failed_pool = [from, to].iter().any(needs_failed_pool);
         let step = match migration.stage {
             MoveStage::Committed => {
                 self.carry_out(to, DiskDuty::Promote(own));
@@ -24,8 +27,8 @@ impl World {
                 }
                 MoveStep::Arrived(None)
             }
-            _ if !self.is_up(from) || self.hosts[&to].is_full => {
-                MoveStep::Cancel("a node is away or full".to_owned())
+            _ if !self.is_up(from) || self.hosts[&to].is_full || has_failed_pool => {
+                MoveStep::Cancel("a node is away, or has no room".to_owned())
             }
             MoveStage::Copying if !migration.is_live => MoveStep::ShutDown,
             MoveStage::Stopping => return,

@@ -446,22 +446,19 @@ impl World {
                 .ok_or("nothing names a copy")?;
             return self.follow_advice_on_trash(disk);
         }
-        let result = match self.fail_over(disk) {
-            // A node whose pool has failed still answers.
-            Err(refusal) if asks_for_stop(&refusal) => {
-                self.stop(vm);
-                self.settle();
-                self.fail_over(disk)
-            }
+        let mut result = self.fail_over(disk);
+        // A node whose pool has failed still answers.
+        if result.as_ref().is_err_and(|it| asks_for_stop(it)) {
+            self.stop(vm);
+            self.settle();
+            result = self.fail_over(disk);
+        }
+        let result = match result {
             Err(refusal) if refusal.contains("volume detach") => {
                 if refusal.contains("vm stop") {
                     self.stop(vm);
                 }
                 self.detach_from(vm);
-                // A node that answers releases the volume itself.
-                if let Some(node) = self.node_of(vm) {
-                    self.work(node);
-                }
                 self.fail_over(disk)
             }
             result => result,
@@ -506,7 +503,8 @@ impl World {
         let has_copy = |host: &Host| host.copies(disk).next().is_some();
         // A volume is of no use without the VM that has it.
         let group = self.state.group_id_of(disk);
-        if group != disk || !self.any_live_host(has_copy) {
+        // A host can take over no VM that needs its failed pool.
+        if group != disk || !self.any_live_host(|it| has_copy(it) && !it.has_failed_pool) {
             return;
         }
 
