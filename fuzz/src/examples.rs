@@ -700,6 +700,15 @@ pub(crate) fn requests() -> Examples {
             ),
         ),
         (
+            "pool_delete",
+            head("DELETE /v1/pools/fast?node=1&force=true", ""),
+        ),
+        (
+            "device_delete",
+            head("DELETE /v1/devices/zigbee?node=1", ""),
+        ),
+        ("host_devices", head("GET /v1/host-devices?node=1", "")),
+        (
             "sign_on",
             with_body(
                 "PUT /v1/sign-on",
