@@ -81,6 +81,16 @@ fn ovf_of_vmware_and_virtualbox() {
 }
 
 #[test]
+fn a_device_of_libvirt_gets_its_command() {
+    let vm = ForeignVm::parse(&example("libvirt.xml")).unwrap();
+    let has_command = vm
+        .not_kept
+        .iter()
+        .any(|it| it.contains("--pci 0000:0a:00.1`"));
+    assert!(has_command, "{:?}", vm.not_kept);
+}
+
+#[test]
 fn libvirt_domain() {
     let hardware = json!({ "disk_bus": "scsi", "uuid": "8f4e1c52-7a3b-4d09-9c61-2b5e0d7a4f13", "secure_boot": true });
     let disks = ["/var/lib/libvirt/images/web.qcow2", "/dev/vg/web-data"];
