@@ -175,6 +175,7 @@ pub use spec::{
 
 /// The parts of a [`VmDriver`]. They stay out of the root, whose [`Driver`] has methods of the same names.
 pub mod control {
+    #[doc(hidden)]
     pub use crate::disk_move::DiskMove;
     pub use crate::driver::{DiskControl, GuestControl, RunControl};
 }

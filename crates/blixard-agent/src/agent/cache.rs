@@ -8,9 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use blixard_core::{
-    Actor, Cached, Change, Command, Image, ImageId, LocalImage, LocalView, Manifest, UnixMs, VmId,
-};
+use blixard_core::{Cached, Change, Image, ImageId, LocalImage, LocalView, Manifest, UnixMs, VmId};
 
 use super::Agent;
 use super::execute::RunningOrder;
@@ -256,13 +254,7 @@ impl Agent {
             image,
             node: self.inner.me,
         };
-        let command = Command {
-            request: None,
-            at: clock::now(),
-            by: Actor::Node(self.inner.me),
-            change,
-        };
-        match self.inner.raft.propose(&command).await {
+        match self.propose(change).await {
             Ok(Ok(_)) => {}
             Ok(Err(rejection)) => {
                 tracing::debug!(image = %image.short(), %rejection, "the cluster refused to release a copy");

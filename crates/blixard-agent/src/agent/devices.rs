@@ -6,12 +6,11 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use blixard_core::limits::REASON_BYTES_MAX;
 use blixard_core::{
-    Actor, Change, Command, Device, DeviceChange, DeviceDefinition, DeviceName, NodeId, PciAddress,
-    PciGroup, State, Vm, VmDefinition, VmId,
+    Change, Device, DeviceChange, DeviceDefinition, DeviceName, NodeId, PciAddress, PciGroup,
+    State, Vm, VmDefinition, VmId,
 };
 use blixard_hypervisor::GuestError;
 use blixard_hypervisor::passthrough::HostDevices;
-use blixard_runtime::clock;
 
 use super::Agent;
 
@@ -188,14 +187,8 @@ impl Agent {
         if let Some(problems) = self.blocking(move |_| changed()).await {
             let node = self.inner.me;
             let change = Change::Device(DeviceChange::Report(node, problems));
-            let command = Command {
-                request: None,
-                at: clock::now(),
-                by: Actor::Node(node),
-                change,
-            };
             // After a failure, the next round reports again.
-            let _ = self.inner.raft.propose(&command).await;
+            let _ = self.propose(change).await;
         }
     }
 }

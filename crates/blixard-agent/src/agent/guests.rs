@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use blixard_core::limits::{GUEST_ADDRESSES_MAX, REASON_BYTES_MAX};
 use blixard_core::{
-    Actor, Change, CloudInitReport, Command, FeatureLevel, GuestReport, GuestSize, Hardware,
-    Observed, Phase, PublishedPort, State, Vm, VmId,
+    Change, CloudInitReport, FeatureLevel, GuestReport, GuestSize, Hardware, Observed, Phase,
+    PublishedPort, State, Vm, VmId,
 };
 use blixard_hypervisor::{ConsoleError, GuestError, GuestFacts, TunnelEnd, Volume};
 use futures::StreamExt;
@@ -201,13 +201,7 @@ impl Agent {
                 report,
             };
             // After a failure, the next visit reports again.
-            let command = Command {
-                request: None,
-                at: clock::now(),
-                by: Actor::Node(node),
-                change,
-            };
-            let _ = self.inner.raft.propose(&command).await;
+            let _ = self.propose(change).await;
         }
     }
 

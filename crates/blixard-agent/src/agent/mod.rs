@@ -36,8 +36,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::{
-    Actor, Ages, Change, Command, ConsensusError, ImageId, Manifest, NodeId, Note, Order, UnixMs,
-    VmId,
+    Actor, Ages, Change, Command, ConsensusError, ImageId, Manifest, NodeId, Note, Order, Outcome,
+    UnixMs, VmId,
 };
 use blixard_hypervisor::{
     ConsoleError, LogChunk, LogError, LogPosition, LogSpan, ObservedVm, PermitFile, VmDriver,
@@ -245,6 +245,17 @@ impl Agent {
         {
             tokio::time::sleep(ROUND_WAIT_MIN).await;
         }
+    }
+
+    /// Proposes a change once, in the name of this node.
+    async fn propose(&self, change: Change) -> Result<Outcome, ConsensusError> {
+        let command = Command {
+            request: None,
+            at: clock::now(),
+            by: Actor::Node(self.inner.me),
+            change,
+        };
+        self.inner.raft.propose(&command).await
     }
 
     /// Adds a note to the cluster's history, and retries until that succeeds.

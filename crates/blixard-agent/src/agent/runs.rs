@@ -5,11 +5,10 @@ use std::time::Duration;
 use anyhow::Context;
 use blixard_core::limits::EVENT_REASON_BYTES_MAX;
 use blixard_core::{
-    Actor, Change, Command, DiskId, FeatureLevel, Migration, MoveChange, NodeId, OnHostShutdown,
-    RunReport, State, VmId,
+    Change, DiskId, FeatureLevel, Migration, MoveChange, NodeId, OnHostShutdown, RunReport, State,
+    VmId,
 };
 use blixard_hypervisor::Launch;
-use blixard_runtime::clock;
 
 use super::Agent;
 use super::devices::pci_groups;
@@ -135,14 +134,8 @@ impl Agent {
         });
         if has_reports && !is_known {
             let node = self.inner.me;
-            let command = Command {
-                request: None,
-                at: clock::now(),
-                by: Actor::Node(node),
-                change: Change::ReportRun { id, node, report },
-            };
             // After a failure, the next visit of the guest reports again.
-            let _ = self.inner.raft.propose(&command).await;
+            let _ = self.propose(Change::ReportRun { id, node, report }).await;
         }
         is_final && is_known
     }
@@ -186,16 +179,7 @@ impl Agent {
         let reason = reason[..reason.floor_char_boundary(EVENT_REASON_BYTES_MAX)].to_owned();
         let change = Change::Move(MoveChange::NotSuspended(vm, run, reason));
         // A rejection means that a user has stopped the VM meanwhile. Without an answer, the order is repeated.
-        let _ = self
-            .inner
-            .raft
-            .propose(&Command {
-                request: None,
-                at: clock::now(),
-                by: Actor::Node(self.inner.me),
-                change,
-            })
-            .await?;
+        let _ = self.propose(change).await?;
         Err(error.into())
     }
 }

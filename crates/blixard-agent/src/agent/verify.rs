@@ -1,10 +1,10 @@
 //! Verification: reads an image on this node again, and fetches it again if it is damaged.
 
-use blixard_core::{Actor, BlobHash, Change, Command, ImageId};
+use blixard_core::{BlobHash, Change, ImageId};
 
 use super::Agent;
 use blixard_blobs::BlobError;
-use blixard_runtime::{clock, tasks};
+use blixard_runtime::tasks;
 
 /// Progress or result of a verification.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -149,17 +149,12 @@ impl Agent {
     /// cluster's history would then not show the damage. That round repeats a report that has failed.
     async fn report_damage(&self, image: ImageId) {
         let node = self.inner.me;
-        let command = Command {
-            request: None,
-            at: clock::now(),
-            by: Actor::Node(node),
-            change: Change::ReportCopy {
-                image,
-                node,
-                present: false,
-            },
+        let change = Change::ReportCopy {
+            image,
+            node,
+            present: false,
         };
-        if let Err(error) = self.inner.raft.propose(&command).await {
+        if let Err(error) = self.propose(change).await {
             tracing::debug!(%error, "failed to report a damaged copy");
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::check_reporter;
 use crate::cluster::device::SERIAL_CHARS_MAX;
-use crate::limits::{self, Checked, DEVICES_PER_NODE_MAX};
+use crate::limits::{self, Checked, DEVICES_PER_NODE_MAX, impossible};
 use crate::{
     Actor, Answer, Device, DeviceChange, DeviceDefinition, DeviceName, NodeId, Outcome, Rejection,
     State, Vm, VmDefinition,
@@ -12,10 +12,6 @@ use crate::{
 
 /// Functions of one IOMMU group. A guest needs a root port for each of their slots.
 const GROUP_FUNCTIONS_MAX: usize = 16;
-
-fn impossible<T>(text: String) -> Result<T, Rejection> {
-    Err(Rejection::Impossible(text))
-}
 
 /// Returns true if two named devices of one host certainly share hardware.
 fn overlap(one: &Device, other: &Device) -> bool {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::limits::{
     self, Checked, ENDED_JOBS_MAX, JOBS_PER_VM_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VM_MAX,
-    TARGETS_MAX, check_limit, listed,
+    TARGETS_MAX, check_limit, impossible, listed,
 };
 use crate::storage::point::AdminRetention;
 use crate::{
@@ -13,10 +13,6 @@ use crate::{
     PointVolume, Policy, Power, Rejection, RestoreSource, Snapshot, State, TargetName, Topic,
     UnixMs, Verification, Vm, VmDefinition, VmId, VmPoints,
 };
-
-fn impossible<T>(text: String) -> Result<T, Rejection> {
-    Err(Rejection::Impossible(text))
-}
 
 /// Kinds of scheduled jobs that a VM has.
 #[derive(Debug, Clone, Copy)]

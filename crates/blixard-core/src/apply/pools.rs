@@ -4,16 +4,12 @@ use std::collections::BTreeMap;
 
 use super::check_reporter;
 use crate::limits::{
-    self, Checked, LOCATIONS_PER_REPORT_MAX, POOL_PATH_BYTES_MAX, POOLS_PER_NODE_MAX,
+    self, Checked, LOCATIONS_PER_REPORT_MAX, POOL_PATH_BYTES_MAX, POOLS_PER_NODE_MAX, impossible,
 };
 use crate::{
     Actor, Answer, DiskId, DiskLocation, NodeId, Outcome, Pool, PoolChange, PoolDefinition,
     PoolName, PoolStatus, Rejection, State,
 };
-
-fn impossible<T>(text: String) -> Result<T, Rejection> {
-    Err(Rejection::Impossible(text))
-}
 
 fn check_status(status: &PoolStatus) -> Checked {
     status.problem.as_deref().map_or(Ok(()), limits::reason)

@@ -1,6 +1,6 @@
 //! Defines and deletes projects, and records which images they have.
 
-use crate::limits::{self, Checked, PROJECTS_MAX, PUBLISH_MAX, check_limit, listed};
+use crate::limits::{self, Checked, PROJECTS_MAX, PUBLISH_MAX, check_limit, impossible, listed};
 use crate::{
     Answer, Architecture, BootMode, Change, Image, ImageId, Outcome, Project, ProjectImage,
     ProjectName, Rejection, State, TeamChange, UnixMs,
@@ -8,10 +8,6 @@ use crate::{
 
 /// Last labels of the names under which ssh and DNS know guests.
 const RESERVED_NAMES: [&str; 2] = ["blixard", "internal"];
-
-fn impossible<T>(text: String) -> Result<T, Rejection> {
-    Err(Rejection::Impossible(text))
-}
 
 impl State {
     /// Checks that a project can get a definition. With `is_new`, it must not exist yet.

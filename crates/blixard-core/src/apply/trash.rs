@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::volumes::check_definition;
-use crate::limits::{self, Checked, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most, check_limit};
+use crate::limits::{
+    self, Checked, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most, check_limit, impossible,
+};
 use crate::storage::space::Space;
 use crate::{
     Answer, AuditOperation, DefineVm, Deletion, Disk, DiskId, DiskOwner, EventKind, Failover,
@@ -14,10 +16,6 @@ use crate::{
 
 /// Length of the name or id in the record of an emptied trash.
 const NAME_BYTES_MAX: usize = 128;
-
-fn impossible<T>(text: String) -> Result<T, Rejection> {
-    Err(Rejection::Impossible(text))
-}
 
 /// Returns the id of the snapshot that a restore makes of the placement which it ends. It differs from that of the
 /// entry, because a failover may overtake the restore, and a user then restores the same entry again.

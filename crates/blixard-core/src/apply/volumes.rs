@@ -4,17 +4,13 @@ use std::collections::BTreeSet;
 
 use crate::limits::{
     self, Checked, DISK_MIB_MAX, REPLICAS_MAX, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most,
-    check_limit,
+    check_limit, impossible,
 };
 use crate::storage::space::Space;
 use crate::{
     Answer, DiskId, ImageId, NodeId, Outcome, PointId, PointVolume, Promotion, Rejection, Replica,
     State, UnixMs, Vm, VmDefinition, VmId, Volume, VolumeDefinition, VolumeName,
 };
-
-fn impossible<T>(text: String) -> Result<T, Rejection> {
-    Err(Rejection::Impossible(text))
-}
 
 pub(super) fn check_definition(definition: &VolumeDefinition) -> Checked {
     if !(1..=DISK_MIB_MAX).contains(&definition.size.0) {
