@@ -118,6 +118,8 @@ pub enum Tool {
     Xorriso,
     /// `fdtput`: changes the device tree of an emulated host.
     Fdtput,
+    /// `bindfs`: shows a folder through FUSE, as a pool that a test can stop.
+    Bindfs,
 }
 
 /// Tools for the task `guest`.
@@ -322,6 +324,7 @@ impl Tool {
             Self::Kmod => "depmod",
             Self::Xorriso => "xorriso",
             Self::Fdtput => "fdtput",
+            Self::Bindfs => "bindfs",
         }
     }
 
@@ -369,6 +372,7 @@ impl Tool {
             (Self::VirtInstall, Debian | Ubuntu) => "virtinst",
             (Self::VirtInstall, _) => "virt-install",
             (Self::Fio, _) => "fio",
+            (Self::Bindfs, _) => "bindfs",
             (Self::Npm, _) => "npm",
             (Self::Restic, _) => "restic",
             (Self::Pasta, _) => "passt",

@@ -148,6 +148,11 @@ pub(super) const DEEP: &[Step] = &[
         advice: SERIES_ADVICE,
     },
     Step {
+        name: "pool-faults",
+        run: |_| scenarios::pool_faults(),
+        advice: "the output shows the check that fails, and the logs of the nodes",
+    },
+    Step {
         name: "routers",
         run: |inputs| series(inputs, "binary(e2e) and test(/^guest_network::/)"),
         advice: SERIES_ADVICE,

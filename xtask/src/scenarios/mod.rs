@@ -120,6 +120,16 @@ pub fn replicas() -> Result<()> {
     )
 }
 
+/// Tests tiny guests beside a pool that hangs for minutes, and then gives errors.
+pub(crate) fn pool_faults() -> Result<()> {
+    prepare(&[setup::BOOT, &[setup::Tool::Bindfs]].concat())?;
+    run(
+        "pool-faults",
+        &[DISKS, NODES, include_str!("pool_faults.sh")].concat(),
+        &tiny_guest()?,
+    )
+}
+
 /// Tests replicas, a failover and restores on a host that loses its power. That host is a VM.
 pub fn power() -> Result<()> {
     prepare(setup::POWER)?;

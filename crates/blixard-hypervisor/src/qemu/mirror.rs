@@ -15,7 +15,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_disks::overlay;
 
@@ -43,6 +43,9 @@ use crate::sessions::monitor;
 /// Intervals at which the job is checked while it copies, and while it ends.
 const COPY_POLL: Duration = Duration::from_millis(50);
 const END_POLL: Duration = Duration::from_millis(5);
+
+/// Time limit for the end of a cancelled job, which waits for both of its pools. A stop of the guest waits meanwhile.
+const END_TIMEOUT: Duration = Duration::from_secs(20);
 
 const WRITE_BLOCKING: &str = "write-blocking";
 
@@ -94,7 +97,12 @@ pub(super) fn end(folder: &Folder) -> Result<(), GuestError> {
     disk_move::withdraw(&record.folder)?;
 
     let mut monitor = monitor(folder)?;
+    let begun = Instant::now();
     while let Some(job) = job_of(&mut monitor)? {
+        if begun.elapsed() > END_TIMEOUT {
+            let reason = "QEMU does not end the copy of a disk, as if one of its pools hangs";
+            return Err(io::Error::new(io::ErrorKind::TimedOut, reason).into());
+        }
         // The guard may have committed a job that is pending, so only the guard ends that one. It commits no other job
         // after the withdrawal. QEMU refuses a command whose job has got another status meanwhile.
         let _ = match job.status.as_str() {

@@ -1,6 +1,7 @@
 //! Moves this node's copy of a disk to another pool: first its file, then its snapshots. Each part is in one pool at any
 //! time, so an attempt can end at any moment.
 
+use std::convert::Infallible;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -13,6 +14,7 @@ use blixard_core::{CopyKind, DiskId, Relocation};
 use blixard_hypervisor::control::DiskMove;
 use blixard_hypervisor::pools::{PoolFolder, has_entry, pool_of};
 use blixard_hypervisor::{BaseDisk, GuestError};
+use tokio::sync::{SemaphorePermit, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{Attempt, Parts, PoolWorker, place_of};
@@ -21,6 +23,12 @@ use crate::failure::driver_error;
 
 /// Wait after other work has needed the disk.
 const INTERRUPTED_WAIT: Duration = Duration::from_millis(500);
+
+/// Time without progress after which an attempt lets another one begin.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Bytes that an attempt has copied of its present part.
+type CopiedBytes = watch::Sender<u64>;
 
 fn interrupted(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::Interrupted, reason)
@@ -32,15 +40,21 @@ fn has_to_move(part: &Path, to: &PoolFolder) -> io::Result<bool> {
     Ok(has_entry(part)? && present != *to)
 }
 
+/// Keeps the permit of an attempt for as long as that makes progress. Its pool may hang for ever.
+async fn hold_until_stall(
+    permit: SemaphorePermit<'_>,
+    mut copied: watch::Receiver<u64>,
+) -> Infallible {
+    while let Ok(Ok(())) = tokio::time::timeout(STALL_TIMEOUT, copied.changed()).await {}
+    drop(permit);
+    std::future::pending().await
+}
+
 impl PoolWorker {
     /// Makes an attempt to move a disk to the pool that its definition names.
     pub async fn relocate(&self, disk: DiskId) -> io::Result<Repeat> {
         let Context {
-            raft,
-            runner,
-            agent,
-            me,
-            ..
+            raft, agent, me, ..
         } = &*self.context;
         let Some(relocation) = raft.read(|state| state.relocation_of(disk, *me)) else {
             return Ok(Repeat::Later);
@@ -53,13 +67,40 @@ impl PoolWorker {
             base = found;
         }
 
-        let _permit = self.shared.relocations.acquire().await;
+        let permit = self
+            .shared
+            .relocations
+            .acquire()
+            .await
+            .map_err(io::Error::other)?;
+        let (copied, watched) = watch::channel(0);
+        let result = tokio::select! {
+            result = self.attempt(disk, relocation, base, copied) => result,
+            never = hold_until_stall(permit, watched) => match never {},
+        };
+        match result {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {
+                Ok(Repeat::After(INTERRUPTED_WAIT))
+            }
+            result => result.map(|()| Repeat::Later),
+        }
+    }
+
+    async fn attempt(
+        &self,
+        disk: DiskId,
+        relocation: Relocation,
+        base: Option<BaseDisk>,
+        copied: CopiedBytes,
+    ) -> io::Result<()> {
         // Snapshots and backups wait, and so does another disk of the same guest.
         let of_vm = relocation
             .vm
             .into_iter()
             .flat_map(|vm| [DiskLock::Job(vm), DiskLock::BackgroundJob(vm)]);
-        let locks = runner
+        let locks = self
+            .context
+            .runner
             .locks()
             .take(Vec::from_iter(of_vm.chain([DiskLock::Folders(disk)])))
             .await;
@@ -77,7 +118,7 @@ impl PoolWorker {
             };
             // The last failure stays visible until the new attempt makes progress.
             worker.attempts().entry(disk).or_insert(attempt.clone());
-            let result = worker.move_copy(disk, &relocation, base, &cancel);
+            let result = worker.move_copy(disk, &relocation, base, &cancel, &copied);
             match &result {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                     attempt.failure = Some(reason_of(error));
@@ -88,12 +129,7 @@ impl PoolWorker {
             worker.shared.changed.notify_one();
             result
         };
-        match self.context.blocking(work).await {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {
-                Ok(Repeat::After(INTERRUPTED_WAIT))
-            }
-            result => result.map(|()| Repeat::Later),
-        }
+        self.context.blocking(work).await
     }
 
     fn move_copy(
@@ -102,6 +138,7 @@ impl PoolWorker {
         relocation: &Relocation,
         base: Option<BaseDisk>,
         cancel: &CancellationToken,
+        copied: &CopiedBytes,
     ) -> io::Result<()> {
         let context = &self.context;
         let Context {
@@ -113,7 +150,8 @@ impl PoolWorker {
         }
         let mut space = context.space_of(&[]);
         raft.read(|state| space.add(state, &relocation.to));
-        let go_on = |percent: u64| {
+        let go_on = |done_bytes: u64, percent: u64| {
+            copied.send_if_modified(|last| std::mem::replace(last, done_bytes) != done_bytes);
             if cancel.is_cancelled()
                 || raft.read(|it| it.relocation_of(disk, *me)).as_ref() != Some(relocation)
             {
@@ -136,7 +174,7 @@ impl PoolWorker {
             pools.exists(&parts.disk)?;
             let bytes = parts.disk.metadata()?.blocks() * 512;
             space.make_room(&context.trash, RESERVE_BYTES, bytes)?;
-            go_on(0)?;
+            go_on(0, 0)?;
 
             let begun = Instant::now();
             let order = DiskMove {
@@ -146,7 +184,8 @@ impl PoolWorker {
                 base,
                 to: to.clone(),
             };
-            let mut report = |done: u64, total: u64| go_on(done.saturating_mul(100) / total.max(1));
+            let mut report =
+                |done: u64, total: u64| go_on(done, done.saturating_mul(100) / total.max(1));
             match context.driver.move_disk(&order, &mut report) {
                 Err(GuestError::NotRunning) => return Err(interrupted("the guest has ended")),
                 Err(GuestError::Failed(error)) if is_end_of_guest(&error) => {
@@ -164,7 +203,7 @@ impl PoolWorker {
             }
             pools
                 .files
-                .move_folder(&parts.snapshots, &to, &mut |_, _| go_on(99))?;
+                .move_folder(&parts.snapshots, &to, &mut |done, _| go_on(done, 99))?;
         }
         Ok(())
     }
