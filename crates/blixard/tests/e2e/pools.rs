@@ -213,6 +213,43 @@ fn no_kill_during_a_change_of_pool_loses_a_write() {
 }
 
 #[test]
+fn replicas_and_snapshots_get_only_the_writes_around_a_change_of_pool() {
+    let mut guest = Guest::start(2);
+    for node in [1, 2] {
+        guest.add_pool(
+            "fast",
+            node,
+            &guest.cluster.env.path(&format!("fast{node}")),
+        );
+    }
+    let await_replica = |guest: &Guest, condition: &str| {
+        eventually(condition, || {
+            let status = guest.run("vm status db").stdout;
+            status.contains(condition).then_some(())
+        });
+    };
+    guest.write(10, "unchanged");
+    guest.run("vm set db --replicas 1 --rpo 24h").ends_with(0);
+    await_replica(&guest, "node 1: whole");
+    guest.run("vm snapshot create db first").ends_with(0);
+
+    // Only the records of the old file know the first of these writes.
+    guest.write(20, "before");
+    guest.run("vm set db --pool fast").ends_with(0);
+    guest.await_pool("fast");
+    guest.write(30, "after");
+
+    guest.run("vm snapshot create db second").ends_with(0);
+    guest.check_export("db --snapshot second", &guest.model);
+    assert_eq!(guest.read_bytes(), 2 * MIB as u64);
+    guest.run("vm stop db --force").ends_with(0);
+    guest.run("vm set db --unset node --rpo 1s").ends_with(0);
+    await_replica(&guest, "node 1: whole, has all data");
+    assert_eq!(guest.json("vm failover db --yes")["node"], 1);
+    guest.check_export("db", &guest.model);
+}
+
+#[test]
 fn a_failed_pool_takes_down_only_its_own_vms() {
     let mut guest = Guest::start(3);
     let mounts = [2, 3].map(|node| Mount::new(&guest, &format!("fast{node}")));
