@@ -139,6 +139,13 @@ has_text_of_guest() {
 }
 
 give_them_back() {
+    step "the guest keeps the controller until it ends, and cannot be saved with it"
+    run blixard vm set home --unset device
+    eventually guest_has this-is-nvme
+    is_refused 'still has a PCI device' vm suspend home
+    must driver_is vfio-pci
+    must [ "$(hypervisors)" = "$qemu" ]
+
     step "the host gets its devices back"
     run blixard vm set home --restart never
     must kill -KILL "$qemu"
@@ -146,7 +153,6 @@ give_them_back() {
     eventually driver_is nvme
     eventually has_text_of_guest /dev/nvme0n1
 
-    run blixard vm set home --unset device
     run blixard vm set home --device stick
     run blixard vm start home
     eventually guest_has this-is-stick
