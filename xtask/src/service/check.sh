@@ -259,6 +259,8 @@ manage_over_ssh() {
     must [ "$(blixard --version)" = "$old" ]
 
     step "an upgrade over ssh keeps the guest"
+    # The emulated host is still busy with the start of the old node.
+    eventually as_ada cluster status
     run as_ada cluster upgrade --apply --release release --yes
     must [ "$(blixard --version)" = "$(as_ada --version)" ]
     must guest_is_alone
