@@ -96,6 +96,29 @@ soon is_running
 has_continued
 blixard vm delete db --yes
 
+step "an old QEMU sends all writes of an emulated guest that never empties its TLB"
+# This boot sector fills 128 pages with noise. It then stores the number of each round in all of them, after it has found
+# that of the last round there. It prints + from time to time, and ! for a wrong number.
+fill='fa baf803 b80010 66bb01000000 8ed8 31f6 6669dbcd0d0100 6643 66891c 83c604 75ef 050010 3d0090 75e3 6631db'
+count='b80010 8ed8 6685db 7407 66391e0000 751c 67668d4b01 66890e0000 fec4 80fc90 75e1 6643 85db 75d8 b02b ee ebd3'
+lost='b021 ee f4'
+hex() { for byte in $(echo "$*" | tr -d ' ' | fold -w 2); do printf "\\$(printf %o "0x$byte")"; done; }
+hex "$fill $count $lost" >counter.raw
+truncate -s 510 counter.raw && hex 55aa >>counter.raw && truncate -s 1M counter.raw
+blixard image import --name counter counter.raw
+blixard vm create counter --image counter --memory 64M --node 3
+blixard vm set counter --unset node
+soon prints ++ vm logs counter
+for move in '3 4' '4 1'; do
+    # QEMU sends these pages several times only over a slow link.
+    blixard transfer limit --node "${move% *}" --up 1MiB/s
+    same "$(blixard vm migrate counter --to "${move#* }" -o json | field mode)" live
+    soon prints '++\|!' vm logs counter
+    must_print ++ vm logs counter
+    blixard transfer limit --node "${move% *}" --up none
+done
+blixard vm delete counter --yes
+
 step "a UEFI guest keeps its variables on firmware of either size"
 # The firmware's shell runs this script, and stores the variable.
 printf 'set boots "%%boots%%x"\r\necho counted:%%boots%%:\r\n' >startup.nsh

@@ -239,10 +239,14 @@ impl Builder<'_> {
         let more_memory = machine
             .memory_room
             .map(|room| format!(",slots={},maxmem={}M", room.slots, room.max_mib));
-        self.option(
-            "m",
-            format!("{}M{}", machine.memory_mib, more_memory.unwrap_or_default()),
-        );
+        let memory = match machine.padding_kib {
+            0 => format!("{}M", machine.memory_mib),
+            padding_kib => format!(
+                "{}K",
+                (machine.memory_mib << 10).saturating_add(padding_kib)
+            ),
+        };
+        self.option("m", memory + &more_memory.unwrap_or_default());
     }
 
     fn kernel(&mut self) {
@@ -523,6 +527,32 @@ mod tests {
             },
         ];
         launch
+    }
+
+    #[test]
+    fn an_old_qemu_moves_an_emulated_guest_only_with_padded_memory() {
+        let start = |accelerator, misses_emulated_writes, huge_pages| {
+            let mut launch = sample();
+            launch.hardware.huge_pages = huge_pages;
+            let host = Host {
+                misses_emulated_writes,
+                ..host(accelerator)
+            };
+            let machine = Machine::new(&launch, &host);
+            let refusal = machine.check_writes_are_tracked(true).err();
+            (
+                machine.padding_kib,
+                refusal.map(|it| it.to_string()).unwrap_or_default(),
+            )
+        };
+        assert_eq!(start(Accelerator::Tcg, true, false), (64, String::new()));
+        assert_eq!(start(Accelerator::Kvm, true, false), (0, String::new()));
+        assert!(start(Accelerator::Tcg, true, true).1.contains("huge pages"));
+        assert!(
+            start(Accelerator::Tcg, false, false)
+                .1
+                .contains("earlier release")
+        );
     }
 
     #[test]

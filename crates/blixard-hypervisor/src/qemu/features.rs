@@ -53,6 +53,8 @@ pub(super) struct Features {
     has_io_uring: bool,
     /// True when it survives a point of a disk that has an I/O thread.
     pub(super) can_export_with_io_thread: bool,
+    /// True when a migration can miss writes of an emulated guest.
+    pub(super) misses_emulated_writes: bool,
     /// Versioned names of CPU models, by their plain names.
     pub(super) cpu_aliases: BTreeMap<String, String>,
     /// Those properties of its virtio cards that depend on the host's kernel.
@@ -208,6 +210,7 @@ fn read(program: Program, output: &[u8]) -> Option<Features> {
         has_vnc: schema.iter().any(|entry| entry.name == "query-vnc"),
         has_io_uring: answer_in::<QueryVersion>(output)?.has_sound_io_uring(),
         can_export_with_io_thread: answer_in::<QueryVersion>(output)?.can_export_with_io_thread(),
+        misses_emulated_writes: answer_in::<QueryVersion>(output)?.misses_emulated_writes(),
     })
 }
 
@@ -272,6 +275,7 @@ mod tests {
         .unwrap();
         assert!(!old.has_microvm && !old.can_reopen && !old.has_open_timeout);
         assert!(new.can_export_with_io_thread && !old.can_export_with_io_thread);
+        assert!(old.misses_emulated_writes && !new.misses_emulated_writes);
         let of_ubuntu = read(
             program(),
             &answers(6, "microvm", "blockdev-reopen", "reconnect-delay"),

@@ -11,6 +11,7 @@ use blixard_core::{Architecture, BootDevice, CardModel, DiskBus, PciAddress};
 use serde::{Deserialize, Serialize};
 
 use super::cpu;
+use crate::driver::GuestError;
 use crate::folder::{Folder, MACHINE_FILE, read_record, write_record};
 use crate::launch::{Launch, Volume};
 use crate::observed::Accelerator;
@@ -32,6 +33,8 @@ const MEMORY_MIB_MAX: u64 = 256 << 10;
 const ADDRESS_BITS_MIN: u32 = 39;
 /// Number of times that memory can be added.
 const MEMORY_SLOTS: u32 = 16;
+/// Further memory of a guest whose writes QEMU could miss. With this size, QEMU checks each page by itself.
+const PADDING_KIB: u64 = 64;
 
 /// Facts about the host that the hardware depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,6 +49,8 @@ pub(super) struct Host {
     pub(super) has_microvm: bool,
     /// True when QEMU can show a screen by VNC.
     pub(super) has_vnc: bool,
+    /// True when a migration by its QEMU can miss writes of an emulated guest.
+    pub(super) misses_emulated_writes: bool,
     pub(super) room: Room,
     /// Versioned names of CPU models, by their plain names.
     pub(super) cpu_aliases: BTreeMap<String, String>,
@@ -122,6 +127,9 @@ pub(super) struct Machine {
     /// Read-only disks that the guest has got from servers during the run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) served_disks: Vec<PluggedVolume>,
+    /// Memory beyond `memory_mib`.
+    #[serde(default)]
+    pub(super) padding_kib: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -256,6 +264,7 @@ impl Machine {
             room.memory_mib = 0;
         }
         let luns = first_lun(hardware.disk_bus)..;
+        let needs_padding = host.misses_emulated_writes && !has_kvm && !hardware.huge_pages;
         Self {
             machine_type: if is_microvm {
                 MICROVM
@@ -307,7 +316,34 @@ impl Machine {
             has_rtc: is_microvm && has_kvm && hardware.rtc,
             has_portable_cards: true,
             served_disks: Vec::new(),
+            padding_kib: if needs_padding { PADDING_KIB } else { 0 },
         }
+    }
+
+    /// Refuses a live migration in which a QEMU would miss writes to the memory.
+    pub(super) fn check_writes_are_tracked(
+        &self,
+        misses_emulated_writes: bool,
+    ) -> Result<(), GuestError> {
+        if self.accelerator != Accelerator::Tcg {
+            return Ok(());
+        }
+        // QEMU 10.0 then resets the record of writes for the wrong memory. It may miss some, or abort.
+        if !self.dimms.is_empty() {
+            return Err(GuestError::NeedsRestart(
+                "without KVM, QEMU cannot move memory that was added to the guest",
+            ));
+        }
+        if !misses_emulated_writes || self.padding_kib > 0 {
+            return Ok(());
+        }
+        if self.has_huge_pages {
+            let reason = "without KVM, QEMU before 9.0 cannot move huge pages: add --cold";
+            return Err(io::Error::other(reason).into());
+        }
+        Err(GuestError::NeedsRestart(
+            "without KVM, QEMU before 9.0 cannot move a guest that an earlier release of Blixard has started",
+        ))
     }
 
     pub(super) fn is_microvm(&self) -> bool {
@@ -477,6 +513,7 @@ pub(super) mod tests {
             pc_type: "pc-q35-7.2".into(),
             has_microvm: true,
             has_vnc: true,
+            misses_emulated_writes: false,
             cpu_aliases: BTreeMap::new(),
             room: Room {
                 vcpus: 8,

@@ -142,14 +142,10 @@ impl Migrator for QemuDriver {
         let machine = machine_of(&folder)?;
         attached::check_none(&machine)?;
         usb::check_no_host_devices(&folder, &machine)?;
+        let version = monitor(&folder)?.execute(&QueryVersion {})?;
+        machine.check_writes_are_tracked(version.misses_emulated_writes())?;
         let mut hardware = RunHardware::default();
-        // QEMU 10.0 then resets the record of writes for the wrong memory. It may miss some, or abort.
-        if machine.accelerator == Accelerator::Tcg && !machine.dimms.is_empty() {
-            return Err(GuestError::NeedsRestart(
-                "without KVM, QEMU cannot move memory that was added to the guest",
-            ));
-        }
-        hardware.version = monitor(&folder)?.execute(&QueryVersion {})?.series();
+        hardware.version = version.series();
         hardware.cpu_model = Some(cpu::model_in(&machine.cpu).to_owned());
         hardware.accelerator = machine.accelerator.to_string();
         hardware.machine_type = Some(machine.machine_type);

@@ -246,6 +246,7 @@ impl QemuDriver {
                 .to_owned(),
             has_microvm: features.is_none_or(|features| features.has_microvm),
             has_vnc: features.is_none_or(|features| features.has_vnc),
+            misses_emulated_writes: features.is_some_and(|it| it.misses_emulated_writes),
             room: room.unwrap_or_default(),
             cpu_aliases: features
                 .map(|features| features.cpu_aliases.clone())

@@ -133,6 +133,12 @@ impl Version {
     pub(crate) fn can_export_with_io_thread(&self) -> bool {
         self.qemu.major >= 9
     }
+
+    /// Returns true before QEMU 9.0. In memory whose size is a multiple of 256 KiB, a migration then misses those
+    /// writes of an emulated CPU that go through an old entry of its TLB.
+    pub(crate) fn misses_emulated_writes(&self) -> bool {
+        self.qemu.major < 9
+    }
 }
 
 #[derive(Deserialize)]

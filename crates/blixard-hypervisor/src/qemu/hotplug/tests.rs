@@ -186,6 +186,7 @@ fn the_stored_record_of_a_grown_machine_gives_the_same_devices() {
     let host = Host {
         pc_type: features.pc_type,
         has_vnc: features.has_vnc,
+        misses_emulated_writes: features.misses_emulated_writes,
         ..host(Accelerator::Tcg)
     };
     // The driver gives room for CPUs only with KVM, but QEMU's translator plugs them in the same way.
