@@ -553,6 +553,19 @@ mod tests {
                 .1
                 .contains("earlier release")
         );
+
+        // A new QEMU starts a guest with an old type when the cluster has such hosts.
+        for (machine_type, padding_kib) in
+            [("pc-q35-8.2", 64), ("pc-q35-9.0", 0), ("pc-q35-10.0", 0)]
+        {
+            let launch = Launch {
+                machine_type: Some(machine_type.into()),
+                screen: true,
+                ..sample()
+            };
+            let machine = Machine::new(&launch, &host(Accelerator::Tcg));
+            assert_eq!(machine.padding_kib, padding_kib, "{machine_type}");
+        }
     }
 
     #[test]

@@ -264,7 +264,10 @@ impl Machine {
             room.memory_mib = 0;
         }
         let luns = first_lun(hardware.disk_bus)..;
-        let needs_padding = host.misses_emulated_writes && !has_kvm && !hardware.huge_pages;
+        let may_reach_old_qemu =
+            !is_microvm && launch.machine_type.as_deref().is_some_and(is_before_9_0);
+        let needs_padding =
+            (host.misses_emulated_writes || may_reach_old_qemu) && !has_kvm && !hardware.huge_pages;
         Self {
             machine_type: if is_microvm {
                 MICROVM
@@ -384,6 +387,14 @@ pub(super) fn is_type_for(architecture: Architecture, name: &str) -> bool {
     } else {
         name == MICROVM || name.starts_with("pc-q35-")
     }
+}
+
+/// Returns true for a machine type that a QEMU before 9.0 has, such as `pc-q35-7.2`.
+fn is_before_9_0(machine_type: &str) -> bool {
+    let major = machine_type.rsplit(['-', '.']).nth(1);
+    major
+        .and_then(|it| it.parse::<u32>().ok())
+        .is_some_and(|it| it < 9)
 }
 
 /// Returns the logical unit of the first volume. On the bus `scsi`, the VM's own disk comes before it.
