@@ -142,7 +142,8 @@ give_them_back() {
     step "the guest keeps the controller until it ends, and cannot be saved with it"
     run blixard vm set home --unset device
     eventually guest_has this-is-nvme
-    is_refused 'still has a PCI device' vm suspend home
+    is_refused 'could not be suspended, and runs on' vm suspend home
+    must prints 'still has a PCI device' events --vm home
     must driver_is vfio-pci
     must [ "$(hypervisors)" = "$qemu" ]
 
