@@ -70,7 +70,10 @@ shows 'pool bad is unavailable' doctor --addr "$PWD/node2/node-2-registry.json"
 step "the node stays calm for two minutes"
 ticks=$(node_ticks) threads=$(node_figure Threads) kib=$(node_figure VmRSS) lines=$(wc -l <node2.log)
 end=$(($(date +%s) + 120))
-while [ "$(date +%s)" -lt "$end" ]; do shows 'has not answered' pool list && sleep 10; done
+while [ "$(date +%s)" -lt "$end" ]; do
+    shows 'has not answered' pool list
+    sleep 10
+done
 ticks=$(($(node_ticks) - ticks)) threads=$(($(node_figure Threads) - threads))
 kib=$(($(node_figure VmRSS) - kib)) lines=$(($(wc -l <node2.log) - lines))
 echo "it used $ticks ticks of the processor, and gained $threads threads, $kib KiB and $lines lines of log"
