@@ -23,6 +23,8 @@ pub(crate) struct Session {
     client: Client,
     deadline: Instant,
     unread: VecDeque<Message>,
+    /// Number of the events so far that have reported a new status of a job.
+    job_changes: u64,
 }
 
 impl Session {
@@ -33,6 +35,7 @@ impl Session {
             client,
             deadline: Instant::now() + limit,
             unread: VecDeque::new(),
+            job_changes: 0,
         })
     }
 
@@ -108,10 +111,16 @@ impl Session {
     pub(crate) fn end_job(&mut self, id: &str) -> io::Result<()> {
         // QEMU refuses this for a job that has ended or is ending. After any other failure, the query fails too.
         let _ = self.execute(&JobCancel { id: id.to_owned() });
-        while self.job_status(id)?.is_some() {
-            while !matches!(self.message()?, Message::Event(QemuEvent::JobStatusChange)) {}
+        loop {
+            // The events of the job's end can overtake an answer that still lists the job.
+            let changes_before = self.job_changes;
+            if self.job_status(id)?.is_none() {
+                return Ok(());
+            }
+            while self.job_changes == changes_before {
+                self.message()?;
+            }
         }
-        Ok(())
     }
 
     /// Returns true once the session's time is over.
@@ -131,6 +140,9 @@ impl Session {
         let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "no answer in time");
         loop {
             if let Some(message) = self.unread.pop_front() {
+                if matches!(message, Message::Event(QemuEvent::JobStatusChange)) {
+                    self.job_changes += 1;
+                }
                 return Ok(message);
             }
 
@@ -182,6 +194,27 @@ mod tests {
             let mut session = Session::monitor(ours, LIMIT).unwrap();
             assert_eq!(session.execute_text("info").unwrap(), "own");
             qemu.join().unwrap();
+        }
+    }
+
+    #[test]
+    fn a_job_ends_although_its_last_event_precedes_an_answer_that_lists_it() {
+        let event = r#"{"event": "JOB_STATUS_CHANGE", "data": {"status": "null", "id": "a"}}"#;
+        let listed = r#"{"return": [{"id": "a", "status": "running"}]}"#;
+        for order in [[event, listed], [listed, event]] {
+            let (ours, theirs) = UnixStream::pair().unwrap();
+            let answers = [r#"{"return": {}}"#, &order.join("\n"), r#"{"return": []}"#];
+            std::thread::scope(|scope| {
+                let qemu = scope.spawn(|| {
+                    let requests = io::BufReader::new(&theirs).lines();
+                    let answered = answers.iter().zip(requests);
+                    answered
+                        .map(|(answer, _)| writeln!(&theirs, "{answer}").unwrap())
+                        .count()
+                });
+                Session::new(ours, LIMIT).unwrap().end_job("a").unwrap();
+                assert_eq!(qemu.join().unwrap(), answers.len());
+            });
         }
     }
 
