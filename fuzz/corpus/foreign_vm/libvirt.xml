@@ -16,6 +16,8 @@
     <disk type='file' device='cdrom'><target dev='sdb' bus='sata'/></disk>
     <controller type='scsi' model='virtio-scsi'/>
     <interface type='bridge'><mac address='52:54:00:aa:bb:cc'/><model type='virtio-transitional'/></interface>
-    <hostdev mode='subsystem' type='pci'/>
+    <hostdev mode='subsystem' type='pci'>
+      <source><address domain='0x0000' bus='0x0a' slot='0x00' function='0x1'/></source>
+    </hostdev>
   </devices>
 </domain>
