@@ -174,7 +174,7 @@ pub enum ExitReason {
         /// Reason for the failure.
         detail: String,
     },
-    /// The guest panicked, kept resetting, or was stopped by an error of the hypervisor.
+    /// The guest panicked, kept resetting, reported the failure of its container, or was stopped by an error of the hypervisor.
     GuestFailed {
         /// Description of the failure.
         detail: String,

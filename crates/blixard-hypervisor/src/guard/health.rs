@@ -2,7 +2,7 @@
 //! time is an argument.
 //!
 //! A guest can write any text to its console. So the console never ends a run: it only marks a guest as halted until
-//! the next output, and explains a reset that the guest has made by itself.
+//! the next output, and explains a reset or power-off that the guest has made by itself.
 
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,10 @@ const PANIC_END: &str = "---[ end ";
 const REGULAR_REBOOT: &str = "reboot: ";
 /// Output after the message of a panic, beyond which the kernel cannot have halted. A stack trace has 2 to 5 KiB.
 const TRACE_BYTES_MAX: usize = 32 << 10;
+/// Beginning of the last line of a container's init, if the workload or a step before it has failed.
+const INIT_FAILURE: &str = "blixard-init: failed: ";
+/// Output after that line, beyond which it was only quoted. The kernel adds a line or two at its power-off.
+const AFTER_INIT_BYTES_MAX: usize = 512;
 /// Bytes that are kept of a line.
 const LINE_BYTES_MAX: usize = 160;
 /// Time for which a change must last before it counts. A shell prints its prompt after a quoted panic, and a guest that
@@ -30,6 +34,7 @@ pub(super) struct Health {
     /// Beginning of the console's current line.
     line: Vec<u8>,
     panic: Option<Panic>,
+    init_failure: Option<InitFailure>,
     pause: Option<Pause>,
     /// Time since which the guard keeps the guest paused, because its node has no lease.
     awaits_lease_since: Option<Instant>,
@@ -52,6 +57,13 @@ struct Panic {
     halted_at: Option<Instant>,
 }
 
+/// Failure that the init of a container has printed.
+#[derive(Debug)]
+struct InitFailure {
+    message: String,
+    bytes_since: usize,
+}
+
 /// Pause of the guest by the hypervisor.
 #[derive(Debug)]
 struct Pause {
@@ -70,6 +82,11 @@ impl Health {
             }
             self.panic
                 .take_if(|panic| panic.bytes_since > TRACE_BYTES_MAX);
+            if let Some(failure) = &mut self.init_failure {
+                failure.bytes_since += piece.len();
+            }
+            self.init_failure
+                .take_if(|it| it.bytes_since > AFTER_INIT_BYTES_MAX);
 
             self.line
                 .extend(piece.iter().take(LINE_BYTES_MAX - self.line.len()));
@@ -91,6 +108,11 @@ impl Health {
                 message: message.trim().to_owned(),
                 bytes_since: 0,
                 halted_at,
+            });
+        } else if let Some(message) = line.strip_prefix(INIT_FAILURE) {
+            self.init_failure = Some(InitFailure {
+                message: message.trim().replace(char::is_control, " "),
+                bytes_since: 0,
             });
         } else if line.contains(REGULAR_REBOOT) {
             self.panic = None;
@@ -208,6 +230,11 @@ impl Health {
                     .to_owned(),
             );
         }
+        if let Some(failure) = &self.init_failure
+            && *reason == ExitReason::GuestShutdown
+        {
+            return Some(failure.message.clone());
+        }
         let has_ended_itself = self.has_hung || *reason == ExitReason::GuestRebooted;
         if self.has_reported_panic || self.panic.is_some() && has_ended_itself {
             return Some(self.describe_panic());
@@ -252,6 +279,26 @@ mod tests {
             .chunks(7)
             .for_each(|bytes| health.read_console(bytes, now));
         health
+    }
+
+    #[test]
+    fn the_last_line_of_an_init_explains_only_a_power_off_that_no_order_has_caused() {
+        let line = "blixard-init: failed: the workload exited with code 3\r\n";
+        let off = "[    9.1] reboot: Power down\r\n";
+        let failure = |output: &[&str], reason| after(output, Instant::now()).failure(&reason);
+        assert_eq!(
+            failure(&[line, off], ExitReason::GuestShutdown).as_deref(),
+            Some("the workload exited with code 3")
+        );
+        assert_eq!(failure(&[line, off], ExitReason::Stopped), None);
+        assert_eq!(
+            failure(&["# echo ", line, off], ExitReason::GuestShutdown),
+            None
+        );
+        assert_eq!(
+            failure(&[line, &off.repeat(20)], ExitReason::GuestShutdown),
+            None
+        );
     }
 
     #[test]
