@@ -1001,7 +1001,10 @@ pub(crate) fn requests() -> Examples {
                 json!({ "key": "ecdsa-sha2-nistp256 AAAA" }),
             ),
         ),
-        ("vm_tunnel", head("GET /v1/vms/web/tunnel?port=22", "")),
+        (
+            "vm_tunnel",
+            head("GET /v1/vms/web/tunnel?port=22&login=true", ""),
+        ),
         (
             "leave",
             with_body("POST /v1/cluster/leave", json!({ "force": false })),

@@ -8,6 +8,7 @@
 //! - It rejects that encoding with one more byte, unless the format has no end.
 
 mod checks;
+mod containers;
 mod dashboard;
 mod examples;
 mod guest_packets;
@@ -122,6 +123,19 @@ pub const TARGETS: &[Target] = &[
         decode: node::config,
         examples: examples::configs,
         check_accepted: checks::config,
+        ..PLAIN
+    },
+    Target {
+        name: "container_document",
+        decode: containers::document,
+        examples: containers::document_examples,
+        ..PLAIN
+    },
+    Target {
+        name: "container_layer",
+        decode: containers::layer,
+        examples: containers::layer_examples,
+        has_end: false,
         ..PLAIN
     },
     Target {

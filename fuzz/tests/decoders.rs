@@ -170,6 +170,7 @@ fn truncated_examples_are_rejected_unless_the_format_is_open_ended() {
     let open_ended = [
         "backup_list",
         "config",
+        "container_layer",
         "disk",
         "foreign_vm",
         "guest_agent",

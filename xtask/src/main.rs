@@ -91,6 +91,8 @@ enum Task {
     Networks,
     /// Copy files from attached backups and snapshots in a Debian guest, while their sources fail. Needs root.
     SingleFiles,
+    /// Run containers that umoci has built, from Debian's registry with tokens. Needs root and Debian.
+    Containers,
     /// Reach two tiny guests with Ansible, through the output of `blixard inventory`. Needs root.
     Ansible,
     /// Test single sign-on against a real identity provider, and keys that expire. Needs root.
@@ -149,7 +151,9 @@ fn main() -> ExitCode {
         return exit_code(result);
     }
     exit_code(match Cli::parse().task {
-        Task::Guest { refresh, check } => guest::run(refresh, check),
+        Task::Guest { refresh, check } => {
+            guest::run(refresh, check).and_then(|()| guest::archive::provide_for_tests())
+        }
         Task::Demo { end: Some(dir), .. } => demo::end(&dir),
         Task::Demo { keep, end: None } => demo::run(keep),
         Task::Bench {
@@ -174,6 +178,7 @@ fn main() -> ExitCode {
         Task::Access => scenarios::access(),
         Task::Networks => scenarios::networks(),
         Task::SingleFiles => scenarios::single_files(),
+        Task::Containers => scenarios::containers(),
         Task::Ansible => scenarios::ansible(),
         Task::SignOn => scenarios::sign_on::run(),
         Task::Opentofu => scenarios::opentofu::run(),

@@ -120,6 +120,12 @@ pub enum Tool {
     Fdtput,
     /// `bindfs`: shows a folder through FUSE, as a pool that a test can stop.
     Bindfs,
+    /// `docker-registry`: serves the images of containers.
+    Registry,
+    /// `umoci`: builds and unpacks them.
+    Umoci,
+    /// `skopeo`: pushes them.
+    Skopeo,
 }
 
 /// Tools for the task `guest`.
@@ -251,6 +257,15 @@ pub const ARM: &[Tool] = &[
     Tool::Sfdisk,
     Tool::Swtpm,
 ];
+/// Further tools for the task `containers`.
+pub const CONTAINERS: &[Tool] = &[
+    Tool::Registry,
+    Tool::Umoci,
+    Tool::Skopeo,
+    Tool::Mke2fs,
+    Tool::Curl,
+    Tool::ArmQemu,
+];
 /// Tools for all tasks.
 pub const ALL_TOOLS: &[&[Tool]] = &[
     TESTS,
@@ -325,6 +340,9 @@ impl Tool {
             Self::Xorriso => "xorriso",
             Self::Fdtput => "fdtput",
             Self::Bindfs => "bindfs",
+            Self::Registry => "docker-registry",
+            Self::Umoci => "umoci",
+            Self::Skopeo => "skopeo",
         }
     }
 
@@ -373,6 +391,9 @@ impl Tool {
             (Self::VirtInstall, _) => "virt-install",
             (Self::Fio, _) => "fio",
             (Self::Bindfs, _) => "bindfs",
+            (Self::Registry, _) => "docker-registry",
+            (Self::Umoci, _) => "umoci",
+            (Self::Skopeo, _) => "skopeo",
             (Self::Npm, _) => "npm",
             (Self::Restic, _) => "restic",
             (Self::Pasta, _) => "passt",

@@ -87,6 +87,13 @@ impl Address {
         Some(Self(url))
     }
 
+    /// Returns the address with further parameters.
+    pub(crate) fn with_query(&self, parameters: &[(&str, &str)]) -> Self {
+        let mut url = self.0.clone();
+        url.query_pairs_mut().extend_pairs(parameters);
+        Self(url)
+    }
+
     /// Returns the decoded names of the folders and of the file.
     pub(crate) fn path(&self) -> Vec<String> {
         let segments = self

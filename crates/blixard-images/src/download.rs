@@ -6,17 +6,21 @@
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use blixard_core::ErrorCode;
 use reqwest::StatusCode;
-use reqwest::header::{CONTENT_DISPOSITION, CONTENT_RANGE, ETAG, IF_RANGE, LAST_MODIFIED, RANGE};
+use reqwest::header::{
+    CONTENT_DISPOSITION, CONTENT_RANGE, ETAG, HeaderName, IF_RANGE, LAST_MODIFIED, RANGE,
+};
 
 use crate::address::{self, Address};
 use crate::checksums::{Checksum, Expected, List};
 use crate::downloader::{Downloader, Event};
 use crate::error::ImageError;
 use crate::http::{self, ATTEMPTS_MAX, Cause, DownloadResponse, Http, RequestError};
+use crate::session::Session;
 
 /// Space that a download leaves free.
 pub const FREE_BYTES_MIN: u64 = 256 << 20;
@@ -33,6 +37,10 @@ pub struct Remote {
     pub architecture: Option<blixard_core::Architecture>,
     /// Advice for the case that the server does not have the file.
     pub(crate) if_missing: String,
+    /// Size that the file must not exceed.
+    pub bytes_max: Option<u64>,
+    /// Login at the registry that has the file.
+    pub(crate) session: Option<Arc<Session>>,
 }
 
 impl Remote {
@@ -41,12 +49,29 @@ impl Remote {
     /// # Errors
     /// When the URL cannot be used.
     pub fn at(url: &str) -> Result<Self, ImageError> {
-        Ok(Self {
-            address: Address::parse(url)?,
+        Address::parse(url).map(Self::new)
+    }
+
+    pub(crate) fn new(address: Address) -> Self {
+        Self {
+            address,
             checksum: None,
             architecture: None,
             if_missing: "check the URL".to_owned(),
-        })
+            bytes_max: None,
+            session: None,
+        }
+    }
+
+    async fn get(
+        &self,
+        http: &Http,
+        headers: &[(HeaderName, String)],
+    ) -> anyhow::Result<DownloadResponse> {
+        match &self.session {
+            Some(session) => session.get(http, &self.address, headers).await,
+            None => http.get(&self.address, headers).await,
+        }
     }
 
     /// Replaces the checksum by one that a user has given, if there is one.
@@ -147,7 +172,7 @@ pub async fn fetch(downloader: &Downloader, remote: &Remote) -> anyhow::Result<D
         };
 
         let mut download = Download::open(downloader, &remote.address)?;
-        if let Err(error) = download.complete(&remote.address, list.as_ref()).await {
+        if let Err(error) = download.complete(remote, list.as_ref()).await {
             let can_continue = download.bytes()? > 0 && download.version_path().exists();
             if !can_continue {
                 download.remove();
@@ -172,8 +197,21 @@ pub async fn fetch(downloader: &Downloader, remote: &Remote) -> anyhow::Result<D
     }
 }
 
+/// Downloads a small text file, which nothing verifies.
+///
+/// # Errors
+/// Like [`fetch`].
+pub async fn fetch_text(downloader: &Downloader, remote: &Remote) -> anyhow::Result<String> {
+    let text = http::text(downloader, &remote.address, false, ATTEMPTS_MAX).await;
+    text.map_err(|error| explained(error, remote, false))
+}
+
 /// Adds the next step to the failure of a request.
-fn explained(error: anyhow::Error, remote: &Remote, can_continue: bool) -> anyhow::Error {
+pub(crate) fn explained(
+    error: anyhow::Error,
+    remote: &Remote,
+    can_continue: bool,
+) -> anyhow::Error {
     let Some(cause) = error
         .downcast_ref::<RequestError>()
         .map(|failed| failed.cause)
@@ -182,9 +220,12 @@ fn explained(error: anyhow::Error, remote: &Remote, can_continue: bool) -> anyho
     };
     let next_step = match cause {
         Cause::Status(StatusCode::NOT_FOUND | StatusCode::GONE) => &remote.if_missing,
-        Cause::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
-            "a URL takes a login as https://USER:PASSWORD@HOST/PATH; a signed link may have expired"
-        }
+        Cause::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => match &remote.session {
+            Some(session) => &session.if_refused,
+            None => {
+                "a URL takes a login as https://USER:PASSWORD@HOST/PATH; a signed link may have expired"
+            }
+        },
         Cause::WebPage => "open the URL in a browser, and copy the link to the file itself",
         Cause::Certificate => "SSL_CERT_FILE names a file with the certificates to trust",
         _ if can_continue => "the same command continues the download",
@@ -269,11 +310,11 @@ impl Download {
     }
 
     /// Repeats requests until the file is complete. Failures count only while the file does not grow.
-    async fn complete(&mut self, address: &Address, list: Option<&List>) -> anyhow::Result<()> {
+    async fn complete(&mut self, remote: &Remote, list: Option<&List>) -> anyhow::Result<()> {
         let http = Http::new(&self.downloader, list.is_some())?;
         let mut failures = 0;
         let mut most_bytes = self.bytes()?;
-        while let Err(error) = self.attempt(&http, address, list).await {
+        while let Err(error) = self.attempt(&http, remote, list).await {
             let bytes = self.bytes()?;
             failures = if bytes > most_bytes { 1 } else { failures + 1 };
             most_bytes = most_bytes.max(bytes);
@@ -286,10 +327,10 @@ impl Download {
     async fn attempt(
         &mut self,
         http: &Http,
-        address: &Address,
+        remote: &Remote,
         list: Option<&List>,
     ) -> anyhow::Result<()> {
-        let (mut answer, start) = self.request(http, address, list.is_some()).await?;
+        let (mut answer, start) = self.request(http, remote, list.is_some()).await?;
         let bytes_total = match content_range(&answer) {
             Some((_, total)) => total,
             None => answer.response.content_length(),
@@ -301,7 +342,7 @@ impl Download {
             answer.ensure_no_page(piece.as_deref().unwrap_or_default())?;
         }
         self.expected = list
-            .map(|list| list.find(&paths_of(address, &answer)))
+            .map(|list| list.find(&paths_of(&remote.address, &answer)))
             .transpose()?;
         self.may_be_stale |= start > 0 || answer.mirror.is_some();
 
@@ -325,6 +366,13 @@ impl Download {
         let received = async {
             while let Some(content) = piece {
                 room = room.checked_sub(content.len() as u64).ok_or_else(full)?;
+                if let Some(bytes_max) = remote.bytes_max
+                    && bytes_done + content.len() as u64 > bytes_max
+                {
+                    let message =
+                        format!("the server sends more than the expected {bytes_max} bytes");
+                    bail!(ImageError::new(ErrorCode::Damaged, message));
+                }
                 (&self.file)
                     .write_all(&content)
                     .with_context(|| format!("write {}", self.path.display()))?;
@@ -374,15 +422,15 @@ impl Download {
     async fn request(
         &self,
         http: &Http,
-        address: &Address,
+        remote: &Remote,
         is_verified: bool,
     ) -> anyhow::Result<(DownloadResponse, u64)> {
         let version = fs::read_to_string(self.version_path()).ok();
         // The last byte is requested again, so that a complete file is an ordinary case.
         if let Some((version, last)) = version.zip(self.bytes()?.checked_sub(1)) {
-            let answer = http
+            let answer = remote
                 .get(
-                    address,
+                    http,
                     &[
                         (RANGE, format!("bytes={last}-")),
                         (IF_RANGE, version.clone()),
@@ -399,7 +447,7 @@ impl Download {
             }
         }
 
-        let answer = http.get(address, &[]).await?;
+        let answer = remote.get(http, &[]).await?;
         let is_part = answer.response.status() == StatusCode::PARTIAL_CONTENT;
         if is_part && content_range(&answer).is_none_or(|(start, _)| start > 0) {
             bail!(RequestError::new(

@@ -81,19 +81,28 @@ impl Downloader {
         (self.observer)(event);
     }
 
-    pub(crate) fn note(&self, text: &str) {
+    /// Shows a line to the user.
+    pub fn note(&self, text: &str) {
         self.tell(Event::Note(text));
     }
 
-    /// Returns the file for a URL, in a folder for its kind.
-    pub(crate) fn path_of(&self, kind: &str, address: &Address) -> anyhow::Result<PathBuf> {
+    /// Returns the folder for files of a kind.
+    ///
+    /// # Errors
+    /// When the folder cannot be created.
+    pub fn folder(&self, kind: &str) -> anyhow::Result<PathBuf> {
         let folder = match &self.folder {
             Some(folder) => folder.join(kind),
             None => cache_of_user()?.join("blixard").join(kind),
         };
         fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
+        Ok(folder)
+    }
+
+    /// Returns the file for a URL, in the folder for its kind.
+    pub(crate) fn path_of(&self, kind: &str, address: &Address) -> anyhow::Result<PathBuf> {
         let hash = blake3::hash(address.url().as_str().as_bytes());
-        Ok(folder.join(&hash.to_hex()[..32]))
+        Ok(self.folder(kind)?.join(&hash.to_hex()[..32]))
     }
 
     /// Returns the addresses at which a server may be reached, or none if any may be. The list is empty for a name that

@@ -14,7 +14,8 @@ pub struct ImageError {
 }
 
 impl ImageError {
-    pub(crate) fn new(code: ErrorCode, message: impl ToString) -> Self {
+    /// Creates an error without advice.
+    pub fn new(code: ErrorCode, message: impl ToString) -> Self {
         Self {
             code,
             message: message.to_string(),
@@ -27,7 +28,9 @@ impl ImageError {
         Self::new(ErrorCode::InvalidRequest, message)
     }
 
-    pub(crate) fn next_step(mut self, next_step: impl ToString) -> Self {
+    /// Adds what the user can do.
+    #[must_use]
+    pub fn next_step(mut self, next_step: impl ToString) -> Self {
         self.next_step = Some(next_step.to_string());
         self
     }

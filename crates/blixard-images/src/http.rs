@@ -7,7 +7,10 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail, ensure};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::header::{ACCEPT_ENCODING, HeaderName, LOCATION, RETRY_AFTER};
+use reqwest::header::{
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_TYPE, HeaderName, LOCATION, RETRY_AFTER,
+    WWW_AUTHENTICATE,
+};
 use reqwest::{Client, Response, StatusCode, redirect};
 
 use crate::address::Address;
@@ -24,7 +27,7 @@ const RETRY_WAIT: Duration = Duration::from_millis(250);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
 /// Shortest wait of which the user is told.
 const NOTED_WAIT_MIN: Duration = Duration::from_secs(3);
-/// Largest list of hashes, images or releases.
+/// Largest list of hashes, images or releases, and largest document of a registry.
 const SMALL_BYTES_MAX: usize = 4 << 20;
 
 /// Failure of a request, caused by the network or the server.
@@ -36,6 +39,8 @@ pub(crate) struct RequestError {
     /// True if a retry may succeed.
     is_transient: bool,
     retry_after: Option<Duration>,
+    /// The ways to log in that the requested server has offered. Those of a mirror do not count.
+    pub(crate) challenges: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +58,7 @@ impl RequestError {
             cause,
             is_transient,
             retry_after: None,
+            challenges: Vec::new(),
         }
     }
 
@@ -73,6 +79,8 @@ pub(crate) struct DownloadResponse {
     pub(crate) response: Response,
     /// Address that has answered, if the request was redirected.
     pub(crate) mirror: Option<Address>,
+    /// False after a redirect to another scheme, host or port.
+    is_of_requested_server: bool,
 }
 
 impl DownloadResponse {
@@ -86,6 +94,19 @@ impl DownloadResponse {
             .chunk()
             .await
             .map_err(|error| RequestError::of_network(error, self.mirror.is_some()))
+    }
+
+    /// Returns the content of a small file.
+    pub(crate) async fn small_content(&mut self) -> anyhow::Result<Vec<u8>> {
+        let mut content = Vec::new();
+        while let Some(piece) = self.chunk().await? {
+            content.extend_from_slice(&piece);
+            ensure!(
+                content.len() <= SMALL_BYTES_MAX,
+                "it has more than {SMALL_BYTES_MAX} bytes"
+            );
+        }
+        Ok(content)
     }
 
     /// Fails if the first piece of the content is HTML or XML. Servers send disks as `text/html` too, so the type of
@@ -143,7 +164,18 @@ impl DownloadResponse {
             cause: Cause::Status(status),
             is_transient,
             retry_after,
+            challenges: self.challenges(),
         }
+    }
+
+    fn challenges(&self) -> Vec<String> {
+        if self.response.status() != StatusCode::UNAUTHORIZED || !self.is_of_requested_server {
+            return Vec::new();
+        }
+        let values = self.response.headers().get_all(WWW_AUTHENTICATE).iter();
+        values
+            .map(|it| String::from_utf8_lossy(it.as_bytes()).into_owned())
+            .collect()
     }
 }
 
@@ -209,8 +241,27 @@ impl Http {
         Ok(())
     }
 
-    /// Sends a request, and follows redirects. reqwest would pass a signed query on in `Referer`, and not tell whether
-    /// a failure is that of a mirror.
+    /// Sends a form, and follows no redirect.
+    pub(crate) async fn post(
+        &self,
+        address: &Address,
+        form: String,
+    ) -> anyhow::Result<DownloadResponse> {
+        self.check(address).await?;
+        let request = self.client.post(address.url().clone());
+        let request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+        let sent = request.body(form).send().await;
+        let answer = DownloadResponse {
+            response: sent.map_err(|error| RequestError::of_network(error, false))?,
+            mirror: None,
+            is_of_requested_server: true,
+        };
+        ensure!(answer.response.status().is_success(), answer.refusal());
+        Ok(answer)
+    }
+
+    /// Sends a request, and follows redirects. Only the requested server gets the header `Authorization`. reqwest would
+    /// pass a signed query on in `Referer`, and not tell whether a failure is that of a mirror.
     pub(crate) async fn get(
         &self,
         address: &Address,
@@ -224,8 +275,10 @@ impl Http {
                 .client
                 .get(current.url().clone())
                 .header(ACCEPT_ENCODING, "identity");
+            let is_of_requested_server = current.url().origin() == address.url().origin();
             let sent = headers
                 .iter()
+                .filter(|(name, _)| is_of_requested_server || name != AUTHORIZATION)
                 .fold(request, |request, (name, value)| {
                     request.header(name, value)
                 })
@@ -242,7 +295,11 @@ impl Http {
                 error
             })?;
 
-            let answer = DownloadResponse { response, mirror };
+            let answer = DownloadResponse {
+                response,
+                mirror,
+                is_of_requested_server,
+            };
             let next = match (answer.response.status().as_u16(), answer.header(LOCATION)) {
                 (200 | 203 | 206, _) => return Ok(answer),
                 (416, _) if !headers.is_empty() => return Ok(answer),
@@ -311,32 +368,33 @@ pub(crate) async fn text(
     attempts_max: u32,
 ) -> anyhow::Result<String> {
     let http = Http::new(downloader, false)?;
-    let attempt = async || {
+    let attempt = || async {
         let mut answer = http.get(address, &[]).await?;
-        let mut content = Vec::new();
-        while let Some(piece) = answer.chunk().await? {
-            content.extend_from_slice(&piece);
-            ensure!(
-                content.len() <= SMALL_BYTES_MAX,
-                "it has more than {SMALL_BYTES_MAX} bytes"
-            );
-        }
+        let content = answer.small_content().await?;
         if !may_be_page {
             answer.ensure_no_page(&content)?;
         }
         blixard_core::decode_text(&content).context("it is not text")
     };
 
+    let text = with_retries(downloader, attempts_max, attempt).await;
+    text.with_context(|| format!("download {address}"))
+}
+
+/// Repeats an attempt as long as its failure may pass.
+pub(crate) async fn with_retries<T, F: Future<Output = anyhow::Result<T>>>(
+    downloader: &Downloader,
+    attempts_max: u32,
+    attempt: impl Fn() -> F,
+) -> anyhow::Result<T> {
     let mut failures = 0;
     loop {
         let error = match attempt().await {
-            Ok(text) => return Ok(text),
+            Ok(value) => return Ok(value),
             Err(error) => error,
         };
         failures += 1;
-        back_off(downloader, error, failures, attempts_max)
-            .await
-            .with_context(|| format!("download {address}"))?;
+        back_off(downloader, error, failures, attempts_max).await?;
     }
 }
 

@@ -1,4 +1,5 @@
-//! Finds and downloads images: the names of the library, the servers of publishers, and their lists of hashes.
+//! Finds and downloads images: the names of the library, the servers of publishers, their lists of hashes, and
+//! registries of containers.
 //!
 //! A node uses this crate for the operation that downloads an image, and the command line for a server that only its
 //! own host reaches. Both get a verified file, and import that like any other.
@@ -8,18 +9,21 @@
 mod address;
 mod cd;
 mod checksums;
+pub mod container;
 mod download;
 mod downloader;
 mod error;
 mod http;
 mod library;
 mod list_file;
+pub mod registry;
 mod releases;
 mod secrets;
+mod session;
 
 pub use address::{Address, is_url};
 pub use cd::is_hybrid_installer;
-pub use download::{Download, FREE_BYTES_MIN, Hashes, Remote, fetch};
+pub use download::{Download, FREE_BYTES_MIN, Hashes, Remote, fetch, fetch_text};
 pub use downloader::{Downloader, Event};
 pub use error::ImageError;
 pub use library::{Found, Library, built_in_entry};

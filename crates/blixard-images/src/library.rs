@@ -19,6 +19,7 @@ use crate::secrets::without_secrets;
 
 const BUILT_IN: &str = include_str!("images.toml");
 const BUILT_IN_ORIGIN: &str = "the built-in list";
+const DEBIAN_MIRROR: &str = "https://deb.debian.org/debian";
 
 /// Source of the included lists.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -155,6 +156,18 @@ impl Library {
         }
     }
 
+    /// Returns the URL of the archive from which containers get their kernel, without a slash at its end.
+    ///
+    /// # Errors
+    /// When the user's file cannot be read, or its URL cannot be used.
+    pub fn debian_mirror(&self) -> anyhow::Result<String> {
+        let Some(Located { value, place }) = self.own_list()?.debian_mirror else {
+            return Ok(DEBIAN_MIRROR.to_owned());
+        };
+        let address = Address::parse(&value).context(place)?;
+        Ok(address.url().as_str().trim_end_matches('/').to_owned())
+    }
+
     /// Returns all entries.
     ///
     /// # Errors
@@ -224,10 +237,10 @@ impl Library {
             checksum = Some(Hashes::parse(value).with_context(|| place.clone())?);
         }
         Ok(Remote {
-            address,
             checksum,
             architecture: entry.architecture,
             if_missing,
+            ..Remote::new(address)
         })
     }
 

@@ -14,6 +14,7 @@ use crate::secrets::without_secrets;
 #[serde(default, deny_unknown_fields)]
 struct RawList {
     include: Vec<Spanned<String>>,
+    debian_mirror: Option<Spanned<String>>,
     images: BTreeMap<ImageName, RawEntry>,
 }
 
@@ -61,6 +62,8 @@ pub struct Entry {
 pub(crate) struct List {
     /// URLs of further lists. Only those in the user's own list count.
     pub(crate) include: Vec<Located>,
+    /// URL of an archive of Debian. The same holds for it.
+    pub(crate) debian_mirror: Option<Located>,
     pub(crate) images: BTreeMap<ImageName, Entry>,
 }
 
@@ -116,6 +119,7 @@ pub(crate) fn parse(text: &str, origin: &str) -> Result<List, ImageError> {
     }
     Ok(List {
         include: raw.include.into_iter().map(located).collect(),
+        debian_mirror: raw.debian_mirror.map(located),
         images,
     })
 }

@@ -126,15 +126,10 @@ impl Cluster {
         }
     }
 
-    pub(crate) async fn port(
-        &self,
-        user: EndpointId,
-        vm: &VmName,
-        port: u16,
-    ) -> Result<Duplex, Fault> {
+    pub(crate) async fn ssh(&self, user: EndpointId, vm: &VmName) -> Result<Duplex, Fault> {
         match self {
-            Self::Remote(client, _) => boxed(client.tunnel_to_port(vm, port).await),
-            Self::Local(api) => boxed(api.tunnel_to_port(user, vm, port).await),
+            Self::Remote(client, _) => boxed(client.tunnel_to_ssh(vm).await),
+            Self::Local(api) => boxed(api.tunnel_to_ssh(user, vm).await),
         }
     }
 

@@ -18,7 +18,6 @@ use crate::cluster::{Cluster, unavailable};
 use crate::socket::Socket;
 use crate::terminal::{self, Size};
 
-const SSH_PORT: u16 = 22;
 /// Time limit for the handshake, and for the login. An emulated guest that boots needs many seconds.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -39,11 +38,7 @@ pub(crate) async fn show(
     user: EndpointId,
     vm: &VmName,
 ) -> Result<(), Fault> {
-    let connecting = client::connect_stream(
-        Arc::default(),
-        cluster.port(user, vm, SSH_PORT).await?,
-        Guest,
-    );
+    let connecting = client::connect_stream(Arc::default(), cluster.ssh(user, vm).await?, Guest);
     let Ok(Ok(mut connection)) = timeout(STEP_TIMEOUT, connecting).await else {
         return Err(Fault::new(
             FaultKind::Unavailable,

@@ -153,6 +153,11 @@ pub(super) const DEEP: &[Step] = &[
         advice: "the output shows the check that fails, and the logs of the nodes",
     },
     Step {
+        name: "containers",
+        run: |_| scenarios::containers(),
+        advice: "run `cargo xtask containers`; it shows the check that fails, and the logs of nodes and guests",
+    },
+    Step {
         name: "routers",
         run: |inputs| series(inputs, "binary(e2e) and test(/^guest_network::/)"),
         advice: SERIES_ADVICE,
@@ -381,6 +386,7 @@ fn in_background(work: impl FnOnce() -> Result<()>) -> Result<()> {
 fn prepare_tests() -> Result<()> {
     setup::install_missing(setup::TESTS)?;
     Qemu::V7_2.install()?;
+    guest::archive::provide_for_tests()?;
     guest::run(false, false)
 }
 

@@ -13,8 +13,11 @@
 //!
 //! `files/rc` defines the behaviour of the guest and the lines that it prints. `boot_check` tests them.
 
+pub mod archive;
 mod boot_check;
 pub(crate) mod cloud;
+// xtask is compiled before all other crates, so it shares this file instead of using its crate.
+#[path = "../../../crates/blixard-containers/src/runtime/cpio.rs"]
 mod cpio;
 mod disk;
 mod initramfs;
@@ -47,14 +50,15 @@ pub(crate) const KERNEL: &str = "vmlinuz";
 pub(crate) const INITRD: &str = "initrd.gz";
 /// File name of the initial ramdisk that also has an ssh server, below [`folder`].
 pub(crate) const LOGIN_INITRD: &str = "initrd-login.gz";
-const DISK: &str = "disk.qcow2";
+/// File name of the bootable disk, below [`folder`].
+pub(crate) const DISK: &str = "disk.qcow2";
 const GRAPHICAL_DISK: &str = "disk-gfxterm.qcow2";
 const LOGIN_DISK: &str = "disk-login.qcow2";
 
 /// Sources that determine the output. A change in one of them makes the existing files stale.
 const RECIPE: &[&str] = &[
     include_str!("mod.rs"),
-    include_str!("cpio.rs"),
+    include_str!("../../../crates/blixard-containers/src/runtime/cpio.rs"),
     include_str!("disk.rs"),
     include_str!("initramfs.rs"),
     include_str!("login.rs"),

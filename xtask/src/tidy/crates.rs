@@ -97,6 +97,7 @@ const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("blixard-images", &["blixard-core"]),
+    ("blixard-containers", &["blixard-core", "blixard-images"]),
     ("blixard-oidc", &["blixard-outbound"]),
     ("blixard-provider", &[]),
     (
@@ -133,6 +134,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "blixard",
         &[
+            "blixard-containers",
             "blixard-images",
             "blixard-core",
             "blixard-hypervisor",
@@ -154,6 +156,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "fuzz",
         &[
+            "blixard-containers",
             "blixard-core",
             "blixard-hypervisor",
             "blixard-node",

@@ -16,6 +16,8 @@ const EXEMPT: &[&str] = &[
     "crates/blixard-agent/src/network/config.rs",
     "crates/blixard-agent/src/trash/config.rs",
     "crates/blixard-api/src/views",
+    // Other tools write the settings of containers.
+    "crates/blixard-containers/src/settings.rs",
     "crates/blixard-images/",
     "crates/blixard-node/src/api/handlers/",
     "crates/blixard-node/src/api/messages/",

@@ -86,6 +86,15 @@ impl Client {
             .await
     }
 
+    /// Connects to the ssh server that accepts the logins of the cluster. In the VM of a container, that has another port
+    /// than 22.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn tunnel_to_ssh(&self, name: &VmName) -> Result<Tunnel, ClientError> {
+        self.tunnel(&path_of_ssh(name)).await
+    }
+
     /// Connects to the guest's screen. The tunnel carries the VNC protocol.
     ///
     /// # Errors
@@ -162,4 +171,9 @@ impl Client {
             content: bytes_of(answer).boxed(),
         })
     }
+}
+
+/// A node of release 0.3.0 reads only the port.
+pub(super) fn path_of_ssh(name: &VmName) -> String {
+    format!("/v1/vms/{name}/tunnel?port=22&login=true")
 }

@@ -94,6 +94,20 @@ impl LocalApi {
         .await
     }
 
+    /// Connects to the ssh server of a guest, like [`Client::tunnel_to_ssh`](super::Client::tunnel_to_ssh).
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn tunnel_to_ssh(
+        &self,
+        client: EndpointId,
+        name: &VmName,
+    ) -> Result<Tunnel, ClientError> {
+        let path = super::guests::path_of_ssh(name);
+        self.upgrade(client, upgrade_request(&path, TUNNEL_UPGRADE)?)
+            .await
+    }
+
     /// Waits until a client is revoked or gets a lower role. The caller then has to close the client's streams.
     pub async fn revoked(&self, client: EndpointId) {
         self.access.client_revoked(&client).await;

@@ -6,6 +6,7 @@ mod download;
 mod explain;
 mod import;
 mod library;
+mod pull;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -30,10 +31,11 @@ pub(super) use library::library;
 /// Commands of `blixard image`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Add an image to the cluster: a bootable disk, or a Linux kernel with its files.
+    /// Add an image to the cluster: a bootable disk, the image of a container, or a Linux kernel with its files.
     #[command(after_help = "Examples:
   blixard image import debian
   blixard image import https://example.org/disk.qcow2 --checksum https://example.org/SHA256SUMS
+  blixard image import docker.io/library/nginx
   blixard image import --name debian debian-12.qcow2
   blixard image import --name debian-2 debian-12.7.qcow2 --base debian
   blixard image import --name golden --from-vm prepared

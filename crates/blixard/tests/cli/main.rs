@@ -35,6 +35,7 @@ mod program;
 mod provision;
 mod proxy;
 mod reach;
+mod registries;
 mod scripted;
 mod security;
 mod settings;

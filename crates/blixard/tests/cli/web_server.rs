@@ -8,7 +8,8 @@ use crate::test_node::{CommandResult, TestEnv};
 
 const HOSTS: &str = "127.0.0.1 cloud.debian.org changelogs.ubuntu.com cloud-images.ubuntu.com fedoraproject.org \
     download.fedoraproject.org dl.fedoraproject.org repo.almalinux.org dl.rockylinux.org dl-cdn.alpinelinux.org \
-    geo.mirror.pkgbuild.com get.opensuse.org download.opensuse.org stable.release.flatcar-linux.net";
+    geo.mirror.pkgbuild.com get.opensuse.org download.opensuse.org stable.release.flatcar-linux.net \
+    registry-1.docker.io auth.docker.io storage.test";
 
 /// Request line and headers.
 #[derive(Clone)]

@@ -19,6 +19,7 @@ mod boot;
 mod catalogs;
 mod clocks;
 mod cluster;
+mod containers;
 mod crash;
 mod damage;
 mod dashboard;

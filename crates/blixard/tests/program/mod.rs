@@ -1,6 +1,7 @@
 //! Helpers for all tests of the program: the binary in its own environment, free ports, and waiting.
 
 pub(crate) mod dashboard;
+pub(crate) mod registry;
 pub(crate) mod session;
 
 use std::path::{Path, PathBuf};

@@ -7,6 +7,7 @@ use axum::response::Response;
 use blixard_api::{AdjustedView, ErrorCode, Fault, FaultKind, LogIn, LoginView};
 use blixard_core::{ClientRole, DataAccess, VmId, VmName};
 use blixard_hypervisor::{GuestError, TunnelEnd};
+use blixard_images::container;
 
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
@@ -26,6 +27,9 @@ const CERTIFICATE_MS: u64 = 24 * 60 * 60 * 1000;
 pub(crate) struct PortQuery {
     /// TCP port of the guest.
     port: NonZeroU16,
+    /// True if the port is meant for a login. The VM of a container then takes the port of its own ssh server.
+    #[serde(default)]
+    login: bool,
 }
 
 pub(crate) async fn port(
@@ -34,7 +38,22 @@ pub(crate) async fn port(
     Query(query): Query<PortQuery>,
     request: Request,
 ) -> Result<Response, Fault> {
-    tunnel(&server, vm, TunnelEnd::Port(query.port.get()), request).await
+    let port = if query.login && runs_container(&server, vm) {
+        container::SSH_PORT
+    } else {
+        query.port.get()
+    };
+    tunnel(&server, vm, TunnelEnd::Port(port), request).await
+}
+
+fn runs_container(server: &Server, vm: VmId) -> bool {
+    server.inner.raft.read(|state| {
+        let image = state
+            .vms
+            .get(&vm)
+            .and_then(|vm| state.images.get(&vm.image()));
+        image.is_some_and(|image| container::is_container(&image.manifest))
+    })
 }
 
 pub(crate) async fn screen(

@@ -1,4 +1,4 @@
-//! `blixard image import`: adds files of this host, or downloads, as an image.
+//! `blixard image import`: adds files of this host, downloads, or the content of a registry as an image.
 
 use std::path::{Path, PathBuf};
 
@@ -7,13 +7,14 @@ use blixard_api::{
     AddImage, BlobView, Client, ClientError, ComparedView, FaultKind, ImageSource, ImageView,
 };
 use blixard_core::{Architecture, BlobHash, ImageName, Manifest, VmName};
+use blixard_images::registry::Reference;
 use blixard_images::{Download, Entry, Remote, is_url, without_secrets};
 use clap::Args;
 use serde::Serialize;
 
 use super::super::disk_export;
 use super::download::{self, Host};
-use super::{download_part, kind_text, library, name_of};
+use super::{download_part, kind_text, library, name_of, pull};
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
 use crate::support::files::{self, Source};
@@ -31,6 +32,7 @@ pub(in crate::commands) struct Import {
     name: Option<ImageName>,
     /// A bootable disk: qcow2, raw, VMDK, VDI, VHD or VHDX, also compressed or in an archive such as OVA; or an ISO.
     /// Give a file, a URL, a name that `blixard image search` lists, or - for a qcow2 or raw disk on standard input.
+    /// A name such as docker.io/library/nginx is the image of a container in a registry.
     #[arg(value_name = "DISKFILE", required_unless_present_any = ["kernel", "from_vm"], conflicts_with = "kernel")]
     disk: Option<PathBuf>,
     /// Verify the download with this SHA-256 or SHA-512 hash, or with the list of hashes at this URL.
@@ -72,8 +74,8 @@ pub(in crate::commands) struct Import {
     /// Import a disk or CD that need not boot, for `blixard volume create --image` or `blixard vm cd insert`.
     #[arg(long, conflicts_with = "kernel")]
     data: bool,
-    /// Set the architecture of the disk: amd64 or arm64. Default: that of its boot loader. For a name that `blixard image
-    /// search` lists: arm64 if all hosts have that, otherwise amd64.
+    /// Set the architecture of the disk: amd64 or arm64. Default: that of its boot loader. For a container, or a name that
+    /// `blixard image search` lists: arm64 if all hosts have that, otherwise amd64.
     #[arg(long, alias = "arch", value_name = "NAME", conflicts_with_all = ["kernel", "from_vm", "data"])]
     architecture: Option<Architecture>,
     /// Compare with this image: print how much of the new image a host would fetch that already has this one.
@@ -154,6 +156,12 @@ pub(super) async fn run(node: NodeAddress, mut import: Import) -> anyhow::Result
         .or(import.kernel.as_ref())
         .map(|path| path.to_string_lossy())
         .unwrap_or_default();
+    if import.disk.is_some()
+        && let Some(reference) = reference_of(&given, import.checksum.as_deref(), Path::new("."))?
+    {
+        return from_registry(&node, &reference, &import).await;
+    }
+
     let remote = match &import.disk {
         // A folder, such as `debian` in the source of a package, does not hide a name of the library.
         Some(path) if !files::is_stdio(path) && (!path.exists() || path.is_dir()) => {
@@ -203,6 +211,60 @@ pub(super) async fn run(node: NodeAddress, mut import: Import) -> anyhow::Result
         add(&node, name, &import, Some(download)).await
     })
     .await
+}
+
+/// Returns the reference that a source is, unless it is meant as a URL, or as a path that starts in `folder`.
+fn reference_of(
+    source: &str,
+    checksum: Option<&str>,
+    folder: &Path,
+) -> anyhow::Result<Option<Reference>> {
+    let first = source.split('/').next().unwrap_or_default();
+    let ending = source.rsplit('.').next().unwrap_or_default().to_lowercase();
+    let has_version = source.rsplit('/').next().is_some_and(|it| it.contains(':'));
+    let is_file_name = !has_version && ENDINGS.split(' ').any(|it| it == ending);
+    if !Reference::is_meant(source) || is_file_name || folder.join(first).exists() {
+        return Ok(None);
+    }
+    if checksum.is_some() {
+        let failure = Failure::usage("a checksum is for downloads, and the image is in a registry");
+        bail!(failure.next_step("write its digest after its name, as NAME@sha256:DIGEST"));
+    }
+    Ok(Some(source.parse()?))
+}
+
+async fn from_registry(
+    node: &NodeAddress,
+    reference: &Reference,
+    import: &Import,
+) -> anyhow::Result<()> {
+    let name = match &import.name {
+        Some(name) => name.clone(),
+        None => name_of_file(&reference.short_name())?,
+    };
+    node.ask(async |client| {
+        if let Some(base) = &import.base {
+            ensure_comparable(&client.image(base).await?)?;
+        }
+        let image = import_reference(client, &name, reference, import.purpose()).await?;
+        show(client, image, import).await
+    })
+    .await
+}
+
+async fn import_reference(
+    client: &Client,
+    name: &ImageName,
+    reference: &Reference,
+    purpose: Purpose,
+) -> anyhow::Result<ImageView> {
+    // A pull takes minutes, so a cluster that cannot be reached is reported before.
+    let usual = usual_architecture(client).await?;
+    let architecture = match purpose {
+        Purpose::BootOn(chosen) => chosen,
+        Purpose::Boot | Purpose::Data => usual,
+    };
+    pull::import(client, name, reference, architecture, purpose).await
 }
 
 /// Exports a VM to temporary files, and imports those.
@@ -413,7 +475,7 @@ pub(in crate::commands) async fn import_entry(
     Ok(entry)
 }
 
-/// Imports a disk from a URL, a name of the library, or a path that starts in `folder`.
+/// Imports a disk from a URL, a registry, a name of the library, or a path that starts in `folder`.
 pub(in crate::commands) async fn import_source(
     client: &Client,
     name: &ImageName,
@@ -422,6 +484,11 @@ pub(in crate::commands) async fn import_source(
     folder: &Path,
     purpose: Purpose,
 ) -> anyhow::Result<()> {
+    if let Some(reference) = reference_of(source, checksum, folder)? {
+        return import_reference(client, name, &reference, purpose)
+            .await
+            .map(drop);
+    }
     let file = folder.join(source);
     let remote = if file.is_file() {
         None

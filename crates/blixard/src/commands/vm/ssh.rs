@@ -277,6 +277,8 @@ fn ssh_command() -> Command {
         "trap '' HUP INT QUIT TERM; exec ssh -F /dev/null \"$@\"",
         "sh",
     ]);
+    // The VM of a container runs the lines of other clients in the container. Other servers ignore this variable.
+    command.args(["-o", "SetEnv BLIXARD_CLIENT=1"]);
     // ssh runs its proxy command with this shell.
     command.env("SHELL", "/bin/sh").kill_on_drop(true);
     command

@@ -16,7 +16,6 @@ use super::super::plain_text;
 use crate::failure::{Exit, Failure};
 use crate::support::output;
 
-const SSH_PORT: u16 = 22;
 /// Port on which no guest listens. Its refusal shows that the guest's network is up.
 pub(in crate::commands::vm) const CLOSED_PORT: u16 = 9;
 /// Time between two attempts while a guest boots. It grows to a part of the time waited so far, up to a limit, so that
@@ -155,7 +154,7 @@ async fn attempt_until_greeted(
 /// A handshake with a guest without a network gets no answer, and QEMU repeats it seconds later. Many such attempts would
 /// reach the server at once, which then blocks the host. So a closed port is probed until the network is up.
 async fn attempt(client: &Client, name: &VmName) -> Result<Option<Greeted>, ClientError> {
-    let mut stream = Stream::new(client.tunnel_to_port(name, SSH_PORT).await?.into_inner());
+    let mut stream = Stream::new(client.tunnel_to_ssh(name).await?.into_inner());
     let network_came_up = async {
         sleep(ATTEMPT_EVERY).await;
         if has_network(client, name).await? {

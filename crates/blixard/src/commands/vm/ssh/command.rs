@@ -9,8 +9,9 @@ use nix::sys::signal::Signal;
 /// Runs the line `$1` in the user's shell, and stays its parent. ssh reports every death by a signal as 255, but this
 /// shell turns it into 128 + N. The shell's own messages about the signal go nowhere.
 const PARENT: &str = r#"trap : HUP INT QUIT TERM; exec 3>&2 2>/dev/null; (exec "${SHELL:-sh}" -c "$1" 2>&3 3>&-); exit $?"#;
-/// Runs the line `$2` as user `$1`. `su` of util-linux would start a new session, which gets no signals.
-const AS_USER: &str = r#"command -v runuser >/dev/null && exec runuser -u "$1" -- /bin/sh -c "$2"; exec su -s /bin/sh -c "$2" "$1""#;
+/// Runs the line `$2` as user `$1`. `su` of util-linux would start a new session, which gets no signals. The VM of
+/// a container has a program of its own for this, because its image may have neither.
+const AS_USER: &str = r#"test -x /.blixard/libexec/as-user && exec /.blixard/libexec/as-user "$1" "$2"; command -v runuser >/dev/null && exec runuser -u "$1" -- /bin/sh -c "$2"; exec su -s /bin/sh -c "$2" "$1""#;
 /// Exit code of a shell for a command that cannot be run.
 const CANNOT_RUN: u8 = 126;
 

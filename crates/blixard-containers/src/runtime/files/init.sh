@@ -1,0 +1,102 @@
+#!/bin/sh
+# Prepares the guest, runs the workload, and powers the guest off when that has ended.
+export PATH=/usr/sbin:/usr/bin
+
+# Powers off. The node reads a failure from the last line.
+finish() {
+    [ -z "$1" ] || printf '\nblixard-init: failed: %s\n' "$1"
+    kill -KILL -1
+    sync
+    mount -o remount,ro /
+    # This waits until the serial port has sent everything.
+    stty onlcr
+    exec poweroff -f
+}
+
+mount_system() {
+    mount -t sysfs sysfs /sys &&
+        mount -t cgroup2 cgroup2 /sys/fs/cgroup &&
+        mount -t tmpfs -o mode=755 tmpfs /run &&
+        mkdir /dev/pts /run/seed /run/sshd &&
+        mount -t devpts -o gid=5,mode=620,ptmxmode=666 devpts /dev/pts
+}
+
+# Lets the file system fill a disk that has grown since the last boot.
+grow_root() {
+    read -r sectors </sys/block/vda/size
+    [ "$sectors" != "$(cat /etc/disk-sectors 2>/dev/null)" ] || return 0
+    resize2fs /dev/vda >/run/resize.log 2>&1 || { cat /run/resize.log; return 1; }
+    echo "$sectors" >/etc/disk-sectors
+}
+
+# Takes the VM's name and the keys for logins from the seed disk.
+read_seed() {
+    mount -t vfat -o ro /dev/vdb /run/seed || return 1
+    name=$(sed -n 's/^local-hostname: "\([a-z0-9.-]*\)"$/\1/p' /run/seed/meta-data)
+    {
+        grep -Eo '(ssh|ecdsa|sk)-[a-z0-9@.-]+ [A-Za-z0-9+/=]+' /run/seed/meta-data
+        grep -Eos 'cert-authority,from=\\"[0-9.]+\\" [^\\]+' /run/seed/vendor-data | tr -d '\\'
+    } >/root/.ssh/authorized_keys
+    umount /run/seed
+
+    echo "$name" >/run/hostname
+    echo "$name" >/proc/sys/kernel/hostname
+    printf '127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n' >/run/hosts
+}
+
+start_network() {
+    # As under Docker, each user may listen on any port, and ping.
+    echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start
+    echo '0 2147483647' >/proc/sys/net/ipv4/ping_group_range
+    : >/run/resolv.conf
+    ip link set lo up
+    [ -e /sys/class/net/eth0 ] || return 0
+
+    ip link set eth0 up
+    # Without an answer, the client keeps trying in the background, and the workload starts.
+    udhcpc -i eth0 -b -t 30 -T 1 -O staticroutes -x "hostname:$name" -s /usr/libexec/dhcp >/run/dhcp.log 2>&1
+    address=$(ip -4 -o address show dev eth0 | sed -n 's/.* inet \([0-9.]*\).*/\1/p')
+    echo "${address:-127.0.1.1} $name" >>/run/hosts
+}
+
+# Starts the ssh server and the guest agent. They wait for the workload, so that they do not delay it.
+start_services() {
+    while [ ! -s /run/workload.pid ]; do sleep 0.2; done
+    ssh-keygen -q -t ed25519 -N '' -f /run/host-key && /usr/sbin/sshd -E /run/sshd.log
+    for port in /sys/class/virtio-ports/*; do
+        exec qemu-ga --path "/dev/${port##*/}" --statedir /run --pidfile /run/agent.pid 2>/run/agent.log
+    done
+}
+
+run_workload() {
+    sed "s/\"env\":\[\"HOSTNAME=localhost\"/\"env\":[\"HOSTNAME=$name\"/" /etc/workload/config.json >/run/config.json
+    # A user without root can open /dev/stdout again only if that is a pipe with these permissions.
+    mkfifo -m 666 /run/output
+    cat /run/output &
+    output=$!
+    crun --cgroup-manager=disabled --log /run/crun.log run --no-new-keyring --bundle /run \
+        --pid-file /run/workload.pid workload </dev/null >/run/output 2>&1
+    code=$?
+    wait $output
+
+    # A program that did not start gets the codes of a shell.
+    if [ ! -s /run/workload.pid ]; then
+        code=126
+        ! grep -qs 'No such file' /run/crun.log || code=127
+    fi
+}
+
+# The kernel's errors explain why it has killed a workload.
+dmesg -n 4
+mount_system || finish "cannot mount the file systems of the kernel"
+acpid -l /run/acpid.log -p /run/acpid.pid || finish "cannot listen for the power button"
+grow_root || finish "cannot grow the root file system"
+read_seed || finish "cannot read the seed disk"
+start_network
+start_services &
+run_workload
+
+if [ "$code" = 0 ] || [ -e /run/stopping ]; then
+    finish
+fi
+finish "the workload exited with code $code"

@@ -1,0 +1,215 @@
+//! The runtime: the kernel and the few programs that start a workload in its VM. All of them come from Debian.
+//!
+//! ```text
+//! index.rs, signature.rs   the packages of the archive, verified by Debian's key
+//! packages.txt             the packages that are needed, and the files that are taken from each
+//! build.rs, cpio.rs        turns them into a kernel, an initial ramdisk and an archive of programs
+//! files/                   the scripts of the guest
+//! ```
+//!
+//! The result stays in the cache until the archive or the recipe changes.
+
+mod build;
+mod cpio;
+mod index;
+mod signature;
+
+use std::fs::{self, File};
+use std::io::{BufReader, Write};
+use std::path::Path;
+
+use anyhow::Context;
+use blixard_core::Architecture;
+use blixard_images::Downloader;
+use blixard_images::container::SSH_PORT;
+use blixard_images::registry::Digest;
+
+use crate::archive::Metadata;
+use crate::layer;
+use crate::spool::Spool;
+use crate::tree::{Inode, Kind, Tree};
+use index::Mirror;
+
+/// Files in the cache. The last one names the sources of the others, and is missing while they change.
+const KERNEL: &str = "kernel";
+const INITRD: &str = "initrd";
+const PROGRAMS: &str = "programs.tar";
+const SOURCES: &str = "sources";
+
+/// Scripts on the root disk. The workload sees `/usr` as `/.blixard`.
+const SCRIPTS: [(&str, &str); 9] = [
+    ("usr/libexec/init", include_str!("files/init.sh")),
+    ("usr/libexec/dhcp", include_str!("files/dhcp.sh")),
+    ("usr/libexec/login", include_str!("files/login.sh")),
+    ("usr/libexec/enter", include_str!("files/enter.sh")),
+    (
+        "usr/libexec/in-workload",
+        include_str!("files/in-workload.sh"),
+    ),
+    ("usr/libexec/shell", include_str!("files/shell.sh")),
+    ("usr/libexec/as-user", include_str!("files/as-user.sh")),
+    ("usr/libexec/sftp", include_str!("files/sftp.sh")),
+    // acpid runs this one for the power button.
+    ("etc/acpi/PWRF/00000080", include_str!("files/stop.sh")),
+];
+const ACCOUNTS: [(&str, &str); 3] = [
+    (
+        "etc/passwd",
+        "root:*:0:0::/root:/usr/libexec/login\nsshd:*:100:65534::/run/sshd:/bin/false\n",
+    ),
+    // The SFTP server does not start without its user, whom an image may lack.
+    ("usr/share/passwd", "root:*:0:0::/:/bin/sh\n"),
+    ("usr/share/group", "root:*:0:\n"),
+];
+const LINKS: [(&str, &str); 5] = [
+    ("bin", "usr/bin"),
+    ("lib", "usr/lib"),
+    ("lib64", "usr/lib64"),
+    ("usr/bin/sh", "busybox"),
+    // The guard sets the clock with it.
+    ("usr/bin/date", "busybox"),
+];
+const FOLDERS: [&str; 5] = ["dev", "proc", "root/.ssh", "run", "sys"];
+
+/// The runtime for one architecture.
+pub struct Runtime {
+    /// The kernel.
+    pub kernel: File,
+    /// The initial ramdisk.
+    pub initrd: File,
+    programs: File,
+}
+
+impl Runtime {
+    /// Returns the runtime from the cache, after it has brought that up to date with a mirror of Debian.
+    ///
+    /// # Errors
+    /// When the mirror fails or lacks Debian's signature, and the cache has no earlier runtime.
+    pub async fn provide(
+        downloader: &Downloader,
+        mirror: &str,
+        architecture: Architecture,
+    ) -> anyhow::Result<Self> {
+        let folder = downloader.folder(&format!("runtimes/{architecture}"))?;
+        // A second import waits here, and then finds the runtime complete.
+        let lock = File::open(&folder).with_context(|| format!("open {}", folder.display()))?;
+        let _lock = tokio::task::spawn_blocking(move || lock.lock().map(|()| lock)).await??;
+
+        let mirror = Mirror::new(downloader, mirror, architecture);
+        if let Err(error) = update(&mirror, &folder).await {
+            let error = error.context("get the kernel for containers from Debian");
+            if !sources_of(&folder).starts_with(&recipe()) {
+                return Err(error);
+            }
+            downloader.note(&format!(
+                "warning: the kernel of an earlier import is used: {error:#}"
+            ));
+        }
+
+        let open = |name| {
+            File::open(folder.join(name))
+                .with_context(|| format!("open {name} in {}", folder.display()))
+        };
+        Ok(Self {
+            kernel: open(KERNEL)?,
+            initrd: open(INITRD)?,
+            programs: open(PROGRAMS)?,
+        })
+    }
+
+    /// Returns the files of the root disk beside those of the container. `own_files` are texts with their paths.
+    pub(crate) fn system(
+        &self,
+        own_files: Vec<(&str, String)>,
+        spool: &mut Spool,
+    ) -> anyhow::Result<Tree> {
+        let mut tree = Tree::default();
+        let programs = BufReader::new(&self.programs);
+        layer::apply(programs, &mut tree, &mut |content, bytes| {
+            spool.add(content, bytes)
+        })?;
+
+        let mut add = |path: &str, mode, kind| {
+            // libnss_wrapper does not read a file whose time is 0.
+            let metadata = Metadata {
+                mtime: (1, 0),
+                ..Metadata::with_mode(mode)
+            };
+            tree.add(path, Inode { metadata, kind })
+        };
+        for path in FOLDERS {
+            add(path, 0o755, Kind::empty_folder())?;
+        }
+        for (path, target) in LINKS {
+            add(path, 0o777, Kind::Link(target.to_owned()))?;
+        }
+
+        let sshd_config = format!("Port {SSH_PORT}\n{}", include_str!("files/sshd_config"));
+        let texts = own_files.iter().map(|(path, text)| (*path, text.as_str()));
+        let texts = texts
+            .chain(ACCOUNTS)
+            .chain([("etc/ssh/sshd_config", sshd_config.as_str())]);
+        let with_modes = texts
+            .map(|it| (it, 0o644))
+            .chain(SCRIPTS.map(|it| (it, 0o755)));
+        for ((path, text), mode) in with_modes {
+            let extent = spool.add(&mut text.as_bytes(), text.len() as u64)?;
+            add(path, mode, Kind::File(extent))?;
+        }
+        Ok(tree)
+    }
+}
+
+/// Names everything but the packages that decides the content of the cache.
+fn recipe() -> String {
+    let parts = [
+        env!("CARGO_PKG_VERSION"),
+        build::PACKAGES,
+        build::EARLY_INIT,
+        &build::MODULES.concat(),
+    ];
+    Digest::of(parts.concat().as_bytes()).to_string()
+}
+
+fn sources_of(folder: &Path) -> String {
+    fs::read_to_string(folder.join(SOURCES)).unwrap_or_default()
+}
+
+async fn update(mirror: &Mirror<'_>, folder: &Path) -> anyhow::Result<()> {
+    let index = mirror.index().await?;
+    let sources = format!("{} {}\n", recipe(), index.sha256);
+    if sources_of(folder) == sources {
+        return Ok(());
+    }
+
+    let packages = mirror
+        .download_packages(&index, &build::package_names())
+        .await?;
+    let folder = folder.to_owned();
+    let work = move || {
+        let built = build::build(&packages)?;
+        // The mark of a first runtime does not exist yet.
+        let _ = fs::remove_file(folder.join(SOURCES));
+        replace(&folder, KERNEL, &built.kernel)?;
+        replace(&folder, INITRD, &built.initrd)?;
+        replace(&folder, PROGRAMS, &built.programs)?;
+        replace(&folder, SOURCES, sources.as_bytes())?;
+        packages
+            .into_values()
+            .for_each(blixard_images::Download::remove);
+        anyhow::Ok(())
+    };
+    tokio::task::spawn_blocking(work).await?
+}
+
+/// Replaces a file as a whole. An earlier import may still read the old one.
+fn replace(folder: &Path, name: &str, content: &[u8]) -> anyhow::Result<()> {
+    let new = folder.join("new");
+    let write = || {
+        let mut file = File::create(&new)?;
+        file.write_all(content)?;
+        file.sync_all()?;
+        fs::rename(&new, folder.join(name))
+    };
+    write().with_context(|| format!("write {name} in {}", folder.display()))
+}

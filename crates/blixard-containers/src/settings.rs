@@ -1,0 +1,103 @@
+//! The settings of an image, which its registry stores as JSON beside the layers.
+
+use blixard_core::Architecture;
+use blixard_images::ImageError;
+use blixard_images::registry::Digest;
+use serde::{Deserialize, Deserializer};
+
+use crate::unusable;
+
+/// What the builder of an image has said about it.
+#[derive(Debug)]
+pub struct Settings {
+    id: Digest,
+    document: Document,
+}
+
+#[derive(Debug, Deserialize)]
+struct Document {
+    #[serde(default)]
+    os: String,
+    #[serde(default)]
+    architecture: String,
+    #[serde(default, deserialize_with = "or_default")]
+    config: Process,
+    rootfs: RootFs,
+}
+
+#[derive(Debug, Deserialize)]
+struct RootFs {
+    #[serde(default, deserialize_with = "or_default")]
+    diff_ids: Vec<Digest>,
+}
+
+/// The way to start the workload.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct Process {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) entrypoint: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) cmd: Vec<String>,
+    /// Each variable as `NAME=VALUE`.
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) env: Vec<String>,
+    /// `USER` or `USER:GROUP`, each a name or a number.
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) user: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) working_dir: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) stop_signal: String,
+}
+
+/// Programs in Go write `null` for an empty list.
+fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
+    decoder: D,
+) -> Result<T, D::Error> {
+    Option::deserialize(decoder).map(Option::unwrap_or_default)
+}
+
+impl Settings {
+    /// Reads the settings.
+    ///
+    /// # Errors
+    /// When the content has none.
+    pub fn parse(content: &[u8]) -> Result<Self, ImageError> {
+        let document = serde_json::from_slice(content)
+            .map_err(|error| unusable(format!("its settings cannot be read: {error}")))?;
+        Ok(Self {
+            id: Digest::of(content),
+            document,
+        })
+    }
+
+    /// Returns the digest of the settings. It covers the content of the layers, but not their compression.
+    pub fn id(&self) -> &Digest {
+        &self.id
+    }
+
+    /// Returns the digest of each layer's archive.
+    pub(crate) fn layer_digests(&self) -> &[Digest] {
+        &self.document.rootfs.diff_ids
+    }
+
+    pub(crate) fn process(&self) -> &Process {
+        &self.document.config
+    }
+
+    pub(crate) fn check_platform(&self, wanted: Architecture) -> Result<(), ImageError> {
+        let Document {
+            os, architecture, ..
+        } = &self.document;
+        if os == "linux"
+            && architecture
+                .parse::<Architecture>()
+                .is_ok_and(|it| it == wanted)
+        {
+            return Ok(());
+        }
+        let reason = format!("it has no linux/{wanted}, only [{os:.20}/{architecture:.20}]");
+        Err(unusable(reason).next_step("--architecture chooses another one"))
+    }
+}

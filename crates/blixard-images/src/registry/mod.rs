@@ -1,0 +1,187 @@
+//! Pulls the images of containers, by the distribution specification of the Open Container Initiative.
+//!
+//! ```text
+//! reference.rs   the name of an image, as users write it
+//! documents.rs   index and manifest, and the choice of a platform
+//! ```
+//!
+//! The digest of the first document covers all further content. Layers are downloads like any other.
+
+mod documents;
+mod reference;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context, ensure};
+use blixard_core::{Architecture, ErrorCode};
+use reqwest::header::ACCEPT;
+
+use crate::download::{self, Download, Hashes, Remote};
+use crate::downloader::Downloader;
+use crate::error::ImageError;
+use crate::http::{self, ATTEMPTS_MAX, Cause, Http, RequestError};
+use crate::session::Session;
+pub use documents::{Descriptor, Digest, Document};
+pub use reference::Reference;
+
+/// Most documents on the way to a manifest. An index may list another index.
+const DOCUMENTS_MAX: usize = 4;
+
+/// Image in a registry. Its layers are not downloaded yet.
+pub struct RemoteImage {
+    repository: Repository,
+    /// Digest of the document that the reference has named. It names the same content at any later time.
+    pub digest: Digest,
+    /// The settings, in JSON.
+    pub config: Vec<u8>,
+    layers: Vec<Descriptor>,
+}
+
+/// Downloaded layers. They stay for the next attempt, unless the caller removes them.
+pub struct Layers {
+    /// From the lowest layer up. An image may have a layer twice.
+    order: Vec<Digest>,
+    files: BTreeMap<Digest, Download>,
+}
+
+struct Repository {
+    downloader: Downloader,
+    http: Http,
+    /// URL of the repository, without a slash at its end.
+    url: String,
+    session: Arc<Session>,
+}
+
+/// Finds the image of a reference for an architecture.
+///
+/// # Errors
+/// With an [`ImageError`] in its chain if the registry, the network or the content is the cause.
+pub async fn find(
+    downloader: &Downloader,
+    reference: &Reference,
+    architecture: Architecture,
+) -> anyhow::Result<RemoteImage> {
+    let repository = Repository::open(downloader, reference).await?;
+    let path = format!("manifests/{}", reference.version());
+    let mut content = repository.read(&path, reference.digest()).await?;
+    let digest = Digest::of(&content);
+
+    for _ in 0..DOCUMENTS_MAX {
+        match Document::parse(&content)? {
+            Document::Index(entries) => {
+                let chosen = &documents::choose(&entries, architecture)?.digest;
+                let path = format!("manifests/{chosen}");
+                content = repository.read(&path, Some(chosen)).await?;
+            }
+            Document::Manifest { config, layers } => {
+                let path = format!("blobs/{}", config.digest);
+                let config = repository.read(&path, Some(&config.digest)).await?;
+                return Ok(RemoteImage {
+                    repository,
+                    digest,
+                    config,
+                    layers,
+                });
+            }
+        }
+    }
+    Err(documents::unusable("its indexes list each other without end").into())
+}
+
+impl RemoteImage {
+    /// Downloads and verifies the layers.
+    ///
+    /// # Errors
+    /// Like [`find`].
+    pub async fn download(&self) -> anyhow::Result<Layers> {
+        let mut files = BTreeMap::new();
+        for layer in &self.layers {
+            if files.contains_key(&layer.digest) {
+                continue;
+            }
+            let mut remote = self.repository.remote(&format!("blobs/{}", layer.digest))?;
+            remote.checksum = Some(Hashes::Text(layer.digest.hex().to_owned()));
+            remote.bytes_max = Some(layer.size);
+            let file = download::fetch(&self.repository.downloader, &remote).await?;
+            files.insert(layer.digest.clone(), file);
+        }
+        let order = self.layers.iter().map(|it| it.digest.clone()).collect();
+        Ok(Layers { order, files })
+    }
+}
+
+impl Layers {
+    /// Returns the files, from the lowest layer up.
+    pub fn paths(&self) -> impl Iterator<Item = &Path> {
+        self.order.iter().map(|digest| self.files[digest].path())
+    }
+
+    /// Removes the files.
+    pub fn remove(self) {
+        self.files.into_values().for_each(Download::remove);
+    }
+}
+
+impl Repository {
+    async fn open(downloader: &Downloader, reference: &Reference) -> anyhow::Result<Self> {
+        let http = Http::new(downloader, false)?;
+        let server = reference.server();
+        let is_plain = reference.is_on_loopback() && !has_tls(&http, server).await?;
+        let scheme = if is_plain { "http" } else { "https" };
+        Ok(Self {
+            downloader: downloader.clone(),
+            http,
+            url: format!("{scheme}://{server}/v2/{}", reference.repository()),
+            session: Arc::new(Session::new(
+                downloader,
+                reference.registry(),
+                reference.repository(),
+            )),
+        })
+    }
+
+    fn remote(&self, path: &str) -> Result<Remote, ImageError> {
+        let mut remote = Remote::at(&format!("{}/{path}", self.url))?;
+        remote.if_missing = "check the name and the tag of the image".to_owned();
+        remote.session = Some(self.session.clone());
+        Ok(remote)
+    }
+
+    /// Returns a document, which must have the digest if there is one.
+    async fn read(&self, path: &str, digest: Option<&Digest>) -> anyhow::Result<Vec<u8>> {
+        let remote = self.remote(path)?;
+        let headers = [(ACCEPT, documents::MEDIA_TYPES.join(", "))];
+        let attempt = || async {
+            let mut answer = self
+                .session
+                .get(&self.http, &remote.address, &headers)
+                .await?;
+            answer.small_content().await
+        };
+        let content = http::with_retries(&self.downloader, ATTEMPTS_MAX, attempt)
+            .await
+            .with_context(|| format!("download {}", remote.address))
+            .map_err(|error| download::explained(error, &remote, false))?;
+
+        if let Some(expected) = digest {
+            let found = Digest::of(&content);
+            let message = format!("{} has the digest {found}", remote.address);
+            let damaged = ImageError::new(ErrorCode::Damaged, message)
+                .next_step("the registry or a proxy has changed the content: push the image again");
+            ensure!(found == *expected, damaged);
+        }
+        Ok(content)
+    }
+}
+
+/// Returns false if a server does not speak TLS. One whose certificate is not trusted does speak it.
+async fn has_tls(http: &Http, server: &str) -> anyhow::Result<bool> {
+    let remote = Remote::at(&format!("https://{server}/v2/"))?;
+    let Err(error) = http.get(&remote.address, &[]).await else {
+        return Ok(true);
+    };
+    let cause = error.downcast_ref::<RequestError>().map(|it| it.cause);
+    Ok(cause != Some(Cause::Other))
+}

@@ -1,0 +1,54 @@
+//! Finds the login that `docker login` has stored for a registry, in Docker's file or through its credential program.
+
+use std::time::Duration;
+
+use docker_credential::{CredentialRetrievalError, DockerCredential};
+use tokio::sync::oneshot;
+
+use crate::downloader::Downloader;
+
+/// Name of Docker Hub in references, and the name under which Docker stores its login.
+pub(crate) const DOCKER_HUB: &str = "docker.io";
+const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
+/// Time limit for a credential program, which may ask its user to unlock a key ring.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
+/// Answer of a credential program that has no login for a registry.
+const NOT_FOUND: &str = "credentials not found";
+
+/// Returns the login for a registry. A public image needs none, so a failure causes only a warning.
+pub(super) async fn find(downloader: &Downloader, registry: &str) -> Option<DockerCredential> {
+    let key = if registry == DOCKER_HUB {
+        DOCKER_HUB_KEY
+    } else {
+        registry
+    };
+    let key = key.to_owned();
+
+    // The runtime would wait at its end for a blocking task whose program hangs.
+    let (sender, found) = oneshot::channel();
+    std::thread::spawn(move || sender.send(docker_credential::get_credential(&key)));
+
+    let reason = match tokio::time::timeout(PROGRAM_TIMEOUT, found).await {
+        Ok(Ok(Ok(login))) => return Some(login),
+        Ok(Ok(Err(error))) => failure_of(error)?,
+        _ => "its credential program does not answer".to_owned(),
+    };
+    downloader.note(&format!(
+        "warning: Docker's login for {registry} is left out: {reason}"
+    ));
+    None
+}
+
+/// Describes a failure, unless there is just no login. The output of a program may have a secret, so it stays hidden.
+fn failure_of(error: CredentialRetrievalError) -> Option<String> {
+    use CredentialRetrievalError::{
+        ConfigNotFound, ConfigReadError, HelperFailure, NoCredentialConfigured,
+    };
+    match error {
+        // The library does not tell a missing file from a damaged one.
+        NoCredentialConfigured | ConfigNotFound | ConfigReadError => None,
+        HelperFailure { stdout, .. } if stdout.contains(NOT_FOUND) => None,
+        HelperFailure { helper, .. } => Some(format!("{helper} has failed")),
+        other => Some(other.to_string().to_lowercase()),
+    }
+}

@@ -1,0 +1,235 @@
+# Containers that umoci builds, skopeo pushes, and Debian's registry serves for tokens. ARCHIVE is a part of Debian's
+# archive, NGINX a folder with the unpacked packages of nginx, and DISK a bootable disk.
+registry=registry.test:5000
+export BLIXARD_CONFIG_DIR="$PWD/config" XDG_CACHE_HOME="$PWD/cache" SSL_CERT_FILE="$PWD/cert.pem" TMPDIR="$PWD/tmp"
+mkdir config tmp .docker
+echo "127.0.0.1 localhost registry.test" >hosts && mount --bind hosts /etc/hosts
+
+push() { skopeo --insecure-policy copy --quiet --authfile .docker/config.json "$@"; }
+build() { umoci new --image "oci:$1" && umoci insert --image "oci:$1" "$2" /; }
+has_state() { blixard vm show "$1" | grep -q "^state .*$2"; }
+has_logged() { blixard vm logs "$1" | grep -q "$2"; }
+
+# Lists all that a layer can say about each file. The time of a folder depends on the program that fills it.
+describe() {
+    python3 - "$1" <<'END'
+import hashlib, os, stat, sys
+os.chdir(sys.argv[1])
+first = {}
+for path in sorted(os.path.join(folder, name) for folder, folders, files in os.walk('.') for name in folders + files):
+    it = os.lstat(path)
+    names = sorted(os.listxattr(path, follow_symlinks=False))
+    attributes = [(name, os.getxattr(path, name, follow_symlinks=False)) for name in names]
+    content = hashlib.file_digest(open(path, 'rb'), 'sha256').hexdigest() if stat.S_ISREG(it.st_mode) else ''
+    target = os.readlink(path) if stat.S_ISLNK(it.st_mode) else ''
+    time = 0 if stat.S_ISDIR(it.st_mode) else it.st_mtime_ns
+    print(ascii([path, it.st_mode, it.st_uid, it.st_gid, it.st_rdev, time, first.setdefault(it.st_ino, path), attributes, content, target]))
+END
+}
+
+# Compares the root disk of an image with a folder, as the kernel of this machine reads both.
+has_files() {
+    blixard image export "$1" root.raw --part root
+    e2fsck -fn root.raw
+    mkdir mounted && mount -o loop,ro root.raw mounted
+    describe mounted/workload >ours && describe "$2" >theirs
+    umount mounted && rm -r root.raw mounted
+    diff ours theirs
+    [ -s ours ]
+}
+
+step "the registry needs a token, and that a password"
+openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=registry.test -addext subjectAltName=DNS:registry.test \
+    -addext basicConstraints=critical,CA:FALSE -keyout key.pem -out cert.pem 2>/dev/null
+cat >tokens.py <<'END'
+import base64, http.server, json, ssl, subprocess, time, urllib.parse
+encode = lambda content: base64.urlsafe_b64encode(content).rstrip(b'=')
+class Tokens(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        scopes = urllib.parse.parse_qs(urllib.parse.urlparse(self.path).query).get('scope', [])
+        if self.headers['Authorization'] != 'Basic YWRhOnB3':
+            scopes = []
+        access = [{'type': kind, 'name': name, 'actions': actions.split(',')} for kind, name, actions in (it.split(':') for it in scopes)]
+        head = {'alg': 'RS256', 'typ': 'JWT', 'x5c': [''.join(open('cert.pem').read().split('\n')[1:-2])]}
+        claims = {'iss': 'tests', 'aud': 'registry', 'exp': int(time.time()) + 300, 'access': access}
+        signed = b'.'.join(encode(json.dumps(it).encode()) for it in [head, claims])
+        signature = subprocess.check_output(['openssl', 'dgst', '-sha256', '-sign', 'key.pem'], input=signed)
+        answer = json.dumps({'token': (signed + b'.' + encode(signature)).decode()}).encode()
+        self.send_response(200)
+        self.send_header('Content-Length', len(answer))
+        self.end_headers()
+        self.wfile.write(answer)
+server = http.server.ThreadingHTTPServer(('127.0.0.1', 5001), Tokens)
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain('cert.pem', 'key.pem')
+server.socket = context.wrap_socket(server.socket, server_side=True)
+server.serve_forever()
+END
+cat >registry.yaml <<END
+version: 0.1
+storage: {filesystem: {rootdirectory: $PWD/stored}}
+http: {addr: '127.0.0.1:5000', tls: {certificate: cert.pem, key: key.pem}}
+auth: {token: {realm: 'https://registry.test:5001/', service: registry, issuer: tests, rootcertbundle: cert.pem}}
+END
+python3 tokens.py 2>tokens.out &
+docker-registry serve registry.yaml >registry.out 2>&1 &
+python3 -m http.server --bind 127.0.0.1 --directory "$ARCHIVE" 8000 2>archive.out &
+echo "debian_mirror = 'http://127.0.0.1:8000'" >config/images.toml
+for server in https://registry.test:5000 https://registry.test:5001 http://127.0.0.1:8000; do
+    soon curl --silent --output /dev/null --cacert cert.pem $server
+done
+start 1
+same "$(exit_code blixard image import $registry/nginx)" 1
+echo pw | skopeo login --authfile .docker/config.json --username ada --password-stdin $registry
+
+step "umoci builds nginx, and a second layer with each kind of change"
+umoci init --layout oci
+build nginx "$NGINX"
+umoci unpack --image oci:nginx bundle
+(
+    cd bundle/rootfs
+    printf 'root:x:0:0::/root:/bin/sh\nwww-data:x:33:33::/var/www:/bin/false\n' >etc/passwd
+    printf 'root:x:0:\nwww-data:x:33:\n' >etc/group
+    mkdir -p var/lib/nginx var/www/html srv/shared
+    echo 'daemon off; user www-data; error_log /dev/stderr notice; events {}
+        http { access_log /dev/stdout; server { root /var/www/html; } }' >etc/nginx/nginx.conf
+    echo first >var/www/html/index.html
+    rm -r usr/share/doc usr/bin/tac etc/nginx/snippets
+    echo file >etc/nginx/snippets
+    echo content >srv/a && ln srv/a srv/b && chown 3000000:70 srv/a && chmod 4711 srv/a
+    echo long >"srv/$(printf 'gr\303\274n%.0s' $(seq 40))"
+    ln -s "$(printf '../srv/%.0s' $(seq 30))a" srv/link
+    mkfifo srv/pipe && mknod srv/device c 1 3
+    python3 - <<'END'
+import os, struct
+os.setxattr('srv/a', 'user.lines', b'a\n\0b')
+os.setxattr('usr/bin/id', 'security.capability', struct.pack('<5I', 0x2000001, 0x0a, 0, 0, 0))
+entries = [(1, 7, -1), (2, 5, 33), (4, 5, -1), (16, 5, -1), (32, 0, -1)]
+os.setxattr('srv/shared', 'system.posix_acl_access', struct.pack('<I', 2) + b''.join(struct.pack('<HHi', *it) for it in entries))
+END
+)
+umoci repack --refresh-bundle --image oci:nginx bundle
+umoci config --image oci:nginx --config.entrypoint nginx --config.stopsignal SIGQUIT
+push oci:oci:nginx docker://$registry/nginx:1
+
+step "a user without root gets the files that umoci unpacks, and the same image from other layers and manifests"
+blixard image import $registry/nginx:1
+umoci unpack --image oci:nginx unpacked
+has_files nginx-1 unpacked/rootfs
+push --dest-compress --dest-compress-format zstd oci:oci:nginx oci:zstd:nginx
+grep -rq 'tar+zstd' zstd/blobs --max-count 1
+push --preserve-digests oci:zstd:nginx docker://$registry/zstd
+push --format v2s2 oci:oci:nginx docker://$registry/docker
+mkdir other && cp -r .docker config cert.pem "$PROGRAM" other && chown -R 1234 other && chmod 711 .
+key=$(blixard client create other --role operator)
+for name in zstd docker; do
+    # The same name is accepted only for the same content.
+    (cd other && setpriv --reuid 1234 --regid 1234 --clear-groups env -i HOME="$PWD" TMPDIR="$PWD" BLIXARD_KEY="$key" \
+        BLIXARD_CONFIG_DIR="$PWD/config" SSL_CERT_FILE=cert.pem "./${PROGRAM##*/}" image import $registry/$name --name nginx-1)
+done
+
+step "nginx serves, logs, moves and stops"
+start 2 --join "$(blixard cluster token create)"
+blixard vm create web --image nginx-1 --memory 256M --host 1 --publish 127.0.0.1:8080:80
+serves() { [ "$(curl --silent --max-time 5 http://127.0.0.1:8080)" = "$1" ]; }
+soon serves first
+soon has_logged web 'GET / HTTP'
+same "$(blixard vm exec -u www-data web -- id -un)" www-data
+echo second >page && blixard vm cp page web:/var/www/html/index.html
+serves second
+blixard ssh-config >ssh_config
+same "$(ssh -F ssh_config web.blixard cat /var/www/html/index.html)" second
+blixard vm snapshot create web second
+blixard vm set web --unset host
+blixard vm migrate web --to 2
+same "$(blixard vm exec web -- cat /var/www/html/index.html)" second
+blixard vm stop web
+has_logged web 'SIGQUIT'
+
+step "an update of 5 MiB has at most 10 MiB of new chunks"
+head -c 5M /dev/urandom >bundle/rootfs/etc/added
+umoci repack --image oci:update bundle
+umoci config --image oci:update --config.entrypoint nginx
+push oci:oci:update docker://$registry/nginx:2
+blixard image import $registry/nginx:2 --base nginx-1 -o json >update.json
+python3 -c 'import json; new = json.load(open("update.json"))["compared"]["fresh_bytes"]; print(new); assert 5 << 20 <= new <= 10 << 20'
+
+step "a full disk and a killed import leave nothing"
+mkdir small && mount -t tmpfs -o size=300M tmpfs small
+same "$(TMPDIR=small exit_code blixard image import $registry/nginx:2 --name lost)" 1
+"$PROGRAM" image import $registry/nginx:2 --name lost &
+soon sh -c "ls -l /proc/$!/fd | grep -q $TMPDIR/"
+kill -KILL $!
+same "$(blixard image list -o name | xargs) [$(find small tmp -mindepth 1)]" "nginx-1 nginx-2 []"
+
+step "100,000 files in one folder, and a file of 5 GiB"
+mkdir -p large/flat
+python3 -c 'for number in range(100_000): open(f"large/flat/{number}", "w").write(str(number))'
+truncate --size 5G large/file && echo end >>large/file
+# umoci's compression would take minutes.
+tar --create --directory large . | zstd -1 -q >layer.zst
+umoci new --image oci:large && umoci config --image oci:large --config.cmd /file
+push oci:oci:large dir:large-image
+python3 - "$(zstd -dc layer.zst | openssl sha256 -r | cut -c -64)" <<'END'
+import hashlib, json, sys
+def store(descriptor, content):
+    digest = hashlib.sha256(content).hexdigest()
+    open(f'large-image/{digest}', 'wb').write(content)
+    return descriptor | {'digest': f'sha256:{digest}', 'size': len(content)}
+manifest = json.load(open('large-image/manifest.json'))
+config = json.load(open('large-image/' + manifest['config']['digest'][7:]))
+config['rootfs']['diff_ids'] = ['sha256:' + sys.argv[1]]
+manifest['config'] = store(manifest['config'], json.dumps(config).encode())
+manifest['layers'] = [store({'mediaType': 'application/vnd.oci.image.layer.v1.tar+zstd'}, open('layer.zst', 'rb').read())]
+json.dump(manifest, open('large-image/manifest.json', 'w'))
+END
+push --preserve-digests dir:large-image docker://$registry/large
+python3 - "$PROGRAM" image import $registry/large <<'END'
+import resource, subprocess, sys
+subprocess.check_call(sys.argv[1:])
+peak_mib = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss >> 10
+print(f'the import took {peak_mib} MiB')
+assert peak_mib < 400
+END
+# The format of this archive has whole seconds.
+python3 -c 'import glob, os; [os.utime(it, (0, os.stat(it).st_mtime_ns // 10**9)) for it in glob.glob("large/**", recursive=True)]'
+has_files large large
+blixard image delete large
+rm -r large
+
+step "the end of a workload decides the state of its VM"
+mkdir plain && echo >plain/file
+# Takes a name, an architecture, and the words of a command.
+run_command() {
+    name=$1 architecture=$2 && shift 2
+    build "$name" plain
+    for word; do set -- "$@" --config.cmd "$word" && shift; done
+    umoci config --image "oci:$name" --architecture "$architecture" "$@"
+    push "oci:oci:$name" "docker://$registry/$name"
+    blixard image import "$registry/$name" --architecture "$architecture"
+    blixard vm create "$name" --image "$name" --memory 256M --restart never
+}
+run_command good amd64 /.blixard/bin/sh -c true
+soon has_state good stopped
+run_command missing amd64 nowhere
+soon has_state missing 'exited with code 127'
+run_command greedy amd64 /.blixard/bin/busybox tail /dev/zero
+soon has_state greedy 'exited with code 137'
+
+step "a containerDisk boots"
+mkdir -p enclosing/disk && cp "$DISK" enclosing/disk/tiny.qcow2
+build disk enclosing
+push oci:oci:disk docker://$registry/containerdisks/tiny
+blixard image import $registry/containerdisks/tiny
+blixard vm create tiny --image tiny --memory 256M
+soon has_logged tiny 'blixard-guest: ready'
+blixard vm stop tiny
+
+step "an ARM container runs, and is killed if it ignores its signal"
+BLIXARD_ARCHITECTURE=arm64 start 3 --join "$(blixard cluster token create)"
+soon sh -c "'$PROGRAM' cluster status | grep -q ' 0/[1-9].* for arm64'"
+run_command arm arm64 /.blixard/bin/busybox sleep 10000
+same "$(blixard vm exec arm -- uname -m)" aarch64
+blixard vm cp page arm:/page
+blixard vm stop arm
+has_logged arm 'Power down'
