@@ -3,7 +3,7 @@
 //! Files are written in sorted order, with a fixed id of the file system and no time of this host. Their content begins
 //! at a block, so the chunk index of an image finds it again in the next version, wherever it has moved.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -37,6 +37,39 @@ pub(crate) struct Plan {
     files: Vec<(InodeHandle, Extent)>,
     /// Upper bound of the bytes that are not zeros.
     used_bytes: u64,
+}
+
+/// Upper bounds of what the files take of a file system.
+#[derive(Default)]
+struct Usage {
+    inodes: u64,
+    bytes: u64,
+}
+
+impl Usage {
+    fn add(&mut self, tree: &Tree) {
+        let mut counted = BTreeSet::new();
+        for step in tree.walk() {
+            // The blocks of a large folder may be half empty.
+            self.bytes += 2 * (step.name.len() as u64 + 12);
+            // The image of busybox has one program with 400 names.
+            if !counted.insert(step.id) {
+                continue;
+            }
+
+            self.inodes += 1;
+            self.bytes += INODE_BYTES;
+            self.bytes += match &step.inode.kind {
+                Kind::File(extent) => extent.bytes.next_multiple_of(BLOCK_BYTES),
+                Kind::Link(target) if target.len() <= SHORT_LINK_BYTES_MAX => 0,
+                Kind::Special(_) => 0,
+                Kind::Link(_) | Kind::Folder(_) => BLOCK_BYTES,
+            };
+            if !step.inode.metadata.attributes.is_empty() {
+                self.bytes += BLOCK_BYTES;
+            }
+        }
+    }
 }
 
 /// Sparse file of its final size.
@@ -74,27 +107,12 @@ pub(crate) fn write(system: &Tree, workload: &Tree, spool: &Spool) -> anyhow::Re
 }
 
 pub(crate) fn plan(system: &Tree, workload: &Tree) -> anyhow::Result<Plan> {
-    let mut inodes = 0;
-    let mut used_bytes = 0;
-    for step in system.walk().chain(workload.walk()) {
-        let content_bytes = match &step.inode.kind {
-            Kind::File(extent) => extent.bytes.next_multiple_of(BLOCK_BYTES),
-            Kind::Link(target) if target.len() <= SHORT_LINK_BYTES_MAX => 0,
-            Kind::Special(_) => 0,
-            Kind::Link(_) | Kind::Folder(_) => BLOCK_BYTES,
-        };
-        let attribute_bytes = if step.inode.metadata.attributes.is_empty() {
-            0
-        } else {
-            BLOCK_BYTES
-        };
-        // The blocks of a large folder may be half empty.
-        let name_bytes = 2 * (step.name.len() as u64 + 12);
-        inodes += 1;
-        used_bytes += content_bytes + attribute_bytes + name_bytes + INODE_BYTES;
-    }
+    let mut usage = Usage::default();
+    usage.add(system);
+    usage.add(workload);
+    let used_bytes = usage.bytes;
 
-    let mut builder = FsBuilder::new(options(used_bytes, inodes))?;
+    let mut builder = FsBuilder::new(options(used_bytes, usage.inodes))?;
     let mut files = Vec::new();
     declare(&mut builder, mkext4::ROOT, system, &mut files)?;
     let metadata = &workload.inode(ROOT).metadata;
@@ -202,4 +220,32 @@ fn stored_acl(value: &[u8]) -> Vec<u8> {
         stored.extend(if has_id { entry } else { &entry[..4] });
     }
     stored
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+    use crate::tree::Inode;
+
+    #[test]
+    fn further_names_of_a_file_do_not_enlarge_the_disk() {
+        let mut spool = Spool::create(&std::env::temp_dir()).unwrap();
+        let extent = spool
+            .add(&mut io::repeat(1).take(1 << 20), 1 << 20)
+            .unwrap();
+        let mut tree = Tree::default();
+        let program = Inode {
+            metadata: Metadata::default(),
+            kind: Kind::File(extent),
+        };
+        tree.add("program", program).unwrap();
+        for number in 0..400 {
+            tree.add_hard_link(&number.to_string(), "program").unwrap();
+        }
+        let disk = write(&Tree::default(), &tree, &spool).unwrap();
+        assert_eq!(disk.metadata().unwrap().len(), 3 * GROUP_BYTES);
+    }
 }

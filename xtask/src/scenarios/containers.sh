@@ -220,7 +220,8 @@ step "a containerDisk boots"
 mkdir -p enclosing/disk && cp "$DISK" enclosing/disk/tiny.qcow2
 build disk enclosing
 push oci:oci:disk docker://$registry/containerdisks/tiny
-blixard image import $registry/containerdisks/tiny
+echo "images: [{name: tiny, from: '$registry/containerdisks/tiny'}]" >images.yaml
+blixard apply -f images.yaml
 blixard vm create tiny --image tiny --memory 256M
 soon has_logged tiny 'blixard-guest: ready'
 blixard vm stop tiny
