@@ -49,10 +49,11 @@ macro_rules! packaged {
 
 impl Payload {
     /// Name and content of the files that a release's tarball has beside the program.
-    pub(super) const FILES_OF_PROGRAM: [(&str, &str); 6] = [
+    pub(super) const FILES_OF_PROGRAM: [(&str, &str); 7] = [
         packaged!("setup.sh"),
         packaged!("blixard.service"),
         packaged!("blixard.toml"),
+        packaged!("passthrough.conf"),
         packaged!("apparmor/blixard"),
         packaged!("apparmor/swtpm"),
         packaged!("apparmor/configure.sh"),
@@ -140,6 +141,19 @@ fn is_plain(name: &str) -> bool {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_host_gets_each_file_that_its_script_names() {
+        let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../packaging");
+        let sent = std::collections::BTreeMap::from(Payload::FILES_OF_PROGRAM);
+        let words = sent["setup.sh"].split_whitespace();
+        let files =
+            Vec::from_iter(words.filter(|it| !it.starts_with('/') && folder.join(it).is_file()));
+        assert!(files.contains(&"blixard.service"), "{files:?}");
+        for file in files {
+            assert!(sent.contains_key(file), "{file} is not sent");
+        }
+    }
 
     #[tokio::test]
     async fn a_host_gets_only_packages() {
