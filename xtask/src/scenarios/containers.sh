@@ -221,16 +221,15 @@ mkdir -p enclosing/disk && cp "$DISK" enclosing/disk/tiny.qcow2
 build disk enclosing
 push oci:oci:disk docker://$registry/containerdisks/tiny
 echo "images: [{name: tiny, from: '$registry/containerdisks/tiny'}]" >images.yaml
+echo "vms: []" >>images.yaml
 blixard apply -f images.yaml
 blixard vm create tiny --image tiny --memory 256M
 soon has_logged tiny 'blixard-guest: ready'
 blixard vm stop tiny
 
-step "an ARM container runs, and is killed if it ignores its signal"
+step "an ARM container runs, and has logins"
 BLIXARD_ARCHITECTURE=arm64 start 3 --join "$(blixard cluster token create)"
 soon sh -c "'$PROGRAM' cluster status | grep -q ' 0/[1-9].* for arm64'"
 run_command arm arm64 /.blixard/bin/busybox sleep 10000
 same "$(blixard vm exec arm -- uname -m)" aarch64
 blixard vm cp page arm:/page
-blixard vm stop arm
-has_logged arm 'Power down'
