@@ -233,3 +233,7 @@ soon sh -c "'$PROGRAM' cluster status | grep -q ' 0/[1-9].* for arm64'"
 run_command arm arm64 /.blixard/bin/busybox sleep 10000
 same "$(blixard vm exec arm -- uname -m)" aarch64
 blixard vm cp page arm:/page
+
+step "it stops cleanly, although its workload ignores its signal"
+blixard vm stop arm
+has_logged arm 'Power down'
