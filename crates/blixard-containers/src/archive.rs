@@ -16,6 +16,8 @@ const CHECKSUM: std::ops::Range<usize> = 148..156;
 /// Most bytes of all extended headers of one entry, and their highest number.
 const EXTENSION_BYTES_MAX: u64 = 256 << 10;
 const EXTENSIONS_MAX: usize = 8;
+/// Most size of all extended headers of an archive. No other limit counts the records that are ignored.
+const ALL_EXTENSIONS_MIB_MAX: u64 = 256;
 /// Longest path on Linux.
 const PATH_BYTES_MAX: usize = 4095;
 /// Latest time that ext4 can store, in the year 2446.
@@ -66,6 +68,7 @@ pub(crate) struct Archive<R> {
     input: R,
     unread_bytes: u64,
     padding_bytes: u64,
+    all_extension_bytes: u64,
 }
 
 /// Fields of the extended headers before an entry.
@@ -95,6 +98,7 @@ impl<R: Read> Archive<R> {
             input,
             unread_bytes: 0,
             padding_bytes: 0,
+            all_extension_bytes: 0,
         }
     }
 
@@ -125,6 +129,12 @@ impl<R: Read> Archive<R> {
                 extension_bytes <= EXTENSION_BYTES_MAX,
                 "the headers of a file have more than {EXTENSION_BYTES_MAX} bytes"
             );
+            self.all_extension_bytes += bytes;
+            ensure!(
+                self.all_extension_bytes <= ALL_EXTENSIONS_MIB_MAX << 20,
+                "its extended headers have more than {ALL_EXTENSIONS_MIB_MAX} MiB"
+            );
+
             self.begin_content(bytes);
             let mut content = Vec::new();
             self.read_to_end(&mut content)?;
@@ -341,4 +351,35 @@ fn time_of(text: &[u8]) -> Option<(i64, u32)> {
         seconds.parse().ok()?,
         format!("{fraction:0<9.9}").parse().ok()?,
     ))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ignored_headers_count_for_the_whole_archive() {
+        let mut builder = tar::Builder::new(Vec::new());
+        for (kind, bytes) in [
+            (EntryType::XGlobalHeader, EXTENSION_BYTES_MAX),
+            (EntryType::Regular, 0),
+        ] {
+            let mut header = Header::new_ustar();
+            header.set_entry_type(kind);
+            header.set_mode(0o644);
+            header.set_size(bytes);
+            let content = io::repeat(b'a').take(bytes);
+            builder.append_data(&mut header, "a", content).unwrap();
+        }
+        let one_file = &builder.get_ref()[..];
+
+        let mut archive = Archive::new(one_file);
+        for _ in 0..(ALL_EXTENSIONS_MIB_MAX << 20) / EXTENSION_BYTES_MAX {
+            assert!(archive.next_entry().unwrap().is_some());
+            archive.input = one_file;
+        }
+        let error = archive.next_entry().err().unwrap();
+        assert!(error.to_string().contains("more than 256 MiB"), "{error}");
+    }
 }
