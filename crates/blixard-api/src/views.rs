@@ -375,6 +375,9 @@ pub struct ImageView {
     /// Architecture that the image is built for: `amd64` or `arm64`.
     #[serde(default = "default_architecture")]
     pub architecture: String,
+    /// True if the image was made from the layers of a container.
+    #[serde(default)]
+    pub is_container: bool,
 }
 
 /// Part of an image's disk that a boot reads. It is fetched first when another lazy vm boots from the image.

@@ -7,15 +7,18 @@
 //! Debian's archive ─► runtime/ ────────────────┴─► kernel and initial ramdisk
 //! ```
 //!
+//! `pull.rs` takes these steps, for the command line and for a node.
+//!
 //! Layers are hostile input. No name in them ever becomes a path on this host: the tree is in memory, and the content
 //! of all files is in one temporary file without a name. The same layers and runtime always give the same bytes.
 //!
-//! This crate is a part of the program `blixard`. Its items may change in any release.
+//! This crate is a part of `blixard-node` and of the program `blixard`. Its items may change in any release.
 
 mod archive;
 pub mod decoders;
 mod ext4;
 mod layer;
+mod pull;
 mod runtime;
 mod settings;
 mod spool;
@@ -23,15 +26,15 @@ mod tree;
 mod users;
 mod workload;
 
-use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, Seek};
+use std::io::{self, Read, Seek};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use blixard_core::{Architecture, ErrorCode};
-use blixard_images::ImageError;
+use blixard_core::Architecture;
+use blixard_images::registry::unusable;
 
+pub use pull::{Content, Pull};
 pub use runtime::Runtime;
 pub use settings::Settings;
 use spool::Spool;
@@ -41,18 +44,10 @@ use tree::{Kind, Tree};
 const DISK_FOLDER: &str = "disk";
 
 /// The merged layers of an image.
-pub struct Container {
+struct Container {
     settings: Settings,
     tree: Tree,
     spool: Spool,
-}
-
-/// Returns the error for an image that no further attempt can import.
-fn unusable(reason: impl Display) -> ImageError {
-    ImageError::new(
-        ErrorCode::Conflict,
-        format!("the image cannot be used: {reason}"),
-    )
 }
 
 impl Container {
@@ -60,12 +55,7 @@ impl Container {
     ///
     /// # Errors
     /// When a layer is damaged or exceeds a limit, or the folder is full.
-    pub fn merge<'a>(
-        settings: Settings,
-        layers: impl Iterator<Item = &'a Path>,
-        scratch: &Path,
-    ) -> anyhow::Result<Self> {
-        let layers = Vec::from_iter(layers);
+    fn merge(settings: Settings, layers: Vec<impl Read>, scratch: &Path) -> anyhow::Result<Self> {
         ensure!(
             layers.len() == settings.layer_digests().len(),
             unusable("its manifest and its settings list different layers")
@@ -73,8 +63,8 @@ impl Container {
 
         let mut spool = Spool::create(scratch)?;
         let mut tree = Tree::default();
-        for (index, (path, digest)) in layers.iter().zip(settings.layer_digests()).enumerate() {
-            let file = File::open(path).with_context(|| format!("open {}", path.display()))?;
+        for (index, (file, digest)) in layers.into_iter().zip(settings.layer_digests()).enumerate()
+        {
             layer::apply_verified(file, digest, &mut tree, &mut spool)
                 .with_context(|| format!("layer {}", index + 1))?;
         }
@@ -89,7 +79,7 @@ impl Container {
     ///
     /// # Errors
     /// When the copy cannot be written.
-    pub fn enclosed_disk(&self) -> anyhow::Result<Option<File>> {
+    fn enclosed_disk(&self) -> anyhow::Result<Option<File>> {
         let mut files = self.tree.walk().filter_map(|step| match step.inode.kind {
             Kind::File(extent) if extent.bytes > 0 => Some((step.parent, extent)),
             _ => None,
@@ -110,19 +100,19 @@ impl Container {
     /// Checks that the workload can start on an architecture. A caller learns that before it downloads a runtime.
     ///
     /// # Errors
-    /// When the image is for another platform, or lacks its command or its user.
-    pub fn check(&self, architecture: Architecture) -> anyhow::Result<()> {
+    /// When the image is for another platform, or lacks its user.
+    fn check(&self, architecture: Architecture) -> anyhow::Result<()> {
         self.settings.check_platform(architecture)?;
-        workload::files(&self.settings, &self.tree, &self.spool).map(drop)
+        workload::assignments(&self.settings, &self.tree, &self.spool).map(drop)
     }
 
     /// Writes the root disk, in the format raw. It blocks.
     ///
     /// # Errors
     /// When ext4 cannot hold one of the files, or the folder for temporary files is full.
-    pub fn root_disk(mut self, runtime: &Runtime) -> anyhow::Result<File> {
-        let own_files = workload::files(&self.settings, &self.tree, &self.spool)?;
-        let system = runtime.system(own_files, &mut self.spool)?;
+    fn root_disk(mut self, runtime: &Runtime) -> anyhow::Result<File> {
+        let settings = workload::assignments(&self.settings, &self.tree, &self.spool)?;
+        let system = runtime.system(&settings, &mut self.spool)?;
         ext4::write(&system, &self.tree, &self.spool)
     }
 }

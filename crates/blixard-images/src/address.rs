@@ -8,6 +8,9 @@ use reqwest::Url;
 use crate::error::ImageError;
 use crate::secrets::without_secrets;
 
+/// Endings of the files of disks, archives and compressed files.
+pub const FILE_ENDINGS: &str = "qcow2 img raw iso vmdk vdi vhd vhdx ova box tar zip gz xz zst bz2";
+
 /// HTTP or HTTPS URL that is displayed without its secrets.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Address(Url);

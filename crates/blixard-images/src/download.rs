@@ -180,7 +180,7 @@ pub async fn fetch(downloader: &Downloader, remote: &Remote) -> anyhow::Result<D
             return Err(explained(
                 error.context(format!("download {}", remote.address)),
                 remote,
-                can_continue && downloader.is_in_cache_of_user(),
+                can_continue && downloader.is_of_user(),
             ));
         }
 
@@ -412,7 +412,7 @@ impl Download {
 
     fn full_disk(&self) -> ImageError {
         let mut message = format!("the disk of {} is too full", self.path.display());
-        if self.downloader.is_in_cache_of_user() {
+        if self.downloader.is_of_user() {
             message += "; set XDG_CACHE_HOME to another folder";
         }
         ImageError::new(ErrorCode::DownloadFailed, message)

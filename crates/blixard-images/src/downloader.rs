@@ -33,6 +33,8 @@ pub enum Event<'a> {
     },
     /// The hash of this file is being computed.
     Verifying(&'a str),
+    /// This step of the conversion of a container has begun.
+    Converting(&'a str),
     /// The last step has ended.
     Idle,
 }
@@ -40,26 +42,33 @@ pub enum Event<'a> {
 /// Settings for downloads. Clones share their receiver.
 #[derive(Clone)]
 pub struct Downloader {
-    /// Folder of a node. Without one, downloads go to the user's cache.
-    folder: Option<PathBuf>,
+    /// Without a value, all files go to the user's cache.
+    node: Option<NodeFolders>,
     is_allowed: Option<Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>>,
     observer: Arc<dyn Fn(Event<'_>) + Send + Sync>,
 }
 
+#[derive(Clone)]
+struct NodeFolders {
+    downloads: PathBuf,
+    cache: PathBuf,
+}
+
 impl Downloader {
-    /// Returns the settings of the user who runs this process: the cache folder, and any server.
+    /// Returns the settings of the user who runs this process: the cache folder, Docker's logins, and any server.
     pub fn new(observer: impl Fn(Event<'_>) + Send + Sync + 'static) -> Self {
         Self {
-            folder: None,
+            node: None,
             is_allowed: None,
             observer: Arc::new(observer),
         }
     }
 
-    /// Stores the files in another folder.
+    /// Downloads for the clients of a node, so without the logins of the user who runs this process. Files go to
+    /// `downloads`, and those that later downloads use again to `cache`.
     #[must_use]
-    pub fn in_folder(mut self, folder: PathBuf) -> Self {
-        self.folder = Some(folder);
+    pub fn on_node(mut self, downloads: PathBuf, cache: PathBuf) -> Self {
+        self.node = Some(NodeFolders { downloads, cache });
         self
     }
 
@@ -73,11 +82,12 @@ impl Downloader {
         self
     }
 
-    pub(crate) fn is_in_cache_of_user(&self) -> bool {
-        self.folder.is_none()
+    pub(crate) fn is_of_user(&self) -> bool {
+        self.node.is_none()
     }
 
-    pub(crate) fn tell(&self, event: Event<'_>) {
+    /// Passes an event to the receiver.
+    pub fn tell(&self, event: Event<'_>) {
         (self.observer)(event);
     }
 
@@ -86,23 +96,25 @@ impl Downloader {
         self.tell(Event::Note(text));
     }
 
-    /// Returns the folder for files of a kind.
+    /// Returns the folder of the cache for files of a kind.
     ///
     /// # Errors
     /// When the folder cannot be created.
     pub fn folder(&self, kind: &str) -> anyhow::Result<PathBuf> {
-        let folder = match &self.folder {
-            Some(folder) => folder.join(kind),
-            None => cache_of_user()?.join("blixard").join(kind),
-        };
-        fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
-        Ok(folder)
+        match &self.node {
+            Some(node) => created(node.cache.join(kind)),
+            None => created(cache_of_user()?.join("blixard").join(kind)),
+        }
     }
 
     /// Returns the file for a URL, in the folder for its kind.
     pub(crate) fn path_of(&self, kind: &str, address: &Address) -> anyhow::Result<PathBuf> {
+        let folder = match &self.node {
+            Some(node) => created(node.downloads.join(kind))?,
+            None => self.folder(kind)?,
+        };
         let hash = blake3::hash(address.url().as_str().as_bytes());
-        Ok(self.folder(kind)?.join(&hash.to_hex()[..32]))
+        Ok(folder.join(&hash.to_hex()[..32]))
     }
 
     /// Returns the addresses at which a server may be reached, or none if any may be. The list is empty for a name that
@@ -132,6 +144,11 @@ impl Downloader {
             _ => Ok(Some(found)),
         }
     }
+}
+
+fn created(folder: PathBuf) -> anyhow::Result<PathBuf> {
+    fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
+    Ok(folder)
 }
 
 async fn look_up(address: &Address) -> Vec<SocketAddr> {

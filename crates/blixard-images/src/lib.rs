@@ -21,7 +21,7 @@ mod releases;
 mod secrets;
 mod session;
 
-pub use address::{Address, is_url};
+pub use address::{Address, FILE_ENDINGS, is_url};
 pub use cd::is_hybrid_installer;
 pub use download::{Download, FREE_BYTES_MIN, Hashes, Remote, fetch, fetch_text};
 pub use downloader::{Downloader, Event};

@@ -19,7 +19,6 @@ use crate::secrets::without_secrets;
 
 const BUILT_IN: &str = include_str!("images.toml");
 const BUILT_IN_ORIGIN: &str = "the built-in list";
-const DEBIAN_MIRROR: &str = "https://deb.debian.org/debian";
 
 /// Source of the included lists.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -156,16 +155,15 @@ impl Library {
         }
     }
 
-    /// Returns the URL of the archive from which containers get their kernel, without a slash at its end.
+    /// Returns the archive from which containers get their kernel, if the user has named one.
     ///
     /// # Errors
     /// When the user's file cannot be read, or its URL cannot be used.
-    pub fn debian_mirror(&self) -> anyhow::Result<String> {
+    pub fn debian_mirror(&self) -> anyhow::Result<Option<Address>> {
         let Some(Located { value, place }) = self.own_list()?.debian_mirror else {
-            return Ok(DEBIAN_MIRROR.to_owned());
+            return Ok(None);
         };
-        let address = Address::parse(&value).context(place)?;
-        Ok(address.url().as_str().trim_end_matches('/').to_owned())
+        Address::parse(&value).context(place).map(Some)
     }
 
     /// Returns all entries.

@@ -275,6 +275,7 @@ const SETTINGS: &[(&str, Kind, &str)] = &[
     ("trash.keep_hours", Kind::Number, "24"),
     ("trash.reserve_max_gib", Kind::Number, "20"),
     ("downloads.allow", Kind::List, "[]"),
+    ("downloads.debian_mirror", Kind::Text, ""),
     ("logs.max_mib", Kind::Number, "128"),
     ("logs.forward", Kind::Text, ""),
     ("logs.authorization_file", Kind::Text, ""),
@@ -474,6 +475,7 @@ impl NodeConfig {
         self.ui.check()?;
         self.router.check()?;
         self.allowed_servers()?;
+        self.downloads.mirror_address()?;
         if raft.heartbeat_ms == 0
             || raft.election_min_ms < 2 * raft.heartbeat_ms
             || raft.election_max_ms <= raft.election_min_ms

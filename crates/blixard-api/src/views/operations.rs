@@ -31,17 +31,19 @@ pub enum BeginOperation {
 pub struct BeginDownload {
     /// Name of the new image.
     pub name: ImageName,
-    /// A URL, or a name of the built-in library.
+    /// A URL, a name of the built-in library, or a public image in a registry, such as `docker.io/library/nginx`.
     #[schemars(length(max = blixard_core::limits::URL_BYTES_MAX))]
     pub source: String,
-    /// A SHA-256 or SHA-512 hash, or the URL of a list of them. A name of the library has its own.
+    /// A SHA-256 or SHA-512 hash, or the URL of a list of them. A name of the library has its own, and an image in
+    /// a registry takes none.
     #[serde(default)]
     #[schemars(length(max = blixard_core::limits::URL_BYTES_MAX))]
     pub checksum: Option<String>,
     /// True for a CD or disk that need not boot.
     #[serde(default)]
     pub data: bool,
-    /// Architecture of the image. Without a value, that of its entry in the library, or of its boot loader.
+    /// Architecture of the image. Without a value, that of its entry in the library, or of its boot loader. For a
+    /// container: `arm64` if all hosts have that, otherwise `amd64`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub architecture: Option<blixard_core::Architecture>,
 }

@@ -119,7 +119,8 @@ pub enum Document {
     },
 }
 
-pub(super) fn unusable(reason: impl fmt::Display) -> ImageError {
+/// Returns the error for an image that no further attempt can import.
+pub fn unusable(reason: impl fmt::Display) -> ImageError {
     ImageError::new(
         ErrorCode::Conflict,
         format!("the image cannot be used: {reason}"),

@@ -18,12 +18,13 @@ use anyhow::{Context, ensure};
 use blixard_core::{Architecture, ErrorCode};
 use reqwest::header::ACCEPT;
 
+use crate::address::Address;
 use crate::download::{self, Download, Hashes, Remote};
 use crate::downloader::Downloader;
 use crate::error::ImageError;
 use crate::http::{self, ATTEMPTS_MAX, Cause, Http, RequestError};
 use crate::session::Session;
-pub use documents::{Descriptor, Digest, Document};
+pub use documents::{Descriptor, Digest, Document, unusable};
 pub use reference::Reference;
 
 /// Most documents on the way to a manifest. An index may list another index.
@@ -87,10 +88,15 @@ pub async fn find(
             }
         }
     }
-    Err(documents::unusable("its indexes list each other without end").into())
+    Err(unusable("its indexes list each other without end").into())
 }
 
 impl RemoteImage {
+    /// Returns true if the requests for the image use a login of the user.
+    pub fn has_login(&self) -> bool {
+        self.repository.session.has_login()
+    }
+
     /// Downloads and verifies the layers.
     ///
     /// # Errors
@@ -128,7 +134,7 @@ impl Repository {
     async fn open(downloader: &Downloader, reference: &Reference) -> anyhow::Result<Self> {
         let http = Http::new(downloader, false)?;
         let server = reference.server();
-        let is_plain = reference.is_on_loopback() && !has_tls(&http, server).await?;
+        let is_plain = reference.is_on_loopback() && !has_tls(&http, &reference.address()?).await;
         let scheme = if is_plain { "http" } else { "https" };
         Ok(Self {
             downloader: downloader.clone(),
@@ -177,11 +183,10 @@ impl Repository {
 }
 
 /// Returns false if a server does not speak TLS. One whose certificate is not trusted does speak it.
-async fn has_tls(http: &Http, server: &str) -> anyhow::Result<bool> {
-    let remote = Remote::at(&format!("https://{server}/v2/"))?;
-    let Err(error) = http.get(&remote.address, &[]).await else {
-        return Ok(true);
+async fn has_tls(http: &Http, registry: &Address) -> bool {
+    let Err(error) = http.get(registry, &[]).await else {
+        return true;
     };
     let cause = error.downcast_ref::<RequestError>().map(|it| it.cause);
-    Ok(cause != Some(Cause::Other))
+    cause != Some(Cause::Other)
 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use super::Digest;
+use crate::address::{Address, FILE_ENDINGS};
 use crate::error::ImageError;
 use crate::secrets::without_secrets;
 use crate::session::DOCKER_HUB;
@@ -50,6 +51,13 @@ fn is_tag(text: &str) -> bool {
         && text.chars().all(|c| is_plain(c) || ".-".contains(c))
 }
 
+/// Returns true for a path, or a URL without its scheme, that ends like the file of a disk.
+fn is_file_name(text: &str) -> bool {
+    let name = text.rsplit('/').next().unwrap_or_default();
+    let ending = text.rsplit('.').next().unwrap_or_default().to_lowercase();
+    !name.contains(':') && FILE_ENDINGS.split(' ').any(|it| it == ending)
+}
+
 impl Reference {
     /// Returns true if a text is meant as a reference. It must name its registry, so that a mistyped path goes to none.
     pub fn is_meant(text: &str) -> bool {
@@ -57,7 +65,15 @@ impl Reference {
         let has_registry = text
             .split_once('/')
             .is_some_and(|(first, _)| is_registry(first));
-        text.starts_with(SCHEME) || has_registry && !text.contains("://")
+        text.starts_with(SCHEME) || has_registry && !text.contains("://") && !is_file_name(text)
+    }
+
+    /// Returns the HTTPS URL of the registry's API.
+    ///
+    /// # Errors
+    /// When its host or port cannot be used.
+    pub fn address(&self) -> Result<Address, ImageError> {
+        Address::parse(&format!("https://{}/v2/", self.server()))
     }
 
     /// Returns the last part of the repository, with a tag other than the default.

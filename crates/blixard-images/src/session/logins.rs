@@ -17,6 +17,11 @@ const NOT_FOUND: &str = "credentials not found";
 
 /// Returns the login for a registry. A public image needs none, so a failure causes only a warning.
 pub(super) async fn find(downloader: &Downloader, registry: &str) -> Option<DockerCredential> {
+    // The clients of a node must not get the private images of its administrator.
+    if !downloader.is_of_user() {
+        return None;
+    }
+
     let key = if registry == DOCKER_HUB {
         DOCKER_HUB_KEY
     } else {

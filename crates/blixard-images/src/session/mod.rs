@@ -41,17 +41,25 @@ struct TokenAnswer {
 
 impl Session {
     pub(crate) fn new(downloader: &Downloader, registry: &str, repository: &str) -> Self {
+        let remedy = if downloader.is_of_user() {
+            format!("`docker login {registry}`")
+        } else {
+            "`blixard image import`, because a node has no logins".to_owned()
+        };
         Self {
             downloader: downloader.clone(),
             registry: registry.to_owned(),
             repository: repository.to_owned(),
             // Registries do not tell a private image from a missing one.
-            if_refused: format!(
-                "check the name of the image; a private one needs `docker login {registry}`"
-            ),
+            if_refused: format!("check the name of the image; a private one needs {remedy}"),
             login: OnceCell::new(),
             authorization: Mutex::default(),
         }
+    }
+
+    /// Returns true if the registry has asked for a login, and the user has one.
+    pub(crate) fn has_login(&self) -> bool {
+        matches!(self.login.get(), Some(Some(_)))
     }
 
     fn authorization(&self) -> MutexGuard<'_, Option<String>> {

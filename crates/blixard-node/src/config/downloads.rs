@@ -2,7 +2,8 @@
 
 use std::net::SocketAddr;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
+use blixard_images::Address;
 use serde::{Deserialize, Serialize};
 
 /// Settings for the downloads of a node.
@@ -12,6 +13,25 @@ use serde::{Deserialize, Serialize};
 pub struct DownloadsConfig {
     /// Servers as `ADDRESS:PORT` from which the node downloads although its guests cannot reach them.
     pub allow: Vec<String>,
+    /// URL of the archive from which containers get their kernel. Without a value, Debian's own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub debian_mirror: Option<String>,
+}
+
+impl DownloadsConfig {
+    /// Returns the checked URL of `debian_mirror`.
+    pub(crate) fn mirror_address(&self) -> anyhow::Result<Option<Address>> {
+        let Some(text) = &self.debian_mirror else {
+            return Ok(None);
+        };
+        let address = Address::parse(text).context("downloads.debian_mirror")?;
+        // The node shows its settings without hiding this one.
+        ensure!(
+            !address.has_secret(),
+            "downloads.debian_mirror: expected a URL without a login and a query"
+        );
+        Ok(Some(address))
+    }
 }
 
 impl super::NodeConfig {

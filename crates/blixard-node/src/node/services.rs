@@ -204,7 +204,7 @@ impl Services {
             driver: driver.clone(),
             runner: runner.clone(),
             storage: storage.clone(),
-            downloads: Downloads::open(data.join(DOWNLOADS_DIR), config.allowed_servers()?)?,
+            downloads: Downloads::open(data.join(DOWNLOADS_DIR), &config)?,
             availability: availability.clone(),
             network: network.clone(),
             contact: signals.contact.subscribe(),

@@ -13,7 +13,7 @@ const PROXIES: [&str; 3] = ["http_proxy", "https_proxy", "all_proxy"];
 const SECRET: &str = "s3cr3t";
 
 /// Returns the variables with which a node trusts a server, and may reach it although it is on the same host.
-fn access_to(server: &WebServer) -> [(&str, &str); 3] {
+pub(crate) fn access_to(server: &WebServer) -> [(&str, &str); 3] {
     let address = server.url.trim_start_matches("https://");
     [
         ("BLIXARD_DOWNLOADS_ALLOW", address),
@@ -28,14 +28,20 @@ fn node_for(env: &TestEnv, server: &WebServer) -> Node {
 
 /// Runs a command without a proxy. Its host trusts no certificate of the test, so only a node can download.
 fn run(env: &TestEnv, line: &str) -> CommandResult {
+    run_with(env, line, &[])
+}
+
+/// Runs a command without a proxy, and with these variables.
+pub(crate) fn run_with(env: &TestEnv, line: &str, variables: &[(&str, &str)]) -> CommandResult {
     let mut command = env.command(&line.split(' ').collect::<Vec<_>>());
+    command.envs(variables.iter().copied());
     for name in PROXIES {
         command.env_remove(name).env_remove(name.to_uppercase());
     }
     CommandResult::of(command.output().unwrap())
 }
 
-fn operations(env: &TestEnv) -> Vec<Value> {
+pub(crate) fn operations(env: &TestEnv) -> Vec<Value> {
     let list = env.run(&["operation", "list", "-o", "json"]).ends_with(0);
     serde_json::from_str(&list.stdout).unwrap()
 }
@@ -93,13 +99,13 @@ fn the_dashboard_has_a_node_download_an_image() {
 }
 
 /// Begins a download, and returns the answer's status and body.
-fn begin(program: &Program, name: &str, source: &str) -> (u16, Value) {
+pub(crate) fn begin(program: &Program, name: &str, source: &str) -> (u16, Value) {
     let request = json!({"download": {"name": name, "source": source}});
     program.ask("POST /v1/operations", Some(&request))
 }
 
 /// Waits for the end of an operation, and returns its record.
-fn ended(program: &Program, begun: &Value) -> Value {
+pub(crate) fn ended(program: &Program, begun: &Value) -> Value {
     let request = format!("GET /v1/operations/{}", begun["id"].as_str().unwrap());
     eventually("the end of the download", || {
         let (_, operation) = program.ask(&request, None);

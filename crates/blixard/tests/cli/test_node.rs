@@ -38,7 +38,7 @@ impl TestEnv {
         ];
         let mut command = self.command(&arguments);
         let child = command
-            .args(["--label", "zone=here"])
+            .env("BLIXARD_LABELS", "zone=here")
             .envs(variables.iter().copied())
             .stderr(log)
             .spawn()

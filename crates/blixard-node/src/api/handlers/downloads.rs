@@ -1,4 +1,4 @@
-//! Begins and carries out the download of an image.
+//! Begins and carries out the download of an image, from a URL or from a registry of containers.
 //!
 //! Each operation has a folder of its own, so a node that restarts continues its file. The secrets of a URL are only in
 //! the memory of the node that has got the request.
@@ -6,19 +6,21 @@
 use std::fmt::Display;
 use std::fs::File;
 use std::io::Seek;
+use std::os::fd::AsRawFd;
 
 use blixard_api::{AddImage, BeginDownload, Fault, FaultKind, ImageSource};
+use blixard_containers::Content;
 use blixard_core::limits::URL_BYTES_MAX;
 use blixard_core::steps::NodeTask;
 use blixard_core::{
     Architecture, Change, ErrorCode, ImageDownload, Node, OperationChange, OperationId, ProjectName,
 };
 use blixard_hypervisor::{InspectError, unpack_disk};
-use blixard_images::{
-    Download, Downloader, Event, Hashes, ImageError, Library, Remote, built_in_entry,
-};
+use blixard_images::registry::{self, Reference};
+use blixard_images::{Downloader, Event, Hashes, ImageError, Library, Remote, built_in_entry};
 use blixard_runtime::tasks;
 use blixard_storage::{Activity, Runner};
+use futures::TryFutureExt;
 use tokio_util::sync::CancellationToken;
 
 use super::images;
@@ -108,7 +110,18 @@ async fn check(
     download.is_data = request.data;
     download.architecture = request.architecture;
     let mut servers = Vec::new();
-    if request.source.contains("://") {
+    if Reference::is_meant(&request.source) {
+        let registry = request
+            .source
+            .parse()
+            .and_then(|it: Reference| it.address());
+        servers.push(registry.map_err(|error| invalid("source", &error))?);
+        if request.checksum.is_some() {
+            let problem =
+                "an image in a registry takes no checksum: write it as NAME@sha256:DIGEST";
+            return Err(Fault::invalid_field("download.checksum", problem));
+        }
+    } else if request.source.contains("://") {
         let remote = Remote::at(&request.source).map_err(|error| invalid("source", &error))?;
         download.source = remote.address.to_string();
         servers.push(remote.address);
@@ -119,8 +132,7 @@ async fn check(
         .and_then(|name| built_in_entry(&name))
         .is_none()
     {
-        let problem =
-            "the source is no URL, and no name of the built-in library: see `blixard image search`";
+        let problem = "the source is no URL, no image in a registry, and no name of the built-in library: see `blixard image search`";
         return Err(Fault::invalid_field("download.source", problem));
     }
     if let Some(text) = &request.checksum {
@@ -183,7 +195,7 @@ impl Drop for CleanUpOnDrop {
     }
 }
 
-/// Downloads a disk, and adds it as an image.
+/// Downloads a disk or a container, and adds it as an image.
 pub(super) async fn carry_out(
     server: &Server,
     context: RequestContext,
@@ -201,14 +213,11 @@ pub(super) async fn carry_out(
     let _turn = server.inner.downloads.turn().await;
 
     show(runner, id, "connecting", 0, None);
-    let (file, listed) = fetch(server, id, download).await?;
-    let disk = unpack(server, id, file).await?;
-
-    show(runner, id, "storing the image", 0, None);
-    let blob = images::store_file(server, disk).await?;
+    let (content, listed) = fetch(server, id, download).await?;
+    let source = store(server, id, content).await?;
     let request = AddImage {
         name: download.image.clone(),
-        source: ImageSource::Disk { disk: blob.hash },
+        source,
     };
     let purpose = images::Purpose {
         data: download.is_data,
@@ -233,12 +242,12 @@ fn show(runner: &Runner, id: OperationId, step: &str, bytes_done: u64, bytes_tot
     runner.show(NodeTask::Import(id), |shown| *shown = Some(activity));
 }
 
-/// Returns the file of a download, and the architecture of its entry in the library.
+/// Returns the files of a download, and the architecture of its entry in the library.
 async fn fetch(
     server: &Server,
     id: OperationId,
     download: &ImageDownload,
-) -> Result<(Download, Option<Architecture>), Fault> {
+) -> Result<(Content, Option<Architecture>), Fault> {
     let mut source = download.source.clone();
     let mut checksum = download.checksum.clone();
     if download.has_secret {
@@ -257,18 +266,29 @@ async fn fetch(
             ..
         } => show(&runner, id, "downloading", bytes_done, bytes_total),
         Event::Verifying(_) => show(&runner, id, "verifying", 0, None),
+        Event::Converting(step) => show(&runner, id, step, 0, None),
         Event::Note(text) => tracing::info!(operation = %id, text, "a download has a note"),
         Event::Idle => {}
     });
     let usual = server.inner.raft.read(|state| state.usual_architecture());
     let architecture = download.architecture.unwrap_or(usual);
+    let downloads = &server.inner.downloads;
+    let pull = downloads.pull(downloader.clone(), architecture, download.is_data);
     let work = async move {
+        if Reference::is_meant(&source) {
+            let image = registry::find(&downloader, &source.parse()?, architecture).await?;
+            tracing::info!(operation = %id, source, digest = %image.digest, "pulling an image");
+            // The layers stay in the folder of the operation, for another attempt.
+            let (content, _layers) = pull.run(&image).await?;
+            return Ok((content, None));
+        }
+
         let library = Library::new(downloader.clone(), None);
         let remote = library
             .locate(&source, checksum.as_deref(), architecture)
             .await?;
         let file = blixard_images::fetch(&downloader, &remote).await?;
-        Ok((file, remote.architecture))
+        Ok((Content::Disk(File::open(file.path())?), remote.architecture))
     };
 
     // The download writes to its file without a thread of its own, which must not delay consensus.
@@ -281,13 +301,39 @@ async fn fetch(
     fetched.ok_or_else(Fault::wrong_answer)?.map_err(fault_of)
 }
 
+/// Stores the files of a download until its image uses them.
+async fn store(server: &Server, id: OperationId, content: Content) -> Result<ImageSource, Fault> {
+    let store = |file| {
+        show(&server.inner.runner, id, "storing the image", 0, None);
+        images::store_file(server, file).map_ok(|blob| blob.hash)
+    };
+    Ok(match content {
+        Content::Disk(file) => ImageSource::Disk {
+            disk: store(unpack(server, id, file).await?).await?,
+        },
+        Content::Container {
+            kernel,
+            initrd,
+            root,
+            cmdline,
+        } => ImageSource::Kernel {
+            kernel: store(kernel).await?,
+            initrd: Some(store(initrd).await?),
+            root: Some(store(root).await?),
+            cmdline,
+        },
+    })
+}
+
 /// Returns the qcow2 or raw disk that a file is, or has in it.
-async fn unpack(server: &Server, id: OperationId, file: Download) -> Result<File, Fault> {
+async fn unpack(server: &Server, id: OperationId, file: File) -> Result<File, Fault> {
     let runner = server.inner.runner.clone();
     let scratch = server.inner.downloads.folder(id);
     let work = move || {
         let report = |step: &str, bytes| show(&runner, id, step, bytes, None);
-        let mut disk = match unpack_disk(file.path(), &scratch, &report) {
+        // The disk of a containerDisk has no name.
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let mut disk = match unpack_disk(path.as_ref(), &scratch, &report) {
             Err(InspectError::Refused { reason, .. }) => {
                 return Err(failure(
                     ErrorCode::Conflict,
@@ -296,7 +342,7 @@ async fn unpack(server: &Server, id: OperationId, file: Download) -> Result<File
             }
             Err(error) => return Err(fault_of(error.into())),
             Ok(Some(unpacked)) => unpacked,
-            Ok(None) => File::open(file.path()).map_err(anyhow::Error::from)?,
+            Ok(None) => file,
         };
         disk.rewind().map_err(anyhow::Error::from)?;
         Ok(disk)

@@ -459,6 +459,7 @@ fn view(
         added_at: image.added_at,
         boot_mode: state.boot_mode_of_image(image.id),
         architecture: state.architecture_of_image(image.id).to_string(),
+        is_container: image.manifest.is_container(),
         boot: state.boots.get(&image.id).map(|record| BootView {
             bytes: record.bytes(),
             places: record.ranges.len(),

@@ -9,17 +9,21 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::Context;
 use blixard_api::BeginDownload;
-use blixard_core::{OperationId, Subnet};
-use blixard_images::{Downloader, Event};
+use blixard_containers::Pull;
+use blixard_core::{Architecture, OperationId, Subnet};
+use blixard_images::{Address, Downloader, Event};
 use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::config::NodeConfig;
 
 /// Downloads of one node at a time. More would only share the same link.
 const RUNNING_MAX: usize = 4;
 
 pub(crate) struct Downloads {
-    /// Folder with one folder for each operation.
+    /// Folder with one folder for each operation, and one with the runtimes of containers.
     root: PathBuf,
     exceptions: Arc<[SocketAddr]>,
+    debian_mirror: Option<Address>,
     /// Requests whose URLs have secrets.
     secrets: Mutex<BTreeMap<OperationId, BeginDownload>>,
     turns: Semaphore,
@@ -27,12 +31,13 @@ pub(crate) struct Downloads {
 
 impl Downloads {
     /// Creates the folder, which only the node's user may enter.
-    pub(crate) fn open(root: PathBuf, exceptions: Vec<SocketAddr>) -> anyhow::Result<Self> {
+    pub(crate) fn open(root: PathBuf, config: &NodeConfig) -> anyhow::Result<Self> {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&root);
         created.with_context(|| format!("create {}", root.display()))?;
         Ok(Self {
             root,
-            exceptions: exceptions.into(),
+            exceptions: config.allowed_servers()?.into(),
+            debian_mirror: config.downloads.mirror_address()?,
             secrets: Mutex::default(),
             turns: Semaphore::new(RUNNING_MAX),
         })
@@ -61,8 +66,24 @@ impl Downloads {
             exceptions.contains(&address) || blixard_router::guest_may_reach(address, subnet)
         };
         Downloader::new(observer)
-            .in_folder(self.folder(id))
+            .on_node(self.folder(id), self.root.clone())
             .only_from(is_allowed)
+    }
+
+    /// Returns the settings for a pull from a registry.
+    pub(crate) fn pull(
+        &self,
+        downloader: Downloader,
+        architecture: Architecture,
+        is_data: bool,
+    ) -> Pull {
+        Pull {
+            downloader,
+            scratch: self.root.clone(),
+            debian_mirror: self.debian_mirror.clone(),
+            architecture,
+            is_data,
+        }
     }
 
     /// Removes the files of the downloads that do not run here. It blocks.

@@ -55,6 +55,7 @@ fn reporting_to(progress: ImportProgress) -> Downloader {
             progress.set(&format!("downloading {name}"), bytes_done, bytes_total);
         }
         Event::Verifying(name) => progress.set(&format!("verifying {name}"), 0, None),
+        Event::Converting(step) => progress.set(step, 0, None),
         Event::Note(text) => tracing::info!(text, "a download for the dashboard has a note"),
         Event::Idle => {}
     })

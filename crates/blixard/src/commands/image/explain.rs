@@ -200,6 +200,7 @@ mod tests {
         let image = ImageView {
             boot_mode: Default::default(),
             architecture: "amd64".into(),
+            is_container: false,
             id: manifest.id(),
             name: "big".parse().expect("a name"),
             kind: ImageKind::Disk,

@@ -8,7 +8,7 @@ use blixard_api::{
 };
 use blixard_core::{Architecture, BlobHash, ImageName, Manifest, VmName};
 use blixard_images::registry::Reference;
-use blixard_images::{Download, Entry, Remote, is_url, without_secrets};
+use blixard_images::{Download, Entry, FILE_ENDINGS, Remote, is_url, without_secrets};
 use clap::Args;
 use serde::Serialize;
 
@@ -20,9 +20,6 @@ use crate::support::connect::NodeAddress;
 use crate::support::files::{self, Source};
 use crate::support::output::{self, Output};
 use crate::support::progress::{ByteBar, StatusLine};
-
-/// Endings of the files of disks, archives and compressed files.
-const ENDINGS: &str = "qcow2 img raw iso vmdk vdi vhd vhdx ova box tar zip gz xz zst bz2";
 
 /// Arguments of `blixard image import`.
 #[derive(Debug, Args)]
@@ -126,6 +123,10 @@ impl Import {
             Purpose::Boot.on(self.architecture)
         }
     }
+
+    fn host(&self) -> Host {
+        if self.here { Host::Own } else { Host::Node }
+    }
 }
 
 /// New image, and the part of its content that is new.
@@ -190,7 +191,7 @@ pub(super) async fn run(node: NodeAddress, mut import: Import) -> anyhow::Result
     };
     let remote = remote.with_checksum(import.checksum.as_deref())?;
     import.architecture = import.architecture.or(remote.architecture);
-    let host = if import.here { Host::Own } else { Host::Node };
+    let host = import.host();
 
     let on_node = async |client: &Client| {
         // A download takes minutes, so a cluster that cannot be reached and a wrong base are reported before.
@@ -220,10 +221,7 @@ fn reference_of(
     folder: &Path,
 ) -> anyhow::Result<Option<Reference>> {
     let first = source.split('/').next().unwrap_or_default();
-    let ending = source.rsplit('.').next().unwrap_or_default().to_lowercase();
-    let has_version = source.rsplit('/').next().is_some_and(|it| it.contains(':'));
-    let is_file_name = !has_version && ENDINGS.split(' ').any(|it| it == ending);
-    if !Reference::is_meant(source) || is_file_name || folder.join(first).exists() {
+    if !Reference::is_meant(source) || folder.join(first).exists() {
         return Ok(None);
     }
     if checksum.is_some() {
@@ -246,7 +244,8 @@ async fn from_registry(
         if let Some(base) = &import.base {
             ensure_comparable(&client.image(base).await?)?;
         }
-        let image = import_reference(client, &name, reference, import.purpose()).await?;
+        let image =
+            import_reference(client, &name, reference, import.purpose(), import.host()).await?;
         show(client, image, import).await
     })
     .await
@@ -257,6 +256,7 @@ async fn import_reference(
     name: &ImageName,
     reference: &Reference,
     purpose: Purpose,
+    host: Host,
 ) -> anyhow::Result<ImageView> {
     // A pull takes minutes, so a cluster that cannot be reached is reported before.
     let usual = usual_architecture(client).await?;
@@ -264,7 +264,7 @@ async fn import_reference(
         Purpose::BootOn(chosen) => chosen,
         Purpose::Boot | Purpose::Data => usual,
     };
-    pull::import(client, name, reference, architecture, purpose).await
+    pull::import(client, name, reference, architecture, purpose, host).await
 }
 
 /// Exports a VM to temporary files, and imports those.
@@ -328,7 +328,7 @@ async fn from_vm(node: &NodeAddress, vm: &VmName, mut import: Import) -> anyhow:
 }
 
 /// Returns the architecture for which a cluster wants the images of the library.
-async fn usual_architecture(client: &Client) -> anyhow::Result<Architecture> {
+pub(super) async fn usual_architecture(client: &Client) -> anyhow::Result<Architecture> {
     let cluster = client.cluster_without_digest(true).await?;
     Ok(cluster.architecture.parse().unwrap_or_default())
 }
@@ -485,7 +485,7 @@ pub(in crate::commands) async fn import_source(
     purpose: Purpose,
 ) -> anyhow::Result<()> {
     if let Some(reference) = reference_of(source, checksum, folder)? {
-        return import_reference(client, name, &reference, purpose)
+        return import_reference(client, name, &reference, purpose, Host::Node)
             .await
             .map(drop);
     }
@@ -576,7 +576,7 @@ fn name_of_file(file: &str) -> anyhow::Result<ImageName> {
     let mut stem = lower_case.as_str();
     while let Some((rest, _)) = stem
         .rsplit_once('.')
-        .filter(|(_, ending)| ENDINGS.split(' ').any(|known| known == *ending))
+        .filter(|(_, ending)| FILE_ENDINGS.split(' ').any(|known| known == *ending))
     {
         stem = rest;
     }

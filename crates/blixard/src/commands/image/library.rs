@@ -58,6 +58,7 @@ impl Shown {
                 .line
                 .insert(StatusLine::start())
                 .set(&format!("verifying {name}")),
+            Event::Converting(step) => self.line.insert(StatusLine::start()).set(step),
             Event::Idle => {
                 self.line = None;
                 if let Some(bar) = self.bar.take() {

@@ -1,20 +1,17 @@
-//! Imports an image from a registry of containers. This host pulls and converts it, so its logins stay here.
+//! Imports an image from a registry of containers. A node pulls a public image if it can, and this host any other.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
-use std::path::Path;
 
-use anyhow::bail;
 use blixard_api::{AddImage, Client, ImageSource, ImageView};
-use blixard_containers::{Container, Runtime, Settings};
+use blixard_containers::{Content, Pull};
 use blixard_core::{Architecture, ImageName};
-use blixard_images::registry::{self, Layers, Reference};
-use blixard_images::{Downloader, container};
-use tokio::task::spawn_blocking;
+use blixard_images::registry::{self, Reference};
 
+use super::download::{self, Host};
 use super::import::{Purpose, upload};
 use super::library::{downloader, library};
-use crate::failure::{Exit, Failure, exit_of};
+use crate::failure::{Exit, exit_of};
 use crate::support::files::{self, Source};
 use crate::support::output;
 use crate::support::progress::StatusLine;
@@ -26,66 +23,78 @@ pub(super) async fn import(
     reference: &Reference,
     architecture: Architecture,
     purpose: Purpose,
+    host: Host,
 ) -> anyhow::Result<ImageView> {
     let downloader = downloader();
     let image = registry::find(&downloader, reference, architecture).await?;
-    output::note(&format!(
-        "note: pulling {}",
-        reference.pinned_to(&image.digest)
-    ));
-    let settings = Settings::parse(&image.config)?;
-    let layers = image.download().await?;
+    let pinned = reference.pinned_to(&image.digest);
+    output::note(&format!("note: pulling {pinned}"));
 
-    let add = async {
-        let cmdline = container::cmdline(&settings.id().to_string());
-        let (container, disk) = merge(settings, &layers).await?;
-        let (source, purpose) = match disk {
-            Some(disk) => (upload_disk(client, reference, &disk).await?, purpose),
-            None if purpose == Purpose::Data => {
-                bail!(Failure::usage(format!(
-                    "{reference} is a container, and has no disk for a volume or a CD drive"
-                )))
-            }
-            // The kernel shows the architecture.
-            None => (
-                upload_container(client, &downloader, container, architecture, cmdline).await?,
-                Purpose::Boot,
-            ),
-        };
+    // A node has neither the login nor the mirror of this user.
+    let debian_mirror = library().debian_mirror()?;
+    if !image.has_login()
+        && debian_mirror.is_none()
+        && download::pull_on_node(client, name, &pinned, purpose, host).await?
+    {
+        return Ok(client.image(name).await?);
+    }
 
-        let line = StatusLine::start();
-        line.set(&format!("the node is checking image {name}"));
-        let request = AddImage {
-            name: name.clone(),
-            source,
-        };
-        Ok(purpose.add(client, &request).await?)
+    let pull = Pull {
+        downloader,
+        scratch: files::scratch_folder(),
+        debian_mirror,
+        architecture,
+        is_data: purpose == Purpose::Data,
     };
-    let added = add.await;
+    let (content, layers) = pull.run(&image).await?;
+    let added = add(client, name, reference, content, purpose).await;
 
     // After other failures, the next attempt can use the layers.
     let exit = added.as_ref().map_or_else(exit_of, |_| Exit::Success);
-    if matches!(
-        exit,
-        Exit::Success | Exit::Usage | Exit::Conflict | Exit::Damaged
-    ) {
+    if matches!(exit, Exit::Success | Exit::Conflict | Exit::Damaged) {
         layers.remove();
     }
     added
 }
 
-/// Returns the merged layers, and their disk if they are those of a containerDisk.
-async fn merge(settings: Settings, layers: &Layers) -> anyhow::Result<(Container, Option<File>)> {
-    let line = StatusLine::start();
-    line.set("merging the layers");
-    let paths = Vec::from_iter(layers.paths().map(Path::to_owned));
-    let work = move || {
-        let paths = paths.iter().map(AsRef::as_ref);
-        let container = Container::merge(settings, paths, &files::scratch_folder())?;
-        let disk = container.enclosed_disk()?;
-        Ok((container, disk))
+/// Uploads the files of an image, and adds it.
+async fn add(
+    client: &Client,
+    name: &ImageName,
+    reference: &Reference,
+    content: Content,
+    purpose: Purpose,
+) -> anyhow::Result<ImageView> {
+    let send = async |name: &str, file| {
+        let blob = upload(client, Source::of_file(name.to_owned(), file)?).await?;
+        anyhow::Ok(blob.hash)
     };
-    spawn_blocking(work).await?
+    let (source, purpose) = match content {
+        Content::Disk(disk) => (upload_disk(client, reference, &disk).await?, purpose),
+        Content::Container {
+            kernel,
+            initrd,
+            root,
+            cmdline,
+        } => {
+            let source = ImageSource::Kernel {
+                kernel: send("the kernel", kernel).await?,
+                initrd: Some(send("the initial ramdisk", initrd).await?),
+                root: Some(send("the root disk", root).await?),
+                cmdline,
+            };
+            // The kernel shows the architecture.
+            (source, Purpose::Boot)
+        }
+    };
+
+    let line = StatusLine::start();
+    line.set(&format!("the node is checking image {name}"));
+    let request = AddImage {
+        name: name.clone(),
+        source,
+    };
+    Ok(purpose.add(client, &request).await?)
 }
 
 async fn upload_disk(
@@ -98,33 +107,5 @@ async fn upload_disk(
     let source = Source::open_disk(path.as_ref(), Some(&reference.to_string())).await?;
     Ok(ImageSource::Disk {
         disk: upload(client, source).await?.hash,
-    })
-}
-
-async fn upload_container(
-    client: &Client,
-    downloader: &Downloader,
-    container: Container,
-    architecture: Architecture,
-    cmdline: String,
-) -> anyhow::Result<ImageSource> {
-    container.check(architecture)?;
-    let runtime = Runtime::provide(downloader, &library().debian_mirror()?, architecture).await?;
-
-    let line = StatusLine::start();
-    line.set("writing the root disk");
-    let (root, runtime) = spawn_blocking(move || (container.root_disk(&runtime), runtime)).await?;
-    drop(line);
-    let root = root?;
-
-    let send = async |name: &str, file| {
-        let blob = upload(client, Source::of_file(name.to_owned(), file)?).await?;
-        anyhow::Ok(blob.hash)
-    };
-    Ok(ImageSource::Kernel {
-        kernel: send("the kernel", runtime.kernel).await?,
-        initrd: Some(send("the initial ramdisk", runtime.initrd).await?),
-        root: Some(send("the root disk", root).await?),
-        cmdline,
     })
 }
