@@ -11,6 +11,8 @@ import { progress } from "./widgets.js";
 const POLL_MS = 500;
 /** Codes of the failures of a node after which the host of the dashboard's server may still succeed. */
 const LEFT_TO_SERVER = ["address_not_allowed", "download_failed"];
+/** Marks a source as an image in a registry. Without a registry after it, the image is on Docker Hub. */
+const REFERENCE = "docker://";
 const ENDINGS = /(\.(qcow2|img|raw|iso|vmdk|vdi|vhdx?|ova|box|tar|zip|gz|xz|zst|bz2))+$/;
 
 /** @typedef {{ name: string, status: { step: string, bytes_done: number, bytes_total: number | null, failure: string | null } }} Import */
@@ -46,6 +48,8 @@ async function downloadOnNode(download, say, project) {
     await runOperation({ download }, say, project);
     return { isDone: true };
   } catch (error) {
+    // The server pulls from no registry.
+    if (download.source.startsWith(REFERENCE)) throw error;
     if (needsUpgrade(error)) return { isDone: false };
     if (!LEFT_TO_SERVER.includes(failureOf(error).code ?? "")) throw error;
     return { isDone: false, reason: error };
@@ -99,23 +103,36 @@ const nameAfter = (path) =>
     .replace(ENDINGS, "")
     .replaceAll(/[^a-z0-9._-]/g, "-");
 
+/** Returns the last part of a reference, with a tag other than the default. @param {string} reference */
+const shortName = (reference) => nameAfter(reference.replace(/(:latest)?(@.*)?$/, ""));
+
+/** Returns what the form has for its kind of source, and the error for an empty field. @type {(values: Values, file?: File) => [string, string]} */
+function sourceOf({ source, url, reference }, file) {
+  if (source === ":url") return [url.trim(), "give a URL"];
+  if (source !== ":reference") return [source === ":file" ? (file?.name ?? "") : source, "choose a file"];
+  const name = reference.trim().replace(REFERENCE, "");
+  return [name && REFERENCE + name, "name the image of a container"];
+}
+
 export async function openImportForm() {
   const [catalog, projects] = await Promise.all([loadCatalog(), loadOwnProjects()]);
   /** @type {import("./actions.js").Choice[]} */
   const owners = projects.map((name) => (name === DEFAULT_PROJECT && may("operator") ? ["", "all projects"] : name));
   /** @type {[string, string][]} */
   const sources = catalog.map(({ name, description }) => [name, `${name}: ${description}`]);
+  sources.push([":url", "A URL…"], [":reference", "A container in a registry…"], [":file", "A file on this device…"]);
   const wide = (/** @type {string} */ kind, /** @type {Content[]} */ ...fields) =>
     h(`div.fields.wide.for-${kind}`, fields);
   openForm({
     title: "Add an image",
     fields: [
-      h("div.wide", choice("Source", "source", [...sources, [":url", "A URL…"], [":file", "A file on this device…"]])),
+      h("div.wide", choice("Source", "source", sources)),
       wide(
         "url",
         field("URL of a disk, ISO or archive", "url", { placeholder: "https://" }),
         field("Checksum, or the URL of a list", "checksum", { placeholder: "none" }),
       ),
+      wide("reference", field("Public image of a container", "reference", { placeholder: "docker.io/library/nginx" })),
       wide("file", field("Disk, ISO or archive", "file", { type: "file" })),
       field("Name", "name", {
         placeholder: "from the source",
@@ -128,13 +145,11 @@ export async function openImportForm() {
     submit: "Add",
     plan(values, form) {
       const file = /** @type {HTMLInputElement} */ (form.elements.namedItem("file")).files?.[0];
-      const source = { ":url": values.url.trim(), ":file": file?.name ?? "" }[values.source] ?? values.source;
-      const [name, checksum] = [
-        values.name || nameAfter(source),
-        (values.source === ":url" && values.checksum.trim()) || undefined,
-      ];
+      const [source, ifEmpty] = sourceOf(values, file);
+      const name = values.name || (values.source === ":reference" ? shortName(source) : nameAfter(source));
+      const checksum = (values.source === ":url" && values.checksum.trim()) || undefined;
       async function run(/** @type {(content: Content) => void} */ say) {
-        if (!source) throw new Error(values.source === ":url" ? "give a URL" : "choose a file");
+        if (!source) throw new Error(ifEmpty);
         const origin = values.source === ":file" && file ? file : { source, checksum };
         await importImage(name, origin, say, { isData: Boolean(values.data), project: values.project || undefined });
       }

@@ -7,12 +7,12 @@ import { icon } from "./icons.js";
 import { hostName, isConfined, nodes, withHostNames } from "./state.js";
 
 const TONES = {
-  good: ["ready", "running", "valid", "done", "succeeded", "live", "HA", "attached", "whole"],
+  good: ["ready", "running", "valid", "done", "succeeded", "live", "HA", "attached", "whole", "healthy"],
   warn: `joining pending preparing starting stopping deleting queued paused unknown moving cordoned draining attaching
     detaching copying lagging warn warning`
     .split(/\s+/)
     .concat("HA at risk"),
-  bad: ["unreachable", "failed", "rejected", "offline", "lost", "stalled", "error", "failure", "damaged"],
+  bad: ["unreachable", "failed", "rejected", "offline", "lost", "stalled", "error", "failure", "damaged", "unhealthy"],
 };
 
 /** Returns the class that colours a state. @param {string} word */

@@ -25,8 +25,8 @@ import {
 /** @typedef {Api["ImageView"]} Image */
 
 /** @param {Image} image */
-function kindText({ boot_mode, kind, architecture }) {
-  const text = boot_mode?.cdrom ? "CD" : kind;
+function kindText({ boot_mode, kind, architecture, is_container }) {
+  const text = is_container ? "container" : boot_mode?.cdrom ? "CD" : kind;
   return architecture === "amd64" ? text : `${text} for ${architecture}`;
 }
 
@@ -119,7 +119,7 @@ export function imagesPage(signal) {
     empty: () =>
       nothingYet(
         "image",
-        "The cluster has no images yet. Take one from the catalog, a URL or a file.",
+        "The cluster has no images yet. Take one from the catalog, a URL, a registry or a file.",
         importButton(false),
       ),
     hasFilter: true,

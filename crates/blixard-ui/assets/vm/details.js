@@ -4,7 +4,7 @@ import { button, choice, command, field, openForm } from "../actions.js";
 import { request, url } from "../api.js";
 import { historyCard } from "../chart.js";
 import { h } from "../dom.js";
-import { MIB, bytes, count, labels, mebibytes, sentence } from "../format.js";
+import { MIB, bytes, count, labels, mebibytes, quote, sentence } from "../format.js";
 import { hasMajority, projectOf, resource, state, usageOfVms } from "../state.js";
 import {
   ago,
@@ -23,9 +23,9 @@ import {
   told,
   toolCard,
 } from "../widgets.js";
-import { openEditForm } from "./form.js";
+import { openEditForm, openUpdateForm } from "./form.js";
 import { portLinks } from "./ports.js";
-import { lastReport, recovery, vmAddresses, vmState } from "./state.js";
+import { isOff, lastReport, recovery, vmAddresses, vmState } from "./state.js";
 
 /** @type {(name: string, section: string, title?: string) => Described} */
 export const editButton = (name, section, title = "Change") =>
@@ -36,6 +36,7 @@ function status(vm) {
   const [transfer, cloudInit] = [vm.live?.transfer, vm.guest?.cloud_init];
   return facts({
     State: badge(vmState(vm)),
+    Health: vm.options?.health && badge(vm.options.health),
     "Last report": lastReport(vm),
     Reason: vm.reason && told(vm.reason),
     Accelerator: vm.options?.is_emulated && h("span.badge.warn", "emulated, without KVM"),
@@ -106,6 +107,39 @@ function ifHostIsLost(vm) {
   ];
 }
 
+/** Loads the definition of a container's VM, or nothing for another kind of image. @param {string} name */
+async function loadContainer(name) {
+  const view = await request("GET /v1/definitions/{name}", { name, stale: true });
+  const image = await request("GET /v1/images/{name}", { name: view.definition.image, stale: true });
+  return image.is_container ? view : undefined;
+}
+
+/** @type {(vm: Vm, view: Api["DefinitionView"]) => Content} */
+function containerCard(vm, { definition, env_hash }) {
+  const { env, entrypoint, command: words, workdir, user, mounts = {} } = definition.container ?? {};
+  const { name } = vm;
+  const isStopped = isOff(vm) && vm.phase !== "running";
+  const line = (/** @type {string[]} */ list) => (list.length ? h("code", list.map(quote).join(" ")) : "none");
+  const folders = Object.entries(mounts).map(([volume, path]) => h("div", `${volume} at `, h("code", path)));
+  return toolCard(
+    "Container",
+    [
+      isStopped && button("Update image", () => openUpdateForm(name), { subject: `of ${name}` }),
+      editButton(name, "Container"),
+    ],
+    facts({
+      "Entry point": entrypoint && line(entrypoint),
+      Command: words && line(words),
+      // Their values may be passwords.
+      Variables: env ? tags(Object.keys(env)) : env_hash && "hidden from viewers",
+      Folder: workdir,
+      User: user,
+      Volumes: folders.length > 0 && folders,
+    }),
+    hint("The image decides what is not set here.", !isStopped && " Stop the VM to give it another image."),
+  );
+}
+
 /** @type {Tab} */
 export function detailsTab(signal, name) {
   const placement = resource(() => request("GET /v1/vms/{name}/explain", { name }), signal, {
@@ -115,6 +149,7 @@ export function detailsTab(signal, name) {
     (/** @type {number} */ span_s) => url("GET /v1/vms/{name}/history", { name, span_s }),
     signal,
   );
+  const container = resource(() => loadContainer(name), signal, { on: /^state$/ });
   const usage = usageOfVms(signal);
   const verdicts = (/** @type {Api["ExplainView"]} */ { verdicts }) =>
     h("ul.events", ...verdicts.map(({ node, text }) => h("li", nodeLink(node), h("span", sentence(text)))));
@@ -124,6 +159,7 @@ export function detailsTab(signal, name) {
       card("Status", status(vm)),
       h(
         "div.stack",
+        container.value && containerCard(vm, container.value),
         toolCard("Size", editButton(name, "Size"), size(vm, usage.value?.get(vm.id))),
         hasMajority() && toolCard("If its host is lost", editButton(name, "HA and backups"), ifHostIsLost(vm)),
       ),

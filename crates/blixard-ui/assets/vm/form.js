@@ -5,3 +5,6 @@ export const openCreateForm = async (image) => (await import("./form/dialogs.js"
 
 /** @type {(name: string, section?: string) => Promise<void>} */
 export const openEditForm = async (name, section) => (await import("./form/dialogs.js")).openEditForm(name, section);
+
+/** @param {string} name */
+export const openUpdateForm = async (name) => (await import("./form/dialogs.js")).openUpdateForm(name);

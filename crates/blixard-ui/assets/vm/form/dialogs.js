@@ -1,4 +1,4 @@
-// The forms that create and change a VM. The node checks them while the user types.
+// The forms that create, change and update a VM. The node checks them while the user types.
 
 import { checkbox, choice, command, field, flag, openForm, textField } from "../../actions.js";
 import { failureOf, needsUpgrade, request } from "../../api.js";
@@ -37,8 +37,8 @@ const SYSTEMS = [
 const changed = (/** @type {Values} */ before, /** @type {Values} */ values) =>
   PROPERTIES.filter(({ flag }) => flag in before && (values[flag] ?? "") !== before[flag]);
 
-/** Describes the fields of those properties that have a value. @type {(values: Values, offers: import("./lists.js").Offers, opened?: string) => Content} */
-function fieldsOf(values, offers, opened) {
+/** Describes the fields of those properties that have a value. @type {(values: Values, image: string, offers: import("./lists.js").Offers, opened?: string) => Content} */
+function fieldsOf(values, image, offers, opened) {
   /** @param {Property} property */
   function input(property) {
     const { label, flag: name, kind, hint: placeholder, choices = [], rows, mibFrom } = property;
@@ -51,6 +51,7 @@ function fieldsOf(values, offers, opened) {
     }
     if (kind === "switch") return checkbox(label, name, Boolean(value));
     if (kind === "lines" || kind === "area") return textField(label, name, value, kind === "area" ? 5 : 2);
+    if (kind === "texts" || kind === "variables") return textField(label, name, value, 3);
     if (choices === "hosts") return choice(label, name, [["", "no, any host"], ...hostChoices()], value);
     if (choices === "targets") return choice(label, name, [["", "none"], ...offers.targets], value);
     return kind === "choice"
@@ -59,7 +60,9 @@ function fieldsOf(values, offers, opened) {
   }
   return Object.entries(SECTIONS).map(([title, properties], index) => {
     const inputs = properties.filter(({ flag }) => flag in values).map(input);
-    return index ? h("details.wide", { open: title === opened }, h("summary", title), h("div.fields", inputs)) : inputs;
+    const hidden = title === "Container" && !offers.containers.includes(image);
+    const attributes = { "data-section": title, open: title === opened, hidden };
+    return index ? h("details.wide", attributes, h("summary", title), h("div.fields", inputs)) : inputs;
   });
 }
 
@@ -72,7 +75,7 @@ function flagsOf(property, before, text, isNew) {
     return [text && text !== "false" ? name : `${name}=off`];
   if (!text.trim()) return undefined;
   if (property.choices === "hosts") return flag(name, hostWord(text));
-  if (!["words", "pairs", "lines"].includes(property.kind ?? "")) return flag(name, text.trim());
+  if (!["words", "pairs", "lines", "variables"].includes(property.kind ?? "")) return flag(name, text.trim());
   const items = itemsOf(property, text);
   const old = property.set === "replaces" ? [] : itemsOf(property, before);
   return old.every((item) => items.includes(item))
@@ -213,7 +216,7 @@ export async function openCreateForm(wanted) {
       field("Name", "name", { required: true, ...NAME }),
       projectChoice(projects, images.find((image) => image.name === wanted)?.projects?.[0]),
       choice("Image", "image", [...images.map((image) => image.name), ...downloads], first),
-      fieldsOf(initial ?? empty, offers),
+      fieldsOf(initial ?? empty, first, offers),
       initial
         ? choice("Choose the hardware for", "os", SYSTEMS)
         : hint("The node suggests sizes and hardware only after its upgrade, so check them here."),
@@ -223,6 +226,8 @@ export async function openCreateForm(wanted) {
     async onInput(form, name) {
       const values = /** @type {Values} */ (Object.fromEntries(new FormData(form)));
       if (name === "image" || name === "os") {
+        const isContainer = offers.containers.includes(values.image);
+        form.querySelector("[data-section=Container]")?.toggleAttribute("hidden", !isContainer);
         const own = ++asked;
         const defaults = await suited(values.image, values.os);
         if (defaults && own === asked) preset(form, defaults, edited);
@@ -234,6 +239,8 @@ export async function openCreateForm(wanted) {
     plan(typed) {
       const values = withUnits(typed);
       const { image } = values;
+      // The hidden fields keep what the user has typed for another image.
+      if (!offers.containers.includes(image)) SECTIONS.Container.forEach(({ flag }) => delete values[flag]);
       const name = inProject(values.name, values.project);
       const definition = withValues({ name, image }, changed(empty, values), values);
       const body = { definition, only_new: true, start: Boolean(values.start) };
@@ -292,7 +299,7 @@ export async function openEditForm(name, section) {
 
   openForm({
     title: `Edit ${name}`,
-    fields: fieldsOf(before, offers, section),
+    fields: fieldsOf(before, original.image, offers, section),
     submit: "Save",
     plan(typed) {
       const values = withUnits(typed);
@@ -324,6 +331,38 @@ export async function openEditForm(name, section) {
           warningList([...warnings, ...pinWarnings(definition)]),
         ]);
       return { command: commandOf(["vm", "set", name], before, values, definition), check, run, result };
+    },
+  });
+}
+
+/** Opens the form that gives the stopped VM of a container another image. @param {string} name */
+export async function openUpdateForm(name) {
+  const [{ definition, id, revision }, { containers }] = await Promise.all([
+    request("GET /v1/definitions/{name}", { name }),
+    loadOffers(name),
+  ]);
+  const others = containers.filter((image) => image !== definition.image);
+  if (!others.length) throw new Error("no other image is a container: add the new one on the page Images");
+
+  openForm({
+    title: `Update ${name}?`,
+    text: `The VM gets a fresh root disk in place of that from ${definition.image}. It keeps its name, address, volumes and settings. Files outside its volumes go to the trash, with its snapshots.`,
+    fields: choice("New image", "image", others),
+    submit: "Update",
+    isDestructive: true,
+    plan({ image }) {
+      const put = (/** @type {boolean} */ dry_run) =>
+        request(
+          "PUT /v1/definitions/{name}",
+          { name },
+          { definition: { ...definition, image }, id, revision, dry_run },
+        );
+      return {
+        command: command("vm", "set", name, "--image", image),
+        check: async () => warningList((await put(true)).warnings),
+        run: () => put(false),
+        done: `VM ${name} has the image ${image}.`,
+      };
     },
   });
 }

@@ -1,4 +1,4 @@
-// The properties of a VM that are lists, as tables: ports, rules, volumes, LANs and CDs.
+// The properties of a VM that are lists, as tables: ports, rules, volumes, mounts, LANs and CDs.
 
 import { request } from "../../api.js";
 import { rowsField } from "../../rows.js";
@@ -7,7 +7,7 @@ import { hostChoices } from "../../widgets.js";
 import { parsePort } from "../ports.js";
 import { itemsOf } from "./properties.js";
 
-/** @typedef {{ targets: string[], volumes: string[], lans: string[], cds: string[] }} Offers */
+/** @typedef {{ targets: string[], volumes: string[], lans: string[], cds: string[], containers: string[] }} Offers */
 
 const PORT = { type: "number", min: 1, max: 65_535, required: true };
 const PROTOCOL = { title: "Protocol", choices: ["tcp", "udp"] };
@@ -20,13 +20,15 @@ export async function loadOffers(vm) {
   const names = async (list, fits = () => true) => (await list.catch(() => [])).filter(fits).map(({ name }) => name);
   const isFree = (/** @type {Api["VolumeView"]} */ volume) =>
     volume.vm ? volume.vm === vm : !vm || projectOf(volume.name) === projectOf(vm);
-  const [targets, volumes, lans, cds] = await Promise.all([
+  const images = request("GET /v1/images");
+  const [targets, volumes, lans, cds, containers] = await Promise.all([
     names(request("GET /v1/targets")),
     names(request("GET /v1/volumes"), isFree),
     names(request("GET /v1/lans")),
-    names(request("GET /v1/images"), ({ kind }) => kind === "disk"),
+    names(images, ({ kind }) => kind === "disk"),
+    names(images, ({ is_container }) => Boolean(is_container)),
   ]);
-  return { targets, volumes, lans, cds };
+  return { targets, volumes, lans, cds, containers };
 }
 
 /** @typedef {{ columns: import("../../rows.js").RowColumn[], adds: string, lacks?: string, cells?: (item: string) => string[], item?: (cells: string[]) => string }} List */
@@ -72,6 +74,16 @@ const LISTS = {
     columns: [{ title: "Volume", choices: volumes }],
     adds: "Add a volume",
     lacks: "No volume is free. The page Volumes creates one.",
+  }),
+  mounts: ({ volumes }) => ({
+    columns: [
+      { title: "Volume", choices: volumes },
+      { title: "Folder", attributes: { placeholder: "/var/lib/data" } },
+    ],
+    adds: "Mount a volume",
+    lacks: "No volume is free. The page Volumes creates one.",
+    cells: (item) => item.split(/=(.*)/s, 2),
+    item: ([volume, path]) => path && `${volume}=${path}`,
   }),
   lans: ({ lans }) => ({
     columns: [{ title: "LAN", choices: lans }],

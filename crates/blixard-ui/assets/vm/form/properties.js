@@ -5,8 +5,8 @@
  * @property {DefinitionPath} path Place in the definition. A list of disks or cards stands for its first or main one.
  * @property {string} label
  * @property {string} flag Flag of `vm create`, and the name of the field.
- * @property {"text" | "number" | "switch" | "choice" | "words" | "pairs" | "lines" | "area"} [kind]
- * @property {"ports" | "rules" | "volumes" | "lans" | "cds"} [rows] Table with which its words are edited.
+ * @property {"text" | "number" | "switch" | "choice" | "words" | "pairs" | "lines" | "texts" | "variables" | "area"} [kind]
+ * @property {"ports" | "rules" | "volumes" | "mounts" | "lans" | "cds"} [rows] Table with which its words are edited.
  * @property {number} [mibFrom] Makes it a size. A bare number means GiB, and from this one on MiB.
  * @property {string} [hint] Value that applies while the field is empty, or an example.
  * @property {import("../../actions.js").Choice[] | "hosts" | "targets"} [choices]
@@ -29,6 +29,26 @@ export const SECTIONS = {
     { path: "vcpus", label: "Processors", flag: "vcpus", kind: "number", hint: "1" },
     { path: "memory", label: "Memory", flag: "memory", hint: "512M", mibFrom: 128 },
     { path: "disks.size", label: "Disk", flag: "disk", hint: "size of the image", mibFrom: Infinity },
+  ],
+  Container: [
+    { path: "container.env", label: "Variables, as NAME=VALUE in each line", flag: "env", kind: "variables" },
+    {
+      path: "container.entrypoint",
+      label: "Entry point, one argument in each line",
+      flag: "entrypoint",
+      kind: "texts",
+      set: "none",
+    },
+    {
+      path: "container.command",
+      label: "Command, one argument in each line",
+      flag: "command",
+      kind: "texts",
+      set: "none",
+    },
+    { path: "container.workdir", label: "Folder", flag: "workdir", hint: "that of the image" },
+    { path: "container.user", label: "User, as UID or UID:GID", flag: "user", hint: "that of the image" },
+    { path: "container.mounts", label: "Mounted volumes", flag: "mounts", kind: "pairs", rows: "mounts", set: "none" },
   ],
   General: [
     { path: "description", label: "Description", flag: "description" },
@@ -255,6 +275,31 @@ function placeOf(definition, { path, isInLan }) {
   return second ? [(all[first] ??= {}), second] : [all, first];
 }
 
+/** Text of a list that replaces the image's with nothing. An empty field leaves the image's. */
+const NO_TEXTS = "[]";
+
+/** Returns one line for each text. A text that a plain line would change stands in JSON's quotes. @param {string[]} texts */
+const toLines = (texts) =>
+  texts.map((text) => (/^(\s*$|"|\[\]$)|[\r\n]/.test(text) ? JSON.stringify(text) : text)).join("\n");
+
+/** Returns the texts in the lines of a field, with all their blanks. @type {(lines: string) => string[]} */
+function fromLines(lines) {
+  /** @param {string} line */
+  function text(line) {
+    try {
+      return line.startsWith('"') ? JSON.parse(line) : line;
+    } catch {
+      // The quote is a part of the text.
+      return line;
+    }
+  }
+  if (lines.trim() === NO_TEXTS) return [];
+  return lines
+    .split(/\r?\n/)
+    .filter((line) => line.trim())
+    .map(text);
+}
+
 /** Returns the text of each property's field. @param {Definition} original */
 export function valuesOf(original) {
   const definition = structuredClone(original);
@@ -269,9 +314,11 @@ export function valuesOf(original) {
         .join(" ");
     if (property.flag === "cd") return definition.hardware?.cds?.map((drive) => drive.image ?? "none").join(" ");
     if (property.kind === "switch") return (value ?? property.isOn) ? "on" : "";
+    if (property.kind === "texts") return value && (toLines(value) || NO_TEXTS);
+    const pairs = () => Object.entries(value ?? {}).map((pair) => pair.join("="));
+    if (property.kind === "variables") return toLines(pairs());
     if (property.kind === "pairs")
-      return Object.entries(value ?? {})
-        .map((pair) => pair.join("="))
+      return pairs()
         .map((pair) => (/[\s"]/.test(pair) ? JSON.stringify(pair) : pair))
         .join(" ");
     return Array.isArray(value) ? value.join(property.kind === "lines" ? "\n" : " ") : value;
@@ -281,6 +328,7 @@ export function valuesOf(original) {
 
 /** Splits the text of a list. A word with blanks stands in double quotes. @type {(property: Property, text: string) => string[]} */
 export function itemsOf({ kind }, text) {
+  if (kind === "texts" || kind === "variables") return fromLines(text);
   if (kind === "lines")
     return text
       .split("\n")
@@ -289,6 +337,15 @@ export function itemsOf({ kind }, text) {
   const unquoted = (/** @type {string} */ word) =>
     /^".*"$/.test(word) ? word.slice(1, -1).replaceAll(/\\(.)/g, "$1") : word;
   return (text.match(/"(?:\\.|[^"\\])*"|\S+/g) ?? []).map(unquoted);
+}
+
+/** Adds the mounted volumes to those of a VM. The node names a mount without its project. @param {Definition} definition */
+function attachMounted(definition) {
+  const base = (/** @type {string} */ name) => name.split(".")[0];
+  const volumes = (definition.volumes ??= []);
+  for (const name of Object.keys(definition.container?.mounts ?? {})) {
+    if (volumes.every((it) => base(it) !== base(name))) volumes.push(name);
+  }
 }
 
 /** Returns a definition in which the properties have the values of their fields. @type {(original: Definition, properties: Property[], values: Values) => Definition} */
@@ -309,13 +366,15 @@ export function withValues(original, properties, values) {
     else if (property.flag === "cd") owner[key] = items.map((image) => (image === "none" ? {} : { image }));
     else if (property.kind === "switch") owner[key] = Boolean(text);
     else if (!text.trim()) delete owner[key];
-    else if (property.kind === "pairs")
+    else if (property.kind === "pairs" || property.kind === "variables")
       owner[key] = Object.fromEntries(items.map((pair) => pair.split(/=(.*)/s, 2).concat("")));
-    else if (property.kind === "words" || property.kind === "lines") owner[key] = items;
+    else if (["words", "lines", "texts"].includes(property.kind ?? "")) owner[key] = items;
     else if (property.kind === "number" || property.choices === "hosts") owner[key] = Number(text);
     else if (property.choices === ON_OFF) owner[key] = text === "true";
     else owner[key] = property.kind === "area" ? text : text.trim();
   }
+  if (properties.some(({ flag }) => flag === "mounts")) attachMounted(definition);
+  if (!Object.keys(definition.container ?? {}).length) delete definition.container;
   if (!definition.backup?.target) delete definition.backup;
   if (!definition.disks?.[0]?.size) delete definition.disks;
   return definition;

@@ -1,0 +1,97 @@
+//! Containers in the dashboard: the pull of an image, the settings of a VM, and its update.
+
+use serde_json::json;
+
+use crate::node_pulls::{answer, host_of, registry, start_node};
+use crate::program::dashboard::{Browser, Dashboard};
+use crate::proxy::Program;
+use crate::test_node::TestEnv;
+use crate::web_server::WebServer;
+
+const SECTION: &str = "dialog [data-section=Container]";
+const MARKUP: &str = "<img src=x onerror=alert(1)>";
+
+/// Imports an image that a node takes for a container. The fake driver boots nothing.
+fn import_container(env: &TestEnv, name: &str) {
+    // The header of a bzImage, whose version and flags then say that it has 64 bits.
+    let mut kernel = vec![0xff; 4096];
+    kernel[510..518].copy_from_slice(b"\x55\xaa\0\0HdrS");
+    let kernel = env.write("kernel", kernel);
+    let root = env.disk("root.raw", 2);
+    let cmdline = blixard_images::container::cmdline(name);
+    let files = ["--kernel", &kernel, "--root", &root, "--cmdline", &cmdline];
+    env.run(&[&["image", "import", "--name", name][..], &files].concat())
+        .ends_with(0);
+}
+
+#[test]
+fn a_user_pulls_an_image_and_configures_and_updates_a_container() {
+    let env = TestEnv::new();
+    let (registry, _) = registry(&env);
+    let server = WebServer::start(&env, move |request, _| answer(&registry, request));
+    let _node = start_node(&env, &server, 4, &[]);
+    import_container(&env, "pg-1");
+    import_container(&env, "pg-2");
+    env.run(&["volume", "create", "data", "--size", "4M"])
+        .ends_with(0);
+    let program = Program::start(&env);
+    let definition = || program.ask("GET /v1/definitions/db", None).1["definition"].take();
+    let dashboard = Dashboard::start(&mut env.command(&["ui", "--no-open"]));
+    let browser = Browser::open(&dashboard.link);
+
+    browser.press("a[href='#/images']");
+    browser.sees("tbody", "container");
+    browser.press("header .primary");
+    browser.click("A container in a registry…");
+    browser.fill("reference", &format!("{}/disk:latest", host_of(&server)));
+    browser.submit();
+    browser.sees("#notices", "Image disk is added");
+
+    browser.press("[aria-label='Create VM from disk']");
+    browser.fill("name", "db");
+    browser.lacks(&format!("{SECTION}:not([hidden])"));
+    browser.click("pg-1");
+    browser.press(&format!("{SECTION} summary"));
+    browser.fill("env", "PASSWORD=hunter=2 \n\"KEY=a\\nb\"");
+    browser.fill("entrypoint", "[]");
+    browser.fill("command", &format!("echo\n{MARKUP}"));
+    browser.click("Mount a volume");
+    browser.type_into("dialog [aria-label='Folder 1']", "/my data");
+    browser.submit();
+    let mut settings = json!({
+        "env": { "PASSWORD": "hunter=2 ", "KEY": "a\nb" },
+        "entrypoint": [],
+        "command": ["echo", MARKUP],
+        "mounts": { "data": "/my data" },
+    });
+    assert_eq!(definition()["container"], settings);
+
+    browser.click("Details");
+    browser.sees("main", MARKUP);
+    browser.sees("main", "Stop the VM to give it another image");
+    let page = browser.text("main");
+    assert!(
+        page.contains("PASSWORD") && !page.contains("hunter"),
+        "{page}"
+    );
+
+    // The other variables go through the field too.
+    browser.press("[aria-label='Change container']");
+    browser.type_into("dialog [name=env]", "\nMODE=fast");
+    browser.fill("user", "70:70");
+    browser.click("Save");
+    browser.sees("dialog", "at the next start");
+    browser.sees("dialog", "The VM is changed");
+    browser.cancel();
+    settings["env"]["MODE"] = json!("fast");
+    settings["user"] = json!("70:70");
+
+    env.run(&["vm", "stop", "db"]).ends_with(0);
+    browser.click("Update image");
+    browser.sees("dialog", "fresh root disk");
+    assert_eq!(definition()["image"], "pg-1");
+    browser.submit();
+    browser.sees("main dl", "pg-2");
+    assert_eq!(definition()["container"], settings);
+    assert_eq!(browser.errors(), [""; 0]);
+}
