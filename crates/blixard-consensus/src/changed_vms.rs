@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use blixard_core::{Change, VmId};
+use blixard_core::VmId;
 
 /// Most commands that are remembered. A reader that has missed more looks at all VMs.
 const COMMANDS_MAX: usize = 16_384;
@@ -24,8 +24,9 @@ impl ChangedVms {
         }
     }
 
-    pub(crate) fn record(&mut self, index: u64, change: &Change) {
-        let Some(vm) = change.only_vm() else {
+    /// Records that an entry has changed one VM or, without one, anything.
+    pub(crate) fn record(&mut self, index: u64, only_vm: Option<VmId>) {
+        let Some(vm) = only_vm else {
             self.anything_at = index;
             self.recent.clear();
             return;
@@ -47,27 +48,25 @@ impl ChangedVms {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::ImageId;
-
     use super::*;
 
     #[test]
     fn a_reader_gets_its_vms_unless_anything_may_have_changed() {
         let [first, second] = [1, 2].map(|byte| VmId([byte; 16]));
         let mut changed = ChangedVms::after(10);
-        changed.record(11, &Change::StartVm(first));
-        changed.record(12, &Change::StartVm(second));
+        changed.record(11, Some(first));
+        changed.record(12, Some(second));
         assert_eq!(changed.since(9), None, "a snapshot came later");
         assert_eq!(changed.since(10), Some([first, second].into()));
         assert_eq!(changed.since(11), Some([second].into()));
 
-        changed.record(13, &Change::DeleteImage(ImageId([3; 32])));
-        changed.record(14, &Change::StartVm(first));
+        changed.record(13, None);
+        changed.record(14, Some(first));
         assert_eq!(changed.since(12), None);
         assert_eq!(changed.since(13), Some([first].into()));
 
         for _ in 0..COMMANDS_MAX {
-            changed.record(15, &Change::StartVm(second));
+            changed.record(15, Some(second));
         }
         assert_eq!(changed.since(13), None, "entry 14 is forgotten");
         assert_eq!(changed.since(14), Some([second].into()));

@@ -234,7 +234,10 @@ impl<E: Environment> Machine<E> {
             if state.removes_secret(&command.change) {
                 progress.erasure_due = Some(index);
             }
-            progress.changed_vms.record(index, &command.change);
+            let changed = command.change.only_vm();
+            // The change may create the successor of a container.
+            let changed = changed.filter(|vm| state.successor_of(*vm).is_none());
+            progress.changed_vms.record(index, changed);
             self.store_trace(&command.change, logged.1);
             let apply = || info_span!(target: trace::TARGET, "apply", index);
             trace::under(logged.1, apply).in_scope(|| state.apply(command))

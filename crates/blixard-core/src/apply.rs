@@ -39,6 +39,7 @@ mod salvage;
 mod teams;
 mod tokens;
 mod trash;
+mod updates;
 mod vms;
 mod volumes;
 

@@ -213,7 +213,15 @@ impl State {
             )?;
         }
 
-        for vm in self.vms.values().filter(|vm| !vm.desired.deleting) {
+        for (id, update) in &self.storage.updates {
+            let is_deleting = self.vms.get(id).is_some_and(|vm| vm.desired.deleting);
+            ensure(
+                is_deleting && self.images.contains_key(&update.image),
+                || format!("the update of VM {id} lacks its VM or its image"),
+            )?;
+        }
+
+        for vm in self.vms.values().filter(|vm| !self.is_leaving(vm)) {
             let project = vm.name.project();
             self.check_confinement(&self.definition(vm))
                 .map_err(|it| format!("VM {}: {it}", vm.name))?;

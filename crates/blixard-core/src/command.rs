@@ -468,11 +468,12 @@ pub enum Change {
 }
 
 impl Change {
-    /// Returns the VM of a change that leaves the plans for all other VMs, and for images, as they are.
+    /// Returns the VM of a change that leaves the plans for all other VMs, and for images, as they are. The exception
+    /// is the [successor](crate::State::successor_of) of a VM that the change removes.
     #[doc(hidden)]
     pub fn only_vm(&self) -> Option<VmId> {
         match self {
-            Self::DefineVm(command) => Some(command.id),
+            Self::DefineVm(command) if command.successor.is_none() => Some(command.id),
             Self::ReportVmDisk { disk, .. } => Some(disk.owning_vm()),
             Self::StartVm(id)
             | Self::StopVm { id, .. }

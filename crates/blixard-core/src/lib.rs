@@ -34,7 +34,7 @@ mod team;
 mod vm;
 
 pub use apply::DefinitionPlan;
-pub use cluster::abilities::{HostAbilities, HostFeature, Lack, RunReport, Runs};
+pub use cluster::abilities::{HostAbilities, HostFeature, Lack, RunReport, Runs, WorkloadHealth};
 pub use cluster::access::{Actor, Client, ClientRole, ParseRoleError, Token};
 pub use cluster::architecture::Architecture;
 pub use cluster::audit::{AUDIT_MAX, Audit, AuditEntry, AuditOperation, DataAccess};
@@ -145,11 +145,11 @@ pub use team::project::{PortRange, Project, ProjectUse};
 pub use team::record::{ProjectImage, TeamChange, Teams};
 pub use team::sign_on::{Identity, IdentityProvider, SignIn, SignOnRule};
 pub use vm::definition::{
-    Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive, CpuModel,
-    DefineVm, Definitions, Difference, DiskBus, DiskDefinition, FirstBoot, GuestSystem, Hardware,
-    ImageNeeds, LanAddress, Listeners, MacAddress, Mebibytes, Network, OnHostShutdown, Outbound,
-    PlacementRules, Policy, PolicySetting, Ports, Publication, Retention, Rpo, Schedule,
-    SnapshotPolicy, SystemUuid, VmDefinition, VolumeDefinition,
+    Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive,
+    ContainerSettings, CpuModel, DefineVm, Definitions, Difference, DiskBus, DiskDefinition,
+    FirstBoot, GuestSystem, Hardware, ImageNeeds, LanAddress, Listeners, MacAddress, Mebibytes,
+    Network, OnHostShutdown, Outbound, PlacementRules, Policy, PolicySetting, Ports, Publication,
+    Retention, Rpo, Schedule, SnapshotPolicy, SystemUuid, VmDefinition, VolumeDefinition,
 };
 pub use vm::fit::{Fit, RefusalReason, Resource};
 pub use vm::options::{

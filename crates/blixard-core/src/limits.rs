@@ -20,6 +20,10 @@ pub use crate::vm::record::{SEED_BYTES_MAX, SSH_KEYS_MAX};
 
 /// Answers kept for retried requests. A client retries for seconds; 1024 requests span minutes even on a busy cluster.
 pub const ANSWERED_MAX: usize = 1024;
+/// Variables that a VM adds to those of its container.
+pub const VARIABLES_MAX: usize = 1000;
+/// Bytes of those variables and of the workload's arguments together.
+pub const WORKLOAD_BYTES_MAX: usize = 64 << 10;
 /// Members of a cluster. The scheduler examines every node for every vm it places.
 pub const NODES_MAX: usize = 1000;
 /// Remembered keys of removed nodes. A node whose key is forgotten still needs a ticket to come back.

@@ -156,7 +156,8 @@ impl State {
         self.images_of(vm).any(|own| own == image)
     }
 
-    /// Returns the images that the node of a VM needs: its own, its CDs, and the content of its new volumes.
+    /// Returns the images that the node of a VM needs: its own, that of an update, its CDs, and the content of its new
+    /// volumes.
     pub fn images_of(&self, vm: &Vm) -> impl Iterator<Item = ImageId> {
         let drives = self
             .definitions
@@ -165,7 +166,8 @@ impl State {
             .into_iter()
             .flat_map(|it| it.definition.hardware.cd_images());
         let cds = drives.filter_map(|name| Some(self.image_named(name)?.id));
-        [vm.image()].into_iter().chain(cds).chain(
+        let next = self.storage.updates.get(&vm.id).map(|update| update.image);
+        [vm.image()].into_iter().chain(next).chain(cds).chain(
             self.volumes_of(vm.id)
                 .filter_map(|(_, volume)| volume.source),
         )

@@ -1,6 +1,7 @@
 //! Creates VMs and replaces their definitions. Dry runs and apply use the same plan.
 
 use crate::limits::{self, VMS_MAX, check_limit};
+use crate::storage::volume::Update;
 use crate::vm::definition::{Record, check};
 use crate::{
     Answer, Applies, Change, ConfigFile, ConfigSource, DefineVm, Difference, DiskId, FeatureLevel,
@@ -13,6 +14,8 @@ use crate::{
 pub struct DefinitionPlan {
     record: Record,
     differences: Vec<Difference>,
+    /// The update of a container. The record then has the name of the new image.
+    update: Option<Update>,
 }
 
 impl DefinitionPlan {
@@ -39,13 +42,17 @@ impl State {
     /// The reason why apply would reject the command.
     pub fn plan_definition(&self, command: &DefineVm) -> Result<DefinitionPlan, Rejection> {
         if !command.is_new {
-            return self.plan_change(command);
+            return match command.successor {
+                Some(successor) => self.plan_update(command, successor),
+                None => self.plan_change(command),
+            };
         }
         let (image, definition, files) = self.completed(command, None)?;
         let record = self.new_record(command.id, definition, image.id, files)?;
         Ok(DefinitionPlan {
             record,
             differences: Vec::new(),
+            update: None,
         })
     }
 
@@ -83,17 +90,25 @@ impl State {
 
     pub(super) fn define_vm(&mut self, command: &DefineVm, at: UnixMs) -> Outcome {
         let DefinitionPlan {
-            record,
+            mut record,
             differences,
+            update,
         } = self.plan_definition(command)?;
         if command.is_new {
             return self.add_vm(record, command.start, at);
         }
+        let Some(update) = update else {
+            self.replace_vm(record)?;
+            let id = command.id;
+            return Ok(Answer::Redefined { id, differences });
+        };
+
+        record.definition.image = self.definition(&self.vms[&command.id]).image.clone();
+        self.storage.updates.insert(command.id, update);
         self.replace_vm(record)?;
-        Ok(Answer::Redefined {
-            id: command.id,
-            differences,
-        })
+        self.begin_deletion(command.id);
+        let id = update.successor;
+        Ok(Answer::Redefined { id, differences })
     }
 
     /// Returns the differences that a command asks for, whether or not they are possible.
@@ -249,6 +264,7 @@ impl State {
             return Ok(DefinitionPlan {
                 record,
                 differences,
+                update: None,
             });
         }
 
@@ -262,7 +278,21 @@ impl State {
         Ok(DefinitionPlan {
             record: self.changed_record(before, new, files)?,
             differences,
+            update: None,
         })
+    }
+
+    fn plan_update(
+        &self,
+        command: &DefineVm,
+        successor: VmId,
+    ) -> Result<DefinitionPlan, Rejection> {
+        let steps = self.update_steps(command, successor)?;
+        let mut plan = self.plan_change(&steps.change)?;
+        plan.record.definition.image = command.definition.image.clone();
+        plan.differences.insert(0, steps.difference);
+        plan.update = Some(steps.update);
+        Ok(plan)
     }
 
     /// Adapts a difference to the state of its VM. Rejects one that can never take effect.
@@ -466,6 +496,10 @@ impl State {
         self.complete_in_project(&mut definition);
 
         let present = before.map(|vm| self.definition(vm));
+        let volumes_before = present.as_ref().map_or(&[][..], |it| &it.volumes);
+        definition
+            .container
+            .complete(volumes_before, &definition.volumes);
         let present = present.as_ref().map(|it| &it.hardware);
         definition.hardware.complete(present, self.level);
 

@@ -119,6 +119,7 @@ impl State {
             Change::Trash(change) => self.trash_events(change),
             Change::ForgetVm { id, .. } => self
                 .vm_name(*id)
+                .filter(|_| self.successor_of(*id).is_none())
                 .map(|vm| EventKind::VmDeleted { vm })
                 .into_iter()
                 .collect(),

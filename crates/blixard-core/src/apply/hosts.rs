@@ -69,4 +69,15 @@ impl State {
         }
         Ok(Answer::Done)
     }
+
+    /// Removes the result of a health check, which holds only for one start of a guest.
+    pub(super) fn forget_health(&mut self, id: VmId) {
+        let Some(report) = self.runs.reports.get_mut(&id) else {
+            return;
+        };
+        report.health = None;
+        if *report == RunReport::default() {
+            self.runs.reports.remove(&id);
+        }
+    }
 }

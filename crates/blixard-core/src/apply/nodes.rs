@@ -231,9 +231,11 @@ impl State {
     /// once, because no files are left to delete. A VM with a whole replica keeps its records, and waits for a failover.
     fn detach_vms_of(&mut self, id: NodeId) {
         let detached: Vec<_> = self.vms_on(id).map(|vm| vm.id).collect();
+        let mut successors = Vec::new();
         for vm in &detached {
             if self.vms[vm].desired.deleting {
                 self.record_deletion(DiskId::of_vm(*vm));
+                successors.extend(self.take_successor(*vm));
             }
         }
         self.vms.retain(|_, vm| {
@@ -263,6 +265,9 @@ impl State {
             if !self.vms.contains_key(&vm) {
                 self.forget_details(vm);
             }
+        }
+        for successor in successors {
+            self.add_successor(successor);
         }
     }
 

@@ -67,7 +67,7 @@ impl State {
         }
         let vms = self.vms_of_project(name.as_str(), None);
         let affected = vms.filter(|vm| {
-            !vm.desired.deleting && project.check_allowances(&self.definition(vm)).is_err()
+            !self.is_leaving(vm) && project.check_allowances(&self.definition(vm)).is_err()
         });
         match listed(affected.map(|vm| &vm.name)) {
             vms if vms.is_empty() => Ok(()),

@@ -49,7 +49,7 @@ impl State {
     pub fn project_uses(&self) -> BTreeMap<&str, ProjectUse> {
         let mut detached = self.volume_definitions(|_| true);
         let mut uses: BTreeMap<&str, ProjectUse> = BTreeMap::new();
-        for vm in self.vms.values().filter(|vm| !vm.desired.deleting) {
+        for vm in self.vms.values().filter(|vm| !self.is_leaving(vm)) {
             let used = uses.entry(vm.name.project()).or_default();
             used.add_vm(
                 &self.definition(vm),
@@ -95,7 +95,7 @@ impl State {
 
         // The node of a deleted VM may be lost, and that must not keep its project from making another.
         for vm in self.vms_of_project(project, None) {
-            if !vm.desired.deleting && Some(vm.id) != replaced {
+            if !self.is_leaving(vm) && Some(vm.id) != replaced {
                 let definition = self.definition(vm);
                 let replicas = policies.replicas_wanted(&definition, policies.kept_replicas(vm.id));
                 used.add_vm(&definition, replicas, &mut detached);

@@ -128,16 +128,21 @@ impl State {
     /// Deletes a vm. A placed vm stays in the state until its node has removed every file.
     pub(super) fn delete_vm(&mut self, id: VmId, expected: Option<Revision>) -> Outcome {
         self.check_deletion(id, expected)?;
-        let vm = self.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
-        let answer = vm.answer();
-        if vm.placement.is_some() {
-            vm.desired.deleting = true;
-            vm.desired.power = Power::Off;
-            self.abandon_run(id, "it was deleted");
-        } else {
-            self.remove_deleted_vm(id);
-        }
+        let answer = self.vms[&id].answer();
+        self.storage.updates.remove(&id);
+        self.begin_deletion(id);
         answer
+    }
+
+    pub(super) fn begin_deletion(&mut self, id: VmId) {
+        match self.vms.get_mut(&id).filter(|vm| vm.placement.is_some()) {
+            Some(vm) => {
+                vm.desired.deleting = true;
+                vm.desired.power = Power::Off;
+                self.abandon_run(id, "it was deleted");
+            }
+            None => self.remove_deleted_vm(id),
+        }
     }
 
     /// Places a vm. Everything but reachability is checked again, because other commands were applied since the
@@ -255,6 +260,7 @@ impl State {
         }
         if is_new_phase {
             self.guests.remove(&id);
+            self.forget_health(id);
         }
         self.finish_resize(id);
         Ok(Answer::Done)
@@ -271,7 +277,11 @@ impl State {
 
     fn remove_deleted_vm(&mut self, id: VmId) {
         self.record_deletion(DiskId::of_vm(id));
+        let successor = self.take_successor(id);
         self.vms.remove(&id);
         self.forget_details(id);
+        if let Some(successor) = successor {
+            self.add_successor(successor);
+        }
     }
 }

@@ -85,6 +85,37 @@ pub struct RunReport {
     pub uefi_bytes: Option<u64>,
     /// True if these variables do not fit into smaller firmware.
     pub needs_large_uefi: bool,
+    /// Result of the health check of a running container; missing if its image has no check.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<WorkloadHealth>,
+}
+
+/// Result of a container's health check. The guest chooses it, so no decision may rely on it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum WorkloadHealth {
+    /// No check has passed yet, and too few have failed.
+    Starting,
+    /// A recent check has passed.
+    Healthy,
+    /// The check has failed several times in a row, or the guest no longer answers.
+    Unhealthy,
+    /// A result that only a newer release knows.
+    #[serde(other)]
+    Unknown,
+}
+
+impl WorkloadHealth {
+    /// Returns the result in one word.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Healthy => "healthy",
+            Self::Unhealthy => "unhealthy",
+            Self::Unknown => "unknown",
+        }
+    }
 }
 
 /// Facts about the hardware of guests, from feature level 4 on.

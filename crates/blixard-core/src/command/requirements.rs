@@ -87,6 +87,9 @@ impl Change {
             {
                 FeatureLevel::FOURTH
             }
+            Self::DefineVm(vm) | Self::DefineVmFrom { vm, .. } if vm.successor.is_some() => {
+                FeatureLevel::FOURTH
+            }
             Self::DefineVm(vm) | Self::DefineVmFrom { vm, .. } => vm.definition.level(),
             Self::DefineVolume { definition, .. } if !definition.pool.is_default() => {
                 FeatureLevel::FOURTH

@@ -78,6 +78,14 @@ pub enum ImageKind {
 impl Manifest {
     /// Longest kernel command line, in bytes. Linux itself accepts at most 2048 on x86.
     pub const CMDLINE_BYTES_MAX: usize = 2048;
+    /// First argument of the kernel in an image that was made from a container.
+    #[doc(hidden)]
+    pub const CONTAINER_MARK: &str = "blixard.container=";
+
+    /// Returns true for an image that was made from a container.
+    pub fn is_container(&self) -> bool {
+        matches!(self, Self::Kernel { cmdline, .. } if cmdline.starts_with(Self::CONTAINER_MARK))
+    }
 
     /// Returns the kind of the image.
     pub fn kind(&self) -> ImageKind {

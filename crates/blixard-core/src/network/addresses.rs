@@ -172,6 +172,13 @@ impl PrivateNetwork {
         }
     }
 
+    /// Gives the address of a VM to another one, which has none.
+    pub(crate) fn hand_over(&mut self, from: VmId, to: VmId) {
+        if let Some(host) = self.hosts.by_vm.remove(&from) {
+            self.hosts.by_vm.insert(to, host);
+        }
+    }
+
     /// Gives a VM the next free address. The subnet counts only for the first VM.
     pub(crate) fn assign(&mut self, vm: VmId, subnet: Subnet) {
         let host = self

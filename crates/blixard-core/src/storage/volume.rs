@@ -42,6 +42,16 @@ pub struct Storage {
     /// Snapshots that no user has deleted, and that only a trash may still have. From feature level 4 on.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) lost_snapshots: BTreeMap<VmId, Vec<crate::Snapshot>>,
+    /// Containers whose root disks are being deleted for another image. From feature level 4 on.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) updates: BTreeMap<VmId, Update>,
+}
+
+/// The VM that takes the place of a container when that has been removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Update {
+    pub(crate) successor: VmId,
+    pub(crate) image: crate::ImageId,
 }
 
 /// Disks of a VM on the node from which it has failed over.

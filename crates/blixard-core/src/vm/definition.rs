@@ -9,6 +9,7 @@ mod calendar;
 mod card;
 pub(crate) mod check;
 mod compare;
+mod container;
 mod cpu;
 mod defaults;
 mod hardware;
@@ -37,6 +38,7 @@ pub use backup::{BackupPolicy, Retention};
 pub(crate) use calendar::compact_time;
 pub use card::{Allow, CardDefinition, Listeners, Network, Outbound, Ports, Publication};
 pub use compare::Difference;
+pub use container::ContainerSettings;
 pub use cpu::{CpuModel, OnHostShutdown};
 pub use defaults::{GuestSystem, ImageNeeds};
 pub use hardware::{BootDevice, CardModel, CdDrive, DiskBus, Hardware, SystemUuid};
@@ -57,7 +59,7 @@ pub use snapshots::SnapshotPolicy;
 pub struct VmDefinition {
     /// Name of the VM, and host name of its guest.
     pub name: VmName,
-    /// Image that the VM boots from. It cannot change.
+    /// Image that the VM boots from. Only that of a stopped container can change, which replaces its root disk.
     pub image: ImageName,
     /// Description in one line.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -166,6 +168,10 @@ pub struct VmDefinition {
     #[serde(default, skip_serializing_if = "PoolName::is_default")]
     #[schemars(!skip_serializing_if)]
     pub pool: PoolName,
+    /// Settings of the workload, if the image was made from a container.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
+    pub container: ContainerSettings,
 }
 
 /// Definition of a volume: a disk for data that outlives the VMs which use it.
@@ -284,6 +290,9 @@ pub struct DefineVm {
     /// True to start a new VM at once.
     #[serde(default, skip_serializing_if = "is_default")]
     pub start: bool,
+    /// Id that an existing container gets with another image. From feature level 4 on.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub successor: Option<VmId>,
 }
 
 impl VmDefinition {
@@ -319,6 +328,7 @@ impl VmDefinition {
             snapshots: None,
             ignore_policies: BTreeSet::new(),
             pool: PoolName::default(),
+            container: ContainerSettings::default(),
         }
     }
 
@@ -365,6 +375,7 @@ impl VmDefinition {
             || !self.hardware.devices.is_empty()
             || !self.pool.is_default()
             || self.snapshots.is_some()
+            || !is_default(&self.container)
             || !self.ignore_policies.is_empty();
         if is_newer {
             return FeatureLevel::FOURTH;
@@ -497,6 +508,7 @@ impl DefineVm {
             definition,
             files: Vec::new(),
             start: false,
+            successor: None,
         }
     }
 

@@ -29,6 +29,7 @@ use blixard_core::{
     Change, Command, DiskId, FeatureLevel, NodeId, Outcome, PointId, State, UnixMs,
 };
 
+use crate::containers::container;
 use crate::disks::raise_to;
 use crate::generator::{by_node, by_user, cluster};
 use crate::points::add_nas;
@@ -64,6 +65,9 @@ impl World {
         let mut state = cluster(NODES);
         raise_to(&mut state, FeatureLevel::LATEST);
         state.apply(&by_user(0, add_nas())).unwrap();
+        for change in [1, 2].map(container).map(Change::AddImage) {
+            state.apply(&by_node(1, change)).unwrap();
+        }
         state.build_index();
         let hosts = state.nodes.keys().map(|id| (*id, Host::default()));
         Self {
@@ -143,6 +147,15 @@ fn number_in(variable: &str) -> Option<u64> {
 
 #[test]
 fn no_sequence_of_commands_and_faults_loses_a_copy() {
+    check_sequences(Step::sequence);
+}
+
+#[test]
+fn no_sequence_with_the_update_of_a_container_loses_a_copy() {
+    check_sequences(Step::sequence_with_update);
+}
+
+fn check_sequences(sequence: fn(&mut Rng, usize) -> Vec<Step>) {
     let seeds = match (number_in("BLIXARD_SEED"), number_in("BLIXARD_E2E_ROUNDS")) {
         (Some(seed), _) => seed..seed + 1,
         (None, Some(rounds)) => {
@@ -154,7 +167,7 @@ fn no_sequence_of_commands_and_faults_loses_a_copy() {
 
     let mut failures: BTreeMap<&str, Vec<(u64, Vec<Step>)>> = BTreeMap::new();
     for seed in seeds {
-        let steps = Step::sequence(&mut Rng::new(seed), STEPS);
+        let steps = sequence(&mut Rng::new(seed), STEPS);
         let finding = std::panic::catch_unwind(|| run(&steps));
         if let Some(finding) = finding.unwrap_or_else(|_| panic!("seed {seed}: {steps:?}")) {
             failures

@@ -16,6 +16,7 @@ mod backups;
 mod boot;
 mod cache;
 mod chunks;
+mod containers;
 mod definitions;
 mod devices;
 mod disks;

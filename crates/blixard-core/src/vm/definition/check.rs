@@ -1,6 +1,6 @@
 //! Checks a definition against its limits. The texts must stay as they were released, because the state stores them.
 
-use super::{Allow, CardDefinition, FirstBoot, Publication, VmDefinition};
+use super::{Allow, CardDefinition, ContainerSettings, FirstBoot, Publication, VmDefinition};
 use crate::limits::{
     CONFIG_FILES_MAX, Checked, DESCRIPTION_CHARS_MAX, DISK_MIB_MAX, DISKS_MAX, MEMORY_MIB_MAX,
     MEMORY_MIB_MIN, NETWORK_CARDS_MAX, PUBLISH_MAX, REPLICAS_MAX, RULES_MAX, SEED_BYTES_MAX,
@@ -42,6 +42,7 @@ impl VmDefinition {
         at_most("replicas", self.replicas.into(), REPLICAS_MAX)?;
         labels(&self.placement.require)?;
         labels(&self.labels)?;
+        self.container.check()?;
         description(&self.description)
     }
 }
@@ -80,7 +81,18 @@ pub(crate) fn definition(
         in_field("snapshots", snapshots.check())?;
     }
     in_field("labels", labels(&definition.labels))?;
-    in_field("description", description(&definition.description))
+    in_field("description", description(&definition.description))?;
+    in_field("container", container(definition, image))
+}
+
+fn container(definition: &VmDefinition, image: &Image) -> Checked {
+    if definition.container != ContainerSettings::default() && !image.manifest.is_container() {
+        return invalid(format!(
+            "image {} is not a container, so it takes no variables, command, user or folder for a volume: use --user-data",
+            image.name
+        ));
+    }
+    definition.container.check()
 }
 
 fn vcpus(definition: &VmDefinition) -> Checked {

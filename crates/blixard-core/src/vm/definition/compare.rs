@@ -103,6 +103,7 @@ impl VmDefinition {
             snapshots,
             ignore_policies,
             pool,
+            container,
         } = self;
         let models = network_cards
             .iter()
@@ -193,6 +194,7 @@ impl VmDefinition {
             Property::new("on_host_shutdown", NextStart, [on_host_shutdown]),
         ];
         properties.extend(hardware.properties());
+        properties.extend(container.properties());
         properties
     }
 }

@@ -3,17 +3,18 @@
 use std::collections::BTreeMap;
 
 use blixard_core::{
-    Change, DefineVm, DiskGroup, DiskId, DiskOwner, Failover, Job, JobTask, Migration, MoveChange,
-    MoveStep, NodeId, OperationChange, Original, PointId, Promotion, ReplicaAnswer, RestartPolicy,
-    Restoration, RestoreSource, SecretHash, Takeover, TokenId, TrashChange, UnixMs, VmDefinition,
-    VmId, VmSpec,
+    Change, DefineVm, DiskGroup, DiskId, DiskOwner, Failover, Image, Job, JobTask, Migration,
+    MoveChange, MoveStep, NodeId, OperationChange, Original, PointId, Promotion, ReplicaAnswer,
+    RestartPolicy, Restoration, RestoreSource, SecretHash, Takeover, TokenId, TrashChange, UnixMs,
+    VmDefinition, VmId, VmSpec,
 };
 use serde_json::json;
 
 use super::hosts::Host;
 use super::pools::pool_name;
 use super::{NODES, World};
-use crate::generator::{spec, vm_id};
+use crate::containers::{container, update};
+use crate::generator::{image, spec, vm_id};
 use crate::points::nas;
 use crate::rng::Rng;
 use crate::storage::{define, disk, name};
@@ -29,6 +30,9 @@ const HOUR_MS: u64 = 3_600_000;
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Step {
     Create(u8),
+    CreateContainer(u8),
+    /// Gives the second VM another image, with which it becomes the first.
+    Update,
     SetHa(u8, bool),
     SetReplicas(u8, u8),
     SetRestart(u8, RestartPolicy),
@@ -112,6 +116,43 @@ pub(super) enum Step {
 }
 
 impl Step {
+    /// Returns a random sequence in which a container with a volume and a replica gets faults, an update and more faults.
+    pub(super) fn sequence_with_update(rng: &mut Rng, length: usize) -> Vec<Self> {
+        let mut steps = vec![
+            Self::CreateContainer(VMS),
+            Self::DefineVolume(rng.below_three()),
+            Self::Attach(VMS),
+            Self::SetHa(VMS, rng.one_in(2)),
+            Self::SetReplicas(VMS, 1),
+            Self::Settle,
+        ];
+        let random = |vm, rng: &mut Rng| {
+            let step = Self::of_kind(rng.up_to(KINDS), vm, rng);
+            [Some(step), rng.one_in(2).then_some(Self::Settle)]
+        };
+        for _ in 0..rng.up_to(4) {
+            steps.extend(random(VMS, rng).into_iter().flatten());
+        }
+
+        steps.extend([Self::Stop(VMS), Self::Settle, Self::Update]);
+        // The old VM exists until its host has done its work.
+        match rng.up_to(4) {
+            0 => steps.extend([Self::Lead, Self::HostOfDies(VMS)]),
+            1 => steps.extend(random(VMS, rng).into_iter().flatten()),
+            2 => steps.extend([Self::HostOfWorks(VMS), Self::Lead, Self::HostOfDies(1)]),
+            _ => steps.extend([Self::Settle, Self::Start(1)]),
+        }
+        for _ in 0..length / 2 {
+            let vm = Self::any_vm(rng);
+            steps.extend(random(vm, rng).into_iter().flatten());
+        }
+        steps
+    }
+
+    fn any_vm(rng: &mut Rng) -> u8 {
+        if rng.one_in(5) { VMS } else { 1 }
+    }
+
     /// Returns a random sequence, which begins with a VM that has a replica.
     pub(super) fn sequence(rng: &mut Rng, length: usize) -> Vec<Self> {
         let mut steps = vec![Self::Create(1), Self::DefineVolume(0)];
@@ -142,7 +183,7 @@ impl Step {
         };
         for _ in 0..length {
             let kind = kinds[rng.up_to(kinds.len() as u64) as usize];
-            steps.push(Self::of_kind(kind, rng));
+            steps.push(Self::of_kind(kind, Self::any_vm(rng), rng));
             // Most faults need a step that comes before the cluster has finished its work.
             match rng.up_to(6) {
                 0..=2 => steps.push(Self::Settle),
@@ -180,8 +221,7 @@ impl Step {
         steps
     }
 
-    fn of_kind(kind: u64, rng: &mut Rng) -> Self {
-        let vm = if rng.one_in(5) { VMS } else { 1 };
+    fn of_kind(kind: u64, vm: u8, rng: &mut Rng) -> Self {
         let host = 1 + rng.up_to(NODES.into()) as u8;
         match kind {
             0 => Self::Create(vm),
@@ -265,7 +305,9 @@ impl World {
         let slots = self.slots;
         let node = |host: u8| slots[usize::from(host) - 1];
         match step {
-            Step::Create(vm) => self.create(vm),
+            Step::Create(vm) => self.create(vm, &image(0, 0, [].into())),
+            Step::CreateContainer(vm) => self.create(vm, &container(1)),
+            Step::Update => self.update(),
             Step::SetHa(vm, is_on) => self.edit(vm, |it| it.ha = is_on),
             Step::SetReplicas(vm, count) => self.edit(vm, |it| it.replicas = count),
             Step::SetRestart(vm, policy) => self.edit(vm, |it| it.restart = policy),
@@ -427,17 +469,30 @@ impl World {
         PointId((self.tick() << 8).to_le_bytes())
     }
 
-    fn create(&mut self, number: u8) {
+    /// Returns true unless a VM has had this id, or is about to get it. Real ids are random.
+    fn is_fresh(&self, id: VmId) -> bool {
+        !self.oracle.is_given_up(DiskId::of_vm(id))
+            && self.state.successor_of(vm_id(VMS)) != Some(id)
+    }
+
+    fn update(&mut self) {
+        let command = update(&self.state, vm_id(VMS), vm_id(1)).filter(|_| self.is_fresh(vm_id(1)));
+        if command.is_some_and(|it| self.ask(Change::DefineVm(Box::new(it)))) {
+            self.oracle.give_up(DiskId::of_vm(vm_id(VMS)));
+        }
+    }
+
+    fn create(&mut self, number: u8, image: &Image) {
         let id = vm_id(number);
-        // A real VM never gets the id of an earlier one.
-        if self.oracle.is_given_up(DiskId::of_vm(id)) {
+        if !self.is_fresh(id) {
             return;
         }
         self.ask(Change::CreateVm {
             id,
             name: format!("vm{number}").parse().unwrap(),
             spec: VmSpec {
-                image_name: "image-0".parse().unwrap(),
+                image: image.id,
+                image_name: image.name.clone(),
                 ..spec(0)
             },
             start: true,
