@@ -49,6 +49,25 @@ pub(crate) struct Process {
     pub(crate) working_dir: String,
     #[serde(deserialize_with = "or_default")]
     pub(crate) stop_signal: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) healthcheck: HealthCheck,
+    /// Program and arguments that run a line.
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) shell: Vec<String>,
+}
+
+/// Docker's check of a workload. Times are in nanoseconds, and 0 stands for the default.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct HealthCheck {
+    /// `CMD` and a program with its arguments, `CMD-SHELL` and a line, or `NONE`.
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) test: Vec<String>,
+    pub(crate) interval: i64,
+    pub(crate) timeout: i64,
+    pub(crate) start_period: i64,
+    pub(crate) start_interval: i64,
+    pub(crate) retries: i64,
 }
 
 /// Programs in Go write `null` for an empty list.

@@ -1,4 +1,7 @@
-//! Writes the files from which the runtime starts the workload, and those from which it starts a login beside it.
+//! Writes the settings of the workload for the guest's init, as assignments for a shell.
+//!
+//! Init reads those of the VM afterwards, and puts both into the configuration of crun. So most values are JSON, or
+//! items of a JSON list that each begin with a comma.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -10,44 +13,21 @@ use crate::settings::{Process, Settings};
 use crate::spool::Spool;
 use crate::tree::{Kind, Tree};
 use crate::unusable;
-use crate::users::{self, User};
+use crate::users;
 
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// First variable of the workload. Init replaces its value by the name of the VM.
-const HOSTNAME: &str = "HOSTNAME=localhost";
 /// Largest list of users or groups that is read.
 const ACCOUNTS_BYTES_MAX: u64 = 4 << 20;
-const OPEN_FILES_MAX: u32 = 1 << 20;
-/// Those that Docker gives a container.
-const CAPABILITIES: [&str; 14] = [
-    "CAP_AUDIT_WRITE",
-    "CAP_CHOWN",
-    "CAP_DAC_OVERRIDE",
-    "CAP_FOWNER",
-    "CAP_FSETID",
-    "CAP_KILL",
-    "CAP_MKNOD",
-    "CAP_NET_BIND_SERVICE",
-    "CAP_NET_RAW",
-    "CAP_SETFCAP",
-    "CAP_SETGID",
-    "CAP_SETPCAP",
-    "CAP_SETUID",
-    "CAP_SYS_CHROOT",
-];
+/// Longest time of a health check that counts, in seconds, and its most retries.
+const CHECK_VALUE_MAX: u64 = 1 << 20;
 
-/// Returns the path in the runtime and the text of each file.
-pub(crate) fn files(
+/// Returns the assignments.
+pub(crate) fn assignments(
     settings: &Settings,
     tree: &Tree,
     spool: &Spool,
-) -> anyhow::Result<Vec<(&'static str, String)>> {
+) -> anyhow::Result<String> {
     let process = settings.process();
-    ensure!(
-        !process.entrypoint.is_empty() || !process.cmd.is_empty(),
-        unusable("it names no command")
-            .next_step("build an image from it that has CMD or ENTRYPOINT")
-    );
     let signal = stop_signal(&process.stop_signal)?;
 
     let accounts = |path| {
@@ -64,14 +44,38 @@ pub(crate) fn files(
     let user = users::resolve(&process.user, &passwd, &accounts("etc/group")?)?;
     let root = users::resolve("0", &passwd, "")?;
 
-    Ok(vec![
-        (
-            "etc/workload/config.json",
-            config(process, &user).to_string(),
-        ),
-        ("etc/workload/login", login(process, &root)),
-        ("etc/workload/stop-signal", signal),
-    ])
+    let variables = environment(process);
+    let folder = format!("/{}", process.working_dir.trim_start_matches('/'));
+    let of_login = [format!("HOME={}", root.home)]
+        .into_iter()
+        .chain(variables.clone());
+    let login_words = Vec::from_iter(of_login.map(|it| shell_word(&it)));
+    let mut values = vec![
+        ("entrypoint", items(process.entrypoint.clone())),
+        ("command", items(process.cmd.clone())),
+        ("env", items(variables)),
+        ("folder", json!(folder).to_string()),
+        ("uid", user.uid.to_string()),
+        ("gid", user.gid.to_string()),
+        ("groups", items(user.further_gids)),
+        ("home", json!(format!("HOME={}", user.home)).to_string()),
+        ("login_env", login_words.join(" ")),
+        ("login_folder", shell_word(&folder)),
+        ("stop_signal", signal),
+    ];
+    values.extend(health_check(process));
+
+    let line = |(name, value): &(&str, String)| format!("{name}={}\n", shell_word(value));
+    Ok(values.iter().map(line).collect())
+}
+
+fn items(values: Vec<impl Into<Value>>) -> String {
+    let item = |value: Value| format!(",{value}");
+    values.into_iter().map(Into::into).map(item).collect()
+}
+
+fn shell_word(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Returns a signal as crun reads it: a number, or a name without `SIG`.
@@ -90,8 +94,8 @@ fn stop_signal(text: &str) -> anyhow::Result<String> {
 }
 
 /// Returns the variables as `NAME=VALUE`. Of several values for a name, the last one counts.
-fn environment(process: &Process, user: &User) -> Vec<String> {
-    let mut variables = BTreeMap::from([("PATH", DEFAULT_PATH), ("HOME", user.home.as_str())]);
+fn environment(process: &Process) -> Vec<String> {
+    let mut variables = BTreeMap::from([("PATH", DEFAULT_PATH)]);
     let own = process.env.iter().filter_map(|it| it.split_once('='));
     variables.extend(own.filter(|(name, _)| !name.is_empty()));
     variables
@@ -100,56 +104,62 @@ fn environment(process: &Process, user: &User) -> Vec<String> {
         .collect()
 }
 
-fn working_folder(process: &Process) -> String {
-    format!("/{}", process.working_dir.trim_start_matches('/'))
+/// Returns the values for a health check, with the defaults of Docker. Times are rounded up to seconds.
+fn health_check(process: &Process) -> Vec<(&'static str, String)> {
+    let check = &process.healthcheck;
+    let shell = match &process.shell[..] {
+        [] => vec!["/bin/sh".to_owned(), "-c".to_owned()],
+        own => own.to_vec(),
+    };
+    let arguments = match &check.test[..] {
+        [kind, words @ ..] if kind == "CMD" && !words.is_empty() => words.to_vec(),
+        [kind, line] if kind == "CMD-SHELL" => [shell, vec![line.clone()]].concat(),
+        _ => return Vec::new(),
+    };
+
+    let in_units = |value: i64, unit: u64, default: u64| match u64::try_from(value) {
+        Ok(0) | Err(_) => default,
+        Ok(value) => value.div_ceil(unit).min(CHECK_VALUE_MAX),
+    };
+    let seconds = |nanoseconds, default| in_units(nanoseconds, 1_000_000_000, default);
+    let interval = seconds(check.interval, 30);
+    let start_interval = seconds(check.start_interval, 5).min(interval);
+    let retries = in_units(check.retries, 1, 3);
+    let patience = seconds(check.start_period, 0) + retries * interval;
+    vec![
+        ("check", items(arguments)),
+        ("check_interval_s", interval.to_string()),
+        ("check_start_interval_s", start_interval.to_string()),
+        ("check_timeout_s", seconds(check.timeout, 30).to_string()),
+        ("check_retries", retries.to_string()),
+        ("check_patience_s", patience.to_string()),
+    ]
 }
 
-/// Returns the configuration of crun. The VM is the boundary, so the workload shares its network and its name.
-fn config(process: &Process, user: &User) -> Value {
-    let mut variables = environment(process, user);
-    if !variables.iter().any(|it| it.starts_with("HOSTNAME=")) {
-        variables.insert(0, HOSTNAME.to_owned());
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn check_of(process: Value) -> String {
+        let values = health_check(&serde_json::from_value(process).unwrap());
+        Vec::from_iter(values.into_iter().map(|(_, value)| value)).join(" ")
     }
-    // Another user than root has a capability only through the attributes of a program.
-    let held: &[&str] = if user.uid == 0 { &CAPABILITIES } else { &[] };
-    let new = |kind: &str, path: &str, options: &[&str]| json!({ "destination": path, "type": kind, "source": kind, "options": options });
-    let shared = |source: &str, path: &str, access: &str| json!({ "destination": path, "type": "bind", "source": source, "options": ["bind", access] });
 
-    json!({
-        "ociVersion": "1.0.2",
-        "root": { "path": "/workload" },
-        "process": {
-            "args": Vec::from_iter(process.entrypoint.iter().chain(&process.cmd)),
-            "env": variables,
-            "cwd": working_folder(process),
-            "user": { "uid": user.uid, "gid": user.gid, "additionalGids": user.further_gids },
-            "capabilities": { "bounding": CAPABILITIES, "effective": held, "permitted": held },
-            "rlimits": [{ "type": "RLIMIT_NOFILE", "hard": OPEN_FILES_MAX, "soft": OPEN_FILES_MAX }],
-        },
-        "mounts": [
-            new("proc", "/proc", &["nosuid", "nodev", "noexec"]),
-            new("sysfs", "/sys", &["nosuid", "nodev", "noexec", "ro"]),
-            new("tmpfs", "/dev", &["nosuid", "mode=755"]),
-            new("tmpfs", "/dev/shm", &["nosuid", "nodev", "mode=1777"]),
-            new("mqueue", "/dev/mqueue", &["nosuid", "nodev", "noexec"]),
-            // The terminal of a login comes from the runtime's ssh server.
-            shared("/dev/pts", "/dev/pts", "rw"),
-            shared("/run/hostname", "/etc/hostname", "rw"),
-            shared("/run/hosts", "/etc/hosts", "rw"),
-            shared("/run/resolv.conf", "/etc/resolv.conf", "rw"),
-            shared("/usr", "/.blixard", "ro"),
-        ],
-        "linux": { "namespaces": [{ "type": "pid" }, { "type": "mount" }] },
-    })
-}
-
-/// Returns a shell script that puts the variables and the folder of a login before the arguments of its caller.
-fn login(process: &Process, root: &User) -> String {
-    let quoted = |word: &str| format!("'{}'", word.replace('\'', r"'\''"));
-    let variables = Vec::from_iter(environment(process, root).iter().map(|it| quoted(it)));
-    format!(
-        "set -- {} /usr/libexec/in-workload {} \"$@\"\n",
-        variables.join(" "),
-        quoted(&working_folder(process))
-    )
+    #[test]
+    fn a_health_check_gets_the_defaults_of_docker() {
+        let line = json!({ "Healthcheck": { "Test": ["CMD-SHELL", "a b"] } });
+        assert_eq!(check_of(line), r#","/bin/sh","-c","a b" 30 5 30 3 90"#);
+        let timed = json!({ "Healthcheck": {
+            "Test": ["CMD", "ready"], "Interval": 1_500_000_000, "Timeout": -1, "StartPeriod": 9_000_000_000_i64, "Retries": 4,
+        } });
+        assert_eq!(check_of(timed), r#","ready" 2 2 30 4 17"#);
+        for none in [
+            json!(null),
+            json!({ "Test": ["NONE"] }),
+            json!({ "Test": ["CMD"] }),
+        ] {
+            assert_eq!(check_of(json!({ "Healthcheck": none })), "");
+        }
+    }
 }

@@ -25,4 +25,6 @@ pub struct GuestFacts {
     pub vcpus: u32,
     /// Memory in MiB that the guest was started with or has taken since.
     pub memory_mib: u64,
+    /// Result of the health check of a container, if its image has one.
+    pub health: Option<blixard_core::WorkloadHealth>,
 }

@@ -64,6 +64,8 @@ pub struct Launch {
     /// Public ssh key of an authority. With it, the first boot lets certificates of that authority log in as root
     /// through a tunnel, and installs the guest agent. It needs a seed.
     pub login_authority: Option<String>,
+    /// Settings for the workload of a container. They need a seed.
+    pub workload: Option<crate::Workload>,
     /// Lease under which the guest runs from its start. It stays paused until a permit covers it.
     pub lease: Option<LeaseTerms>,
     /// One of QEMU's CPU models, in place of the host's processor.
@@ -179,6 +181,7 @@ impl Launch {
             uuid: None,
             seed: None,
             login_authority: None,
+            workload: None,
             lease: None,
             cpu_model: None,
             machine_type: None,
@@ -187,6 +190,13 @@ impl Launch {
             arrival: None,
             hardware: LaunchHardware::default(),
         }
+    }
+
+    /// Returns true if the guest's image was made from a container.
+    pub(crate) fn is_container(&self) -> bool {
+        let mark = blixard_core::Manifest::CONTAINER_MARK;
+        let kernel = self.kernel.as_ref();
+        kernel.is_some_and(|kernel| kernel.cmdline.starts_with(mark))
     }
 
     /// Checks everything that does not depend on the host.

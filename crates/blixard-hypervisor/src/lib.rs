@@ -135,6 +135,7 @@ mod seed;
 mod sessions;
 mod spec;
 mod tpm;
+mod workload;
 
 #[doc(hidden)]
 pub use attached::{ServedDisk, ServedDisks};
@@ -172,6 +173,7 @@ pub use spec::{
     PORTS_MAX, PortForward, Protocol, SEED_FILES_BYTES_MAX, SSH_KEYS_BYTES_MAX, Seed, SeedFile,
     SpecError, USER_DATA_BYTES_MAX, VCPUS_MAX, VM_ID_CHARS_MAX, is_vm_id,
 };
+pub use workload::Workload;
 
 /// The parts of a [`VmDriver`]. They stay out of the root, whose [`Driver`] has methods of the same names.
 pub mod control {

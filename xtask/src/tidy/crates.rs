@@ -111,6 +111,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "blixard-node",
         &[
+            "blixard-containers",
             "blixard-images",
             "blixard-oidc",
             "blixard-outbound",

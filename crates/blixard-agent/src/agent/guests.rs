@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use blixard_core::limits::{GUEST_ADDRESSES_MAX, REASON_BYTES_MAX};
 use blixard_core::{
     Change, CloudInitReport, FeatureLevel, GuestReport, GuestSize, Hardware, Observed, Phase,
-    PublishedPort, State, Vm, VmId,
+    PublishedPort, State, Vm, VmId, WorkloadHealth,
 };
 use blixard_hypervisor::{ConsoleError, GuestError, GuestFacts, TunnelEnd, Volume};
 use futures::StreamExt;
@@ -24,6 +24,10 @@ const VISIT_EVERY_AT_FIRST: Duration = Duration::from_secs(2);
 const FIRST_BOOT_MAX: Duration = Duration::from_secs(300);
 /// Time between later visits.
 const VISIT_EVERY: Duration = Duration::from_secs(60);
+/// The same for a container with a health check.
+const VISIT_EVERY_WITH_CHECK: Duration = Duration::from_secs(5);
+/// Time without an answer after which such a container is unhealthy. Its agent refuses while a point is made.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Time after which a guest that had all that its VM wants is checked for that again.
 const CHECK_EVERY: Duration = Duration::from_secs(600);
 /// Least time between two rounds, so that a burst of changes causes only a few.
@@ -52,6 +56,8 @@ struct Visits {
     has_refused_size: bool,
     /// True if the cluster has the report on the run, and the guest cannot change it.
     has_final_run_report: bool,
+    /// Last time at which a container gave the result of its health check.
+    health_seen_at: Option<Instant>,
 }
 
 /// Schedules a visit of each guest that is new, or of which its VM wants something else.
@@ -66,6 +72,7 @@ fn update(schedule: &mut BTreeMap<VmId, Visits>, running: BTreeMap<VmId, Wanted>
             complete_at: None,
             has_refused_size: false,
             has_final_run_report: false,
+            health_seen_at: None,
         });
     }
 }
@@ -142,6 +149,23 @@ impl Agent {
         adjusted
     }
 
+    /// Reports the health that a guest has given, or its long silence.
+    async fn follow_health(&self, vm: VmId, given: Option<WorkloadHealth>, visits: &mut Visits) {
+        let has_result = |state: &State| state.runs.reports.get(&vm)?.health;
+        let health = match given {
+            Some(health) => {
+                visits.health_seen_at = Some(Instant::now());
+                health
+            }
+            None if self.inner.raft.read(has_result).is_none() => return,
+            None if visits.health_seen_at.get_or_insert(visits.first).elapsed() < SILENCE_MAX => {
+                return;
+            }
+            None => WorkloadHealth::Unhealthy,
+        };
+        self.report_health(vm, health).await;
+    }
+
     async fn visit(&self, vm: VmId, visits: &mut Visits) {
         // Most visits are only for the guest's agent.
         let is_complete = visits
@@ -154,16 +178,16 @@ impl Agent {
             true => Ok(()),
             false => self.bring_up_to_date(vm, visits).await,
         };
-        let report = match self
+        let facts = self
             .blocking(move |driver| driver.guest_facts(&vm.to_string()))
             .await
-        {
-            Ok(facts) => facts.map(report_of),
-            Err(error) => {
-                tracing::debug!(%vm, %error, "the agent of a guest does not answer");
-                None
-            }
-        };
+            .inspect_err(
+                |error| tracing::debug!(%vm, %error, "the agent of a guest does not answer"),
+            );
+        let facts = facts.ok().flatten();
+        let health = facts.as_ref().and_then(|facts| facts.health);
+        self.follow_health(vm, health, visits).await;
+        let report = facts.map(report_of);
         let is_configured = |report: &GuestReport| {
             report
                 .cloud_init
@@ -173,6 +197,7 @@ impl Agent {
         // A guest that has outlived a restart of its node does not boot again.
         let has_run_for = Duration::from_millis(clock::now().since_ms(visits.wanted.0.since));
         let is_done = report.as_ref().is_some_and(is_configured)
+            || health.is_some_and(|health| health != WorkloadHealth::Starting)
             || has_run_for.max(visits.first.elapsed()) > FIRST_BOOT_MAX;
         let is_slow = match adjusted {
             Err(GuestError::Unsupported) => true,
@@ -181,10 +206,10 @@ impl Agent {
             Ok(()) => is_done,
         };
         visits.next = Instant::now()
-            + if is_slow {
-                VISIT_EVERY
-            } else {
-                VISIT_EVERY_AT_FIRST
+            + match (is_slow, visits.health_seen_at) {
+                (false, _) => VISIT_EVERY_AT_FIRST,
+                (true, Some(_)) => VISIT_EVERY_WITH_CHECK,
+                (true, None) => VISIT_EVERY,
             };
         let is_news = |report: &GuestReport| {
             self.inner.raft.read(|state| {

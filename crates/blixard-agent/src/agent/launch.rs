@@ -134,12 +134,23 @@ pub(super) fn describe(
         launch.network_cards[index].model = card.model;
     }
     launch.volumes = listed_volumes(state, id);
+    launch.workload = state.is_container(vm).then(|| workload_of(state, vm));
     launch.hardware.architecture = Some(state.architecture_of_image(vm.image()));
     launch.uefi = mode.firmware == Firmware::Uefi;
     launch.screen = mode.cdrom || definition.screen;
     launch.login_authority =
         login_authority::trusted(state, vm).map(|login| login_authority::line(login, id));
     Some(launch)
+}
+
+fn workload_of(state: &State, vm: &Vm) -> hypervisor::Workload {
+    let mut workload = hypervisor::Workload::default();
+    workload.settings = state.definition(vm).container.clone();
+    for (_, volume) in state.volumes_of(vm.id) {
+        let name = volume.definition.name.base();
+        workload.serials.insert(name, volume.serial.clone());
+    }
+    workload
 }
 
 /// Describes the volumes that a VM lists, and whose files are ready.

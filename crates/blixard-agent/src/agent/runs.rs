@@ -6,7 +6,7 @@ use anyhow::Context;
 use blixard_core::limits::EVENT_REASON_BYTES_MAX;
 use blixard_core::{
     Change, DiskId, FeatureLevel, Migration, MoveChange, NodeId, OnHostShutdown, RunReport, State,
-    VmId,
+    VmId, WorkloadHealth,
 };
 use blixard_hypervisor::Launch;
 
@@ -123,13 +123,14 @@ impl Agent {
 
     /// Tells the cluster the same, unless it knows. Returns true if it knew, and the guest cannot change the report.
     pub(super) async fn report_run(&self, id: VmId) -> bool {
-        let Some(report) = self.run_report(id).await else {
+        let Some(mut report) = self.run_report(id).await else {
             return false;
         };
         // A guest writes its UEFI variables.
         let is_final = report.uefi_bytes.is_none();
         let (is_known, has_reports) = self.inner.raft.read(|state| {
             let known = state.runs.reports.get(&id).cloned().unwrap_or_default();
+            report.health = known.health;
             (known == report, state.level >= FeatureLevel::FOURTH)
         });
         if has_reports && !is_known {
@@ -138,6 +139,20 @@ impl Agent {
             let _ = self.propose(Change::ReportRun { id, node, report }).await;
         }
         is_final && is_known
+    }
+
+    /// Tells the cluster the result of a container's health check, unless it knows.
+    pub(super) async fn report_health(&self, id: VmId, health: WorkloadHealth) {
+        let news = self.inner.raft.read(|state| {
+            let mut report = state.runs.reports.get(&id).cloned().unwrap_or_default();
+            let is_new = report.health.replace(health) != Some(health);
+            (is_new && state.level >= FeatureLevel::FOURTH).then_some(report)
+        });
+        if let Some(report) = news {
+            let node = self.inner.me;
+            // After a failure, the next visit of the guest reports again.
+            let _ = self.propose(Change::ReportRun { id, node, report }).await;
+        }
     }
 
     /// Describes the run of a guest that moves here.

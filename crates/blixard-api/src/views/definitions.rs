@@ -20,10 +20,14 @@ pub struct DefinitionView {
     pub id: VmId,
     /// Revision of the definition.
     pub revision: Revision,
-    /// The definition. Properties that have their default are left out. A viewer gets no user data.
+    /// The definition. Properties that have their default are left out. A viewer gets no user data, and no
+    /// variables of a container.
     pub definition: VmDefinition,
     /// BLAKE3 hash of the user data; `null` if the VM has none.
     pub user_data_hash: Option<BlobHash>,
+    /// BLAKE3 hash of the variables that the VM gives its container; missing if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub env_hash: Option<BlobHash>,
     /// True if the VM is being deleted.
     pub deleting: bool,
 }
@@ -33,11 +37,13 @@ impl DefinitionView {
     pub fn new(id: VmId, definition: VmDefinition) -> Self {
         let revision = definition.revision();
         let user_data_hash = definition.first_boot.user_data_hash();
+        let env_hash = definition.container.env_hash();
         Self {
             id,
             revision,
             definition,
             user_data_hash,
+            env_hash,
             deleting: false,
         }
     }
@@ -45,6 +51,11 @@ impl DefinitionView {
     /// Returns true if the caller's role did not allow it to read the user data.
     pub fn lacks_user_data(&self) -> bool {
         self.user_data_hash.is_some() && self.definition.first_boot.user_data.is_none()
+    }
+
+    /// Returns true if the caller's role did not allow it to read the variables.
+    pub fn lacks_env(&self) -> bool {
+        self.env_hash.is_some() && self.definition.container.env.is_empty()
     }
 }
 

@@ -76,6 +76,9 @@ pub struct VmOptionsView {
     /// Next step for a user, if its disks are out of reach and another node has a copy.
     #[serde(default)]
     pub recovery: Option<String>,
+    /// Result of the health check of a running container; `null` if its image has no check.
+    #[serde(default)]
+    pub health: Option<blixard_core::WorkloadHealth>,
     /// True if its guest runs without KVM.
     #[serde(default)]
     pub is_emulated: bool,

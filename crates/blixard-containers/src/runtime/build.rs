@@ -29,6 +29,8 @@ pub(super) const MODULES: [&str; 10] = [
     "nls_cp437",
     "nls_ascii",
 ];
+/// Drivers for volumes. They are on the root disk, so that only a VM with volumes spends time on them.
+pub(super) const VOLUME_MODULES: [&str; 2] = ["virtio_scsi", "sd_mod"];
 const BUSYBOX: &str = "usr/bin/busybox";
 
 pub(super) struct Built {
@@ -100,9 +102,14 @@ pub(super) fn build(files: &BTreeMap<&str, Download>) -> anyhow::Result<Built> {
             (Content::Link(_), _) => {}
         }
     }
+    let mut seen = BTreeSet::new();
+    let initrd = initrd(busybox, numbered(&MODULES, &modules, &mut seen)?)?;
+    for (name, content) in numbered(&VOLUME_MODULES, &modules, &mut seen)? {
+        programs.insert(format!("usr/lib/modules/{name}"), Content::File(content));
+    }
     Ok(Built {
         kernel: kernel.context("the package of the kernel has none")?,
-        initrd: initrd(busybox, &modules)?,
+        initrd,
         programs: archive_of(&programs)?,
     })
 }
@@ -166,13 +173,7 @@ fn archive_of(files: &BTreeMap<String, Content>) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Returns an initial ramdisk. Neither it nor its modules are compressed, which saves an emulated guest a second.
-fn initrd(busybox: &[u8], modules: &BTreeMap<String, Vec<u8>>) -> anyhow::Result<Vec<u8>> {
-    let mut ordered = Vec::new();
-    let mut seen = BTreeSet::new();
-    for name in MODULES {
-        add_module(name, modules, &mut seen, &mut ordered)?;
-    }
-
+fn initrd(busybox: &[u8], modules: Vec<(String, Vec<u8>)>) -> anyhow::Result<Vec<u8>> {
     let file = |contents: Vec<u8>| cpio::Entry::File {
         mode: 0o755,
         contents,
@@ -187,10 +188,24 @@ fn initrd(busybox: &[u8], modules: &BTreeMap<String, Vec<u8>>) -> anyhow::Result
         ),
     ]);
     tree.extend(["dev", "disk", "modules", "proc"].map(|it| (it.to_owned(), cpio::Entry::Folder)));
-    for (index, (name, content)) in ordered.into_iter().enumerate() {
-        tree.insert(format!("modules/{index:02}-{name}.ko"), file(content));
+    for (name, content) in modules {
+        tree.insert(format!("modules/{name}"), file(content));
     }
     cpio::archive(&tree)
+}
+
+/// Returns modules and those that they need, except the `seen` ones. Their file names have the order of loading.
+fn numbered(
+    names: &[&str],
+    modules: &BTreeMap<String, Vec<u8>>,
+    seen: &mut BTreeSet<String>,
+) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
+    let mut ordered = Vec::new();
+    for name in names {
+        add_module(name, modules, seen, &mut ordered)?;
+    }
+    let number = |(index, (name, content))| (format!("{index:02}-{name}.ko"), content);
+    Ok(ordered.into_iter().enumerate().map(number).collect())
 }
 
 /// Appends a module after those that it needs.

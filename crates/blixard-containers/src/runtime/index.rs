@@ -64,7 +64,7 @@ impl<'a> Mirror<'a> {
                 ErrorCode::Damaged,
                 format!("{} lacks Debian's signature", remote.address),
             )
-            .next_step("set `debian_mirror` in images.toml to another mirror")
+            .next_step("choose another mirror: `debian_mirror` in images.toml, or `downloads.debian_mirror` on a node")
         })?;
         // The key may also sign a later suite, whose packages have other names.
         ensure!(

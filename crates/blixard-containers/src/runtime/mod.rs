@@ -37,8 +37,11 @@ const PROGRAMS: &str = "programs.tar";
 const SOURCES: &str = "sources";
 
 /// Scripts on the root disk. The workload sees `/usr` as `/.blixard`.
-const SCRIPTS: [(&str, &str); 9] = [
+const SCRIPTS: [(&str, &str); 12] = [
     ("usr/libexec/init", include_str!("files/init.sh")),
+    ("usr/libexec/config", include_str!("files/config.sh")),
+    ("usr/libexec/volumes", include_str!("files/volumes.sh")),
+    ("usr/libexec/health", include_str!("files/health.sh")),
     ("usr/libexec/dhcp", include_str!("files/dhcp.sh")),
     ("usr/libexec/login", include_str!("files/login.sh")),
     ("usr/libexec/enter", include_str!("files/enter.sh")),
@@ -49,8 +52,7 @@ const SCRIPTS: [(&str, &str); 9] = [
     ("usr/libexec/shell", include_str!("files/shell.sh")),
     ("usr/libexec/as-user", include_str!("files/as-user.sh")),
     ("usr/libexec/sftp", include_str!("files/sftp.sh")),
-    // acpid runs this one for the power button.
-    ("etc/acpi/PWRF/00000080", include_str!("files/stop.sh")),
+    ("usr/libexec/stop", include_str!("files/stop.sh")),
 ];
 const ACCOUNTS: [(&str, &str); 3] = [
     (
@@ -61,13 +63,15 @@ const ACCOUNTS: [(&str, &str); 3] = [
     ("usr/share/passwd", "root:*:0:0::/:/bin/sh\n"),
     ("usr/share/group", "root:*:0:\n"),
 ];
-const LINKS: [(&str, &str); 5] = [
+const LINKS: [(&str, &str); 6] = [
     ("bin", "usr/bin"),
     ("lib", "usr/lib"),
     ("lib64", "usr/lib64"),
     ("usr/bin/sh", "busybox"),
     // The guard sets the clock with it.
     ("usr/bin/date", "busybox"),
+    // acpid runs this one for the power button.
+    ("etc/acpi/PWRF/00000080", "/usr/libexec/stop"),
 ];
 const FOLDERS: [&str; 5] = ["dev", "proc", "root/.ssh", "run", "sys"];
 
@@ -117,12 +121,8 @@ impl Runtime {
         })
     }
 
-    /// Returns the files of the root disk beside those of the container. `own_files` are texts with their paths.
-    pub(crate) fn system(
-        &self,
-        own_files: Vec<(&str, String)>,
-        spool: &mut Spool,
-    ) -> anyhow::Result<Tree> {
+    /// Returns the files of the root disk beside those of the container. `settings` are those of its workload.
+    pub(crate) fn system(&self, settings: &str, spool: &mut Spool) -> anyhow::Result<Tree> {
         let mut tree = Tree::default();
         let programs = BufReader::new(&self.programs);
         layer::apply(programs, &mut tree, &mut |content, bytes| {
@@ -145,10 +145,10 @@ impl Runtime {
         }
 
         let sshd_config = format!("Port {SSH_PORT}\n{}", include_str!("files/sshd_config"));
-        let texts = own_files.iter().map(|(path, text)| (*path, text.as_str()));
-        let texts = texts
-            .chain(ACCOUNTS)
-            .chain([("etc/ssh/sshd_config", sshd_config.as_str())]);
+        let texts = ACCOUNTS.into_iter().chain([
+            ("etc/ssh/sshd_config", sshd_config.as_str()),
+            ("etc/workload", settings),
+        ]);
         let with_modes = texts
             .map(|it| (it, 0o644))
             .chain(SCRIPTS.map(|it| (it, 0o755)));
@@ -167,6 +167,7 @@ fn recipe() -> String {
         build::PACKAGES,
         build::EARLY_INIT,
         &build::MODULES.concat(),
+        &build::VOLUME_MODULES.concat(),
     ];
     Digest::of(parts.concat().as_bytes()).to_string()
 }

@@ -30,6 +30,7 @@ mod spawn;
 mod stream;
 mod supervise;
 mod thaw;
+mod workload;
 
 use std::ffi::OsString;
 use std::fs::File;

@@ -527,7 +527,10 @@ impl<'a> Supervisor<'a> {
         self.migration.run_due_steps(now, &mut self.monitor);
         while let Some(step) = self.orders.due(now) {
             match step {
-                Step::PressPowerButton => self.monitor.press_power_button(),
+                Step::PressPowerButton => {
+                    self.monitor.press_power_button();
+                    super::workload::request_stop(self.folder);
+                }
                 Step::Quit => self.monitor.quit(),
                 Step::Resume if self.has_pause_monitor => self.lease.retry_write(),
                 Step::Resume => self.monitor.resume(),

@@ -1,4 +1,4 @@
-//! Asks QEMU's agent in a guest for its addresses and for the progress of cloud-init.
+//! Asks QEMU's agent in a guest for its addresses, and for the progress of cloud-init or the health of a container.
 
 use std::io;
 
@@ -13,29 +13,40 @@ use crate::qmp::agent::{
 
 /// File in which cloud-init records its stages.
 const STATUS_FILE: &str = "/run/cloud-init/status.json";
-/// Bytes that are read of it. It has some hundred, and more with errors.
+/// File in which the init of a container has the result of its health check, as one word.
+const HEALTH_FILE: &str = "/run/health";
+/// Bytes that are read of a file. That of cloud-init has some hundred, and more with errors.
 const STATUS_BYTES_MAX: usize = 256 << 10;
 /// Stages of cloud-init, in the order in which they run.
 const STAGES: [&str; 4] = ["init-local", "init", "modules-config", "modules-final"];
 
-pub(super) fn facts(agent: &mut Session) -> io::Result<GuestFacts> {
+pub(super) fn facts(agent: &mut Session, is_container: bool) -> io::Result<GuestFacts> {
     let interfaces = agent.execute(&GuestNetworkGetInterfaces {})?;
+    if is_container {
+        let word = |content: Vec<u8>| Value::from(String::from_utf8_lossy(&content).trim());
+        let word = read_file(agent, HEALTH_FILE).map(word).ok();
+        return Ok(GuestFacts {
+            health: word.and_then(|word| serde_json::from_value(word).ok()),
+            ..facts_of(&interfaces, None)
+        });
+    }
+
     // The guest may have no cloud-init, and the agents of the RHEL family refuse to read files.
-    let status = read_status(agent).ok();
+    let status = read_file(agent, STATUS_FILE).ok();
+    let status = status.and_then(|content| serde_json::from_slice(&content).ok());
     Ok(facts_of(&interfaces, status.as_ref()))
 }
 
-fn read_status(agent: &mut Session) -> io::Result<Value> {
-    let handle = agent.execute(&GuestFileOpen { path: STATUS_FILE })?;
+fn read_file(agent: &mut Session, path: &'static str) -> io::Result<Vec<u8>> {
+    let handle = agent.execute(&GuestFileOpen { path })?;
     let read = agent.execute(&GuestFileRead {
         handle,
         count: STATUS_BYTES_MAX,
     });
     agent.execute(&GuestFileClose { handle })?;
-    let content = BASE64
+    BASE64
         .decode(read?.buf_b64.as_bytes())
-        .map_err(io::Error::other)?;
-    Ok(serde_json::from_slice(&content)?)
+        .map_err(io::Error::other)
 }
 
 pub(crate) fn facts_of(interfaces: &[Interface], status: Option<&Value>) -> GuestFacts {

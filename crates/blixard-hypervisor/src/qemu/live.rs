@@ -128,7 +128,7 @@ impl QemuDriver {
         Ok(Some(GuestFacts {
             vcpus: launch.vcpus,
             memory_mib: launch.memory_mib,
-            ..guest_agent::facts(&mut agent)?
+            ..guest_agent::facts(&mut agent, launch.is_container())?
         }))
     }
 

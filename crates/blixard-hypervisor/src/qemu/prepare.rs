@@ -87,14 +87,8 @@ impl QemuDriver {
             sized.map_err(|error| unsuitable(format!("volume {}: {error}", volume.serial)))?;
         }
         if let Some(seed) = launch.seed.as_ref().filter(|_| earlier.is_none()) {
-            let authority = launch.login_authority.as_deref();
-            seed::write(
-                &folder.path().join(SEED_FILE),
-                seed,
-                authority,
-                &launch.network_cards,
-            )
-            .map_err(context("write the seed disk"))?;
+            seed::write(&folder.path().join(SEED_FILE), seed, launch)
+                .map_err(context("write the seed disk"))?;
         }
 
         // If QEMU does not answer, all features are assumed. The launch then reports QEMU's error.

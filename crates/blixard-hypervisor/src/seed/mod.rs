@@ -9,7 +9,7 @@ use data_encoding::BASE64_MIME;
 use serde_json::json;
 
 use crate::folder::replace_file;
-use crate::launch::NetworkCard;
+use crate::launch::{Launch, NetworkCard};
 use crate::spec::{Seed, SeedFile};
 
 /// Size of the seed disk. It exceeds the largest user data, keys and files that a spec may have.
@@ -24,14 +24,25 @@ const LOGIN_SCRIPT: &str = include_str!("allow-login.sh");
 /// Script that installs the guest agent, at each boot while it is missing.
 const AGENT_SCRIPT: &str = include_str!("install-guest-agent.sh");
 
-/// Writes the seed disk to `path`. See [`Equipment::login_authority`](crate::Equipment::login_authority) for `authority`.
-pub(crate) fn write(
-    path: &Path,
-    seed: &Seed,
-    authority: Option<&str>,
-    cards: &[NetworkCard],
-) -> io::Result<()> {
-    replace_file(path, &disk(seed, authority, cards)?)
+/// Writes the seed disk of a launch to `path`.
+pub(crate) fn write(path: &Path, seed: &Seed, launch: &Launch) -> io::Result<()> {
+    let authority = launch.login_authority.as_deref();
+    let mut disk = disk(seed, authority, &launch.network_cards)?;
+    if let Some(workload) = &launch.workload {
+        // The init of a container reads no YAML.
+        let volume = fatfs::FileSystem::new(Cursor::new(&mut disk), fatfs::FsOptions::new())?;
+        let root = volume.root_dir();
+        root.create_file("workload")?
+            .write_all(workload.assignments(&seed.files).as_bytes())?;
+        root.create_file("authority")?
+            .write_all(authority.map(authority_line).unwrap_or_default().as_bytes())?;
+    }
+    replace_file(path, &disk)
+}
+
+/// Returns the line of `authorized_keys` that accepts the certificates of an authority through a tunnel.
+fn authority_line(authority: &str) -> String {
+    format!("\ncert-authority,from=\"{HOST_IN_GUEST}\" {authority}\n")
 }
 
 fn disk(seed: &Seed, authority: Option<&str>, cards: &[NetworkCard]) -> io::Result<Vec<u8>> {
@@ -108,7 +119,7 @@ fn files_config(seed: &Seed, authority: Option<&str>, has_lan: bool) -> Option<S
     let file = |file: &SeedFile| json!({ "path": file.path, "encoding": "b64", "content": file.content_base64 });
     let mut files: Vec<_> = seed.files.iter().map(file).collect();
     if let Some(authority) = authority {
-        let line = format!("\ncert-authority,from=\"{HOST_IN_GUEST}\" {authority}\n");
+        let line = authority_line(authority);
         files.push(
             json!({ "path": "/root/.ssh/authorized_keys", "content": line, "append": true, "permissions": "0600" }),
         );

@@ -74,6 +74,10 @@ pub(super) const FLAG_GROUPS: Groups = &[
         "ssh-key* user-data* config-file no-check no-login cloud-init",
     ),
     (
+        "Container",
+        "env* env-file remove-env entrypoint workdir user",
+    ),
+    (
         "Network",
         "publish* unpublish* net* ip gateway mac isolate allow disallow outbound",
     ),

@@ -6,6 +6,7 @@ mod download;
 mod explain;
 mod import;
 mod library;
+mod pinned;
 mod pull;
 
 use std::path::{Path, PathBuf};
@@ -27,6 +28,7 @@ use crate::support::progress::ByteBar;
 use crate::support::values;
 pub(super) use import::{Purpose, import_entry, import_file, import_source, name_after, upload};
 pub(super) use library::library;
+pub(super) use pinned::ImageArgument;
 
 /// Commands of `blixard image`.
 #[derive(Debug, Subcommand)]

@@ -96,11 +96,13 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Create a VM from an image, and open a shell in it. Downloads the images of well-known distributions.
+    /// Create a VM from an image, and open a shell in it or follow its container. Downloads the image if it can.
     #[command(after_help = "Examples:
   blixard run debian
   blixard run fedora --name build --memory 4G --disk 20G
-  blixard run debian -- uname -a")]
+  blixard run debian -- uname -a
+  blixard run docker.io/library/nginx --detach --publish 8080:80
+  blixard run --rm ghcr.io/shop/tests -- make check")]
     Run(Box<vm::run::Run>),
     /// Run the node of this host. The first one creates a cluster.
     #[command(after_help = "Examples:
@@ -433,10 +435,11 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         // The hypervisor dies with the thread that started it. So the guard runs on this thread, and starts no other.
         Verb::Guard { arguments } => return local::guard(arguments),
         Verb::Router { arguments } => return local::router(&arguments),
-        // These commands report the severity of their findings by the exit code.
+        // These commands choose their exit code: the severity of their findings, or the code of a workload.
         Verb::Net(verb) => return ask(&full_name, net::run(node, verb)),
         Verb::Doctor(doctor) => return ask(&full_name, doctor::run(node, doctor)),
         Verb::Top => return ask(&full_name, top::run(node)),
+        Verb::Run(run) => return ask(&full_name, vm::run::run(node, *run)),
         Verb::Node(arguments) => block_on(local::run_node(arguments)),
         Verb::Relay(arguments) => block_on(relay::run(node, arguments)),
         Verb::Config(verb) => local::show_config(verb),
@@ -460,7 +463,6 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         }
         Verb::Names { line } => block_on(shell::names(&line)),
         Verb::SshConfig => vm::ssh::config::print(&node),
-        Verb::Run(run) => ask(&full_name, vm::run::run(node, *run)),
         Verb::Man(args) => reference::write(command(), &args),
         Verb::Ui(ui) => ask(&full_name, ui::run(node, ui)),
         Verb::Api(verb) => ask(&full_name, api::run(node, verb)),

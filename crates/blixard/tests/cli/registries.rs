@@ -216,7 +216,6 @@ fn wrong_content_leaves_no_image_and_names_its_cause() {
     env.write("layer/program", "text");
     let archives = [layer_of(&env.path("layer"))];
     for (name, process) in [
-        ("idle", json!({})),
         ("foreign", json!({ "Cmd": ["/program"], "User": "web" })),
         ("web", json!({ "Cmd": ["/program"] })),
     ] {
@@ -225,7 +224,6 @@ fn wrong_content_leaves_no_image_and_names_its_cause() {
             .registry
             .push(&format!("library/{name}"), &process, &archives);
     }
-    fails("docker.io/idle", 6, "names no command");
     fails("docker.io/foreign", 6, "/etc/passwd lacks");
     fails("docker.io/web --data", 2, "is a container");
 

@@ -28,7 +28,7 @@ exit "$(cat /tmp/code)"
 const GREETING: &str = "it's \"$(false)\"";
 
 /// Serves a registry and the test's copy of Debian's archive without TLS, and returns the address.
-fn serve(registry: Registry) -> String {
+pub(crate) fn serve(registry: Registry) -> String {
     let marker = guest_file("debian/complete-amd64");
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -1,13 +1,20 @@
 #!/bin/sh
 # Prepares the guest, runs the workload, and powers the guest off when that has ended.
 export PATH=/usr/sbin:/usr/bin
+. /usr/libexec/config
+. /usr/libexec/volumes
+. /usr/libexec/health
 
 # Powers off. The node reads a failure from the last line.
 finish() {
-    [ -z "$1" ] || printf '\nblixard-init: failed: %s\n' "$1"
     kill -KILL -1
     sync
+    for volume in /run/volumes/*; do
+        [ ! -d "$volume" ] || mount -o remount,ro "$volume" 2>/dev/null
+    done
     mount -o remount,ro /
+    # No workload resets its colours in this way, so a client knows at once that the line end is not the workload's.
+    printf '\033[0;0;0m\nblixard-init: %s\n' "${1:+failed: }${1:-the workload has ended}"
     # This waits until the serial port has sent everything.
     stty onlcr
     exec poweroff -f
@@ -21,22 +28,22 @@ mount_system() {
         mount -t devpts -o gid=5,mode=620,ptmxmode=666 devpts /dev/pts
 }
 
-# Lets the file system fill a disk that has grown since the last boot.
+# Lets the file system fill a disk that has grown since the last boot. After a failure, it keeps its size.
 grow_root() {
     read -r sectors </sys/block/vda/size
     [ "$sectors" != "$(cat /etc/disk-sectors 2>/dev/null)" ] || return 0
-    resize2fs /dev/vda >/run/resize.log 2>&1 || { cat /run/resize.log; return 1; }
-    echo "$sectors" >/etc/disk-sectors
+    resize2fs /dev/vda >/run/resize.log 2>&1 && echo "$sectors" >/etc/disk-sectors || cat /run/resize.log
 }
 
-# Takes the VM's name and the keys for logins from the seed disk.
+# Takes the VM's name, its settings and the keys for logins from the seed disk.
 read_seed() {
     mount -t vfat -o ro /dev/vdb /run/seed || return 1
     name=$(sed -n 's/^local-hostname: "\([a-z0-9.-]*\)"$/\1/p' /run/seed/meta-data)
     {
         grep -Eo '(ssh|ecdsa|sk)-[a-z0-9@.-]+ [A-Za-z0-9+/=]+' /run/seed/meta-data
-        grep -Eos 'cert-authority,from=\\"[0-9.]+\\" [^\\]+' /run/seed/vendor-data | tr -d '\\'
+        cat /run/seed/authority 2>/dev/null
     } >/root/.ssh/authorized_keys
+    [ ! -f /run/seed/workload ] || . /run/seed/workload
     umount /run/seed
 
     echo "$name" >/run/hostname
@@ -59,9 +66,28 @@ start_network() {
     echo "${address:-127.0.1.1} $name" >>/run/hosts
 }
 
-# Starts the ssh server and the guest agent. They wait for the workload, so that they do not delay it.
+# Writes the files from which the workload and the logins start.
+configure() {
+    [ -z "$chosen_uid" ] || choose_user
+    config >/run/config.json
+    printf 'set -- %s %s /usr/libexec/in-workload %s "$@"\n' "$login_env" "$added_login_env" "$login_folder" >/run/login
+    echo "$stop_signal" >/run/stop-signal
+    [ -n "$files" ] || return 0
+
+    mkdir /run/files
+    printf %s "$files" | while read -r number content; do
+        echo "$content" | base64 -d >"/run/files/$number"
+    done
+}
+
+# Starts the ssh server, the health check and the guest agent. They wait for the workload, so that they do not delay it.
 start_services() {
     while [ ! -s /run/workload.pid ]; do sleep 0.2; done
+    if [ -n "$check" ]; then
+        process "$check" >/run/check.json
+        report starting
+        watch_health &
+    fi
     ssh-keygen -q -t ed25519 -N '' -f /run/host-key && /usr/sbin/sshd -E /run/sshd.log
     for port in /sys/class/virtio-ports/*; do
         exec qemu-ga --path "/dev/${port##*/}" --statedir /run --pidfile /run/agent.pid 2>/run/agent.log
@@ -69,7 +95,7 @@ start_services() {
 }
 
 run_workload() {
-    sed "s/\"env\":\[\"HOSTNAME=localhost\"/\"env\":[\"HOSTNAME=$name\"/" /etc/workload/config.json >/run/config.json
+    echo 'blixard-init: starting the workload'
     # A user without root can open /dev/stdout again only if that is a pipe with these permissions.
     mkfifo -m 666 /run/output
     cat /run/output &
@@ -90,9 +116,13 @@ run_workload() {
 dmesg -n 4
 mount_system || finish "cannot mount the file systems of the kernel"
 acpid -l /run/acpid.log -p /run/acpid.pid || finish "cannot listen for the power button"
-grow_root || finish "cannot grow the root file system"
+grow_root
+. /etc/workload
 read_seed || finish "cannot read the seed disk"
+[ -n "$entrypoint$command" ] || finish "the image names no command: give the VM one after --"
+[ -z "$volumes" ] || problem=$(mount_volumes) || finish "$problem"
 start_network
+configure
 start_services &
 run_workload
 

@@ -1,9 +1,7 @@
 //! Requests about the definitions of VMs. One request creates or changes a VM with one command.
 
 use axum::extract::State;
-use blixard_core::{
-    Answer, Change, ClientRole, FirstBoot, Revision, Vm, VmDefinition, VmId, VmName,
-};
+use blixard_core::{Answer, Change, ClientRole, Revision, Vm, VmDefinition, VmId, VmName};
 
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
@@ -54,12 +52,13 @@ pub(crate) async fn show(
     Ok((source, Json(found.ok_or_else(deleted)?)))
 }
 
-/// Returns a definition as the caller may see it. User data often holds passwords.
+/// Returns a definition as the caller may see it. User data and variables often hold passwords.
 fn view(state: &blixard_core::State, vm: &Vm, access: &Access) -> DefinitionView {
     let mut view = DefinitionView::new(vm.id, state.definition(vm).into_owned());
     view.deleting = vm.desired.deleting;
     if access.rights().in_project(vm.name.project()) < Some(ClientRole::Operator) {
         view.definition.first_boot.user_data = None;
+        view.definition.container.env.clear();
     }
     hide_crossing_rules(&mut view.definition, access);
     view
@@ -94,6 +93,7 @@ pub(crate) async fn put(
         Put::Answered(defined) => *defined,
         Put::Write(change, remarks) => {
             let answer = server.change(context, *change).await;
+            server.await_successors(answer.iter()).await;
             remarks.complete(&server, answer)?
         }
     };
@@ -147,6 +147,7 @@ pub(super) async fn prepare_put(
     mut request: PutDefinition,
 ) -> Result<Put, Fault> {
     if let Some(answer) = server.earlier_answer(context) {
+        server.await_successors(answer.iter()).await;
         return Ok(Put::Answered(Box::new(written(server, answer?)?)));
     }
 
@@ -156,14 +157,16 @@ pub(super) async fn prepare_put(
         let vm = state.vm_named(name).filter(|_| !request.only_new)?;
         let present = state.definition(vm);
         keep_crossing_rules(definition, &present, access);
-        Some((vm.id, present.first_boot.clone()))
+        Some((vm.id, present.into_owned()))
     });
     let present_id = present.as_ref().map(|(id, _)| *id);
     server.inner.raft.read(|state| {
         state.choose_defaults(present_id, definition, &request.chosen_defaults);
     });
     check_conditions(name, &request, present_id)?;
-    let (id, old) = present.map_or((None, FirstBoot::default()), |(id, old)| (Some(id), old));
+    let (id, present) = present.unzip();
+    check_mounts(&request.definition, present.as_ref())?;
+    let old = present.map(|it| it.first_boot).unwrap_or_default();
     let warning = first_boot::check(
         &request.definition.first_boot,
         &old,
@@ -176,6 +179,7 @@ pub(super) async fn prepare_put(
         .await?;
     command.revision = request.revision;
     command.start = request.start && id.is_none();
+    server.choose_successor(&mut command).await?;
     let planned = server.check_definition(&command)?;
     let id = command.id;
     let is_new = command.is_new;
@@ -209,6 +213,21 @@ pub(super) async fn prepare_put(
         defined
     });
     Ok(Put::Answered(Box::new(remarks.add_to(defined)?)))
+}
+
+/// Checks that each new mount has its volume. The copy of a VM finds its volumes by their serial numbers instead.
+fn check_mounts(new: &VmDefinition, present: Option<&VmDefinition>) -> Result<(), Fault> {
+    for (name, path) in &new.container.mounts {
+        let is_listed = new.volumes.iter().any(|it| it.base() == name.base());
+        let is_known = present.is_some_and(|it| it.container.mounts.contains_key(&name.base()));
+        if !is_listed && !is_known {
+            let text = format!(
+                "volume {name} is mounted at {path:.255}, but not attached: add it to `volumes`"
+            );
+            return Err(Fault::invalid_field("definition.container.mounts", text));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that a request fits the VM that has the name of its path, if there is one.
@@ -249,6 +268,7 @@ fn written(server: &Server, answer: Answer) -> Result<DefinedView, Fault> {
         Answer::Redefined { id, differences } => (id, false, differences),
         _ => return Err(Fault::wrong_answer()),
     };
+    server.check_not_awaited(id)?;
     let definition = server
         .inner
         .raft

@@ -52,7 +52,7 @@ fn runs_container(server: &Server, vm: VmId) -> bool {
             .vms
             .get(&vm)
             .and_then(|vm| state.images.get(&vm.image()));
-        image.is_some_and(|image| container::is_container(&image.manifest))
+        image.is_some_and(|image| image.manifest.is_container())
     })
 }
 

@@ -9,6 +9,7 @@ pub(super) mod peer_client;
 mod relay;
 pub(super) mod sign_in;
 pub(super) mod targets;
+mod updates;
 pub(super) mod view;
 pub(super) mod vm_commands;
 pub(super) mod vm_lookup;

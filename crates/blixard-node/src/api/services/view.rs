@@ -396,6 +396,7 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
         .get(&vm.id)
         .filter(|_| vm.phase() == VmPhase::Running);
     show_run(&mut view, state, vm, run);
+    view.health = run.and_then(|run| run.health);
     view.lans = definition
         .lan_cards()
         .map(|(name, card)| blixard_api::LanCardView::new(vm.id, name, card))

@@ -12,6 +12,13 @@ use blixard_agent::agent;
 use blixard_api::{Fault, FaultKind};
 use blixard_runtime::clock;
 
+/// Returns an id for a new VM.
+pub(super) fn random_id() -> Result<VmId, Fault> {
+    let mut id = VmId([0; 16]);
+    getrandom::fill(&mut id.0).map_err(|error| Fault::new(FaultKind::Internal, error))?;
+    Ok(id)
+}
+
 impl Server {
     /// Returns the command for the definition of a VM, or of a new one. Reads the files that `old` does not have.
     pub(crate) async fn define_command(
@@ -53,12 +60,7 @@ impl Server {
 
         let mut command = match id {
             Some(id) => DefineVm::change(id, definition),
-            None => {
-                let mut id = VmId([0; 16]);
-                getrandom::fill(&mut id.0)
-                    .map_err(|error| Fault::new(FaultKind::Internal, error))?;
-                DefineVm::create(id, definition)
-            }
+            None => DefineVm::create(random_id()?, definition),
         };
         command.files = files;
         Ok(command)

@@ -105,7 +105,7 @@ pub(super) fn attributes_of<T: JsonSchema>() -> Vec<Attribute> {
     let schema = settings.into_generator().into_root_schema_for::<T>();
     let mut attributes = Attribute::all_of(schema.as_value());
     for attribute in &mut attributes {
-        attribute.change_all(&|it| it.is_sensitive = it.name == "user_data");
+        attribute.change_all(&|it| it.is_sensitive = matches!(&*it.name, "user_data" | "env"));
     }
     attributes
 }

@@ -117,6 +117,8 @@ fn outlasts_change(name: &str, prior: &Value, planned: &Value) -> bool {
         _ => Vec::new(),
     };
     match name {
+        // The update of a container makes another VM.
+        "id" if *prior.get("vcpus") != Value::Null => prior.get("image") == planned.get("image"),
         "id" | "serial" => true,
         "full_name" => prior.get("name") == planned.get("name"),
         "address" => networks(prior) == networks(planned),

@@ -125,7 +125,7 @@ pub(super) async fn write(
     let later = defined
         .differences
         .iter()
-        .filter(|it| it.applies != Applies::Now);
+        .filter(|it| it.applies != Applies::Now || it.property == "image");
     let later = later.map(|it| format!("VM {name}: {}", difference_text(it)));
     let mut written = Written {
         fields: json!(defined.definition),

@@ -8,14 +8,13 @@ use blixard_api::{
 };
 use blixard_core::limits::NEW_VCPUS_MAX;
 use blixard_core::{
-    CdDrive, ImageName, ImageNeeds, Manifest, Mebibytes, Publication, RestartPolicy, VmDefinition,
-    VmName,
+    CdDrive, ImageNeeds, Manifest, Mebibytes, Publication, RestartPolicy, VmDefinition, VmName,
 };
 use blixard_images::Entry;
 use clap::{ArgGroup, Args, ValueEnum};
 use tokio_util::io::StreamReader;
 
-use super::super::image;
+use super::super::image::{self, ImageArgument};
 use super::properties::{Properties, ReleasedProperties};
 use super::{Waiting, released};
 use crate::failure::Failure;
@@ -29,9 +28,9 @@ pub(in crate::commands) struct Create {
     /// The name of the VM and host name of its guest: lower-case letters, digits and `-`.
     #[arg(value_name = "NAME")]
     name: VmName,
-    /// Boot this image.
+    /// Boot this image, or a container such as docker.io/library/nginx, which is pulled unless the cluster has it.
     #[arg(long, value_name = "NAME", required_unless_present = "cdrom")]
-    image: Option<ImageName>,
+    image: Option<ImageArgument>,
     /// Boot this image or ISO file as a CD, to install on an empty disk of the size of --disk. `blixard vm screen` shows
     /// the installer.
     #[arg(long, value_name = "NAME|FILE", conflicts_with_all = ["image", "lazy"], requires = "sized")]
@@ -48,6 +47,9 @@ pub(in crate::commands) struct Create {
     pub(super) waiting: Waiting,
     #[command(flatten)]
     pub(super) output: Output,
+    /// Give a container this command in place of that of its image.
+    #[arg(value_name = "COMMAND", last = true)]
+    command: Vec<String>,
 }
 
 /// Operating system whose needs a new VM meets.
@@ -79,9 +81,10 @@ pub(super) struct Settings {
     /// or @all after it, these hosts listen instead. May be repeated.
     #[arg(long = "publish", value_name = "PORTS", value_parser = hosts::parse_publication)]
     publish: Vec<Publication>,
-    /// Set when a guest that ends by itself is restarted: always, never, on-failure or on-failure:LIMIT.
-    #[arg(long, value_name = "POLICY", default_value = "on-failure", value_parser = values::restart_policy)]
-    restart: RestartPolicy,
+    /// Set when a guest that ends by itself is restarted: always, never, on-failure or on-failure:LIMIT. Default:
+    /// on-failure, and never for a container that `blixard run` follows.
+    #[arg(long, value_name = "POLICY", value_parser = values::restart_policy)]
+    pub(super) restart: Option<RestartPolicy>,
     /// Boot before the whole image is on the host. The guest reads the rest as it arrives. Default for large images.
     #[arg(long, conflicts_with = "no_lazy")]
     lazy: bool,
@@ -145,12 +148,17 @@ impl Create {
             .filter(|path| path.is_file())
     }
 
-    /// Imports the file of `--cdrom`, and completes the requests with the sizes that the image needs.
+    /// Imports a reference or the file of `--cdrom`, and completes the requests with the sizes that the image needs.
     pub(super) async fn prepare(
         &self,
         client: &Client,
         vms: &mut [PutDefinition],
     ) -> anyhow::Result<()> {
+        if let Some(image) = &self.image {
+            let name = image.provide(client, None).await?;
+            vms.iter_mut()
+                .for_each(|vm| vm.definition.image = name.clone());
+        }
         let name = &vms[0].definition.image;
         if let Some(file) = self.cd_file() {
             image::import_file(client, name, file, image::Purpose::Boot).await?;
@@ -172,7 +180,7 @@ impl Create {
             self.cd_file(),
             self.cdrom.as_deref().unwrap_or_default(),
         ) {
-            (Some(image), ..) => image.clone(),
+            (Some(image), ..) => image.short_name()?,
             (None, Some(file), _) => image::name_after(&file.to_string_lossy())?,
             (None, None, name) => name.parse().map_err(|_| {
                 let failure = format!(
@@ -185,6 +193,7 @@ impl Create {
         };
         let mut definition = VmDefinition::new(self.name.clone(), image);
         definition.cdrom = self.cdrom.is_some();
+        definition.container.command = Some(self.command.clone()).filter(|it| !it.is_empty());
         let mut vm = self.settings.vm(definition)?;
         vm.start = !self.no_start;
         let Some(count) = self.count else {
@@ -217,7 +226,7 @@ impl Settings {
             definition.set_disk_size(Mebibytes(mib));
         }
         definition.publish(&self.publish);
-        definition.restart = self.restart;
+        definition.restart = self.restart.unwrap_or_default();
         definition.lazy = (self.lazy || self.no_lazy).then_some(self.lazy);
 
         let edits = self.properties.read()?;

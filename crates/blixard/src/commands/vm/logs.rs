@@ -13,9 +13,9 @@ use super::screen::Screen;
 use super::terminal::LogFilter;
 
 /// Maximum size of a log. Nodes keep less of each console, so a request for this size returns the whole log.
-const LOG_BYTES_MAX: usize = 64 << 20;
+pub(super) const LOG_BYTES_MAX: usize = 64 << 20;
 /// Time limit for writing the rest after the log has ended. It is long because a pager waits for its user.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+pub(super) const FINISH_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Arguments of `blixard vm logs`.
 #[derive(Debug, Args)]

@@ -5,6 +5,7 @@ mod backup_status;
 mod cards;
 mod cd;
 pub(super) mod console;
+mod container_flags;
 mod copy;
 mod create;
 mod equipment;
@@ -31,6 +32,7 @@ pub(super) mod text;
 mod user_data;
 mod vnc;
 pub(super) mod wait;
+mod workload;
 
 use anyhow::Context;
 use blixard_api::{Client, ExplainView, ReplicaView, VmBatch, VmStep, VmView};

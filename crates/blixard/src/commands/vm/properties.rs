@@ -6,12 +6,13 @@ use anyhow::Context;
 use blixard_api::first_boot::{self, FirstBootError};
 use blixard_core::{
     Allow, ConfigSource, Firmware, FirstBoot, NodeId, Outbound, PolicySetting, Rpo, Strategy,
-    VmChange, VmDefinition, VolumeName,
+    VmChange, VmDefinition,
 };
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
 
 use super::cards::Cards;
+use super::container_flags::{ContainerFlags, Variables, VolumeArgument};
 use super::hardware::HardwareFlags;
 use super::policy_flags::PolicyFlags;
 use super::{ssh_keys, user_data};
@@ -119,9 +120,9 @@ pub(super) struct Properties {
     /// Take this setting from no policy: ha, replicas, rpo, backup or snapshots. May be repeated.
     #[arg(long = "ignore-policy", value_name = "SETTING", value_delimiter = ',')]
     ignored: Vec<PolicySetting>,
-    /// Attach this volume. May be repeated.
+    /// Attach this volume. With :/FOLDER after it, a container has it at that folder. May be repeated.
     #[arg(long = "volume", value_name = "VOLUME")]
-    volumes: Vec<VolumeName>,
+    volumes: Vec<VolumeArgument>,
     /// Keep the VM's disk in this pool. An existing disk moves there, also while the guest runs. Default: default.
     #[arg(long, value_name = "POOL")]
     pool: Option<blixard_core::PoolName>,
@@ -153,6 +154,8 @@ pub(super) struct Properties {
     outbound: Option<Outbound>,
     #[command(flatten)]
     hardware: HardwareFlags,
+    #[command(flatten)]
+    container: ContainerFlags,
 }
 
 /// Flags, with the content of the files that they name.
@@ -160,6 +163,7 @@ pub(super) struct Properties {
 pub(super) struct Edits<'a> {
     flags: &'a Properties,
     files: FirstBoot,
+    variables: Variables,
 }
 
 impl Properties {
@@ -188,7 +192,11 @@ impl Properties {
         if let Some(warning) = warning.context("--user-data")? {
             output::note(&format!("warning: {warning}"));
         }
-        Ok(Edits { flags: self, files })
+        Ok(Edits {
+            flags: self,
+            files,
+            variables: self.container.variables()?,
+        })
     }
 }
 
@@ -208,7 +216,11 @@ impl Edits<'_> {
 
     /// Sets the properties whose flags were given.
     pub(super) fn edit(&self, definition: &mut VmDefinition, is_new: bool) -> anyhow::Result<()> {
-        let Self { flags, files } = self;
+        let Self {
+            flags,
+            files,
+            variables,
+        } = self;
         definition.protect = flags.protect.unwrap_or(definition.protect);
 
         let placement = &mut definition.placement;
@@ -260,10 +272,9 @@ impl Edits<'_> {
             .on_host_shutdown
             .unwrap_or(definition.on_host_shutdown);
         for volume in &flags.volumes {
-            if !definition.volumes.contains(volume) {
-                definition.volumes.push(volume.clone());
-            }
+            volume.edit(definition);
         }
+        flags.container.edit(variables, definition);
 
         flags.hardware.edit(definition);
         flags.cards.edit(definition, is_new)?;

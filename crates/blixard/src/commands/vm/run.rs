@@ -1,16 +1,17 @@
-//! `blixard run`: from the name of an image to a shell in a new vm.
+//! `blixard run`: from the name of an image to a shell in a new VM, or to the exit code of a container.
 
+use std::process::ExitCode;
 use std::time::Duration;
 
-use blixard_api::{Client, ClientError, FaultKind};
-use blixard_core::{ImageName, VmName};
+use blixard_api::{Client, ClientError, FaultKind, PutDefinition, VmView};
+use blixard_core::{ImageName, RestartPolicy, VmDefinition, VmName};
 use clap::Args;
 
-use super::super::image;
+use super::super::image::{self, ImageArgument};
 use super::create::{self, Settings};
 use super::ssh::{Patience, Session, boot};
-use super::text;
 use super::wait::{Goal, Limit, Wait};
+use super::{text, workload};
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
 use crate::support::output;
@@ -23,17 +24,23 @@ const NETWORK_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Arguments of `blixard run`.
 #[derive(Debug, Args)]
 pub(in crate::commands) struct Run {
-    /// An image of the cluster, or one that `blixard image search` lists, which is then downloaded.
+    /// An image of the cluster, one that `blixard image search` lists, or a container such as docker.io/library/nginx.
     #[arg(value_name = "IMAGE")]
-    image: ImageName,
+    image: ImageArgument,
     /// Name the VM. Default: the name of the image, with a number if that is taken.
     #[arg(long, value_name = "NAME")]
     name: Option<VmName>,
+    /// Return when the VM runs, without a shell and without following a container.
+    #[arg(short, long)]
+    detach: bool,
+    /// Delete the VM of a container when its workload has ended, without the trash. Its volumes stay.
+    #[arg(long = "rm", conflicts_with = "detach")]
+    is_removed: bool,
     #[command(flatten)]
     settings: Settings,
     #[command(flatten)]
     patience: Patience,
-    /// Run this command instead of a shell.
+    /// Run this command instead of a shell, or instead of the command of a container.
     #[arg(value_name = "COMMAND", last = true)]
     command: Vec<std::ffi::OsString>,
 }
@@ -81,54 +88,86 @@ async fn provide_image(
     }
 }
 
-/// Runs the command. Returns only on failure.
-pub(in crate::commands) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<()> {
-    let stem: String = run.image.as_str().chars().take(STEM_CHARS_MAX).collect();
-    let stem = stem.replace(['.', '_'], "-");
-    let numbered = |number| {
-        let stem = stem.trim_matches('-');
-        if number == 1 {
-            stem.parse()
-        } else {
-            format!("{stem}-{number}").parse()
-        }
-        .map_err(Failure::usage)
-    };
-    let name = run.name.clone().map_or_else(|| numbered(1), Ok)?;
-    let mut vm = run
-        .settings
-        .vm(blixard_core::VmDefinition::new(name, run.image.clone()))?;
-    let start = async |client: &Client| {
-        let entry = provide_image(client, &run.image).await?;
-        run.settings
-            .complete(client, std::slice::from_mut(&mut vm), entry.as_ref())
-            .await?;
+/// Result of the start.
+enum Started {
+    /// The command is done, with this exit code.
+    Done(u8),
+    /// The VM waits for a login.
+    ForLogin(VmName),
+}
 
+impl Run {
+    /// Returns the name for a VM of this image. A number above 1 is a part of it.
+    fn numbered(&self, number: u32) -> anyhow::Result<VmName> {
+        let image = self.image.short_name()?;
+        let stem: String = image.as_str().chars().take(STEM_CHARS_MAX).collect();
+        let stem = stem.replace(['.', '_'], "-");
+        let stem = stem.trim_matches('-');
+        let name = match number {
+            1 => stem.parse(),
+            _ => format!("{stem}-{number}").parse(),
+        };
+        Ok(name.map_err(Failure::usage)?)
+    }
+
+    /// Gives a container its command, and refuses the flags that need one for another VM.
+    fn adapt(&self, definition: &mut VmDefinition, is_container: bool) -> anyhow::Result<()> {
+        if !is_container && (self.is_removed || self.detach && !self.command.is_empty()) {
+            let image = &definition.image;
+            let text = format!(
+                "--rm, and --detach with a command, are for containers, and {image} is none"
+            );
+            let next_step = "use `blixard vm exec` and `blixard vm delete`";
+            return Err(Failure::usage(text).next_step(next_step).into());
+        }
+        if is_container && !self.command.is_empty() {
+            let words = self.command.iter().map(|it| Some(it.to_str()?.to_owned()));
+            let words = words.collect::<Option<_>>();
+            definition.container.command =
+                Some(words.ok_or(Failure::usage("the command of a container must be UTF-8"))?);
+        }
+        if is_container && !self.detach {
+            definition.restart = self.settings.restart.unwrap_or(RestartPolicy::Never);
+        }
+        Ok(())
+    }
+
+    /// Creates the VM. Without --name, it takes the first free number.
+    async fn create(&self, client: &Client, vm: &mut PutDefinition) -> anyhow::Result<VmView> {
         let mut number = 1;
-        let view = loop {
-            let error = match create::send(client, &vm).await {
-                Ok(view) => break view,
+        loop {
+            let error = match create::send(client, vm).await {
+                Ok(view) => return Ok(view),
                 Err(error) => error,
             };
             // Another command may take a name at any time.
-            let taken: Vec<VmName> = client
-                .vms(false)
-                .await?
-                .into_iter()
-                .map(|vm| vm.name)
-                .collect();
+            let vms = client.vms(false).await?;
+            let taken = Vec::from_iter(vms.into_iter().map(|vm| vm.name));
             let is_conflict = matches!(error.downcast_ref(), Some(ClientError::Fault(fault)) if fault.kind == FaultKind::Conflict);
-            if run.name.is_some() || !is_conflict || !taken.contains(&vm.definition.name) {
+            if self.name.is_some() || !is_conflict || !taken.contains(&vm.definition.name) {
                 return Err(error);
             }
             while taken.contains(&vm.definition.name) {
                 number += 1;
-                vm.definition.name = numbered(number)?;
+                vm.definition.name = self.numbered(number)?;
             }
-        };
+        }
+    }
+
+    async fn start(&self, client: &Client, vm: &mut PutDefinition) -> anyhow::Result<Started> {
+        let image = self.image.provide(client, None).await?;
+        let entry = provide_image(client, &image).await?;
+        let is_container = client.image(&image).await?.manifest.is_container();
+        vm.definition.image = image;
+        self.adapt(&mut vm.definition, is_container)?;
+        self.settings
+            .complete(client, std::slice::from_mut(vm), entry.as_ref())
+            .await?;
+
+        let view = self.create(client, vm).await?;
         let interrupted = crate::support::interrupt::listen()?;
         let limit = Limit {
-            time: run.patience.time,
+            time: self.patience.time,
             exit: Exit::WaitFailed,
         };
         let wait = Wait {
@@ -137,20 +176,48 @@ pub(in crate::commands) async fn run(node: NodeAddress, run: Run) -> anyhow::Res
             goal: Goal::Settled(view.desired),
             limit,
         };
+        if is_container && !self.detach {
+            let code = workload::follow(client, &wait, self.is_removed).await?;
+            return Ok(Started::Done(code));
+        }
+
         let view = wait.run(client).await?.unwrap_or(view);
         let name = &view.name;
+        let place = text::on_node(&view);
+        if self.detach {
+            output::print(format!("{name}\n").as_bytes())?;
+            output::note(&format!(
+                "VM {name} runs{place}; `blixard vm logs {name}` shows its output"
+            ));
+            return Ok(Started::Done(0));
+        }
         output::note(&format!(
-            "VM {name} runs{}; later, `blixard vm ssh {name}` returns to it, and `blixard vm delete {name}` deletes it",
-            text::on_node(&view)
+            "VM {name} runs{place}; later, `blixard vm ssh {name}` returns to it, and `blixard vm delete {name}` deletes it"
         ));
         // A connection that was opened earlier would still reach the server later, and delay the real one. After a failure,
         // the wait for ssh reports the reason.
         tokio::select! {
-            _ = tokio::time::timeout(NETWORK_WAIT_MAX.min(run.patience.time), boot::wait_for_network(client, name)) => {}
+            _ = tokio::time::timeout(NETWORK_WAIT_MAX.min(self.patience.time), boot::wait_for_network(client, name)) => {}
             () = interrupted => return Err(Failure::new(Exit::Interrupted, "interrupted").into()),
         }
-        Ok(view.name)
-    };
-    let name = node.ask(start).await?;
-    super::ssh::run(&node, Session::as_root(name, run.command, run.patience)).await
+        Ok(Started::ForLogin(view.name))
+    }
+}
+
+/// Runs the command. With a login, it returns only on failure.
+pub(in crate::commands) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<ExitCode> {
+    let name = run.name.clone().map_or_else(|| run.numbered(1), Ok)?;
+    let definition = VmDefinition::new(name, run.image.short_name()?);
+    let mut vm = run.settings.vm(definition)?;
+    match node
+        .ask(async |client| run.start(client, &mut vm).await)
+        .await?
+    {
+        Started::Done(code) => Ok(code.into()),
+        Started::ForLogin(name) => {
+            let session = Session::as_root(name, run.command, run.patience);
+            super::ssh::run(&node, session).await?;
+            Ok(ExitCode::SUCCESS)
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! Reads the files of `--user-data` and `--ssh-key`.
+//! Reads the files of `--user-data`, `--ssh-key` and `--env-file`.
 
 use std::io::Read;
 use std::path::Path;

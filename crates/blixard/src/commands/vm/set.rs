@@ -4,11 +4,13 @@ use anyhow::Context;
 use blixard_api::{AdjustedView, Client, ClientError, FaultKind, PutDefinition, VmView};
 use blixard_core::limits::NEW_VCPUS_MAX;
 use blixard_core::{
-    Allow, Applies, Difference, Publication, RestartPolicy, VmChange, VmDefinition, VmName, VmPhase,
+    Allow, Applies, Difference, ImageName, Publication, RestartPolicy, VmChange, VmDefinition,
+    VmName, VmPhase,
 };
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
+use super::super::image::ImageArgument;
 use super::properties::{Edits, Properties, ReleasedProperties};
 use crate::failure::Failure;
 use crate::support::hosts;
@@ -38,6 +40,13 @@ enum Unset {
     Mac,
     DiskBandwidth,
     DiskIops,
+    Env,
+    Entrypoint,
+    Command,
+    Workdir,
+    User,
+    /// The folders of --volume. The volumes stay attached.
+    Mounts,
 }
 
 /// Arguments of `blixard vm set`.
@@ -46,6 +55,10 @@ pub(in crate::commands) struct Set {
     /// The name of the VM.
     #[arg(value_name = "NAME")]
     name: VmName,
+    /// Update a stopped container to this image or reference. It keeps its name, address and volumes. Its root disk
+    /// goes to the trash, with the snapshots.
+    #[arg(long, value_name = "NAME")]
+    image: Option<ImageArgument>,
     /// Set the number of virtual processors.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(NEW_VCPUS_MAX)))]
     vcpus: Option<u32>,
@@ -78,8 +91,14 @@ pub(in crate::commands) struct Set {
     /// Remove a label. May be repeated.
     #[arg(long = "remove-label", value_name = "KEY")]
     removed_labels: Vec<String>,
+    /// Remove a variable of --env. May be repeated.
+    #[arg(long = "remove-env", value_name = "VARIABLE")]
+    removed_variables: Vec<String>,
     #[command(flatten)]
     output: Output,
+    /// Give a container this command in place of that of its image.
+    #[arg(value_name = "COMMAND", last = true)]
+    command: Vec<String>,
 }
 
 /// Changed vm, and the properties by the time at which their change takes effect.
@@ -135,6 +154,9 @@ impl Set {
         let has_remote_ports = self.publish.iter().any(|it| it.at.is_some());
         !edits.are_empty()
             || !self.unset.is_empty()
+            || self.image.is_some()
+            || !self.command.is_empty()
+            || !self.removed_variables.is_empty()
             || !self.removed_rules.is_empty()
             || has_remote_ports
     }
@@ -155,6 +177,28 @@ impl Set {
         Ok(())
     }
 
+    /// Returns the image of --image. A reference is pulled for the VM's own architecture.
+    async fn provide_image(&self, client: &Client) -> anyhow::Result<Option<ImageName>> {
+        let Some(image) = &self.image else {
+            return Ok(None);
+        };
+        let present = client.image(&client.vm(&self.name).await?.image).await?;
+        let architecture = present.architecture.parse().ok();
+        image.provide(client, architecture).await.map(Some)
+    }
+
+    fn edit_container(&self, definition: &mut VmDefinition, image: Option<&ImageName>) {
+        if let Some(image) = image {
+            definition.image = image.clone();
+        }
+        let settings = &mut definition.container;
+        if !self.command.is_empty() {
+            settings.command = Some(self.command.clone());
+        }
+        let removed = &self.removed_variables;
+        settings.env.retain(|name, _| !removed.contains(name));
+    }
+
     /// Changes the VM with one request. Returns it, and the differences that only a whole definition can make.
     async fn write(
         &self,
@@ -169,6 +213,7 @@ impl Set {
             ));
         }
 
+        let image = self.provide_image(client).await?;
         let mut read = client.definition(&self.name).await?;
         let mut tries = 1;
         loop {
@@ -182,6 +227,7 @@ impl Set {
                 .iter()
                 .for_each(|property| property.reset(&mut request.definition));
             self.edit_card(&mut request.definition)?;
+            self.edit_container(&mut request.definition, image.as_ref());
             changes.edits.edit(&mut request.definition, false)?;
             let flags = self.properties.policy_flags();
             flags
@@ -316,6 +362,12 @@ impl Unset {
                 .for_each(|card| card.mac = None),
             Self::DiskBandwidth => definition.hardware.disk_bandwidth = None,
             Self::DiskIops => definition.hardware.disk_iops = None,
+            Self::Env => definition.container.env.clear(),
+            Self::Entrypoint => definition.container.entrypoint = None,
+            Self::Command => definition.container.command = None,
+            Self::Workdir => definition.container.workdir = None,
+            Self::User => definition.container.user = None,
+            Self::Mounts => definition.container.mounts.clear(),
         }
     }
 }

@@ -252,6 +252,9 @@ pub(in crate::commands) fn details(view: &VmView) -> Table {
     table.row([&"name", &view.name]);
     table.row([&"id", &view.id]);
     table.row([&"state", &progress(view, None)]);
+    if let Some(health) = view.options.health {
+        table.row([&"health", &health.word()]);
+    }
     if let Some(warning) = fallback_warning(view) {
         table.row([&"warning", &warning]);
     }

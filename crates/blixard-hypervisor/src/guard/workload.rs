@@ -1,0 +1,26 @@
+//! Asks the init of a container to stop, through the guest's agent. Its kernel for ARM does not see the power button.
+
+use crate::folder::Folder;
+use crate::qmp::agent::GuestExec;
+use crate::sessions;
+
+const STOP_SCRIPT: &str = "/usr/libexec/stop";
+
+/// Sends the request if the guest is a container. The guard's main loop must not wait for a guest, and repeats the call.
+pub(super) fn request_stop(folder: &Folder) {
+    let folder = folder.clone();
+    let request = move || {
+        let launch = folder.launch().ok().flatten();
+        if launch.is_some_and(|launch| launch.is_container())
+            && let Ok(Some(mut agent)) = sessions::agent(&folder)
+        {
+            let _ = agent.execute(&GuestExec {
+                path: STOP_SCRIPT,
+                arg: Vec::new(),
+            });
+        }
+    };
+    let _ = std::thread::Builder::new()
+        .name("stop".into())
+        .spawn(request);
+}

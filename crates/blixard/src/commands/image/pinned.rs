@@ -1,0 +1,93 @@
+//! The image of a VM as a user names it: an image of the cluster, or a reference, which is pinned to its content.
+
+use std::str::FromStr;
+
+use blixard_api::Client;
+use blixard_containers::Settings;
+use blixard_core::{Architecture, ImageName, Manifest};
+use blixard_images::container;
+use blixard_images::registry::{self, Reference};
+
+use super::download::Host;
+use super::import::{Purpose, name_after, usual_architecture};
+use super::library::downloader;
+use super::pull;
+
+/// Characters of a name that come from the reference. The rest is for the digits of its content.
+const STEM_CHARS_MAX: usize = 50;
+const DIGITS: usize = 12;
+
+#[derive(Debug, Clone)]
+pub(in crate::commands) enum ImageArgument {
+    Name(ImageName),
+    Reference(Reference),
+}
+
+impl FromStr for ImageArgument {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if Reference::is_meant(text) {
+            let reference = text.parse::<Reference>();
+            return reference.map(Self::Reference).map_err(|it| it.to_string());
+        }
+        let hint = match text.contains([':', '/']) {
+            true => {
+                "; the image of a container begins with its registry, as in docker.io/library/postgres:17"
+            }
+            false => "",
+        };
+        let name = text.parse::<ImageName>();
+        name.map(Self::Name).map_err(|it| format!("{it}{hint}"))
+    }
+}
+
+impl ImageArgument {
+    /// Returns the name or, for a reference, the name that `blixard image import` gives it.
+    pub(in crate::commands) fn short_name(&self) -> anyhow::Result<ImageName> {
+        match self {
+            Self::Name(name) => Ok(name.clone()),
+            Self::Reference(reference) => {
+                let name = reference.short_name();
+                name_after(&name[..name.floor_char_boundary(STEM_CHARS_MAX)])
+            }
+        }
+    }
+
+    /// Returns the name of the image in the cluster. It imports the present content of a reference, unless the cluster
+    /// has that. The default architecture is that of the hosts.
+    pub(in crate::commands) async fn provide(
+        &self,
+        client: &Client,
+        architecture: Option<Architecture>,
+    ) -> anyhow::Result<ImageName> {
+        let reference = match self {
+            Self::Name(name) => return Ok(name.clone()),
+            Self::Reference(reference) => reference,
+        };
+        let architecture = match architecture {
+            Some(chosen) => chosen,
+            None => usual_architecture(client).await?,
+        };
+        let downloader = downloader();
+        let found = registry::find(&downloader, reference, architecture).await?;
+        let id = Settings::parse(&found.config)?.id().to_string();
+        let digits = id.rsplit(':').next().unwrap_or_default();
+        let name: ImageName = format!("{}-{digits:.DIGITS$}", self.short_name()?).parse()?;
+
+        let wanted = container::cmdline(&id);
+        let has_content = |manifest: &Manifest| matches!(manifest, Manifest::Kernel { cmdline, .. } if *cmdline == wanted);
+        let mut images = client.images().await?;
+        // A containerDisk does not show its origin, except by its name.
+        images.retain(|image| has_content(&image.manifest) || image.name == name);
+        // A later import has a newer kernel.
+        if let Some(newest) = images.into_iter().max_by_key(|image| image.added_at) {
+            return Ok(newest.name);
+        }
+
+        let pinned = reference.pinned_to(&found.digest);
+        let purpose = Purpose::BootOn(architecture);
+        let image = pull::import(client, &name, &pinned, architecture, purpose, Host::Node).await?;
+        Ok(image.name)
+    }
+}

@@ -1,0 +1,266 @@
+//! Follows the workload of a container until its end, for `blixard run`.
+
+use std::io::{self, IsTerminal};
+use std::time::Duration;
+
+use anyhow::Context;
+use blixard_api::{Client, LogStart, StopVm, VmView};
+use blixard_core::{GroupName, Power, VmPhase};
+use futures::StreamExt;
+
+use super::log_reader::LogReader;
+use super::logs::{FINISH_TIMEOUT, LOG_BYTES_MAX};
+use super::retry::{RETRY_DELAY, RETRY_TIMEOUT, patiently};
+use super::screen::Screen;
+use super::terminal::LogFilter;
+use super::wait::{Goal, Limit, Wait};
+use crate::failure::{Exit, Failure};
+use crate::support::{interrupt, output};
+
+/// Line of init before the workload's output, and the beginning of its line afterwards.
+const BEGIN: &[u8] = b"blixard-init: starting the workload\r\n";
+const END: &[u8] = b"\x1b[0;0;0m\r\nblixard-init: ";
+/// Output after that beginning, beyond which the workload has only quoted it.
+const AFTER_END_BYTES_MAX: usize = 512;
+/// Reason of a VM whose workload has failed, before the code.
+const EXITED: &str = "the workload exited with code ";
+/// Time for the stop or the deletion of the VM.
+const LIMIT: Limit = Limit {
+    time: Duration::from_secs(120),
+    exit: Exit::WaitFailed,
+};
+
+/// Takes the output of the workload from a console, without the lines of the firmware, init and the kernel around it.
+#[derive(Default)]
+struct OwnOutput {
+    has_begun: bool,
+    /// Bytes that may belong to a line of init.
+    held: Vec<u8>,
+}
+
+fn position_of(wanted: &[u8], bytes: &[u8]) -> Option<usize> {
+    bytes.windows(wanted.len()).position(|it| it == wanted)
+}
+
+/// Removes the carriage return that the console adds to each line.
+fn with_plain_line_ends(bytes: &[u8]) -> Vec<u8> {
+    let own = (0..bytes.len()).filter(|at| !bytes[*at..].starts_with(b"\r\n"));
+    own.map(|at| bytes[at]).collect()
+}
+
+impl OwnOutput {
+    fn pass(&mut self, piece: &[u8]) -> Vec<u8> {
+        self.held.extend_from_slice(piece);
+        if !self.has_begun {
+            let Some(at) = position_of(BEGIN, &self.held) else {
+                self.held
+                    .drain(..self.held.len().saturating_sub(BEGIN.len()));
+                return Vec::new();
+            };
+            self.held.drain(..at + BEGIN.len());
+            self.has_begun = true;
+        }
+
+        let length = self.held.len();
+        let may_be_end = |at: &usize| {
+            let rest = &self.held[*at..];
+            rest.starts_with(END) || END.starts_with(rest) || rest == b"\r"
+        };
+        let mut recent = length.saturating_sub(AFTER_END_BYTES_MAX)..length;
+        let free = recent.find(may_be_end).unwrap_or(length);
+        with_plain_line_ends(&Vec::from_iter(self.held.drain(..free)))
+    }
+
+    /// Returns what was held back in vain, at the end of the console.
+    fn rest(self) -> Vec<u8> {
+        let last_end = self.held.windows(END.len()).rposition(|it| it == END);
+        let own = last_end.unwrap_or(self.held.len());
+        with_plain_line_ends(&self.held[..if self.has_begun { own } else { 0 }])
+    }
+}
+
+/// Prints the output of a new VM's workload, and returns its exit code. Ctrl-C stops the VM.
+pub(super) async fn follow(client: &Client, start: &Wait, is_removed: bool) -> anyhow::Result<u8> {
+    let interrupted = interrupt::listen()?;
+    let client = &client.with_members().await?;
+    let name = &start.name;
+    let wait_for = async |goal| {
+        let wait = Wait {
+            name: name.clone(),
+            id: start.id,
+            goal,
+            limit: LIMIT,
+        };
+        wait.run(client).await
+    };
+
+    let ended = tokio::select! {
+        // The wait for the start also ends at Ctrl-C.
+        biased;
+        () = interrupted => None,
+        ended = print_until_end(client, start) => Some(ended),
+    };
+    if ended.is_none() {
+        let stopping = client.stop_vm(name, &StopVm::default()).await?;
+        wait_for(Goal::Settled(stopping.desired)).await?;
+    }
+    let ended = ended.unwrap_or(Err(Failure::new(Exit::Interrupted, "interrupted").into()));
+
+    if is_removed {
+        let removed = async {
+            // Another command may have deleted the VM, and taken its name.
+            anyhow::ensure!(
+                client.vm(name).await?.id == start.id,
+                "another VM has its name"
+            );
+            client.purge(&GroupName::Vm(name.clone())).await?;
+            wait_for(Goal::Gone).await
+        };
+        if let Err(error) = removed.await {
+            output::note(&format!("warning: VM {name} may remain: {error:#}"));
+        }
+    } else if ended.is_ok() {
+        output::note(&format!(
+            "VM {name} has ended; `blixard vm delete {name}` deletes it"
+        ));
+    }
+    exit_code(&ended?)
+}
+
+/// Returns the VM when its workload has ended for good.
+async fn print_until_end(client: &Client, start: &Wait) -> anyhow::Result<VmView> {
+    let name = &start.name;
+    let mut end = std::pin::pin!(end_of(client, start));
+    // A short workload may end before any view has shown it running.
+    let mut ended = tokio::select! {
+        ended = &mut end => Some(ended?),
+        started = start.run(client) => match started {
+            Ok(_) => None,
+            Err(error) => Some(client.vm(name).await.ok().filter(has_ended).ok_or(error)?),
+        },
+    };
+
+    let mut own = OwnOutput::default();
+    let mut filter = match io::stdout().is_terminal() {
+        true => LogFilter::default(),
+        false => LogFilter::without_colours(),
+    };
+    let mut screen = Screen::start(io::stdout(), LOG_BYTES_MAX)?;
+
+    let mut position = LogStart::Last(LOG_BYTES_MAX as u64);
+    if ended.is_none() {
+        // A followed log has no end.
+        let mut log = LogReader::open(client, name, true, position, RETRY_TIMEOUT).await?;
+        while ended.is_none() {
+            tokio::select! {
+                piece = log.next() => screen.take(&filter.pass(&own.pass(&piece?.unwrap_or_default()))),
+                error = screen.failed() => return Err(error),
+                view = &mut end => ended = Some(view?),
+            }
+        }
+        position = LogStart::At(log.at());
+    }
+
+    let mut log = LogReader::open(client, name, false, position, RETRY_TIMEOUT).await?;
+    while let Some(piece) = log.next().await? {
+        screen.take(&filter.pass(&own.pass(&piece)));
+    }
+    screen.take(&filter.pass(&own.rest()));
+    screen.finish(FINISH_TIMEOUT).await?;
+    ended.context("the workload has not ended")
+}
+
+async fn end_of(client: &Client, vm: &Wait) -> anyhow::Result<VmView> {
+    let name = &vm.name;
+    loop {
+        let views = patiently(client, async |client| client.watch_vm(name).await).await?;
+        let mut views = std::pin::pin!(views);
+        while let Some(Ok(view)) = views.next().await {
+            anyhow::ensure!(view.id == vm.id, "VM {name} was deleted meanwhile");
+            if has_ended(&view) {
+                return Ok(view);
+            }
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Returns true if the guest has ended, and will neither restart nor continue by itself.
+fn has_ended(view: &VmView) -> bool {
+    let phase = VmPhase::from_word(&view.phase);
+    matches!(phase, Some(VmPhase::Stopped | VmPhase::Failed))
+        && view.observed_run >= view.desired.run
+        && !view.retrying
+        && !view.options.is_paused
+        && view.options.moving_to.is_none()
+}
+
+fn exit_code(view: &VmView) -> anyhow::Result<u8> {
+    let name = &view.name;
+    let reason = view.reason.as_deref().unwrap_or_default();
+    if view.phase == VmPhase::Stopped.word() && view.desired.power == Power::On {
+        return Ok(0);
+    }
+    let digits = reason.strip_prefix(EXITED).map(|rest| {
+        let end = rest.find(|c: char| !c.is_ascii_digit());
+        &rest[..end.unwrap_or(rest.len())]
+    });
+    let reason = output::clean(reason);
+    let failure = Failure::new(
+        Exit::WaitFailed,
+        format!("VM {name} has no exit code: {reason}"),
+    );
+    Ok(digits.and_then(|it| it.parse().ok()).ok_or(failure)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the output for a console that arrives in pieces of each size.
+    fn own(console: &str) -> String {
+        let with_pieces = |size| {
+            let mut own = OwnOutput::default();
+            let pieces = console.as_bytes().chunks(size);
+            let mut passed = Vec::from_iter(pieces.flat_map(|piece| own.pass(piece)));
+            passed.extend(own.rest());
+            String::from_utf8_lossy(&passed).into_owned()
+        };
+        let whole = with_pieces(console.len());
+        assert!((1..40).all(|size| with_pieces(size) == whole));
+        whole
+    }
+
+    #[test]
+    fn only_the_output_of_the_workload_passes() {
+        let begin = "firmware\r\nblixard-init: starting the workload\r\n";
+        let mark = "\x1b[0;0;0m\r\nblixard-init: ";
+        let end = format!("{mark}failed: code 3\r\n[ 9.1] reboot: Power down\r\n");
+        let quoted = format!("a{mark}quoted\r\n{}", "b".repeat(600));
+        let last = format!("a{mark}last");
+        for output in [
+            "",
+            "no line end",
+            "two\r\nlines\r\n",
+            "a\rb\r",
+            &quoted,
+            &last,
+        ] {
+            assert_eq!(
+                own(&format!("{begin}{output}{end}")),
+                output.replace("\r\n", "\n")
+            );
+        }
+        assert_eq!(own(&format!("{begin}killed\r\n")), "killed\n");
+        assert_eq!(own(&format!("firmware{end}")), "");
+    }
+
+    #[test]
+    fn a_whole_line_passes_at_once() {
+        let console = [BEGIN, b"\x1b[1mready\x1b[0m\r\n"].concat();
+        assert_eq!(
+            OwnOutput::default().pass(&console),
+            b"\x1b[1mready\x1b[0m\n"
+        );
+    }
+}

@@ -1,0 +1,153 @@
+//! What a VM adds to its container: variables, a command, a user, a volume, updates, and `blixard run`.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, Plan};
+use crate::containers::serve;
+use crate::program::registry::{Registry, layer_of};
+use crate::program::{CommandResult, GUEST_TIMEOUT, eventually_within};
+
+const WORKLOAD: &str = r#"trap exit TERM
+echo "$(cat /version) as $(id -u):$(id -g) in $PWD at $HOME with [$SECRET] [$KEPT] and $(cat first /etc/app.conf)"
+while :; do sleep 0.2; done"#;
+const SECRET: &str = r#"it's "$(false)" \n"#;
+
+struct Bench {
+    cluster: Cluster,
+    registry: String,
+}
+
+impl Bench {
+    /// Starts a node, and serves the images `app-1` and `app-2`, which name no command.
+    fn start() -> Self {
+        let cluster = Cluster::start(Plan::qemu(1));
+        let env = &cluster.env;
+        let script = "umask 022 && mkdir -p config base/etc base/srv/data 1 2 && mkdir -m 1777 base/tmp && \
+            chmod 777 base/srv/data && ln -s /srv/data base/data && echo copied >base/srv/data/first && \
+            echo app:x:70:71::/home/app: >base/etc/passwd && echo one >1/version && echo two >2/version";
+        CommandResult::of(env.command_of("sh", &["-c", script]).output().unwrap()).ends_with(0);
+
+        let check = [
+            "CMD",
+            "/.blixard/bin/sh",
+            "-c",
+            "[ $(id -u) = 70 ] && [ ! -e /tmp/sick ]",
+        ];
+        let process = json!({
+            "Env": ["SECRET=of the image", "KEPT=kept"],
+            "Healthcheck": { "Test": check, "Interval": 1, "StartPeriod": 600_000_000_000_u64, "Retries": 1 },
+        });
+        let mut registry = Registry::default();
+        for version in ["1", "2"] {
+            let layers = ["base", version].map(|it| layer_of(&env.path(it)));
+            registry.push(&format!("app-{version}"), &process, &layers);
+        }
+        let registry = serve(registry);
+        let mirror = format!("debian_mirror = 'http://{registry}/debian'");
+        env.write("config/images.toml", mirror);
+        Self { cluster, registry }
+    }
+
+    /// Runs a line whose `@` stands for the registry, with further arguments.
+    fn run_with(&self, line: &str, more: &[&str]) -> CommandResult {
+        let line = line.replace('@', &self.registry);
+        let arguments = Vec::from_iter(line.split(' ').chain(more.iter().copied()));
+        let mut command: Command = self.cluster.env.command(&arguments);
+        command
+            .env("BLIXARD_NODE_ADDR", self.cluster.registry(1))
+            .env("no_proxy", "127.0.0.1");
+        CommandResult::of(command.output().unwrap())
+    }
+
+    fn run(&self, line: &str) -> CommandResult {
+        self.run_with(line, &[])
+    }
+
+    #[track_caller]
+    fn exec(&self, line: &str) -> String {
+        let result = self.run_with("vm exec db --", &[line]);
+        result.ends_with(0).stdout.clone()
+    }
+
+    #[track_caller]
+    fn has_health(&self, health: &str) {
+        eventually_within(GUEST_TIMEOUT, health, || {
+            (self.cluster.vm(1, "db")?["options"]["health"] == health).then_some(())
+        });
+    }
+}
+
+#[test]
+fn a_container_gets_its_settings_and_keeps_its_volume_in_an_update() {
+    let bench = Bench::start();
+    let env = &bench.cluster.env;
+    env.write("db.env", format!("\u{feff}# login\r\nSECRET={SECRET}\r\n"));
+    bench.run("volume create data --size 64M").ends_with(0);
+    bench.run("doc create settings").ends_with(0);
+    env.write("app.conf", "configured");
+    bench.run("doc set settings app app.conf").ends_with(0);
+    let create = "vm create db --image @/app-1 --memory 256M --env-file db.env --user 70 --workdir /data \
+        --volume data:/data --config-file /etc/app.conf=doc:settings/app --entrypoint /.blixard/bin/sh -- -c";
+    bench.run_with(create, &[WORKLOAD]).ends_with(0);
+
+    bench.has_health("healthy");
+    let log = bench.cluster.vm_log(1, "db").replace('\r', "");
+    let line = format!(
+        "one as 70:71 in /srv/data at /home/app with [{SECRET}] [kept] and copied\nconfigured"
+    );
+    assert!(log.contains(&line), "{log}");
+    assert_eq!(
+        bench.exec("printf %s \"$SECRET\"; echo row >rows; : >/tmp/sick"),
+        SECRET
+    );
+    bench.has_health("unhealthy");
+
+    let refused = bench.run("volume detach data");
+    assert!(refused.stderr.contains("mounted"), "{}", refused.stderr);
+    bench.run("vm set db --volume data:/data").ends_with(0);
+    let refused = bench.run("vm set db --image @/app-2");
+    assert!(refused.ends_with(6).stderr.contains("blixard vm stop db"));
+
+    bench.run("vm stop db").ends_with(0);
+    let old = bench.cluster.vm(1, "db").unwrap();
+    assert_eq!(old["options"]["health"], json!(null));
+    bench.run("vm set db --image @/app-2").ends_with(0);
+    bench.run("vm start db").ends_with(0);
+    let new = bench.cluster.vm(1, "db").unwrap();
+    assert_ne!(new["id"], old["id"]);
+    let address = |vm: &Value| {
+        vm["options"]["network"]["address"]
+            .as_str()
+            .unwrap()
+            .to_owned()
+    };
+    assert_eq!(address(&new), address(&old));
+    assert_eq!(
+        bench.exec("cat /version rows; ls . /tmp"),
+        "two\nrow\n.:\nfirst\nrows\n\n/tmp:\n"
+    );
+    assert!(bench.run("trash list").ends_with(0).stdout.contains("db"));
+}
+
+#[test]
+fn run_prints_the_output_of_a_container_and_ends_with_its_code() {
+    let bench = Bench::start();
+    let line = "echo \"$A\"; printf 'no end of line' >&2; exit 3";
+    let run = "run --rm @/app-1 --memory 256M -e A=b -- /.blixard/bin/sh -c";
+    let result = bench.run_with(run, &[line]);
+    assert_eq!(result.ends_with(3).stdout, "b\nno end of line");
+    assert_eq!(
+        bench.run("vm list -o json").ends_with(0).stdout.trim(),
+        "[]"
+    );
+
+    // The cluster has this image already.
+    let result = bench.run("run @/app-1 --memory 256M");
+    let stderr = &result.ends_with(8).stderr;
+    assert!(
+        stderr.contains("names no command") && !stderr.contains("pulling"),
+        "{stderr}"
+    );
+}
