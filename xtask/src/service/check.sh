@@ -208,11 +208,14 @@ purge() {
     step "policy-rc.d forbids the stop: the purge keeps the data of the running node"
     must systemctl --quiet enable --now blixard
     deny_actions
+    # Without its unit, systemd hears no node, and ends it after two minutes. An emulated purge can take longer.
+    must systemctl service-watchdogs no
     run dpkg --purge blixard
     rm /usr/sbin/policy-rc.d
     said 'a node still runs'
     must [ -e $data/node.key ]
     must systemctl stop blixard
+    must systemctl service-watchdogs yes
 
     step "a first installation starts nothing"
     install_package new.deb
