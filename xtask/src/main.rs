@@ -93,6 +93,8 @@ enum Task {
     SingleFiles,
     /// Run containers that umoci has built, from Debian's registry with tokens. Needs root and Debian.
     Containers,
+    /// Run PostgreSQL and Redis from images, with an update and the loss of a host. Needs root and Debian.
+    Databases,
     /// Reach two tiny guests with Ansible, through the output of `blixard inventory`. Needs root.
     Ansible,
     /// Test single sign-on against a real identity provider, and keys that expire. Needs root.
@@ -178,7 +180,8 @@ fn main() -> ExitCode {
         Task::Access => scenarios::access(),
         Task::Networks => scenarios::networks(),
         Task::SingleFiles => scenarios::single_files(),
-        Task::Containers => scenarios::containers(),
+        Task::Containers => scenarios::containers::run(),
+        Task::Databases => scenarios::containers::databases(),
         Task::Ansible => scenarios::ansible(),
         Task::SignOn => scenarios::sign_on::run(),
         Task::Opentofu => scenarios::opentofu::run(),

@@ -257,14 +257,13 @@ pub const ARM: &[Tool] = &[
     Tool::Sfdisk,
     Tool::Swtpm,
 ];
-/// Further tools for the task `containers`.
+/// Further tools for building, serving and running the images of containers.
 pub const CONTAINERS: &[Tool] = &[
     Tool::Registry,
     Tool::Umoci,
     Tool::Skopeo,
     Tool::Mke2fs,
     Tool::Curl,
-    Tool::ArmQemu,
 ];
 /// Tools for all tasks.
 pub const ALL_TOOLS: &[&[Tool]] = &[

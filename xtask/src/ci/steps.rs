@@ -154,8 +154,13 @@ pub(super) const DEEP: &[Step] = &[
     },
     Step {
         name: "containers",
-        run: |_| scenarios::containers(),
+        run: |_| scenarios::containers::run(),
         advice: "run `cargo xtask containers`; it shows the check that fails, and the logs of nodes and guests",
+    },
+    Step {
+        name: "databases",
+        run: |_| scenarios::containers::databases(),
+        advice: "run `cargo xtask databases`; it shows the check that fails, and the logs of nodes and guests",
     },
     Step {
         name: "routers",

@@ -1,14 +1,6 @@
-# Containers that umoci builds, skopeo pushes, and Debian's registry serves for tokens. ARCHIVE is a part of Debian's
-# archive, NGINX a folder with the unpacked packages of nginx, and DISK a bootable disk.
-registry=registry.test:5000
-export BLIXARD_CONFIG_DIR="$PWD/config" XDG_CACHE_HOME="$PWD/cache" SSL_CERT_FILE="$PWD/cert.pem" TMPDIR="$PWD/tmp"
-mkdir config tmp .docker
-echo "127.0.0.1 localhost registry.test" >hosts && mount --bind hosts /etc/hosts
-
-push() { skopeo --insecure-policy copy --quiet --authfile .docker/config.json "$@"; }
-build() { umoci new --image "oci:$1" && umoci insert --image "oci:$1" "$2" /; }
+# Containers that umoci builds, skopeo pushes, and Debian's registry serves for tokens. NGINX is a folder with the
+# unpacked packages of nginx, and DISK a bootable disk.
 has_state() { blixard vm show "$1" | grep -q "^state .*$2"; }
-has_logged() { blixard vm logs "$1" | grep -q "$2"; }
 
 # Lists all that a layer can say about each file. The time of a folder depends on the program that fills it.
 describe() {
@@ -39,48 +31,9 @@ has_files() {
 }
 
 step "the registry needs a token, and that a password"
-openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=registry.test -addext subjectAltName=DNS:registry.test \
-    -addext basicConstraints=critical,CA:FALSE -keyout key.pem -out cert.pem 2>/dev/null
-cat >tokens.py <<'END'
-import base64, http.server, json, ssl, subprocess, time, urllib.parse
-encode = lambda content: base64.urlsafe_b64encode(content).rstrip(b'=')
-class Tokens(http.server.BaseHTTPRequestHandler):
-    def do_GET(self):
-        scopes = urllib.parse.parse_qs(urllib.parse.urlparse(self.path).query).get('scope', [])
-        if self.headers['Authorization'] != 'Basic YWRhOnB3':
-            scopes = []
-        access = [{'type': kind, 'name': name, 'actions': actions.split(',')} for kind, name, actions in (it.split(':') for it in scopes)]
-        head = {'alg': 'RS256', 'typ': 'JWT', 'x5c': [''.join(open('cert.pem').read().split('\n')[1:-2])]}
-        claims = {'iss': 'tests', 'aud': 'registry', 'exp': int(time.time()) + 300, 'access': access}
-        signed = b'.'.join(encode(json.dumps(it).encode()) for it in [head, claims])
-        signature = subprocess.check_output(['openssl', 'dgst', '-sha256', '-sign', 'key.pem'], input=signed)
-        answer = json.dumps({'token': (signed + b'.' + encode(signature)).decode()}).encode()
-        self.send_response(200)
-        self.send_header('Content-Length', len(answer))
-        self.end_headers()
-        self.wfile.write(answer)
-server = http.server.ThreadingHTTPServer(('127.0.0.1', 5001), Tokens)
-context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-context.load_cert_chain('cert.pem', 'key.pem')
-server.socket = context.wrap_socket(server.socket, server_side=True)
-server.serve_forever()
-END
-cat >registry.yaml <<END
-version: 0.1
-storage: {filesystem: {rootdirectory: $PWD/stored}}
-http: {addr: '127.0.0.1:5000', tls: {certificate: cert.pem, key: key.pem}}
-auth: {token: {realm: 'https://registry.test:5001/', service: registry, issuer: tests, rootcertbundle: cert.pem}}
-END
-python3 tokens.py 2>tokens.out &
-docker-registry serve registry.yaml >registry.out 2>&1 &
-python3 -m http.server --bind 127.0.0.1 --directory "$ARCHIVE" 8000 2>archive.out &
-echo "debian_mirror = 'http://127.0.0.1:8000'" >config/images.toml
-for server in https://registry.test:5000 https://registry.test:5001 http://127.0.0.1:8000; do
-    soon curl --silent --output /dev/null --cacert cert.pem $server
-done
 start 1
 same "$(exit_code blixard image import $registry/nginx)" 1
-echo pw | skopeo login --authfile .docker/config.json --username ada --password-stdin $registry
+log_in
 
 step "umoci builds nginx, and a second layer with each kind of change"
 umoci init --layout oci
@@ -88,12 +41,8 @@ build nginx "$NGINX"
 umoci unpack --image oci:nginx bundle
 (
     cd bundle/rootfs
-    printf 'root:x:0:0::/root:/bin/sh\nwww-data:x:33:33::/var/www:/bin/false\n' >etc/passwd
-    printf 'root:x:0:\nwww-data:x:33:\n' >etc/group
-    mkdir -p var/lib/nginx var/www/html srv/shared
-    echo 'daemon off; user www-data; error_log /dev/stderr notice; events {}
-        http { access_log /dev/stdout; server { root /var/www/html; } }' >etc/nginx/nginx.conf
-    echo first >var/www/html/index.html
+    configure_nginx .
+    mkdir -p srv/shared
     rm -r usr/share/doc usr/bin/tac etc/nginx/snippets
     echo file >etc/nginx/snippets
     echo content >srv/a && ln srv/a srv/b && chown 3000000:70 srv/a && chmod 4711 srv/a
@@ -170,18 +119,9 @@ truncate --size 5G large/file && echo end >>large/file
 tar --create --directory large . | zstd -1 -q >layer.zst
 umoci new --image oci:large && umoci config --image oci:large --config.cmd /file
 push oci:oci:large dir:large-image
-python3 - "$(zstd -dc layer.zst | openssl sha256 -r | cut -c -64)" <<'END'
-import hashlib, json, sys
-def store(descriptor, content):
-    digest = hashlib.sha256(content).hexdigest()
-    open(f'large-image/{digest}', 'wb').write(content)
-    return descriptor | {'digest': f'sha256:{digest}', 'size': len(content)}
-manifest = json.load(open('large-image/manifest.json'))
-config = json.load(open('large-image/' + manifest['config']['digest'][7:]))
-config['rootfs']['diff_ids'] = ['sha256:' + sys.argv[1]]
-manifest['config'] = store(manifest['config'], json.dumps(config).encode())
+edit_image large-image "$(zstd -dc layer.zst | openssl sha256 -r | cut -c -64)" <<'END'
+config['rootfs']['diff_ids'] = ['sha256:' + sys.argv[2]]
 manifest['layers'] = [store({'mediaType': 'application/vnd.oci.image.layer.v1.tar+zstd'}, open('layer.zst', 'rb').read())]
-json.dump(manifest, open('large-image/manifest.json', 'w'))
 END
 push --preserve-digests dir:large-image docker://$registry/large
 python3 - "$PROGRAM" image import $registry/large <<'END'

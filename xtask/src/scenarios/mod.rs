@@ -1,5 +1,5 @@
 //! `cargo xtask boot`, `access`, `networks`, `hardware`, `ansible`, `backups`, `single-files`, `replicas`,
-//! `containers` and `power`: use guests and tools that others have built, as a new user would.
+//! `containers`, `databases` and `power`: use guests and tools that others have built, as a new user would.
 //!
 //! The tests of the workspace have only tiny guests. Each scenario here is a shell script with a user's commands and
 //! their checks. It runs in namespaces of its own: its network has no way out, and its processes end with it.
@@ -9,16 +9,16 @@
 
 pub mod arm;
 pub mod client;
+pub mod containers;
 mod machines;
 pub mod opentofu;
 pub mod sign_on;
 pub mod tutorial;
 
 use crate::cluster::{self, Profile};
-use crate::cross::Architecture;
 use crate::guest::{self, cloud};
 use crate::qemus::Qemu;
-use crate::{mirror, process, service, setup, workspace_root};
+use crate::{process, service, setup, workspace_root};
 use anyhow::{Context, Result, ensure};
 use std::path::PathBuf;
 use std::process::Command;
@@ -117,33 +117,6 @@ pub fn replicas() -> Result<()> {
     run(
         "replicas",
         &[DISKS, NODES, include_str!("replicas.sh")].concat(),
-        &paths,
-    )
-}
-
-/// Runs containers that umoci has built from Debian's packages, and that Debian's registry serves for tokens.
-pub fn containers() -> Result<()> {
-    prepare(&[setup::SCENARIOS, setup::CONTAINERS].concat())?;
-    guest::run(false, false)?;
-    guest::archive::provide(Architecture::AMD64)?;
-    let archive = guest::archive::provide(Architecture::ARM64)?;
-
-    let nginx = workspace_root().join("target/nginx-root");
-    if !nginx.is_dir() {
-        let scratch = tempfile::tempdir_in(workspace_root().join("target"))?;
-        let fresh = scratch.path().join("root");
-        let packages = ["base-files", "coreutils", "dash", "nginx"];
-        mirror::unpack("trixie", Architecture::AMD64, &packages, &fresh)?;
-        std::fs::rename(fresh, &nginx)?;
-    }
-    let paths = [
-        ("ARCHIVE", archive),
-        ("NGINX", nginx),
-        ("DISK", guest::folder().join(guest::DISK)),
-    ];
-    run(
-        "containers",
-        &[NODES, include_str!("containers.sh")].concat(),
         &paths,
     )
 }

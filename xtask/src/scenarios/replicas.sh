@@ -138,9 +138,7 @@ for host in 3 2 3; do
             [ "0$(head -c 12 sector | tr -dc 0-9)" -gt $((start_count + 20)) ]
     }
     soon has_progress
-    pid=$(qemu_pid)
-    kill_node "$host"
-    kill -KILL "$(awk '{ print $4 }' "/proc/$pid/stat")" "$pid"
+    kill_host "$host"
     blixard vm failover db --yes
     first=$(count_on /dev/vda) second=$(count_on /dev/sda)
     echo "counters: $first and $second"

@@ -1,0 +1,112 @@
+# PostgreSQL and Redis from images, with the commands of docs/postgresql.md. POSTGRESQL and REDIS are folders with their
+# unpacked packages.
+postgres=$registry/postgres
+# By default, a node keeps nothing in its trash while this machine has less than 20 GiB free.
+export BLIXARD_TRASH_RESERVE_MAX_GIB=1
+
+shown() { blixard vm show db | sed -n "s/^$1  *\([^ ,]*\).*/\1/p"; }
+has_health() { [ "$(shown health)" = "$1" ]; }
+is_on_another_host() { [ "$(blixard vm show db -o json | field node)" != "$1" ] && is_running; }
+# A running database always has some new writes, so this uses the age of the replica. Both times have whole seconds.
+is_replicated_since() {
+    age=$(blixard vm show db | sed -n 's/^replica .*whole, \([0-9]*\)s old.*/\1/p')
+    [ -n "$age" ] && [ $(($(date +%s) - age)) -gt $(($1 + 2)) ]
+}
+# Runs a statement in a new container, which reaches db by its name.
+sql() { blixard run --rm "$postgres:17.1" --env PGPASSWORD=secret -- psql -h db -U postgres -Atqc "$1"; }
+all_orders="select string_agg(item, ' ' order by item) from orders"
+
+step "umoci builds two versions of PostgreSQL, with an entry point that starts as root, and a health check"
+cp -a "$POSTGRESQL" root
+(
+    cd root
+    # Two thirds of the packages are a compiler for queries, Perl and translations.
+    rm -r usr/lib/*-linux-gnu/libLLVM* usr/lib/*-linux-gnu/libz3* usr/lib/*-linux-gnu/perl usr/lib/postgresql/17/lib/bitcode \
+        usr/share/perl usr/share/locale usr/share/i18n usr/share/doc
+    add_users . postgres 999
+    install -d -o 999 -g 999 var/lib/postgresql/data var/run/postgresql
+    cat >usr/bin/entry-point <<'END'
+#!/bin/sh -eu
+[ "$1" = postgres ] || exec "$@"
+
+if [ "$(id -u)" = 0 ]; then
+    chown postgres: "$PGDATA"
+    chmod 700 "$PGDATA"
+    exec setpriv --reuid postgres --regid postgres --init-groups "$0" "$@"
+fi
+
+if [ ! -e "$PGDATA/PG_VERSION" ]; then
+    echo "${POSTGRES_PASSWORD:?a new database needs a password}" >/tmp/password
+    # This refuses a folder with any file, such as lost+found.
+    initdb --pwfile /tmp/password --auth-host scram-sha-256 --auth-local trust
+    rm /tmp/password
+    echo 'host all all all scram-sha-256' >>"$PGDATA/pg_hba.conf"
+    echo "listen_addresses = '*'" >>"$PGDATA/postgresql.conf"
+fi
+exec "$@"
+END
+    chmod +x usr/bin/entry-point
+)
+umoci init --layout oci
+build postgres root
+umoci config --image oci:postgres --config.entrypoint entry-point --config.cmd postgres --config.stopsignal SIGINT \
+    --config.env PATH=/usr/lib/postgresql/17/bin:/usr/bin --config.env PGDATA=/var/lib/postgresql/data \
+    --config.volume /var/lib/postgresql/data
+log_in
+for version in 17.1 17.2; do
+    echo $version >version
+    umoci insert --image oci:postgres --tag $version version /version
+    # Only Docker's format has health checks. Their times are in nanoseconds.
+    push --format v2s2 oci:oci:$version dir:$version
+    edit_image $version <<'END'
+times = {'Interval': 5 * 10**9, 'Timeout': 60 * 10**9, 'StartPeriod': 600 * 10**9}
+config['config']['Healthcheck'] = {'Test': ['CMD-SHELL', 'pg_isready -U postgres']} | times
+END
+    push --preserve-digests dir:$version "docker://$postgres:$version"
+done
+
+step "PostgreSQL initialises a new volume, and becomes healthy"
+start 1
+start 2 --join "$(blixard cluster token create)"
+start 3 --join "$(blixard cluster token create)"
+echo POSTGRES_PASSWORD=secret >db.env
+blixard volume create data --size 1G
+blixard vm create db --image "$postgres:17.1" --env-file db.env --volume data:/var/lib/postgresql/data --ha --rpo 10s
+soon has_health starting
+eventually has_health healthy
+
+step "a second container reaches it by its name, and writes rows"
+same "$(sql "create table orders (item text); insert into orders values ('apple'), ('bread'); $all_orders")" "apple bread"
+same "$(blixard vm list -o name)" db
+
+step "an update keeps the rows and the address, and leaves the old root in the trash"
+address=$(shown network) old=$(shown id)
+blixard vm stop db
+has_logged db 'received fast shutdown request'
+has_logged db 'database system is shut down'
+blixard vm set db --image "$postgres:17.2"
+blixard vm start db
+eventually has_health healthy
+same "$(blixard vm exec db -- cat /version) $(shown network)" "17.2 ${address:?}"
+same "$(sql "insert into orders values ('cheese'); $all_orders")" "apple bread cheese"
+blixard trash list -o json | grep -q "${old:?}"
+
+step "it loses its host, and answers again with its rows"
+soon is_replicated_since "$(date +%s)"
+host=$(blixard vm show db -o json | field node)
+kill_host "$host"
+survivor=$((host % 3 + 1))
+BLIXARD_NODE_ADDR="$PWD/node$survivor/node-$survivor-registry.json"
+eventually is_on_another_host "$host"
+eventually has_health healthy
+same "$(sql "$all_orders")" "apple bread cheese"
+blixard vm stop db
+
+step "Redis runs with another command, and answers a second container"
+build redis "$REDIS"
+umoci config --image oci:redis --config.cmd redis-server
+push oci:oci:redis docker://$registry/redis
+# With the command of its image, Redis has no password, and refuses other hosts.
+blixard run --detach --name cache $registry/redis -- redis-server --requirepass secret
+eventually has_logged cache 'Ready to accept connections'
+same "$(blixard run --rm $registry/redis --env REDISCLI_AUTH=secret -- redis-cli -h cache incrby visits 7)" 7
