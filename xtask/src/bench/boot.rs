@@ -7,7 +7,7 @@
 use super::Request;
 use super::samples::{Goal, Results, Samples};
 use crate::cluster::{self, Cluster, JoinMode, TIMEOUT};
-use crate::guest;
+use crate::{guest, process};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use std::fs;
@@ -38,6 +38,8 @@ const DESCRIPTORS: [&str; 2] = ["/proc/self/fd/", "/dev/fdset/"];
 const ADD_FD: &str = "-add-fd";
 /// File that is deleted with the vm, so it is copied.
 pub(super) const SEED: &str = "seed.img";
+/// File with the guest's writes to its image. The bare run gets an empty one, so that it is a first boot too.
+const DISK: &str = "disk.qcow2";
 /// File with the guard's instructions. It lists the passed files in the order of their descriptors.
 const PLAN: &str = "plan.json";
 const FIRST_FILE_FD: usize = 100;
@@ -91,7 +93,7 @@ pub(super) struct Qemu {
 }
 
 impl Qemu {
-    /// Reads the arguments from the vm's process, and copies its seed disk, which is deleted with the vm.
+    /// Reads the arguments from the vm's process, and replaces the files that are deleted with the vm.
     pub(super) fn of(cluster: &Cluster) -> Result<Self> {
         let view = cluster.ask_json(1, &["vm", "status", VM])?;
         let pid = cluster::unsigned(&view, "/live/pid")?;
@@ -104,17 +106,22 @@ impl Qemu {
         let plan = fs::read(folder.join(PLAN)).context("read the guard's plan")?;
         let plan = serde_json::from_slice(&plan).context("read the guard's plan")?;
         let files = passed_files(&plan).context("the guard's plan has an unknown format")?;
-        let seed = cluster.dir().join(SEED);
-        let paths = files.into_iter().map(|path| {
-            if path == Path::new(SEED) {
-                seed.clone()
+
+        let mut paths = Vec::new();
+        for file in files {
+            let own = cluster.dir().join(&file);
+            if file == Path::new(SEED) {
+                fs::copy(folder.join(SEED), &own).context("copy the seed")?;
+                paths.push(own);
+            } else if file == Path::new(DISK) {
+                create_overlay(&own, cluster::unsigned(&view, "/disk_mib")?)?;
+                paths.push(own);
             } else {
-                folder.join(path)
+                paths.push(folder.join(file));
             }
-        });
-        fs::copy(folder.join(SEED), &seed).context("copy the seed")?;
+        }
         Ok(Self {
-            words: bare_arguments(line.split_terminator('\0'), &paths.collect::<Vec<_>>())?,
+            words: bare_arguments(line.split_terminator('\0'), &paths)?,
         })
     }
 
@@ -131,6 +138,13 @@ impl Qemu {
         command.args(&self.words[1..]);
         command
     }
+}
+
+/// Creates an empty disk with the options of a node. QEMU's arguments name its backing file.
+fn create_overlay(path: &Path, size_mib: u64) -> Result<()> {
+    let mut create = Command::new("qemu-img");
+    create.args(["create", "-f", "qcow2", "-o", "extended_l2=on"]);
+    process::output(create.arg(path).arg(format!("{size_mib}M"))).map(drop)
 }
 
 /// Returns the files that the guard passes to QEMU.
@@ -211,6 +225,10 @@ impl OutputReader {
             }
         });
         Ok(Self { child, lines })
+    }
+
+    pub(super) fn pid(&self) -> u32 {
+        self.child.id()
     }
 
     /// Reads the output until the guest is ready.

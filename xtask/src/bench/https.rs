@@ -6,11 +6,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use nix::sys::resource::{UsageWho, getrusage};
-use nix::sys::time::TimeValLike;
 
 use super::transfer::start_daemon;
-use super::usage::Usage;
+use super::usage::{Usage, cpu_seconds_of_commands};
 use crate::cluster::Cluster;
 use crate::process::{self, KillOnDrop};
 
@@ -27,12 +25,6 @@ pub(super) struct Download {
     pub(super) time: Duration,
     /// Processor time of server and client.
     pub(super) cpu_seconds: f64,
-}
-
-/// Returns the processor time of all commands that have ended.
-fn cpu_seconds_of_commands() -> Result<f64> {
-    let usage = getrusage(UsageWho::RUSAGE_CHILDREN).context("read the processor time")?;
-    Ok((usage.user_time() + usage.system_time()).num_microseconds() as f64 / 1e6)
 }
 
 impl Https {

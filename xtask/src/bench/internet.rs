@@ -47,7 +47,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
                 rate_mbit: Some(RATE_MBIT),
                 queue,
             };
-            let (lab, hosts, mut cluster) = far_apart(request, link)?;
+            let (lab, hosts, mut cluster) = far_apart(request, link, "fake")?;
             for (name, samples) in [("bbr", &mut bbr), ("cubic", &mut cubic)] {
                 samples.add(measure_tcp(&lab, hosts[0], hosts[1], name)?);
             }
@@ -69,8 +69,12 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     Ok(results)
 }
 
-/// Starts two nodes on simulated hosts of their own, each behind the given link.
-fn far_apart(request: &Request, link: Link) -> Result<(Arc<Lab>, Vec<Host>, Cluster)> {
+/// Starts two nodes on simulated hosts of their own, each behind the given link. An image gets only one copy.
+pub(super) fn far_apart(
+    request: &Request,
+    link: Link,
+    hypervisor: &str,
+) -> Result<(Arc<Lab>, Vec<Host>, Cluster)> {
     let mut lab = Lab::new()?;
     let internet = lab.segment(Family::V4)?;
     let hosts: Vec<Host> = (0..2)
@@ -78,7 +82,7 @@ fn far_apart(request: &Request, link: Link) -> Result<(Arc<Lab>, Vec<Host>, Clus
         .collect::<Result<_>>()?;
     let lab = Arc::new(lab);
     let mut cluster = Cluster::new(request.binary, request.interrupt)?;
-    cluster.set("BLIXARD_HYPERVISOR", "fake");
+    cluster.set("BLIXARD_HYPERVISOR", hypervisor);
     cluster.set("BLIXARD_CLUSTER_COPIES", "1");
     for (node, host) in (1..).zip(&hosts) {
         cluster.assign_host(node, &lab, *host, NODE_PORT)?;

@@ -9,6 +9,7 @@ mod away;
 mod backup;
 mod boot;
 mod comparators;
+mod container;
 mod dashboard;
 mod dashboard_vms;
 mod etcd;
@@ -165,6 +166,11 @@ const BENCHES: &[Bench] = &[
         name: "login",
         about: "from `blixard run` to the answer of a command in the guest, compared with bare QEMU and virt-install",
         run: login::run,
+    },
+    Bench {
+        name: "container",
+        about: "import, first answer and update of nginx from a registry, compared with skopeo, umoci and bare QEMU; needs root",
+        run: container::run,
     },
     Bench {
         name: "dashboard",

@@ -133,7 +133,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     })
 }
 
-fn wait_for_copy(cluster: &mut Cluster, image: &str) -> Result<()> {
+/// Waits until both nodes have an image.
+pub(super) fn wait_for_copy(cluster: &mut Cluster, image: &str) -> Result<()> {
     cluster.wait_at_most(
         COPY_MAX,
         &format!("a second copy of image {image}"),

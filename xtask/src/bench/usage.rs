@@ -1,6 +1,8 @@
 //! Resource usage of processes, as the kernel counts it.
 
 use anyhow::{Context, Result};
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike;
 use std::fs;
 use std::time::Instant;
 
@@ -8,41 +10,42 @@ use std::time::Instant;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Usage {
     at: Instant,
-    cpu_seconds: f64,
+    pub(super) cpu_seconds: f64,
     /// Resident memory, in MiB.
     pub(super) memory_mib: f64,
 }
 
 /// Returns the most memory that a running process has had, in MiB.
 pub(super) fn peak_memory_mib(pid: u32) -> Result<f64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status"))
-        .context("read the memory of a process")?;
-    let kib = status.lines().find_map(|line| {
-        line.strip_prefix("VmHWM:")?
-            .split_whitespace()
-            .next()?
-            .parse::<f64>()
-            .ok()
-    });
-    Ok(kib.context("read /proc/PID/status")? / 1024.0)
+    let kib = status_number(&read(pid, "status")?, "VmHWM:").context("read /proc/PID/status")?;
+    Ok(kib as f64 / 1024.0)
+}
+
+/// Returns the processor time of all commands that have ended.
+pub(super) fn cpu_seconds_of_commands() -> Result<f64> {
+    let usage = getrusage(UsageWho::RUSAGE_CHILDREN).context("read the processor time")?;
+    Ok((usage.user_time() + usage.system_time()).num_microseconds() as f64 / 1e6)
+}
+
+/// Returns the parent of a running process.
+pub(super) fn parent_of(pid: u32) -> Result<u32> {
+    let parent = status_number(&read(pid, "status")?, "PPid:").context("read /proc/PID/status")?;
+    Ok(parent.try_into()?)
 }
 
 impl Usage {
     /// Reads the usage of a running process.
     pub(super) fn of(pid: u32) -> Result<Self> {
-        let read = |file: &str| {
-            fs::read_to_string(format!("/proc/{pid}/{file}"))
-                .context("read the resource usage of a process")
-        };
-        let stat = read("stat")?;
-        let status = read("status")?;
+        let stat = read(pid, "stat")?;
+        let status = read(pid, "status")?;
         let ticks_per_second =
             nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.context("no clock ticks")?;
         Ok(Self {
             at: Instant::now(),
             cpu_seconds: cpu_ticks(&stat).context("read /proc/PID/stat")? as f64
                 / ticks_per_second as f64,
-            memory_mib: resident_kib(&status).context("read /proc/PID/status")? as f64 / 1024.0,
+            memory_mib: status_number(&status, "VmRSS:").context("read /proc/PID/status")? as f64
+                / 1024.0,
         })
     }
 
@@ -64,15 +67,15 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
     Some(fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?)
 }
 
-fn resident_kib(status: &str) -> Option<u64> {
-    status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))?
-        .trim()
-        .strip_suffix("kB")?
-        .trim()
-        .parse()
-        .ok()
+fn read(pid: u32, file: &str) -> Result<String> {
+    fs::read_to_string(format!("/proc/{pid}/{file}"))
+        .context("read the resource usage of a process")
+}
+
+/// Returns the number after a label in the status of a process.
+fn status_number(status: &str, label: &str) -> Option<u64> {
+    let value = status.lines().find_map(|line| line.strip_prefix(label))?;
+    value.split_whitespace().next()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -84,7 +87,10 @@ mod tests {
         let stat = "77 (a (b) c) S 1 77 77 0 -1 4194560 900 0 1 0 120 30 0 0 20 0 5 0 100";
         assert_eq!(cpu_ticks(stat), Some(150));
         assert_eq!(cpu_ticks("77 (cut"), None);
-        assert_eq!(resident_kib("Name:\tx\nVmRSS:\t   2048 kB\n"), Some(2048));
-        assert_eq!(resident_kib("Name:\tx\n"), None);
+        assert_eq!(
+            status_number("Name:\tx\nVmRSS:\t   2048 kB\n", "VmRSS:"),
+            Some(2048)
+        );
+        assert_eq!(status_number("Name:\tx\n", "VmRSS:"), None);
     }
 }
