@@ -156,6 +156,38 @@ soon has_state missing 'exited with code 127'
 run_command greedy amd64 /.blixard/bin/busybox tail /dev/zero
 soon has_state greedy 'exited with code 137'
 
+step "Ctrl-C stops the workload that run follows, and --rm deletes its VM"
+python3 - "$PROGRAM" run --rm good --name once --memory 256M -- /.blixard/bin/sh -c \
+    'trap "echo stopped; exit" TERM; echo ready; while :; do sleep 0.2; done' <<'END'
+import signal, subprocess, sys
+run = subprocess.Popen(sys.argv[1:], stdout=subprocess.PIPE)
+assert run.stdout.readline() == b'ready\n'
+run.send_signal(signal.SIGINT)
+assert run.wait() == 130
+END
+same "$(exit_code blixard vm show once)" 5
+
+step "a volume with another content than ext4 is never formatted"
+echo precious >other.raw && truncate --size 16M other.raw
+blixard image import --data other.raw
+blixard volume create other --image other --size 16M
+same "$(exit_code blixard run --rm good --name once --memory 256M --volume other:/data 2>once.err)" 8
+grep 'volume other is neither blank nor ext4' once.err
+
+step "a copy of a container mounts the copy of its volume"
+blixard volume create kept --size 64M
+blixard run good --name first --memory 256M --volume kept:/data -- /.blixard/bin/sh -c 'cat /data/*; echo kept >/data/file'
+blixard vm clone first second
+blixard vm start second
+soon has_logged second '^kept'
+
+step "the trash gives back the root that an update has replaced"
+blixard vm set web --image nginx-2
+blixard trash restore web --name old-web
+blixard vm start old-web
+same "$(blixard vm exec old-web -- cat /var/www/html/index.html)" second
+blixard vm stop old-web
+
 step "a containerDisk boots"
 mkdir -p enclosing/disk && cp "$DISK" enclosing/disk/tiny.qcow2
 build disk enclosing

@@ -1,8 +1,6 @@
 # PostgreSQL and Redis from images, with the commands of docs/postgresql.md. POSTGRESQL and REDIS are folders with their
 # unpacked packages.
 postgres=$registry/postgres
-# By default, a node keeps nothing in its trash while this machine has less than 20 GiB free.
-export BLIXARD_TRASH_RESERVE_MAX_GIB=1
 
 shown() { blixard vm show db | sed -n "s/^$1  *\([^ ,]*\).*/\1/p"; }
 has_health() { [ "$(shown health)" = "$1" ]; }

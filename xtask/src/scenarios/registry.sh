@@ -2,6 +2,8 @@
 registry=registry.test:5000
 export BLIXARD_CONFIG_DIR="$PWD/config" XDG_CACHE_HOME="$PWD/cache" SSL_CERT_FILE="$PWD/cert.pem" TMPDIR="$PWD/tmp"
 mkdir config tmp .docker
+# By default, a node keeps nothing in its trash while this machine has less than 20 GiB free.
+export BLIXARD_TRASH_RESERVE_MAX_GIB=1
 echo "127.0.0.1 localhost registry.test" >hosts && mount --bind hosts /etc/hosts
 
 log_in() { echo pw | skopeo login --authfile .docker/config.json --username ada --password-stdin $registry; }

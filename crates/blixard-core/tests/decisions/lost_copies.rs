@@ -31,9 +31,10 @@ use blixard_core::{
 
 use crate::containers::container;
 use crate::disks::raise_to;
-use crate::generator::{by_node, by_user, cluster};
+use crate::generator::{by_node, by_user, cluster, vm_id};
 use crate::points::add_nas;
 use crate::rng::Rng;
+use crate::storage::disk;
 use hosts::{Content, Host};
 use oracle::{Finding, Oracle};
 use steps::Step;
@@ -153,6 +154,30 @@ fn no_sequence_of_commands_and_faults_loses_a_copy() {
 #[test]
 fn no_sequence_with_the_update_of_a_container_loses_a_copy() {
     check_sequences(Step::sequence_with_update);
+}
+
+#[test]
+fn the_successor_of_a_container_writes_on_to_its_volume() {
+    use Step::{Attach, CreateContainer, DefineVolume, Settle, Start, Stop, Update};
+    let mut world = World::new();
+    for step in [
+        CreateContainer(2),
+        DefineVolume(0),
+        Attach(2),
+        Settle,
+        Stop(2),
+        Settle,
+    ] {
+        world.take(step);
+    }
+    let before = world.oracle.newest(disk(1)).unwrap();
+
+    for step in [Update, Settle, Start(1), Settle] {
+        world.take(step);
+    }
+    assert_eq!(world.state.vms[&vm_id(1)].image(), container(2).id);
+    assert!(world.oracle.newest(disk(1)).unwrap() > before);
+    assert!(world.oracle.is_on_present_branch(disk(1), before));
 }
 
 fn check_sequences(sequence: fn(&mut Rng, usize) -> Vec<Step>) {

@@ -75,7 +75,7 @@ pub(super) const FLAG_GROUPS: Groups = &[
     ),
     (
         "Container",
-        "env* env-file remove-env entrypoint workdir user",
+        "env env-file remove-env entrypoint workdir user",
     ),
     (
         "Network",

@@ -128,7 +128,9 @@ fn a_container_gets_its_settings_and_keeps_its_volume_in_an_update() {
         bench.exec("cat /version rows; ls . /tmp"),
         "two\nrow\n.:\nfirst\nrows\n\n/tmp:\n"
     );
-    assert!(bench.run("trash list").ends_with(0).stdout.contains("db"));
+    let trash = bench.run("trash list -o json");
+    let id = old["id"].as_str().unwrap();
+    assert!(trash.ends_with(0).stdout.contains(id), "{}", trash.stdout);
 }
 
 #[test]

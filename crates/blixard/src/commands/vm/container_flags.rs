@@ -26,10 +26,10 @@ pub(super) struct ContainerFlags {
     #[arg(long, value_name = "PROGRAM")]
     entrypoint: Option<String>,
     /// Start the workload in this folder.
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "DIR")]
     workdir: Option<String>,
-    /// Run the workload as the user with this number.
-    #[arg(long, value_name = "UID[:GID]")]
+    /// Run the workload as the user with this number, as in 1000 or 1000:1000.
+    #[arg(long, value_name = "USER")]
     user: Option<String>,
 }
 

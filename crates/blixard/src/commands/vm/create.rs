@@ -28,7 +28,7 @@ pub(in crate::commands) struct Create {
     /// The name of the VM and host name of its guest: lower-case letters, digits and `-`.
     #[arg(value_name = "NAME")]
     name: VmName,
-    /// Boot this image, or a container such as docker.io/library/nginx, which is pulled unless the cluster has it.
+    /// Boot this image, or a container such as docker.io/library/nginx.
     #[arg(long, value_name = "NAME", required_unless_present = "cdrom")]
     image: Option<ImageArgument>,
     /// Boot this image or ISO file as a CD, to install on an empty disk of the size of --disk. `blixard vm screen` shows
@@ -47,7 +47,7 @@ pub(in crate::commands) struct Create {
     pub(super) waiting: Waiting,
     #[command(flatten)]
     pub(super) output: Output,
-    /// Give a container this command in place of that of its image.
+    /// Give a container this command in place of its own.
     #[arg(value_name = "COMMAND", last = true)]
     command: Vec<String>,
 }

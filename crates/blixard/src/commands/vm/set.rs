@@ -96,7 +96,7 @@ pub(in crate::commands) struct Set {
     removed_variables: Vec<String>,
     #[command(flatten)]
     output: Output,
-    /// Give a container this command in place of that of its image.
+    /// Give a container this command in place of its own.
     #[arg(value_name = "COMMAND", last = true)]
     command: Vec<String>,
 }

@@ -34,6 +34,8 @@ const LIMIT: Limit = Limit {
 #[derive(Default)]
 struct OwnOutput {
     has_begun: bool,
+    /// Number of the console's bytes so far.
+    bytes: u64,
     /// Bytes that may belong to a line of init.
     held: Vec<u8>,
 }
@@ -49,7 +51,14 @@ fn with_plain_line_ends(bytes: &[u8]) -> Vec<u8> {
 }
 
 impl OwnOutput {
+    /// Notes the position of the next piece. Only a workload writes so much that the log drops its beginning.
+    fn continue_at(&mut self, position: u64) {
+        self.has_begun |= position > self.bytes;
+        self.bytes = position;
+    }
+
     fn pass(&mut self, piece: &[u8]) -> Vec<u8> {
+        self.bytes += piece.len() as u64;
         self.held.extend_from_slice(piece);
         if !self.has_begun {
             let Some(at) = position_of(BEGIN, &self.held) else {
@@ -151,6 +160,7 @@ async fn print_until_end(client: &Client, start: &Wait) -> anyhow::Result<VmView
     if ended.is_none() {
         // A followed log has no end.
         let mut log = LogReader::open(client, name, true, position, RETRY_TIMEOUT).await?;
+        own.continue_at(log.at());
         while ended.is_none() {
             tokio::select! {
                 piece = log.next() => screen.take(&filter.pass(&own.pass(&piece?.unwrap_or_default()))),
@@ -162,6 +172,7 @@ async fn print_until_end(client: &Client, start: &Wait) -> anyhow::Result<VmView
     }
 
     let mut log = LogReader::open(client, name, false, position, RETRY_TIMEOUT).await?;
+    own.continue_at(log.at());
     while let Some(piece) = log.next().await? {
         screen.take(&filter.pass(&own.pass(&piece)));
     }
@@ -253,6 +264,13 @@ mod tests {
         }
         assert_eq!(own(&format!("{begin}killed\r\n")), "killed\n");
         assert_eq!(own(&format!("firmware{end}")), "");
+    }
+
+    #[test]
+    fn output_passes_if_the_log_has_lost_its_beginning() {
+        let mut own = OwnOutput::default();
+        own.continue_at(1 << 20);
+        assert_eq!(own.pass(b"late"), b"late");
     }
 
     #[test]
