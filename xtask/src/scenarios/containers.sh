@@ -111,32 +111,6 @@ soon sh -c "ls -l /proc/$!/fd | grep -q $TMPDIR/"
 kill -KILL $!
 same "$(blixard image list -o name | xargs) [$(find small tmp -mindepth 1)]" "nginx-1 nginx-2 []"
 
-step "100,000 files in one folder, and a file of 5 GiB"
-mkdir -p large/flat
-python3 -c 'for number in range(100_000): open(f"large/flat/{number}", "w").write(str(number))'
-truncate --size 5G large/file && echo end >>large/file
-# umoci's compression would take minutes.
-tar --create --directory large . | zstd -1 -q >layer.zst
-umoci new --image oci:large && umoci config --image oci:large --config.cmd /file
-push oci:oci:large dir:large-image
-edit_image large-image "$(zstd -dc layer.zst | openssl sha256 -r | cut -c -64)" <<'END'
-config['rootfs']['diff_ids'] = ['sha256:' + sys.argv[2]]
-manifest['layers'] = [store({'mediaType': 'application/vnd.oci.image.layer.v1.tar+zstd'}, open('layer.zst', 'rb').read())]
-END
-push --preserve-digests dir:large-image docker://$registry/large
-python3 - "$PROGRAM" image import $registry/large <<'END'
-import resource, subprocess, sys
-subprocess.check_call(sys.argv[1:])
-peak_mib = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss >> 10
-print(f'the import took {peak_mib} MiB')
-assert peak_mib < 400
-END
-# The format of this archive has whole seconds.
-python3 -c 'import glob, os; [os.utime(it, (0, os.stat(it).st_mtime_ns // 10**9)) for it in glob.glob("large/**", recursive=True)]'
-has_files large large
-blixard image delete large
-rm -r large
-
 step "the end of a workload decides the state of its VM"
 mkdir plain && echo >plain/file
 # Takes a name, an architecture, and the words of a command.
@@ -168,7 +142,7 @@ END
 same "$(exit_code blixard vm show once)" 5
 
 step "a volume with another content than ext4 is never formatted"
-echo precious >other.raw && truncate --size 16M other.raw
+printf '%510s\125\252' 'a boot sector' >other.raw && truncate --size 16M other.raw
 blixard image import --data other.raw
 blixard volume create other --image other --size 16M
 same "$(exit_code blixard run --rm good --name once --memory 256M --volume other:/data 2>once.err)" 8
@@ -209,3 +183,29 @@ blixard vm cp page arm:/page
 step "it stops cleanly, although its workload ignores its signal"
 blixard vm stop arm
 has_logged arm 'Power down'
+
+step "100,000 files in one folder, and a file of 5 GiB"
+mkdir -p large/flat
+python3 -c 'for number in range(100_000): open(f"large/flat/{number}", "w").write(str(number))'
+truncate --size 5G large/file && echo end >>large/file
+# umoci's compression would take minutes.
+tar --create --directory large . | zstd -1 -q >layer.zst
+umoci new --image oci:large && umoci config --image oci:large --config.cmd /file
+push oci:oci:large dir:large-image
+edit_image large-image "$(zstd -dc layer.zst | openssl sha256 -r | cut -c -64)" <<'END'
+config['rootfs']['diff_ids'] = ['sha256:' + sys.argv[2]]
+manifest['layers'] = [store({'mediaType': 'application/vnd.oci.image.layer.v1.tar+zstd'}, open('layer.zst', 'rb').read())]
+END
+push --preserve-digests dir:large-image docker://$registry/large
+python3 - "$PROGRAM" image import $registry/large <<'END'
+import resource, subprocess, sys
+subprocess.check_call(sys.argv[1:])
+peak_mib = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss >> 10
+print(f'the import took {peak_mib} MiB')
+assert peak_mib < 400
+END
+# The format of this archive has whole seconds.
+python3 -c 'import glob, os; [os.utime(it, (0, os.stat(it).st_mtime_ns // 10**9)) for it in glob.glob("large/**", recursive=True)]'
+has_files large large
+blixard image delete large
+rm -r large

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::cluster::{Cluster, Plan};
 use crate::containers::serve;
 use crate::program::registry::{Registry, layer_of};
-use crate::program::{CommandResult, GUEST_TIMEOUT, eventually_within};
+use crate::program::{CommandResult, GUEST_TIMEOUT, eventually_within, free_address};
 
 const WORKLOAD: &str = r#"trap exit TERM
 echo "$(cat /version) as $(id -u):$(id -g) in $PWD at $HOME with [$SECRET] [$KEPT] and $(cat first /etc/app.conf)"
@@ -111,6 +111,8 @@ fn a_container_gets_its_settings_and_keeps_its_volume_in_an_update() {
     assert!(refused.ends_with(6).stderr.contains("blixard vm stop db"));
 
     bench.run("vm stop db").ends_with(0);
+    let publish = format!("vm set db --publish {}:80", free_address());
+    bench.run(&publish).ends_with(0);
     let old = bench.cluster.vm(1, "db").unwrap();
     assert_eq!(old["options"]["health"], json!(null));
     bench.run("vm set db --image @/app-2").ends_with(0);
@@ -128,9 +130,12 @@ fn a_container_gets_its_settings_and_keeps_its_volume_in_an_update() {
         bench.exec("cat /version rows; ls . /tmp"),
         "two\nrow\n.:\nfirst\nrows\n\n/tmp:\n"
     );
-    let trash = bench.run("trash list -o json");
-    let id = old["id"].as_str().unwrap();
-    assert!(trash.ends_with(0).stdout.contains(id), "{}", trash.stdout);
+
+    // The successor has the volume and the port.
+    bench.run("trash restore db --name old").ends_with(0);
+    let restored = bench.cluster.vm(1, "old").unwrap();
+    assert_eq!(restored["id"], old["id"]);
+    assert_eq!(restored["publish"], json!([]));
 }
 
 #[test]

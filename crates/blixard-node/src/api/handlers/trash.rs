@@ -415,7 +415,7 @@ fn new_owner(
     Ok(owner)
 }
 
-/// Leaves out of a deleted VM what the cluster no longer has.
+/// Leaves out of a deleted VM what the cluster no longer has, or has given to another VM.
 fn adapt(
     state: &blixard_core::State,
     vm: &mut OwningVm,
@@ -449,6 +449,16 @@ fn adapt(
         state.target(&policy.target).is_err()
             || state.check_target_in(project, &policy.target).is_err()
     });
+    // The successor of an updated container has its ports.
+    for other in state.vms.values() {
+        let is_beside = other.placement.is_some_and(|at| at.node == entry.node);
+        for taken in &state.definition(other).card().publish {
+            definition.card_mut().publish.retain(|port| {
+                let shares_host = port.at == taken.at && (is_beside || port.at.is_some());
+                !(shares_host && port.port.collides_with(&taken.port))
+            });
+        }
+    }
     // The entry keeps this secret, which does not belong in the log.
     vm.login = None;
     Ok(())
