@@ -44,6 +44,8 @@ struct World {
     launches: u64,
     /// Number of VMs that have had each id.
     creations: BTreeMap<VmId, u32>,
+    /// Nodes whose report on an earlier VM with an id has ended the deletion of a later one, before they knew of that.
+    late_ends: BTreeSet<(VmId, NodeId)>,
 }
 
 impl World {
@@ -65,6 +67,7 @@ impl World {
             has_faults: true,
             launches: 0,
             creations: BTreeMap::new(),
+            late_ends: BTreeSet::new(),
         };
         for command in prelude(NODES) {
             world.apply_command(command);
@@ -95,8 +98,14 @@ impl World {
 
     fn apply_command(&mut self, command: Command) {
         let outcome = self.truth.apply(&command);
-        if let (Change::CreateVm { id, .. }, Ok(_)) = (&command.change, outcome) {
-            *self.creations.entry(*id).or_default() += 1;
+        match (&command.change, outcome) {
+            (Change::CreateVm { id, .. }, Ok(_)) => *self.creations.entry(*id).or_default() += 1,
+            (Change::ForgetVm { id, node, .. }, Ok(_))
+                if self.creations[id] > 1 && self.hosts[node].guests.contains_key(id) =>
+            {
+                self.late_ends.insert((*id, *node));
+            }
+            _ => {}
         }
         assert_eq!(self.truth.check(), Ok(()));
         self.log.push(command);
@@ -446,10 +455,8 @@ impl World {
         }
         for host in self.hosts.values().filter(|host| host.is_up) {
             for (id, guest) in &host.guests {
-                // A late report that an earlier VM with this id is gone also ends the deletion of the next one. Its
-                // files then stay until their node moves them to its trash, which these hosts do not have.
-                let is_deleted_again = self.creations[id] > 1 && !self.truth.vms.contains_key(id);
-                if is_deleted_again && !guest.is_alive() {
+                // Such files stay until their node moves them to its trash, which these hosts do not have.
+                if self.late_ends.contains(&(*id, host.id)) && !guest.is_alive() {
                     continue;
                 }
                 let placed = self.truth.vms.get(id).and_then(|vm| vm.placement);
@@ -512,5 +519,10 @@ fn one_seed_gives_one_history() {
 
 #[test]
 fn a_late_end_of_an_earlier_deletion_leaves_no_guest() {
-    World::new(1_798_885_135).run();
+    // With the second seed, a third VM gets the id, on another node.
+    for seed in [1_798_885_135, 1_798_944_794] {
+        let mut world = World::new(seed);
+        world.run();
+        assert!(!world.late_ends.is_empty(), "seed {seed}");
+    }
 }
