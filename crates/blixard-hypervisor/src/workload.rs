@@ -48,7 +48,7 @@ impl Workload {
             values.push(("entrypoint", items(entrypoint.clone())));
             values.push(("command", String::new()));
         }
-        if let Some(command) = settings.command.as_ref().filter(|it| !it.is_empty()) {
+        if let Some(command) = &settings.command {
             values.push(("command", items(command.clone())));
         }
         if let Some(folder) = &settings.workdir {
@@ -114,10 +114,11 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_point_removes_the_command_of_the_image() {
+    fn an_entry_point_or_an_empty_list_removes_the_command_of_the_image() {
         let command = |settings| printed(settings, r#"printf %s "$command""#);
         assert_eq!(command(json!({})), r#","old""#);
         assert_eq!(command(json!({ "entrypoint": ["sh"] })), "");
+        assert_eq!(command(json!({ "command": [] })), "");
         let both = json!({ "entrypoint": ["sh"], "command": ["-c", "id"] });
         assert_eq!(command(both), r#","-c","id""#);
     }
