@@ -219,22 +219,39 @@ impl State {
             self.record_operation(operation, command.at);
         }
 
-        let only = only_vm_of(&command.change);
+        self.advance_operations(only_vm_of(&command.change), command)
+    }
+
+    /// Takes the next steps of the operations of one VM, or of all operations. Returns their events.
+    fn advance_operations(&mut self, only: Option<VmId>, command: &Command) -> Vec<EventKind> {
         let running = self.operations.running();
         let affected = running.filter(|it| only.is_none() || it.vm_id() == only);
         let mut events = Vec::new();
         for id in Vec::from_iter(affected.map(|operation| operation.id)) {
+            let original = self.original_of_takeover(id);
             let progress = match self.operations.running.get(&id) {
                 // The end of its move has ended a rebalancing.
                 None => continue,
                 Some(it) if it.restore_step().is_some() => self.advance_restore(id, command),
                 Some(it) => self.progress_of(it, &command.change),
             };
-            if let Progress::Ended(failure) = progress {
-                events.extend(self.end_operation(id, failure, command.at));
+            let Progress::Ended(failure) = progress else {
+                continue;
+            };
+            events.extend(self.end_operation(id, failure, command.at));
+            // The end of a takeover stops the original, which ends a live move of that VM.
+            if original.is_some() {
+                events.extend(self.advance_operations(original, command));
             }
         }
         events
+    }
+
+    fn original_of_takeover(&self, id: OperationId) -> Option<VmId> {
+        match &self.operations.running.get(&id)?.task {
+            OperationTask::Restore(restore) => restore.original,
+            _ => None,
+        }
     }
 
     fn record_operation(&mut self, mut operation: Operation, at: UnixMs) {
