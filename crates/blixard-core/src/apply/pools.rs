@@ -133,6 +133,7 @@ impl State {
         }
         self.pools.by_node.entry(node).or_default().remove(name);
         self.pools.by_node.retain(|_, pools| !pools.is_empty());
+        self.separate_lost_disks(node);
         Ok(())
     }
 
@@ -153,7 +154,27 @@ impl State {
             };
         }
         self.pools.locations.retain(|_, disks| !disks.is_empty());
+        self.separate_lost_disks(node);
         Ok(())
+    }
+
+    /// Gives each disk whose file a node has lost a promotion of its own. The other disks of a failover would wait
+    /// for that file without an end.
+    fn separate_lost_disks(&mut self, node: NodeId) {
+        for (disk, promotion) in self.storage.promotions.clone() {
+            let is_lost = self.pools.location(node, disk).is_some_and(|it| it.is_lost);
+            if promotion.node != node || !is_lost {
+                continue;
+            }
+            let mut all = self.storage.promotions.iter();
+            if all.any(|(other, its)| *other != disk && *its == promotion) {
+                let mut own = promotion;
+                let mut hasher = blake3::Hasher::new();
+                hasher.update(&promotion.id.0).update(&disk.0);
+                hasher.finalize_xof().fill(&mut own.id.0);
+                self.storage.promotions.insert(disk, own);
+            }
+        }
     }
 
     /// Checks that a disk can get a pool. A name that it has already needs no host.

@@ -78,8 +78,12 @@ impl State {
                 .vm()
                 .and_then(|vm| self.nodes_with_old_disks(vm).next())
             {
+                let next_step = match self.obstacle_of_offer(node, group.id) {
+                    Some(obstacle) => format!(", but {obstacle}: repair that"),
+                    None => ": start that node".to_owned(),
+                };
                 return Err(format!(
-                    "node {node} has the disks that {name} had before its last failover: start that node, and try again"
+                    "node {node} has the disks that {name} had before its last failover{next_step}, and try again"
                 ));
             }
             return Err(format!(

@@ -120,8 +120,8 @@ impl State {
             .collect()
     }
 
-    /// Returns the reason why the pool of a node's copy keeps it out of reach. Nodes report no place for old files, nor
-    /// for a copy that they promote, so these count as being in the pool of their disk.
+    /// Returns the reason why the pool of a node's copy keeps it out of reach. A copy whose node has reported no place
+    /// counts as being in the pool of its disk.
     fn failure_of_pool(&self, node: NodeId, disk: DiskId) -> Option<String> {
         if self.pools.location(node, disk).is_some() {
             return self.pools.obstacle_of_copy(node, disk);
@@ -129,15 +129,28 @@ impl State {
         self.pools.get(node, &self.pool_of_disk(disk)?)?.obstacle()
     }
 
-    /// Returns the `reachable` nodes that can read their copy of a disk.
+    /// Returns the reason why a failed pool keeps a node from offering its copy of a disk. Old files become a replica
+    /// only all together.
+    pub(crate) fn obstacle_of_offer(&self, node: NodeId, disk: DiskId) -> Option<String> {
+        let salvages = self.storage.salvages.values();
+        salvages
+            .filter(|it| it.at.node == node && it.saved.is_none())
+            .filter(|it| it.disks().any(|own| own == disk))
+            .flat_map(|it| it.disks())
+            .chain([disk])
+            .find_map(|disk| self.failure_of_pool(node, disk))
+    }
+
+    /// Returns the `reachable` nodes that can offer their copy of a disk.
     fn nodes_with_copy_at_hand(
         &self,
         disk: DiskId,
         reachable: &BTreeSet<NodeId>,
     ) -> BTreeSet<NodeId> {
         let mut nodes = self.nodes_with_copy(disk);
-        nodes
-            .retain(|node| reachable.contains(node) && self.failure_of_pool(*node, disk).is_none());
+        nodes.retain(|node| {
+            reachable.contains(node) && self.obstacle_of_offer(*node, disk).is_none()
+        });
         nodes
     }
 
@@ -152,7 +165,8 @@ impl State {
     fn is_out_of_reach(&self, disk: DiskId, node: NodeId, reachable: &BTreeSet<NodeId>) -> bool {
         match self.original_of(disk) {
             Original::On(own) | Original::Promoting(own) => {
-                own != node && !reachable.contains(&own)
+                let has_failed_pool = self.failure_of_pool(own, disk).is_some();
+                own != node && (!reachable.contains(&own) || has_failed_pool)
             }
             Original::Missing(_) => true,
             Original::Deleted => false,
@@ -344,11 +358,16 @@ impl State {
             return self.way_to_awaited_volume(id.owning_vm(), reachable);
         };
         let first = group.disks[0].id;
+        let obstacle = self.obstacle_of_promotion(&group);
         match self.original_of(first) {
             Original::On(node) | Original::Promoting(node)
-                if reachable.contains(&node) && self.failure_of_pool(node, first).is_none() =>
+                if reachable.contains(&node)
+                    && self.failure_of_pool(node, first).is_none()
+                    && obstacle.is_none() =>
             {
-                return self.way_to_awaited_volume(group.vm()?, reachable);
+                return self
+                    .way_past_failed_volume(&group, node, reachable)
+                    .or_else(|| self.way_to_awaited_volume(group.vm()?, reachable));
             }
             Original::Deleted => return None,
             _ => {}
@@ -362,10 +381,16 @@ impl State {
             return Some(format!("{command} continues from the copy on node {node}"));
         }
         if let Some(node) = copies.first() {
-            return Some(match self.failure_of_pool(*node, first) {
+            return Some(match self.obstacle_of_offer(*node, first) {
                 Some(failure) => format!("node {node} has a copy, but {failure}"),
                 None => format!("node {node} has a copy: start it, then run {command}"),
             });
+        }
+        if let Some(obstacle) = obstacle {
+            return Some(format!(
+                "its failover waits for another disk, and {obstacle}: repair that, or give the pool up with `blixard \
+                 pool remove --force`"
+            ));
         }
 
         let vm = group.vm()?;
@@ -373,6 +398,46 @@ impl State {
             return None;
         }
         Some(advice_on_trash(&group.name))
+    }
+
+    /// Returns the failure of a pool for which the promotion of a group waits, because a disk has left the group since.
+    fn obstacle_of_promotion(&self, group: &DiskGroup) -> Option<String> {
+        let promotion = self.promotion_of(group)?;
+        let promotions = self.storage.promotions.iter();
+        promotions
+            .filter(|(_, its)| **its == promotion)
+            .filter(|(disk, _)| group.disks.iter().all(|own| own.id != **disk))
+            .find_map(|(disk, _)| self.failure_of_pool(promotion.node, *disk))
+    }
+
+    /// Returns the next step for a VM whose node can read its own disk, and has one of its volumes in a failed pool.
+    fn way_past_failed_volume(
+        &self,
+        group: &DiskGroup,
+        node: NodeId,
+        reachable: &BTreeSet<NodeId>,
+    ) -> Option<String> {
+        let (name, failure) = group.disks.iter().find_map(|disk| {
+            let failure = self.failure_of_pool(node, disk.id)?;
+            Some((self.name_of_disk(disk.id)?, failure))
+        })?;
+        let cause = format!("{name} is on node {node}, where {failure}");
+
+        let mut others = reachable.clone();
+        others.remove(&node);
+        for disk in &group.disks {
+            others = self.nodes_with_copy_at_hand(disk.id, &others);
+        }
+        Some(match others.first() {
+            Some(other) => format!(
+                "{cause}: {} continues from the copy on node {other}",
+                group.name.command("failover")
+            ),
+            None => format!(
+                "{cause}: repair that, or go on without it after {}",
+                name.command("detach")
+            ),
+        })
     }
 
     /// Returns the next step for a VM that waits for a volume whose node is not `reachable`, or whose pool has failed.

@@ -59,10 +59,29 @@ impl State {
     }
 
     /// Returns the record that the state keeps of a copy at a location. The usual one in the data directory has none.
-    pub fn record_of_location(&self, disk: DiskId, location: DiskLocation) -> Option<DiskLocation> {
+    pub(crate) fn record_of_location(
+        &self,
+        disk: DiskId,
+        location: DiskLocation,
+    ) -> Option<DiskLocation> {
         let wanted = self.pool_of_disk(disk)?;
         let is_usual = wanted.is_default() && location == DiskLocation::new(Some(wanted));
         (!is_usual).then_some(location)
+    }
+
+    /// Returns true if the state should learn the place in which a node has found its copy of a disk. Files that a failover
+    /// or move has left there are in no folder of a copy, and keep the last place that was reported.
+    pub fn is_new_location(
+        &self,
+        node: NodeId,
+        disk: DiskId,
+        found: Option<&DiskLocation>,
+    ) -> bool {
+        if found.is_none() && self.has_left_files(disk, node) {
+            return false;
+        }
+        let record = found.and_then(|it| self.record_of_location(disk, it.clone()));
+        record.as_ref() != self.pools.location(node, disk)
     }
 
     /// Returns the place of a node's copy, if that is not the pool which the disk's definition names.

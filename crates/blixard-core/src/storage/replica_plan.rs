@@ -48,8 +48,8 @@ impl State {
         }
 
         let is_in_reach = |group: &DiskGroup| {
-            let original = self.original_of(group.disks[0].id);
-            matches!(original, Original::On(node) if reachable.contains(&node))
+            let mut originals = group.disks.iter().map(|disk| self.original_of(disk.id));
+            originals.all(|it| matches!(it, Original::On(node) if reachable.contains(&node)))
         };
         // A node that is being drained keeps a replica until another one has it.
         let present = &present

@@ -5,12 +5,13 @@
 //! hosts, and knows from those alone where the newest content of each disk is.
 //!
 //! ```text
-//! steps.rs    the steps of a sequence, and the commands of users
-//! hosts.rs    the files and guests of hosts, and the work of agents and of the leader
-//! duties.rs   the work of nodes on volumes, replicas, moves and the trash
-//! pools.rs    the pool of each host, its failures, and the moves of files into and out of it
-//! oracle.rs   the expectations
-//! found.rs    fixed sequences
+//! steps.rs       the steps of a sequence, and the commands of users
+//! sequences.rs   the random sequences
+//! hosts.rs       the files and guests of hosts, and the work of agents and of the leader
+//! duties.rs      the work of nodes on volumes, replicas, moves and the trash
+//! pools.rs       the pool of each host, its failures, and the moves of files into and out of it
+//! oracle.rs      the expectations
+//! found.rs       fixed sequences
 //! ```
 //!
 //! `BLIXARD_SEED=n` runs one seed alone. A failure prints the shortest sequence that was found for each finding.
@@ -20,6 +21,7 @@ mod found;
 mod hosts;
 mod oracle;
 mod pools;
+mod sequences;
 mod snapshots;
 mod steps;
 
@@ -154,6 +156,11 @@ fn no_sequence_of_commands_and_faults_loses_a_copy() {
 #[test]
 fn no_sequence_with_the_update_of_a_container_loses_a_copy() {
     check_sequences(Step::sequence_with_update);
+}
+
+#[test]
+fn no_sequence_with_failing_pools_loses_a_copy() {
+    check_sequences(Step::sequence_with_pools);
 }
 
 #[test]

@@ -211,10 +211,7 @@ impl PoolWorker {
             let location = copies
                 .get(&disk)
                 .and_then(|it| self.location_of(state, watch, disk, it));
-            let record = location
-                .clone()
-                .and_then(|it| state.record_of_location(disk, it));
-            if record.as_ref() != state.pools.location(me, disk) {
+            if state.is_new_location(me, disk, location.as_ref()) {
                 changed.push((disk, location));
             }
         }

@@ -87,6 +87,13 @@ impl Guest {
         });
     }
 
+    #[track_caller]
+    fn await_status(&self, text: &str) {
+        eventually(text, || {
+            self.run("vm status db").stdout.contains(text).then_some(())
+        });
+    }
+
     /// Has the guest write numbers without a pause, and print each one that is on its disk.
     fn start_writing(&self, first: u64) {
         let start = BLOCKS_AT_MIB * MIB as u64 / 4096;
@@ -273,10 +280,7 @@ fn a_failed_pool_takes_down_only_its_own_vms() {
     let refusal = guest.refusal("pool remove fast --host 3", 6);
     assert!(refusal.contains("VM db"), "{refusal}");
     guest.run("vm stop db --force").ends_with(0);
-    eventually("the last point", || {
-        let status = guest.run("vm status db").stdout;
-        status.contains("node 2: whole, has all data").then_some(())
-    });
+    guest.await_status("node 2: whole, has all data");
     assert_eq!(mounts.each_ref().map(|it| disks_in(&it.source)), [1, 1]);
     guest.cluster.wait_for_boots(1, "other", 1);
 
@@ -311,10 +315,7 @@ fn a_failed_pool_takes_down_only_its_own_vms() {
     mounts[1].attach();
     guest.boots = 0;
     guest.boot();
-    eventually("the new replica", || {
-        let status = guest.run("vm status db").stdout;
-        status.contains("node 3: whole").then_some(())
-    });
+    guest.await_status("node 3: whole");
     guest.run("vm migrate db --to 3").ends_with(0);
     guest.write(21, "moved");
     guest.await_pool("fast");
@@ -335,6 +336,42 @@ fn a_failed_pool_takes_down_only_its_own_vms() {
             .then_some(())
     });
     guest.run("pool remove fast --host 3").ends_with(0);
+}
+
+#[test]
+fn the_advice_for_a_volume_in_a_failed_pool_brings_its_vm_back() {
+    let mut guest = Guest::start(3);
+    let mounts = [2, 3].map(|node| Mount::new(&guest, &format!("fast{node}")));
+    guest.add_pool("fast", 2, &mounts[0].point);
+    guest.add_pool("fast", 3, &mounts[1].point);
+    guest.write(2, "first");
+    for line in [
+        "volume create data --size 8M --pool fast",
+        "volume attach data db",
+        "vm set db --replicas 1 --rpo 2s --unset node",
+    ] {
+        guest.run(line).ends_with(0);
+    }
+    guest.output("load-volumes; until [ -b /dev/sda ]; do sleep 0.1; done");
+    guest.output("printf rows | dd of=/dev/sda conv=fsync 2>/dev/null");
+    guest.run("vm stop db --force").ends_with(0);
+    guest.await_status("node 2: whole, has all data");
+
+    // The replica has the only copy of the volume within reach, so it stays although nobody wants it.
+    mounts[1].detach();
+    guest.await_status("`blixard vm failover db` continues from the copy on node 2");
+    guest.run("vm set db --replicas 0").ends_with(0);
+    assert_eq!(guest.json("vm failover db --yes")["node"], 2);
+    let mut volume = vec![0; 8 * MIB];
+    volume[..4].copy_from_slice(b"rows");
+    guest.check_export("db --volume data", &volume);
+
+    mounts[0].detach();
+    guest.await_status("go on without it after `blixard volume detach data`");
+    guest.run("volume detach data").ends_with(0);
+    guest.boots = 0;
+    guest.boot();
+    guest.check_export("db", &guest.model);
 }
 
 fn a_volume_moves_while_its_guest_runs(guest: &Guest) {

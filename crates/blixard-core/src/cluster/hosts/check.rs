@@ -102,6 +102,7 @@ impl State {
     ) -> Vec<Unfit> {
         let of_volumes = self
             .volumes_of(vm.id)
+            .filter(|(_, volume)| !self.is_detaching(volume))
             .map(|(_, volume)| &volume.definition.pool);
         let pools = [&definition.pool].into_iter().chain(of_volumes);
         let mut missing = Vec::from_iter(pools.filter_map(|pool| self.missing_pool(node, pool)));

@@ -389,6 +389,11 @@ impl State {
                 is_passing: reason.is_passing(),
                 reason: reason.to_string(),
             })?;
+        if let Some(obstacle) = self.failed_pool_of_replica(vm, to) {
+            return Err(Obstacle::lasting(format!(
+                "cannot use its replica: {obstacle}"
+            )));
+        }
         if mode == MoveMode::Live {
             if !self.moves.hypervisors.contains_key(&to) {
                 return Err(Obstacle::passing("has not reported its hypervisor yet"));
@@ -408,6 +413,20 @@ impl State {
             )),
             false => Ok(fit),
         }
+    }
+
+    /// Describes the failed pool that has a node's replica of a VM. The disks may have got another pool since. A replica
+    /// that is lost is copied anew.
+    fn failed_pool_of_replica(&self, vm: &Vm, node: NodeId) -> Option<String> {
+        let volumes = self.volumes_of(vm.id).map(|(id, _)| id);
+        volumes
+            .chain([DiskId::of_vm(vm.id)])
+            .filter(|disk| {
+                self.pools
+                    .location(node, *disk)
+                    .is_some_and(|it| !it.is_lost)
+            })
+            .find_map(|disk| self.pools.obstacle_of_copy(node, disk))
     }
 
     /// Returns the size of a VM's disks of which a node has no replica, in MiB.

@@ -18,7 +18,13 @@ impl World {
         let own = DiskId::of_vm(vm);
         let needs_failed_pool =
             |node: &NodeId| self.is_up(*node) && self.needs_failed_pool(*node, vm);
-        let has_failed_pool = [from, to].iter().any(needs_failed_pool);
+        let disks = self.state.disk_group(own).as_ref().map(ids_of);
+        // The new node gives up after its copies have failed for half a minute.
+        let can_copy = disks
+            .iter()
+            .flatten()
+            .all(|it| self.can_write_replica(to, *it));
+        let has_failed_pool = !can_copy || [from, to].iter().any(needs_failed_pool);
         let step = match migration.stage {
             MoveStage::Committed => {
                 self.carry_out(to, DiskDuty::Promote(own));
@@ -33,7 +39,6 @@ impl World {
             MoveStage::Copying if !migration.is_live => MoveStep::ShutDown,
             MoveStage::Stopping => return,
             _ => {
-                let disks = self.state.disk_group(own).as_ref().map(ids_of);
                 let duties = self.state.disk_duties(to);
                 let is_blocked = |duty: &DiskDuty| matches!(duty, DiskDuty::Vacate(_));
                 if duties.iter().any(is_blocked)

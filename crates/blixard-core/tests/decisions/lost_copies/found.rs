@@ -355,3 +355,167 @@ fn a_vm_names_the_failed_pool_of_the_volume_that_it_waits_for() {
         PoolFails(1),
     ]);
 }
+
+/// Checks a sequence in which all hosts have the pool, and only the volume of the first VM is in it.
+#[track_caller]
+fn check_with_volume_in_pool(steps: &[Step]) {
+    let pools = [AddPool(1), AddPool(2), AddPool(3)];
+    check(&[&pools[..], &[Attach(1), SetPoolOfVolume(true)], steps].concat());
+}
+
+#[test]
+fn a_vm_whose_volume_is_in_a_failed_pool_continues_from_its_replica() {
+    check_with_volume_in_pool(&[SetHa(1, true), Settle, PoolFails(1)]);
+}
+
+#[test]
+fn a_vm_goes_on_without_the_volume_of_a_pool_that_is_gone() {
+    check_with_volume_in_pool(&[Settle, PoolFails(1), RemovePool(1), Restart(1)]);
+}
+
+#[test]
+fn a_replica_stays_while_the_volume_of_its_vm_is_in_a_failed_pool() {
+    check_with_volume_in_pool(&[SetHa(1, true), Settle, PoolFails(1), SetHa(1, false)]);
+}
+
+#[test]
+fn a_vm_goes_back_when_the_pool_of_its_volume_fails_before_its_promotion() {
+    check_with_volume_in_pool(&[
+        SetHa(1, true),
+        Settle,
+        PoolFails(1),
+        Work(1),
+        FailOver(1),
+        Settle,
+        FailOver(1),
+        PoolFails(3),
+    ]);
+}
+
+#[test]
+fn a_promotion_does_not_wait_for_a_volume_that_is_gone() {
+    check_with_volume_in_pool(&[
+        SetReplicas(1, 1),
+        Settle,
+        PoolFails(1),
+        Settle,
+        FailOver(1),
+        PoolFails(2),
+        RemovePool(2),
+    ]);
+}
+
+#[test]
+fn old_files_stay_in_their_failed_pool_when_their_disk_gets_another() {
+    check_with_volume_in_pool(&[
+        SetHa(1, true),
+        Settle,
+        PoolFails(2),
+        Settle,
+        PoolFails(1),
+        Settle,
+        RemovePool(2),
+        FailOver(1),
+        HostOfDies(1),
+    ]);
+}
+
+#[test]
+fn an_old_volume_is_not_offered_while_the_old_disk_of_its_vm_is_in_a_failed_pool() {
+    check_in_pool(&[
+        Attach(1),
+        SetHa(1, true),
+        Settle,
+        PoolFails(1),
+        HostOfDies(1),
+        Settle,
+        ForceDetach(1),
+        Settle,
+        HostOfDies(1),
+        Returns(1),
+    ]);
+}
+
+#[test]
+fn a_removal_spares_old_files_while_their_successor_is_in_a_failed_pool() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetHa(1, true),
+        Settle,
+        Stop(1),
+        Settle,
+        FailOver(1),
+        Settle,
+        Dies(2),
+        FailOver(1),
+        TrashExpires,
+        PoolFails(1),
+        Remove(2),
+    ]);
+}
+
+#[test]
+fn a_detached_volume_goes_back_while_its_promotion_waits_for_a_failed_pool() {
+    check_in_pool(&[
+        Attach(1),
+        SetHa(1, true),
+        Settle,
+        Stop(1),
+        Settle,
+        FailOver(1),
+        PoolFails(2),
+        ForceDetach(1),
+    ]);
+}
+
+#[test]
+fn a_takeover_ends_the_operation_of_the_move_that_it_cancels() {
+    check(&[
+        Settle,
+        BackUp(1),
+        Settle,
+        TakeOver,
+        Migrate(1, 3),
+        Lead,
+        Work(2),
+    ]);
+}
+
+#[test]
+fn a_failover_does_not_need_the_pool_of_a_volume_that_it_leaves_behind() {
+    check_with_volume_in_pool(&[
+        SetReplicas(1, 2),
+        Settle,
+        PoolFails(3),
+        Settle,
+        PoolFails(2),
+        HostOfDies(1),
+        PoolReturns(3),
+        ForceDetach(1),
+    ]);
+}
+
+#[test]
+fn no_move_begins_to_a_replica_in_a_failed_pool() {
+    let mut world = super::World::new();
+    for step in [
+        Create(1),
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetReplicas(1, 1),
+        Settle,
+        PoolFails(2),
+        SetPool(1, false),
+        Migrate(1, 2),
+    ] {
+        world.take(step);
+    }
+    assert!(world.state.moves.active.is_empty());
+
+    world.take(PoolReturns(2));
+    world.take(Migrate(1, 2));
+    assert_eq!(world.state.moves.active.len(), 1);
+}

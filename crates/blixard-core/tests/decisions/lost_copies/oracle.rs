@@ -493,6 +493,54 @@ impl World {
         }
     }
 
+    /// Returns a volume of a VM that is on the VM's node, and that this node cannot read.
+    fn unreadable_volume(&self, vm: VmId) -> Option<DiskId> {
+        let node = self.node_of(vm)?;
+        let host = &self.hosts[&node];
+        let mut volumes = self.state.volumes_of(vm);
+        let (id, _) = volumes.find(|(id, volume)| {
+            let is_listed = volume.node == Some(node) && !self.state.is_detaching(volume);
+            // A volume is a replica until its promotion.
+            let file = host.disks.get(id).or(host.replicas.get(id));
+            is_listed && file.is_some_and(|it| !host.can_read(it))
+        })?;
+        Some(id)
+    }
+
+    /// Follows the advice for a VM whose volume is in a failed pool. If the VM has to go on without the volume, a living
+    /// copy of that must still be of use.
+    fn recover_from_failed_volume(&mut self, vm: VmId) {
+        let Some(volume) = self.unreadable_volume(vm) else {
+            return;
+        };
+        let own = DiskId::of_vm(vm);
+        let advice = self.state.way_to_recover(own, &self.up_nodes());
+        let advice = advice.unwrap_or_default();
+        if advice.contains("continues from") {
+            let refusal = self.follow_advice_with_pools(own).err();
+            if self.unreadable_volume(vm).is_some() {
+                let detail = format!("disk {volume}: {refusal:?}");
+                self.oracle.report("no command uses a living copy", detail);
+            }
+        } else if advice.contains("volume detach") {
+            self.stop(vm);
+            self.detach_from(vm);
+            self.settle();
+        }
+        self.recover(volume);
+    }
+
+    /// Follows the advice for a disk, and gives up its pool if a refusal names that. Then lets the cluster work.
+    fn follow_advice_with_pools(&mut self, disk: DiskId) -> Result<(), String> {
+        let mut result = self.follow_advice(disk);
+        if result.as_ref().is_err_and(|it| it.contains("pool fast")) {
+            self.leave_pool(disk.owning_vm());
+            result = self.follow_advice(disk);
+        }
+        self.settle();
+        result
+    }
+
     /// Brings a disk to a node that is up, if such a node has a copy.
     fn recover(&mut self, disk: DiskId) {
         let is_usable = |world: &Self| {
@@ -509,12 +557,7 @@ impl World {
         }
 
         if !is_usable(self) {
-            let mut refusal = self.follow_advice(disk).err();
-            if refusal.as_ref().is_some_and(|it| it.contains("pool fast")) {
-                self.leave_pool(disk.owning_vm());
-                refusal = self.follow_advice(disk).err();
-            }
-            self.settle();
+            let refusal = self.follow_advice_with_pools(disk).err();
             if !is_usable(self) {
                 let detail = format!("disk {disk}: {refusal:?}");
                 return self.oracle.report("no command uses a living copy", detail);
@@ -522,6 +565,7 @@ impl World {
         }
 
         let vm = disk.owning_vm();
+        self.recover_from_failed_volume(vm);
         if let Some(volume) = self.state.awaited_volume(vm) {
             // The failure of a start names the commands for a volume whose node was removed.
             let advice = self.state.way_to_recover(disk, &self.up_nodes());

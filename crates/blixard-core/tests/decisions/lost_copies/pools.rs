@@ -74,15 +74,23 @@ impl World {
         is_usable.then_some(Place::Pool)
     }
 
-    /// Returns true if a disk of a VM is in the failed pool of a node, or is to be created there.
+    /// Returns true if a disk of a VM is in the failed pool of a node, or is to be created there. A volume also counts
+    /// if an admin has given that pool up.
     pub(super) fn needs_failed_pool(&self, node: NodeId, vm: VmId) -> bool {
         let host = &self.hosts[&node];
         let is_in_pool = |disk| match host.disks.get(&disk) {
             Some(file) => file.place == Place::Pool,
             None => self.place_for(node, disk).is_none(),
         };
-        let volumes = self.state.ready_volumes(vm).map(|(id, _)| id);
-        host.has_failed_pool && volumes.chain([DiskId::of_vm(vm)]).any(is_in_pool)
+        let is_gone = |disk| {
+            host.disks
+                .get(&disk)
+                .is_some_and(|it| it.place == Place::Gone)
+        };
+        let volumes = || self.state.ready_volumes(vm).map(|(id, _)| id);
+        let has_failed =
+            host.has_failed_pool && volumes().chain([DiskId::of_vm(vm)]).any(is_in_pool);
+        has_failed || volumes().any(is_gone)
     }
 
     /// Gives up the pool for a VM and its volume, as a user does whose only copy is on a host without it.
@@ -180,10 +188,7 @@ impl World {
             let kind = copies.iter().find(|it| it.0 == disk).map(|it| it.1);
             let place = kind.and_then(|kind| Some(self.host(node).copy(disk, kind)?.place));
             let location = place.map(|place| self.location_at(node, place));
-            let record = location
-                .clone()
-                .and_then(|it| self.state.record_of_location(disk, it));
-            if record.as_ref() != self.state.pools.location(node, disk) {
+            if self.state.is_new_location(node, disk, location.as_ref()) {
                 let change = PoolChange::Locate(node, [(disk, location)].into());
                 self.propose(node, Change::Pool(change));
             }
