@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use blixard_core::ErrorCode;
-use reqwest::StatusCode;
 use reqwest::header::{
     CONTENT_DISPOSITION, CONTENT_RANGE, ETAG, HeaderName, IF_RANGE, LAST_MODIFIED, RANGE,
 };
+use reqwest::{Method, StatusCode};
 
 use crate::address::{self, Address};
 use crate::checksums::{Checksum, Expected, List};
@@ -69,7 +69,11 @@ impl Remote {
         headers: &[(HeaderName, String)],
     ) -> anyhow::Result<DownloadResponse> {
         match &self.session {
-            Some(session) => session.get(http, &self.address, headers).await,
+            Some(session) => {
+                session
+                    .send(http, &Method::GET, &self.address, headers)
+                    .await
+            }
             None => http.get(&self.address, headers).await,
         }
     }

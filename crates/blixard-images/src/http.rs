@@ -11,7 +11,7 @@ use reqwest::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONTENT_TYPE, HeaderName, LOCATION, RETRY_AFTER,
     WWW_AUTHENTICATE,
 };
-use reqwest::{Client, Response, StatusCode, redirect};
+use reqwest::{Client, Method, Response, StatusCode, redirect};
 
 use crate::address::Address;
 use crate::downloader::Downloader;
@@ -260,10 +260,19 @@ impl Http {
         Ok(answer)
     }
 
-    /// Sends a request, and follows redirects. Only the requested server gets the header `Authorization`. reqwest would
-    /// pass a signed query on in `Referer`, and not tell whether a failure is that of a mirror.
     pub(crate) async fn get(
         &self,
+        address: &Address,
+        headers: &[(HeaderName, String)],
+    ) -> anyhow::Result<DownloadResponse> {
+        self.send(&Method::GET, address, headers).await
+    }
+
+    /// Sends a request, and follows redirects. Only the requested server gets the header `Authorization`. reqwest would
+    /// pass a signed query on in `Referer`, and not tell whether a failure is that of a mirror.
+    pub(crate) async fn send(
+        &self,
+        method: &Method,
         address: &Address,
         headers: &[(HeaderName, String)],
     ) -> anyhow::Result<DownloadResponse> {
@@ -273,7 +282,7 @@ impl Http {
             self.check(&current).await?;
             let request = self
                 .client
-                .get(current.url().clone())
+                .request(method.clone(), current.url().clone())
                 .header(ACCEPT_ENCODING, "identity");
             let is_of_requested_server = current.url().origin() == address.url().origin();
             let sent = headers

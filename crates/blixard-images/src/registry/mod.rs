@@ -11,24 +11,27 @@ mod documents;
 mod reference;
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use blixard_core::{Architecture, ErrorCode};
-use reqwest::header::ACCEPT;
+use reqwest::Method;
+use reqwest::header::{ACCEPT, HeaderName};
 
 use crate::address::Address;
 use crate::download::{self, Download, Hashes, Remote};
 use crate::downloader::Downloader;
 use crate::error::ImageError;
-use crate::http::{self, ATTEMPTS_MAX, Cause, Http, RequestError};
+use crate::http::{self, ATTEMPTS_MAX, Cause, DownloadResponse, Http, RequestError};
 use crate::session::Session;
 pub use documents::{Descriptor, Digest, Document, unusable};
 pub use reference::Reference;
 
 /// Most documents on the way to a manifest. An index may list another index.
 const DOCUMENTS_MAX: usize = 4;
+const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 
 /// Image in a registry. Its layers are not downloaded yet.
 pub struct RemoteImage {
@@ -65,16 +68,17 @@ pub async fn find(
     architecture: Architecture,
 ) -> anyhow::Result<RemoteImage> {
     let repository = Repository::open(downloader, reference).await?;
-    let path = format!("manifests/{}", reference.version());
-    let mut content = repository.read(&path, reference.digest()).await?;
+    let version = reference.version();
+    let mut content = repository.manifest(&version, reference.digest()).await?;
     let digest = Digest::of(&content);
 
     for _ in 0..DOCUMENTS_MAX {
         match Document::parse(&content)? {
             Document::Index(entries) => {
                 let chosen = &documents::choose(&entries, architecture)?.digest;
-                let path = format!("manifests/{chosen}");
-                content = repository.read(&path, Some(chosen)).await?;
+                content = repository
+                    .manifest(&chosen.to_string(), Some(chosen))
+                    .await?;
             }
             Document::Manifest { config, layers } => {
                 let path = format!("blobs/{}", config.digest);
@@ -155,15 +159,47 @@ impl Repository {
         Ok(remote)
     }
 
+    async fn send(&self, method: &Method, remote: &Remote) -> anyhow::Result<DownloadResponse> {
+        let headers = [(ACCEPT, documents::MEDIA_TYPES.join(", "))];
+        let address = &remote.address;
+        self.session
+            .send(&self.http, method, address, &headers)
+            .await
+    }
+
+    /// Returns an index or manifest. Docker Hub counts each download of one as a pull, so a user's cache keeps the last.
+    async fn manifest(&self, version: &str, digest: Option<&Digest>) -> anyhow::Result<Vec<u8>> {
+        let path = format!("manifests/{version}");
+        if !self.downloader.is_of_user() {
+            return self.read(&path, digest).await;
+        }
+
+        let remote = self.remote(&path)?;
+        let file = self.downloader.path_of("manifests", &remote.address)?;
+        if let Ok(known) = fs::read(&file)
+            && digest.is_none_or(|it| *it == Digest::of(&known))
+            && self.present_digest(&remote).await == Some(Digest::of(&known))
+        {
+            return Ok(known);
+        }
+
+        let content = self.read(&path, digest).await?;
+        // A file that is missing or incomplete only costs another download.
+        let _ = fs::write(&file, &content);
+        Ok(content)
+    }
+
+    /// Asks for the digest of a document without its content. After a failure, the download of the document explains it.
+    async fn present_digest(&self, remote: &Remote) -> Option<Digest> {
+        let answer = self.send(&Method::HEAD, remote).await.ok()?;
+        answer.header(CONTENT_DIGEST)?.parse().ok()
+    }
+
     /// Returns a document, which must have the digest if there is one.
     async fn read(&self, path: &str, digest: Option<&Digest>) -> anyhow::Result<Vec<u8>> {
         let remote = self.remote(path)?;
-        let headers = [(ACCEPT, documents::MEDIA_TYPES.join(", "))];
         let attempt = || async {
-            let mut answer = self
-                .session
-                .get(&self.http, &remote.address, &headers)
-                .await?;
+            let mut answer = self.send(&Method::GET, &remote).await?;
             answer.small_content().await
         };
         let content = http::with_retries(&self.downloader, ATTEMPTS_MAX, attempt)

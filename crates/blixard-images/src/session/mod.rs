@@ -11,6 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use anyhow::{Context, ensure};
 use data_encoding::BASE64;
 use docker_credential::DockerCredential;
+use reqwest::Method;
 use reqwest::header::{AUTHORIZATION, HeaderName};
 use serde::Deserialize;
 use tokio::sync::OnceCell;
@@ -69,9 +70,10 @@ impl Session {
     }
 
     /// Sends a request to the registry. After a challenge, it logs in and repeats the request once.
-    pub(crate) async fn get(
+    pub(crate) async fn send(
         &self,
         http: &Http,
+        method: &Method,
         address: &Address,
         headers: &[(HeaderName, String)],
     ) -> anyhow::Result<DownloadResponse> {
@@ -80,7 +82,7 @@ impl Session {
             headers.extend(self.authorization().clone().map(|it| (AUTHORIZATION, it)));
             headers
         };
-        let error = match http.get(address, &with_login()).await {
+        let error = match http.send(method, address, &with_login()).await {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
@@ -91,7 +93,7 @@ impl Session {
             return Err(error);
         };
         *self.authorization() = Some(authorization);
-        http.get(address, &with_login()).await
+        http.send(method, address, &with_login()).await
     }
 
     /// Returns the header that answers one of the challenges, if this client can answer any.

@@ -63,6 +63,10 @@ impl Hub {
                         ),
                         "",
                     ),
+                    Some(content) if request.method() == "HEAD" => response(
+                        &format!("200 OK\r\ndocker-content-digest: {}", digest_of(content)),
+                        "",
+                    ),
                     Some(content) => response("200 OK", content),
                 }
             }
@@ -167,6 +171,39 @@ fn a_pull_outlasts_limits_and_tokens_and_gives_none_to_another_host() {
     );
     store_login(LOGIN);
     run(&pinned).ends_with(0);
+}
+
+#[test]
+fn a_tag_costs_a_pull_only_when_its_content_is_new() {
+    let env = TestEnv::new();
+    let node = env.node();
+    let (server, hub, _) = start_hub(&env);
+    let variables = [
+        ("DOCKER_CONFIG", "docker"),
+        ("BLIXARD_NODE_ADDR", node.registry()),
+    ];
+    // Returns the number of manifests that an import downloads.
+    let import = |name: &str| {
+        let earlier = server.requests().len();
+        let line = format!("image import docker.io/disk --name {name}");
+        server.run_with(&env, &line, &variables).ends_with(0);
+        let requests = server.requests().split_off(earlier);
+        let is_pull = |it: &&Request| it.method() == "GET" && it.path().contains("/manifests/");
+        requests.iter().filter(is_pull).count()
+    };
+
+    assert!(import("first") >= 2);
+    assert_eq!(import("first"), 0);
+
+    env.disk("layer/disk/system.img", 2);
+    let layers = [layer_of(&env.path("layer"))];
+    let mut hub = hub.lock().unwrap();
+    hub.registry.push("library/disk", &json!(null), &layers);
+    drop(hub);
+    assert!(import("second") >= 2);
+    let export = "image export second copy.img";
+    server.run_with(&env, export, &variables).ends_with(0);
+    env.shell("cmp copy.img layer/disk/system.img");
 }
 
 #[test]

@@ -16,6 +16,10 @@ const HOSTS: &str = "127.0.0.1 cloud.debian.org changelogs.ubuntu.com cloud-imag
 pub(crate) struct Request(String);
 
 impl Request {
+    pub(crate) fn method(&self) -> &str {
+        self.0.split(' ').next().unwrap_or_default()
+    }
+
     pub(crate) fn path(&self) -> &str {
         self.0.split(' ').nth(1).unwrap_or_default()
     }
