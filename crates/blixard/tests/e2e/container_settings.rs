@@ -104,8 +104,8 @@ fn a_container_gets_its_settings_and_keeps_its_volume_in_an_update() {
     );
     bench.has_health("unhealthy");
 
-    let refused = bench.run("volume detach data");
-    assert!(refused.stderr.contains("mounted"), "{}", refused.stderr);
+    let refusal = bench.run("volume detach data").ends_with(6).stderr;
+    assert!(refusal.contains("has volume data mounted at"), "{refusal}");
     bench.run("vm set db --volume data:/data").ends_with(0);
     let refused = bench.run("vm set db --image @/app-2");
     assert!(refused.ends_with(6).stderr.contains("blixard vm stop db"));
