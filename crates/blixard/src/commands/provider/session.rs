@@ -111,14 +111,14 @@ fn computed_names(attributes: &[Attribute]) -> impl Iterator<Item = &str> {
 }
 
 /// Returns true if a change leaves a computed attribute as it is. Each other one makes OpenTofu plan its users too.
-fn outlasts_change(name: &str, prior: &Value, planned: &Value) -> bool {
+fn outlasts_change(resource: Resource, name: &str, prior: &Value, planned: &Value) -> bool {
     let networks = |vm: &Value| match vm.get("network_cards") {
         Value::List(cards) => Vec::from_iter(cards.iter().map(|it| it.get("network").clone())),
         _ => Vec::new(),
     };
     match name {
         // The update of a container makes another VM.
-        "id" if *prior.get("vcpus") != Value::Null => prior.get("image") == planned.get("image"),
+        "id" if resource == Resource::Vm => prior.get("image") == planned.get("image"),
         "id" | "serial" => true,
         "full_name" => prior.get("name") == planned.get("name"),
         "address" => networks(prior) == networks(planned),
@@ -309,7 +309,7 @@ impl Session {
         reply.value = merge(attributes, config, &others);
         let keeps_identity = *prior != Value::Null && reply.replaces.is_empty();
         for name in computed_names(attributes) {
-            let is_kept = keeps_identity && outlasts_change(name, prior, &reply.value);
+            let is_kept = keeps_identity && outlasts_change(resource, name, prior, &reply.value);
             reply.value.set(
                 name,
                 if is_kept {
