@@ -41,7 +41,7 @@ fn read_bounded(content: impl Read) -> anyhow::Result<Vec<u8>> {
 
 pub(super) fn too_large() -> String {
     format!(
-        "it is larger than {} KiB, the maximum for cloud-init",
+        "it is larger than {} KiB, the maximum for the seed disk of a VM",
         SEED_BYTES_MAX >> 10
     )
 }
