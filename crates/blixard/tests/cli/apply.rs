@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use crate::dashboard_containers::import_container;
 use crate::test_node::{CommandResult, TestEnv, free_address};
 
 const KEY: &str =
@@ -196,4 +197,19 @@ fn a_cluster_that_cannot_be_reached_is_an_error() {
     let env = TestEnv::new();
     let flags = format!("--prune --addr {}", free_address());
     assert_eq!(apply(&env, WEB, &flags).ends_with(3).stdout, "");
+}
+
+#[test]
+fn the_update_of_a_container_is_checked_after_the_import_of_its_image() {
+    let env = TestEnv::new();
+    let _node = env.node();
+    import_container(&env, "pg");
+    let file = "vms:\n- {name: db, image: pg, memory: 64M}\n";
+    apply(&env, file, "--no-start").ends_with(0);
+
+    let update = format!("images:\n- {{name: base, from: base.raw}}\nvms:\n{DB}");
+    let plan = apply(&env, &update, "--dry-run").ends_with(0).stdout;
+    assert!(plan.contains("image base replaces its root disk"), "{plan}");
+    let refusal = apply(&env, &update, "").ends_with(6).stderr;
+    assert!(refusal.contains("only a container changes"), "{refusal}");
 }

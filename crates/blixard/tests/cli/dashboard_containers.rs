@@ -12,7 +12,7 @@ const SECTION: &str = "dialog [data-section=Container]";
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
 /// Imports an image that a node takes for a container. The fake driver boots nothing.
-fn import_container(env: &TestEnv, name: &str) {
+pub(crate) fn import_container(env: &TestEnv, name: &str) {
     // The header of a bzImage, whose version and flags then say that it has 64 bits.
     let mut kernel = vec![0xff; 4096];
     kernel[510..518].copy_from_slice(b"\x55\xaa\0\0HdrS");

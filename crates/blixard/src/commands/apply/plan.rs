@@ -425,6 +425,7 @@ impl Step {
                 .hardware
                 .cd_images()
                 .any(|name| images.contains(name));
+            let lacks_image = images.contains(&request.definition.image);
             let mut own_devices = request.definition.hardware.devices.iter();
             if lacks_lan
                 || pools.contains(request.definition.pool.as_str())
@@ -432,7 +433,7 @@ impl Step {
                 || projects.contains(self.name.project())
                 || lacks_volume
                 || lacks_cd
-                || request.only_new && images.contains(&request.definition.image)
+                || request.only_new && lacks_image
             {
                 return Ok(());
             }
@@ -461,6 +462,14 @@ impl Step {
                 // The old VM still counts, and the quota is the last of the checks.
                 Err(error) if self.old.is_some() && error.code() == ErrorCode::OverQuota => {
                     self.checked = true;
+                    return Ok(());
+                }
+                // The node refuses another image at once, unless the VM is a container.
+                Err(error) if lacks_image && error.code() == ErrorCode::ImageNotFound => {
+                    let image = &request.definition.image;
+                    self.warnings.push(format!(
+                        "image {image} replaces its root disk, and the old one goes to the trash"
+                    ));
                     return Ok(());
                 }
                 defined => defined?,
