@@ -440,26 +440,48 @@ impl State {
         })
     }
 
-    /// Returns the next step for a VM that waits for a volume whose node is not `reachable`, or whose pool has failed.
+    /// Returns the next step for a VM that waits for a volume, if a node that is not `reachable` or a pool is the cause.
     fn way_to_awaited_volume(&self, vm: VmId, reachable: &BTreeSet<NodeId>) -> Option<String> {
-        let volume = self.awaited_volume(vm).filter(|volume| volume.is_made)?;
-        let node = volume.node?;
+        let volume = self.awaited_volume(vm)?;
         let name = &volume.definition.name;
+        let (id, _) = self.volume_named(name).ok()?;
+        let node = volume.node?;
+        let detach = format!("go on with `blixard volume detach {name}`");
+
         let cause = if reachable.contains(&node) {
-            let (id, _) = self
-                .volumes_of(vm)
-                .find(|(_, it)| it.definition.name == *name)?;
-            format!(
-                "where {}: repair that",
-                self.pools.obstacle_of_copy(node, id)?
-            )
+            let obstacle = self.pools.obstacle_of_copy(node, id);
+            let obstacle = obstacle.or_else(|| self.obstacle_of_promotion(&self.disk_group(id)?));
+            obstacle.map(|it| format!("where {it}: repair that"))
         } else {
-            "which does not answer: start that node".to_owned()
+            Some("which does not answer: start that node".to_owned())
         };
+        if let Some(cause) = cause.filter(|_| volume.is_made) {
+            return Some(format!(
+                "volume {name} is on node {node}, {cause}, run `blixard volume failover {name}`, or {detach}"
+            ));
+        }
+
+        let to = self.node_awaiting(volume)?;
+        let obstacle = self.obstacle_of_arrival(to, id)?;
         Some(format!(
-            "volume {name} is on node {node}, {cause}, run `blixard volume failover {name}`, or go on with `blixard \
-             volume detach {name}`"
+            "volume {name} cannot get to node {to}, where {obstacle}: repair that, or {detach}"
         ))
+    }
+
+    /// Returns the reason why a node has no pool to which it can write its copy of a disk. A lost copy is made anew.
+    fn obstacle_of_arrival(&self, node: NodeId, disk: DiskId) -> Option<String> {
+        if self
+            .pools
+            .location(node, disk)
+            .is_some_and(|it| !it.is_lost)
+        {
+            return self.pools.obstacle_of_copy(node, disk);
+        }
+        let name = self.pool_of_disk(disk).filter(|it| !it.is_default())?;
+        match self.pools.get(node, &name) {
+            Some(pool) => pool.obstacle(),
+            None => Some(format!("pool {name} is missing")),
+        }
     }
 
     /// Returns true if a VM has had replicas or another node, whose files go to the trash.

@@ -519,3 +519,16 @@ fn no_move_begins_to_a_replica_in_a_failed_pool() {
     world.take(Migrate(1, 2));
     assert_eq!(world.state.moves.active.len(), 1);
 }
+
+#[test]
+fn a_vm_names_its_own_failed_pool_to_which_a_volume_has_to_move() {
+    check_with_volume_in_pool(&[
+        SetReplicas(1, 2),
+        Settle,
+        GuestEnds(1),
+        SetReplicas(1, 1),
+        Settle,
+        RestoreFromTrash(1),
+        PoolFails(3),
+    ]);
+}
