@@ -401,6 +401,10 @@ impl State {
                 duties.remove(&DiskDuty::Delete(disk));
                 duties.remove(&DiskDuty::Replicate(self.group_id_of(disk)));
             }
+            // A VM that returns at once must not have its new disk taken for the old one.
+            if salvage.saved.is_none() {
+                duties.remove(&DiskDuty::Promote(DiskId::of_vm(salvage.vm)));
+            }
         }
 
         // A move updates and promotes its own replicas, and the old node's folders are not those of a replica yet.

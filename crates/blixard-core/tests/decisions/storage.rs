@@ -746,6 +746,22 @@ fn a_vm_may_return_to_its_old_node_when_the_new_one_is_removed_after_a_move() {
     ]);
 }
 
+#[test]
+fn a_vm_that_fails_over_twice_after_a_move_waits_for_the_old_files_of_its_node() {
+    play(&[
+        (0, 2, 1),
+        (12, 1, 1),
+        (17, 2, 2),
+        (20, 1, 1),
+        (14, 2, 2),
+        (10, 2, 2),
+        (32, 2, 1),
+        (25, 3, 2),
+        (8, 2, 1),
+        (8, 2, 2),
+    ]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
