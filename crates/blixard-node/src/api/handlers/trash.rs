@@ -11,7 +11,7 @@ use blixard_api::{
 use blixard_core::{
     Change, DiskId, DiskOwner, EntryId, EventKind, FeatureLevel, NodeId, Original, OwningVm,
     ProjectName, Promotion, Replica, Restoration, StorageEvent, StorageEventKind, TrashChange,
-    VmName, VolumeName,
+    VmDefinition, VmName, VolumeName,
 };
 use futures::StreamExt;
 
@@ -449,10 +449,12 @@ fn adapt(
         state.target(&policy.target).is_err()
             || state.check_target_in(project, &policy.target).is_err()
     });
-    // The successor of an updated container has its ports.
+    // The successor of an updated container has its ports and addresses.
     for other in state.vms.values() {
         let is_beside = other.placement.is_some_and(|at| at.node == entry.node);
-        for taken in &state.definition(other).card().publish {
+        let theirs = state.definition(other);
+        leave_out_addresses(definition, &theirs);
+        for taken in &theirs.card().publish {
             definition.card_mut().publish.retain(|port| {
                 let shares_host = port.at == taken.at && (is_beside || port.at.is_some());
                 !(shares_host && port.port.collides_with(&taken.port))
@@ -462,6 +464,22 @@ fn adapt(
     // The entry keeps this secret, which does not belong in the log.
     vm.login = None;
     Ok(())
+}
+
+/// Leaves out of a definition the addresses that another VM has in the same LAN.
+fn leave_out_addresses(definition: &mut VmDefinition, other: &VmDefinition) {
+    for card in &mut definition.network_cards {
+        for theirs in &other.network_cards {
+            if theirs.network != card.network {
+                continue;
+            }
+            card.mac.take_if(|mac| theirs.mac == Some(*mac));
+            let taken = theirs.ip.map(|ip| ip.address);
+            if card.ip.take_if(|ip| taken == Some(ip.address)).is_some() {
+                card.gateway = None;
+            }
+        }
+    }
 }
 
 /// Describes the restore that the first try of a request has made. Its entry is gone by now.
@@ -502,4 +520,36 @@ async fn wait_while(server: &Server, is_due: impl Fn(&blixard_core::State) -> bo
         }
     };
     let _ = tokio::time::timeout(RESTORE_WAIT_MAX, moved).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn with_cards(cards: &Value) -> VmDefinition {
+        let definition = json!({"name": "db", "image": "app", "network_cards": cards});
+        serde_json::from_value(definition).expect("the definition is valid")
+    }
+
+    #[test]
+    fn a_restored_vm_leaves_out_only_the_addresses_that_are_taken_in_its_lan() {
+        let card = |network: &str, host: u8| {
+            json!({
+                "network": network,
+                "ip": format!("192.0.2.{host}/24"),
+                "gateway": "192.0.2.1",
+                "mac": format!("02:00:00:00:00:0{host}"),
+            })
+        };
+        let cards = json!([card("office", 2), card("lab", 3), card("shop", 4)]);
+        let mut restored = with_cards(&cards);
+        let other = with_cards(&json!([card("office", 2), card("lab", 4)]));
+
+        leave_out_addresses(&mut restored, &other);
+
+        let left = json!([{"network": "office"}, card("lab", 3), card("shop", 4)]);
+        assert_eq!(restored, with_cards(&left));
+    }
 }
