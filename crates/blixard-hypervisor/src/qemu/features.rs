@@ -55,6 +55,8 @@ pub(super) struct Features {
     pub(super) can_export_with_io_thread: bool,
     /// True when a migration can miss writes of an emulated guest.
     pub(super) misses_emulated_writes: bool,
+    /// True when an emulated guest must not use BMI2.
+    pub(super) has_faulty_bmi2: bool,
     /// Versioned names of CPU models, by their plain names.
     pub(super) cpu_aliases: BTreeMap<String, String>,
     /// Those properties of its virtio cards that depend on the host's kernel.
@@ -211,6 +213,7 @@ fn read(program: Program, output: &[u8]) -> Option<Features> {
         has_io_uring: answer_in::<QueryVersion>(output)?.has_sound_io_uring(),
         can_export_with_io_thread: answer_in::<QueryVersion>(output)?.can_export_with_io_thread(),
         misses_emulated_writes: answer_in::<QueryVersion>(output)?.misses_emulated_writes(),
+        has_faulty_bmi2: answer_in::<QueryVersion>(output)?.has_faulty_bmi2(),
     })
 }
 

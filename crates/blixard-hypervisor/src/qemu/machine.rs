@@ -51,6 +51,8 @@ pub(super) struct Host {
     pub(super) has_vnc: bool,
     /// True when a migration by its QEMU can miss writes of an emulated guest.
     pub(super) misses_emulated_writes: bool,
+    /// True when an emulated guest of its QEMU must not use BMI2.
+    pub(super) has_faulty_bmi2: bool,
     pub(super) room: Room,
     /// Versioned names of CPU models, by their plain names.
     pub(super) cpu_aliases: BTreeMap<String, String>,
@@ -276,11 +278,7 @@ impl Machine {
             }
             .to_owned(),
             accelerator: host.accelerator,
-            cpu: if is_arm {
-                cpu::argument_for_arm(launch, host.accelerator)
-            } else {
-                cpu::argument(launch, host.accelerator, &host.cpu_aliases)
-            },
+            cpu: cpu_argument(launch, host),
             vcpus: launch.vcpus,
             // Without KVM, Linux 6.12 ignores the room for CPUs.
             vcpus_max: (room.vcpus > launch.vcpus && has_kvm).then_some(room.vcpus),
@@ -400,6 +398,19 @@ fn is_before_9_0(machine_type: &str) -> bool {
 /// Returns the logical unit of the first volume. On the bus `scsi`, the VM's own disk comes before it.
 pub(super) fn first_lun(bus: DiskBus) -> u8 {
     (bus == DiskBus::Scsi).into()
+}
+
+/// Returns the value of `-cpu`. A model that a user has chosen keeps all its features.
+fn cpu_argument(launch: &Launch, host: &Host) -> String {
+    if host.architecture.is_arm() {
+        return cpu::argument_for_arm(launch, host.accelerator);
+    }
+    let mut argument = cpu::argument(launch, host.accelerator, &host.cpu_aliases);
+    let is_emulated = host.accelerator != Accelerator::Kvm;
+    if host.has_faulty_bmi2 && is_emulated && launch.cpu_model.is_none() {
+        argument += ",bmi2=off";
+    }
+    argument
 }
 
 /// Returns true if a launch has hardware that a microvm cannot have.
@@ -525,6 +536,7 @@ pub(super) mod tests {
             has_microvm: true,
             has_vnc: true,
             misses_emulated_writes: false,
+            has_faulty_bmi2: false,
             cpu_aliases: BTreeMap::new(),
             room: Room {
                 vcpus: 8,

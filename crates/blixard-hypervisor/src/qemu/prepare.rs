@@ -241,6 +241,7 @@ impl QemuDriver {
             has_microvm: features.is_none_or(|features| features.has_microvm),
             has_vnc: features.is_none_or(|features| features.has_vnc),
             misses_emulated_writes: features.is_some_and(|it| it.misses_emulated_writes),
+            has_faulty_bmi2: features.is_some_and(|it| it.has_faulty_bmi2),
             room: room.unwrap_or_default(),
             cpu_aliases: features
                 .map(|features| features.cpu_aliases.clone())

@@ -139,6 +139,12 @@ impl Version {
     pub(crate) fn misses_emulated_writes(&self) -> bool {
         self.qemu.major < 9
     }
+
+    /// Returns true before QEMU 7.2. With 5.2, an emulated Linux 6.12 dies while it unpacks itself, unless its CPU
+    /// lacks BMI2. The versions between these two were not tried.
+    pub(crate) fn has_faulty_bmi2(&self) -> bool {
+        (self.qemu.major, self.qemu.minor) < (7, 2)
+    }
 }
 
 #[derive(Deserialize)]
