@@ -11,7 +11,8 @@ use std::path::PathBuf;
 pub(crate) const IMAGES: &str = include_str!("images.sh");
 const REGISTRY: &str = include_str!("registry.sh");
 
-/// Compares imported images with the files that umoci unpacks. Runs nginx, an ARM container and a containerDisk.
+/// Compares imported images with the files that umoci unpacks. Runs nginx, an ARM container and a containerDisk, and
+/// updates a container with OpenTofu.
 pub fn run() -> Result<()> {
     prepare(&[setup::SCENARIOS, setup::CONTAINERS, &[setup::Tool::ArmQemu]].concat())?;
     guest::run(false, false)?;
@@ -21,6 +22,7 @@ pub fn run() -> Result<()> {
         ("ARCHIVE", guest::archive::provide(Architecture::ARM64)?),
         ("NGINX", root_with(&["nginx"])?),
         ("DISK", guest::folder().join(guest::DISK)),
+        ("TOFU", setup::from_conda_forge("opentofu", "tofu")?),
     ];
     let script = [NODES, IMAGES, REGISTRY, include_str!("containers.sh")];
     super::run("containers", &script.concat(), &paths)

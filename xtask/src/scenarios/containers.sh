@@ -1,5 +1,5 @@
 # Containers that umoci builds, skopeo pushes, and Debian's registry serves for tokens. NGINX is a folder with the
-# unpacked packages of nginx, and DISK a bootable disk.
+# unpacked packages of nginx, DISK a bootable disk, and TOFU the program of OpenTofu.
 has_state() { blixard vm show "$1" | grep -q "^state .*$2"; }
 
 # Lists all that a layer can say about each file. The time of a folder depends on the program that fills it.
@@ -154,6 +154,78 @@ blixard run good --name first --memory 256M --volume kept:/data -- /.blixard/bin
 blixard vm clone first second
 blixard vm start second
 soon has_logged second '^kept'
+
+step "OpenTofu creates a container from a reference, and its update keeps the volume"
+for version in one two; do
+    echo "version $version" >plain/file
+    build $version plain
+    push oci:oci:$version docker://$registry/job:$version
+done
+mkdir bin tofu && ln -s "$PROGRAM" bin/blixard && : >tofurc
+PATH="$PWD/bin:$PATH"
+export TF_CLI_CONFIG_FILE="$PWD/tofurc" TF_IN_AUTOMATION=1 TF_INPUT=0 TF_CLI_ARGS=-no-color
+blixard provider install
+cat >tofu/main.tf <<END
+terraform {
+  required_providers {
+    blixard = { source = "localhost/blixard/blixard" }
+  }
+}
+variable "release" {}
+resource "blixard_image" "job" {
+  for_each = toset(["one", "two"])
+  name     = "job-\${each.key}"
+  from     = "$registry/job:\${each.key}"
+}
+resource "blixard_volume" "notes" {
+  name = "notes"
+  size = "64M"
+}
+resource "blixard_vm" "job" {
+  name    = "job"
+  image   = blixard_image.job[var.release].name
+  memory  = "256M"
+  volumes = [blixard_volume.notes.name]
+  container = {
+    env     = { NOTE = "top-secret" }
+    command = ["/.blixard/bin/sh", "-c", "cat /file /data/note; echo \$NOTE >/data/note"]
+    mounts  = { notes = "/data" }
+  }
+}
+output "id" { value = blixard_vm.job.id }
+END
+tofu() { "$TOFU" -chdir=tofu "$@"; }
+tofu init
+for version in one two; do
+    export TF_VAR_release=$version
+    tofu apply -auto-approve >"$version.out"
+    same "$(grep -c top-secret "$version.out")" 0
+    tofu plan -detailed-exitcode
+    blixard vm show job | grep -q "^id .*$(tofu output -raw id)"
+    [ $version = one ] || blixard vm start job
+    soon has_logged job "^version $version"
+    soon has_state job stopped
+done
+grep -q '0 added, 1 changed, 0 destroyed' two.out
+has_logged job '^top-secret'
+tofu destroy -auto-approve
+
+step "apply updates a stopped container, and refuses a running one"
+describe_task() {
+    echo "images: [{name: job-$1, from: '$registry/job:$1'}]"
+    echo "vms: [{name: task, image: job-$1, memory: 256M, container: {command: [/.blixard/bin/sh, -c, '$2']}}]"
+}
+waiting='cat /file; trap exit TERM; while :; do sleep 0.2; done'
+describe_task one "$waiting" >one.yaml
+describe_task two 'cat /file' >two.yaml
+blixard apply -f one.yaml
+soon has_logged task '^version one'
+same "$(exit_code blixard apply -f two.yaml 2>two.err)" 6
+grep 'blixard vm stop task' two.err
+blixard vm stop task
+blixard apply -f two.yaml
+blixard vm start task
+soon has_logged task '^version two'
 
 step "the trash gives back the root that an update has replaced"
 blixard vm set web --image nginx-2

@@ -51,6 +51,35 @@ ssh_key='ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA
 colleague=$(BLIXARD_STATE_DIR="$PWD/colleague" blixard client id -o name)
 echo hello | blixard doc set config motd -
 
+step "a container has every setting, and no plan shows its variables"
+# The mark on its command line makes an image a container. The fake driver boots nothing.
+blixard image import --name boxed --kernel "$KERNEL" --root first.raw --cmdline blixard.container=boxed
+configure container <<END
+resource "blixard_volume" "rows" {
+  name = "rows"
+  size = "8M"
+}
+resource "blixard_vm" "boxed" {
+  name    = "boxed"
+  image   = "boxed"
+  volumes = [blixard_volume.rows.name]
+  container = {
+    env        = { PASSWORD = "first-secret" }
+    entrypoint = ["/bin/sh", "-c"]
+    command    = ["exec server"]
+    workdir    = "/srv"
+    user       = "70:71"
+    mounts     = { (blixard_volume.rows.name) = "/data" }
+  }
+}
+END
+apply
+edit first-secret new-secret
+apply
+blixard export | grep -q new-secret
+destroy
+blixard image delete boxed
+
 step "each kind of resource is created, and a VM with every property; no plan shows user data"
 configure all <<END
 resource "blixard_project" "lab" {
@@ -184,13 +213,13 @@ same "$(names vm)" "full plain"
 same "$(output read)" "2G amd64 1,2,3"
 same "$(output plain)" "$(vm_field plain id) running 1"
 
-step "the configuration names each property of a VM's definition"
+step "the configurations name each property of a VM's definition"
 tofu_exits 0 show
 echo 'nonsensitive(jsonencode(blixard_vm.full))' | "$TOFU" -chdir=all console >vm.json
 grep -o '[a-z_]*\\":' vm.json | tr -d '\\":' | sort -u >attributes
 grep -qx disk_iops attributes
 for attribute in $(grep -vxE 'id|revision|full_name|address|phase' attributes); do
-    grep -q "\b$attribute *=" all/main.tf || { echo "the VM lacks $attribute" >&2; exit 1; }
+    grep -q "\b$attribute *=" all/main.tf container/main.tf || { echo "no VM has $attribute" >&2; exit 1; }
 done
 
 step "after an import of each resource, the plan changes only the origin of the image"
