@@ -12,7 +12,7 @@ use super::internet::far_apart;
 use super::samples::{Goal, Results, Samples};
 use super::transfer::start_daemon;
 use super::update::wait_for_copy;
-use super::usage::{Usage, cpu_seconds_of_commands, parent_of};
+use super::usage::{Usage, age_seconds, cpu_seconds_of_commands, parent_of};
 use crate::cluster::{self, Cluster};
 use crate::cross::Architecture;
 use crate::process::{self, KillOnDrop};
@@ -70,6 +70,8 @@ struct Boot {
     guest: Cost,
     /// Time until `vm create` returns, with the CPU time of that command, the node and the guard until the answer.
     control: Cost,
+    /// Time until the process of QEMU begins. The speed of the emulated guest has no effect on it.
+    launch_seconds: f64,
     qemu: Qemu,
 }
 
@@ -86,6 +88,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let mut bare = Costs::of("first answer with bare QEMU");
     let mut control = Costs::of("command, node and guard");
     let mut delay = Samples::of("`vm create` minus bare QEMU", "s");
+    let mut launch = Samples::of("start of QEMU after `vm create`", "s");
     let mut first = Samples::of("sent for the first version", "MiB");
     let mut update = Samples::of("sent for the update", "MiB");
     for run in 0..=request.runs {
@@ -107,6 +110,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             let bare_boot = boot_bare(request, &boot.qemu)?;
             answered.add(&boot.guest);
             control.add(&boot.control);
+            launch.add(boot.launch_seconds);
             bare.add(&bare_boot);
             delay.add(boot.guest.seconds - bare_boot.seconds);
 
@@ -118,7 +122,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             fetch(&mut cluster, "nginx-2")?;
             update.add(received_mib()? - before_update);
 
-            let shown = [&imported.cpu, &unpacked.cpu, &delay, &update];
+            let shown = [&imported.cpu, &unpacked.cpu, &launch, &delay, &update];
             println!("bench: run {run}: {}", Samples::newest_values(&shown));
             Ok(())
         })??;
@@ -148,7 +152,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         all: costs
             .into_iter()
             .flatten()
-            .chain([delay, first, update])
+            .chain([launch, delay, first, update])
             .collect(),
         goals: goals.into_iter().flatten().collect(),
     })
@@ -241,6 +245,7 @@ fn boot(request: &Request, cluster: &Cluster) -> Result<Boot> {
     let mut control = cost_of(&mut create)?;
     let view = cluster.ask_json(1, &["vm", "status", VM])?;
     let pid = cluster::unsigned(&view, "/live/pid")?.try_into()?;
+    let launch_seconds = started.elapsed().as_secs_f64() - age_seconds(pid)?;
     let mut console = OutputReader::start(cluster.command_to(1, &["vm", "logs", "-f", VM]))?;
     let guest = first_answer(request, &mut console, pid, started)?;
     control.cpu_seconds += Usage::of(cluster.pid(1)?)?.cpu_seconds_since(&node_before);
@@ -251,6 +256,7 @@ fn boot(request: &Request, cluster: &Cluster) -> Result<Boot> {
     Ok(Boot {
         guest,
         control,
+        launch_seconds,
         qemu,
     })
 }

@@ -33,17 +33,28 @@ pub(super) fn parent_of(pid: u32) -> Result<u32> {
     Ok(parent.try_into()?)
 }
 
+/// Returns the time since the start of a running process.
+pub(super) fn age_seconds(pid: u32) -> Result<f64> {
+    let started = stat_field(&read(pid, "stat")?, 22).context("read /proc/PID/stat")?;
+    let uptime = fs::read_to_string("/proc/uptime").context("read /proc/uptime")?;
+    let now: f64 = uptime.split(' ').next().unwrap_or_default().parse()?;
+    Ok(now - started as f64 / ticks_per_second()?)
+}
+
+fn ticks_per_second() -> Result<f64> {
+    let ticks = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?;
+    Ok(ticks.context("no clock ticks")? as f64)
+}
+
 impl Usage {
     /// Reads the usage of a running process.
     pub(super) fn of(pid: u32) -> Result<Self> {
         let stat = read(pid, "stat")?;
         let status = read(pid, "status")?;
-        let ticks_per_second =
-            nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.context("no clock ticks")?;
         Ok(Self {
             at: Instant::now(),
             cpu_seconds: cpu_ticks(&stat).context("read /proc/PID/stat")? as f64
-                / ticks_per_second as f64,
+                / ticks_per_second()?,
             memory_mib: status_number(&status, "VmRSS:").context("read /proc/PID/status")? as f64
                 / 1024.0,
         })
@@ -60,11 +71,15 @@ impl Usage {
     }
 }
 
-/// Returns user and system time, the 14th and 15th field. The second field may contain spaces, and ends with the last
-/// parenthesis.
+/// Returns user and system time.
 fn cpu_ticks(stat: &str) -> Option<u64> {
-    let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    Some(fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?)
+    Some(stat_field(stat, 14)? + stat_field(stat, 15)?)
+}
+
+/// Returns a field by its number in proc(5). The second field may contain spaces, and ends with the last parenthesis.
+fn stat_field(stat: &str, number: usize) -> Option<u64> {
+    let mut later_fields = stat.rsplit_once(')')?.1.split_whitespace();
+    later_fields.nth(number - 3)?.parse().ok()
 }
 
 fn read(pid: u32, file: &str) -> Result<String> {
