@@ -24,6 +24,8 @@ const COPIES_OF_DISKS: &str =
     "(binary(e2e) and test(/^(points|attachments|replicas|moves|failover|pools)::/))";
 const POOL_KILLS: &str = "(binary(e2e) and test(/^pools::no_kill/))";
 const DEVICES: &str = "(binary(e2e) and test(/^hardware::/))";
+const CONTAINERS: &str =
+    "(binary(e2e) and test(/^(containers::|container_settings::a_container)/))";
 
 /// A step: its name, its function, and advice for the case that it fails.
 pub(super) struct Step {
@@ -178,7 +180,7 @@ pub(super) const DEEP: &[Step] = &[
             with_qemu(
                 inputs,
                 Qemu::V5_2,
-                &format!("({CONTRACT} and not {LAZY_BOOT}) or {POOL_KILLS}"),
+                &format!("({CONTRACT} and not {LAZY_BOOT}) or {POOL_KILLS} or {CONTAINERS}"),
             )
         },
         advice: QEMU_ADVICE,
@@ -189,7 +191,7 @@ pub(super) const DEEP: &[Step] = &[
             with_qemu(
                 inputs,
                 Qemu::V7_2,
-                &format!("{CONTRACT} or {COPIES_OF_DISKS}"),
+                &format!("{CONTRACT} or {COPIES_OF_DISKS} or {CONTAINERS}"),
             )
         },
         advice: QEMU_ADVICE,
@@ -205,7 +207,7 @@ pub(super) const DEEP: &[Step] = &[
             with_qemu(
                 inputs,
                 Qemu::NEWEST,
-                &format!("{CONTRACT} or {DEVICES} or {POOL_KILLS}"),
+                &format!("{CONTRACT} or {DEVICES} or {POOL_KILLS} or {CONTAINERS}"),
             )
         },
         advice: QEMU_ADVICE,
