@@ -471,4 +471,33 @@ says 'first boot'
 plan_is_empty
 blixard export | grep -q new-secret
 same "$(vm_field db id) $(blixard vm exec -n db 'head -n 1 /dev/vda')" "$db precious"
+
+step "a guest gets a snapshot as a disk, and again after it has lost that"
+has_disks() { [ "$(blixard vm exec -n db 'load-volumes >/dev/null 2>&1; ls /sys/block | grep sd | wc -l')" = "$1" ]; }
+blixard vm snapshot create db good
+configure rescue <<END
+resource "blixard_attachment" "good" {
+  point = "db@bad"
+  to    = "db"
+}
+output "path" { value = blixard_attachment.good.paths[0] }
+END
+tofu_exits 1 plan
+says 'has no snapshot named bad'
+edit db@bad db@good
+apply
+blixard backup attachments db -o json | grep -qF "\"$(output path)\""
+soon has_disks 1
+same "$(blixard vm exec -n db 'head -n 1 /dev/sda')" precious
+blixard backup detach --from db
+tofu_exits 2 plan -detailed-exitcode
+apply
+rm rescue/terraform.tfstate
+tofu_exits 1 apply -auto-approve
+says 'tofu import blixard_attachment.RESOURCE db/db@good'
+tofu_exits 0 import blixard_attachment.good db/db@good
+apply
+destroy
+soon has_disks 0
+config=real
 destroy

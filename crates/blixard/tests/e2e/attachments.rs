@@ -85,6 +85,7 @@ fn a_guest_reads_a_snapshot_and_a_backup_of_another_node() {
     guest.cluster.wait_for_boots(1, "rescue", 1);
     in_rescue(&guest, "load-volumes");
 
+    a_file_attaches_what_the_guest_lacks(&guest);
     a_snapshot_is_read_and_kept(&mut guest, &good);
     a_backup_is_read_only_where_the_guest_asks(&mut guest, &good);
 
@@ -97,6 +98,46 @@ fn a_guest_reads_a_snapshot_and_a_backup_of_another_node() {
         (guest.json("backup attachments rescue") == json!([])).then_some(())
     });
     await_no_disks(&guest);
+}
+
+fn a_file_attaches_what_the_guest_lacks(guest: &Guest) {
+    let file = guest.cluster.env.path("rescue.yaml");
+    let apply = format!("apply -f {}", as_text(&file));
+    let describe = |points: &[&str]| {
+        let entries = Vec::from_iter(points.iter().map(|it| json!({"point": it, "to": "rescue"})));
+        fs::write(
+            &file,
+            json!({"vms": [], "attachments": entries}).to_string(),
+        )
+        .unwrap();
+    };
+    for (point, code, advice) in [
+        ("db", 2, "the id of a backup"),
+        ("db@today", 5, "has no snapshot named today"),
+    ] {
+        describe(&["db@good", point]);
+        let refusal = guest.refusal(&apply, code);
+        assert!(refusal.contains(advice), "{refusal}");
+    }
+
+    let backup = guest.run("backup list -o name").ends_with(0).stdout;
+    describe(&["db@good", backup.trim()]);
+    let plan = guest.run(&format!("{apply} --dry-run")).ends_with(0).stdout;
+    assert!(plan.contains("rescue/db@good: to attach"), "{plan}");
+    assert_eq!(guest.json("backup attachments rescue"), json!([]));
+
+    let steps = guest.json(&apply)["attachments"].clone();
+    let views = guest.json("backup attachments rescue");
+    assert_eq!(views[0]["snapshot"], "good");
+    assert_eq!(views[1]["id"], backup.trim());
+    assert_eq!(steps[1]["paths"][0], views[1]["disks"][0]["path"]);
+    eventually("two disks of each point", || {
+        (in_rescue(guest, "ls /sys/block | grep -c sd") == "4").then_some(())
+    });
+    assert_eq!(guest.json(&apply)["attachments"], Value::Null);
+
+    guest.run("backup detach --from rescue").ends_with(0);
+    await_no_disks(guest);
 }
 
 fn a_snapshot_is_read_and_kept(guest: &mut Guest, good: &[u8]) {

@@ -13,13 +13,24 @@ use serde::{Deserialize, Serialize};
 use serde_saphyr::Spanned;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 
+use super::super::backup::AttachmentEntry;
 use super::super::host_entries::{DeviceEntry, PoolEntry};
 use super::file::ImageEntry;
 use super::names::Translated;
 
 const KEYS: &[&str] = &[
-    "project", "images", "networks", "volumes", "vms", "policies", "projects", "grants", "sso",
-    "pools", "devices",
+    "project",
+    "images",
+    "networks",
+    "volumes",
+    "vms",
+    "policies",
+    "projects",
+    "grants",
+    "sso",
+    "pools",
+    "devices",
+    "attachments",
 ];
 /// Beginning of the keys that only hold anchors, as in the files of Docker Compose.
 const EXTENSION: &str = "x-";
@@ -38,6 +49,7 @@ pub(super) struct Document {
     pub(super) sso: Option<Vec<Spanned<SignOnRule>>>,
     pub(super) pools: Option<Vec<Spanned<PoolEntry>>>,
     pub(super) devices: Option<Vec<Spanned<DeviceEntry>>>,
+    pub(super) attachments: Option<Vec<Spanned<AttachmentEntry>>>,
 }
 
 /// Role that a key must have. It does not end.
@@ -95,6 +107,7 @@ impl<'de> Visitor<'de> for Document {
                 "sso" => self.sso = entries.next_value()?,
                 "pools" => self.pools = entries.next_value()?,
                 "devices" => self.devices = entries.next_value()?,
+                "attachments" => self.attachments = entries.next_value()?,
                 "images" => self.images = entries.next_value()?,
                 "networks" => self.networks = entries.next_value()?,
                 "volumes" => self.volumes = entries.next_value()?,

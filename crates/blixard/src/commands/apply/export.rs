@@ -91,6 +91,7 @@ pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyho
         sso: Vec::new(),
         pools: Vec::new(),
         devices: Vec::new(),
+        attachments: Vec::new(),
         project: None,
         images: Some(images.collect()),
         networks,

@@ -18,6 +18,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_saphyr::{Location, Spanned};
 
+use super::super::backup::AttachmentEntry;
 use super::super::host_entries::{DeviceEntry, PoolEntry};
 use super::document::{Document, GrantEntry, line_of_folded_script};
 use super::names;
@@ -66,6 +67,9 @@ pub(super) struct Content<Image, Network, Volume, Vm> {
     /// Devices of hosts that must have a name. `--prune` never removes one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) devices: Vec<DeviceEntry>,
+    /// Snapshots and backups that running guests must have as read-only disks. `--prune` never detaches one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) attachments: Vec<AttachmentEntry>,
     /// Images that the cluster must have. Others that it has need not be listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) images: Option<Vec<Image>>,
@@ -115,6 +119,7 @@ pub(super) struct Source {
     pub(super) policies: Vec<Spanned<Policy>>,
     pub(super) pools: Vec<Spanned<PoolEntry>>,
     pub(super) devices: Vec<Spanned<DeviceEntry>>,
+    pub(super) attachments: Vec<Spanned<AttachmentEntry>>,
     pub(super) images: Vec<Spanned<ImageEntry>>,
     pub(super) networks: Vec<Spanned<LanDefinition>>,
     pub(super) volumes: Vec<Spanned<VolumeDefinition>>,
@@ -187,6 +192,7 @@ impl Source {
             policies: Vec::new(),
             pools: Vec::new(),
             devices: Vec::new(),
+            attachments: Vec::new(),
             images: Vec::new(),
             networks: Vec::new(),
             volumes: Vec::new(),
@@ -267,6 +273,8 @@ impl Source {
             self.policies.extend(document.policies.unwrap_or_default());
             self.pools.extend(document.pools.unwrap_or_default());
             self.devices.extend(document.devices.unwrap_or_default());
+            self.attachments
+                .extend(document.attachments.unwrap_or_default());
             self.sso.extend(document.sso.unwrap_or_default());
             self.images.extend(document.images.unwrap_or_default());
             self.networks.extend(document.networks.unwrap_or_default());
@@ -707,6 +715,7 @@ mod tests {
                 policies: Vec::new(),
                 pools: Vec::new(),
                 devices: Vec::new(),
+                attachments: Vec::new(),
                 project: None,
                 images: None,
                 networks: None,

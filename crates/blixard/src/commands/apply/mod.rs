@@ -4,6 +4,7 @@
 //! possible. Each write names the id and revision that the plan has read. So a command that was interrupted can be run
 //! again, and a change by another client is never overwritten unseen.
 
+mod attachments;
 mod document;
 mod export;
 mod file;
@@ -126,7 +127,7 @@ pub(super) async fn run(node: NodeAddress, mut apply: Apply) -> anyhow::Result<(
             plan.check_unchecked(client, &source).await?;
         }
 
-        let written = write::vms(client, &mut plan, apply.waiting).await;
+        let written = write::vms_and_attachments(client, &mut plan, apply.waiting).await;
         apply
             .output
             .show(&plan, text::done, plan::Plan::changed_names)?;

@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde_saphyr::{Location, Spanned};
 
 use super::super::vm::retry::patiently;
+use super::attachments::{self, AttachmentStep};
 use super::file::{ImageEntry, Source};
 use super::host_steps::HostSteps;
 use super::networks::{self, NetworkStep};
@@ -56,6 +57,9 @@ pub(super) struct Plan {
     pub(super) volumes: Vec<VolumeStep>,
     /// VMs in the order of the file, then those to delete.
     pub(super) vms: Vec<Step>,
+    /// Snapshots and backups to attach.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) attachments: Vec<AttachmentStep>,
     /// VMs that the file once made and no longer has, and that stay because `--prune` is not given.
     pub(super) left_over: Vec<VmName>,
 }
@@ -122,6 +126,7 @@ pub(super) async fn make(
         hosts,
         images,
         vms: source.vms.iter().map(step).collect(),
+        attachments: attachments::plan(client, source, home, &apply.replace).await?,
         left_over: Vec::new(),
     };
 

@@ -17,9 +17,11 @@ pub(super) fn planned(plan: &Plan) -> String {
         Action::Delete => "to delete with the disk",
         Action::None => "unchanged",
     };
-    describe(plan, ["to import", "to create", "to change"], |step| {
-        verb(step.action)
-    })
+    describe(
+        plan,
+        ["to import", "to create", "to change", "to attach"],
+        |step| verb(step.action),
+    )
 }
 
 /// Describes what was done of a plan.
@@ -32,12 +34,12 @@ pub(super) fn done(plan: &Plan) -> String {
         Action::Replace => "replaced",
         Action::Delete => "deleted",
     };
-    describe(plan, ["imported", "created", "changed"], verb)
+    describe(plan, ["imported", "created", "changed", "not done"], verb)
 }
 
 fn describe(
     plan: &Plan,
-    [import, create, change]: [&str; 3],
+    [import, create, change, not_attached]: [&str; 4],
     verb: impl Fn(&Step) -> &'static str,
 ) -> String {
     let mut lines: Vec<String> = plan
@@ -120,6 +122,13 @@ fn describe(
                 .iter()
                 .map(|warning| format!("  warning: {}", output::clean(warning))),
         );
+    }
+    for step in &plan.attachments {
+        let state = match &step.paths {
+            Some(paths) => format!("attached as {}", output::clean(&paths.join(", "))),
+            None => not_attached.to_owned(),
+        };
+        lines.push(format!("attachment {}: {state}", step.entry));
     }
     lines.extend(
         plan.left_over

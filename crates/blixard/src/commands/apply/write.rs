@@ -11,6 +11,7 @@ use super::super::image;
 use super::super::vm::Waiting;
 use super::super::vm::retry::patiently;
 use super::super::vm::wait::{Goal, Wait};
+use super::attachments;
 use super::file::{ImageEntry, Source};
 use super::plan::{Action, Plan, Step, missing_images};
 use crate::support::output;
@@ -64,12 +65,23 @@ pub(super) async fn import_images(
     missing_images(client, source).await.map(drop)
 }
 
-/// Carries out the steps, and marks each as done. Returns the waits for the new and the deleted VMs.
-pub(super) async fn vms(
+/// Writes the VMs, and then what is attached to them. Returns the waits that are left.
+pub(super) async fn vms_and_attachments(
     client: &Client,
     plan: &mut Plan,
     waiting: Waiting,
 ) -> anyhow::Result<Vec<Wait>> {
+    let waits = vms(client, plan, waiting).await?;
+    if plan.attachments.is_empty() {
+        return Ok(waits);
+    }
+    wait(client, waits, waiting).await?;
+    attachments::write(client, &mut plan.attachments).await?;
+    Ok(Vec::new())
+}
+
+/// Carries out the steps, and marks each as done. Returns the waits for the new and the deleted VMs.
+async fn vms(client: &Client, plan: &mut Plan, waiting: Waiting) -> anyhow::Result<Vec<Wait>> {
     let mut waits = Vec::new();
     let may_share = |one: &Step, next: &Step| !one.is_replacement() && !next.is_replacement();
     for steps in plan.vms.chunk_by_mut(may_share) {

@@ -89,51 +89,70 @@ fn latest_time(text: &str, now: UnixMs) -> Option<UnixMs> {
     Some(UnixMs(output::unix_ms(time).0 + 999))
 }
 
-impl Attach {
-    /// Returns the snapshot or backup that the arguments mean.
-    async fn find(&self, client: &Client) -> anyhow::Result<AttachPoint> {
-        // The VM may have been deleted or renamed since its backup, and stays as it is.
-        let vms = client.vms(false).await?.into_iter();
-        let mut surroundings = Surroundings {
-            vms: vms.map(|vm| (vm.id, vm.name)).collect(),
-            creates_vm: true,
-            ..Surroundings::default()
-        };
-        let wanted = match &self.point {
-            WantedPoint::Backup(wanted) => wanted.clone(),
-            WantedPoint::At(vm, when) => {
-                if self.target.is_none()
-                    && let Some(name) = snapshot_named(client, vm, when).await?
-                {
-                    let vm = vm.clone();
-                    return Ok(AttachPoint::Snapshot { vm, name });
-                }
-                let Some(time) = latest_time(when, output::now()) else {
-                    let text = format!("{when} is neither a snapshot of VM {vm}, nor {TIMES}");
-                    let next_step = format!("see `blixard vm snapshot list {vm}`");
-                    bail!(Failure::new(Exit::NotFound, text).next_step(next_step));
-                };
-                surroundings.latest_time = Some(time);
-                Wanted::Vm(vm.clone())
-            }
-        };
-        let (target, backup) =
-            choose(client, &wanted, self.target.clone(), &mut surroundings).await?;
-        let id = backup.id;
-        Ok(AttachPoint::Backup { target, id })
+/// Returns the snapshot or backup that an argument means. With a target, that is no snapshot.
+async fn find(
+    client: &Client,
+    point: &WantedPoint,
+    target: Option<TargetName>,
+) -> anyhow::Result<AttachPoint> {
+    let (vm, when) = match point {
+        WantedPoint::Backup(wanted) => return find_backup(client, wanted, target, None).await,
+        WantedPoint::At(vm, when) => (vm.clone(), when),
+    };
+    if target.is_none()
+        && let Some(name) = snapshot_named(client, &vm, when).await?
+    {
+        return Ok(AttachPoint::Snapshot { vm, name });
     }
+    let Some(time) = latest_time(when, output::now()) else {
+        let text = format!("{when} is neither a snapshot of VM {vm}, nor {TIMES}");
+        let next_step = format!("see `blixard vm snapshot list {vm}`");
+        bail!(Failure::new(Exit::NotFound, text).next_step(next_step));
+    };
+    find_backup(client, &Wanted::Vm(vm), target, Some(time)).await
+}
 
+pub(super) async fn find_backup(
+    client: &Client,
+    wanted: &Wanted,
+    target: Option<TargetName>,
+    latest_time: Option<UnixMs>,
+) -> anyhow::Result<AttachPoint> {
+    // The VM may have been deleted or renamed since its backup, and stays as it is.
+    let vms = client.vms(false).await?.into_iter();
+    let mut surroundings = Surroundings {
+        vms: vms.map(|vm| (vm.id, vm.name)).collect(),
+        creates_vm: true,
+        latest_time,
+        ..Surroundings::default()
+    };
+    let (target, backup) = choose(client, wanted, target, &mut surroundings).await?;
+    let id = backup.id;
+    Ok(AttachPoint::Backup { target, id })
+}
+
+/// Gives a point to the guest of a VM, and waits until that can read it.
+pub(super) async fn attach(
+    client: &Client,
+    vm: &VmName,
+    point: &AttachPoint,
+) -> anyhow::Result<AttachmentView> {
+    let id = client.attach_point(vm, point).await?.id;
+    let is_waiting = |it: &AttachmentView| it.id == id && it.state != AttachmentState::Attached;
+    let gives_up = format!("its node keeps trying, until `blixard backup detach {id} --from {vm}`");
+    let views = wait(client, vm, is_waiting, &gives_up).await?;
+    views.into_iter().find(|it| it.id == id).ok_or_else(|| {
+        let text = format!("VM {vm} has stopped, or another user has detached {id}");
+        Failure::new(Exit::Conflict, text).into()
+    })
+}
+
+impl Attach {
     pub(super) async fn run(&self, client: &Client) -> anyhow::Result<()> {
         let vm = &self.to;
-        let id = client.attach_point(vm, &self.find(client).await?).await?.id;
-        let is_waiting = |it: &AttachmentView| it.id == id && it.state != AttachmentState::Attached;
-        let gives_up =
-            format!("its node keeps trying, until `blixard backup detach {id} --from {vm}`");
-        let views = wait(client, vm, is_waiting, &gives_up).await?;
-        let Some(view) = views.into_iter().find(|it| it.id == id) else {
-            let text = format!("VM {vm} has stopped, or another user has detached {id}");
-            bail!(Failure::new(Exit::Conflict, text));
-        };
+        let point = find(client, &self.point, self.target.clone()).await?;
+        let view = attach(client, vm, &point).await?;
+        let id = view.id;
 
         let text = |view: &AttachmentView| {
             let age = output::age(view.created_at);
@@ -147,7 +166,7 @@ impl Attach {
     }
 }
 
-async fn snapshot_named(
+pub(super) async fn snapshot_named(
     client: &Client,
     vm: &VmName,
     text: &str,

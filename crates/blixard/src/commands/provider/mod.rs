@@ -5,10 +5,12 @@
 //! resources.rs   the kinds, their attributes, and the requests for each
 //! vms.rs         those requests for VMs
 //! policies.rs    those for policies
+//! attachments.rs those for attachments
 //! host_resources.rs   those for pools and devices
 //! data.rs        the data sources
 //! ```
 
+mod attachments;
 mod data;
 mod host_resources;
 mod policies;

@@ -17,10 +17,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::super::backup::AttachmentEntry;
 use super::super::host_entries::{DeviceEntry, PoolEntry};
 use super::super::image::{Purpose, import_source};
 use super::super::vm::retry::patiently;
-use super::{host_resources, policies, vms};
+use super::{attachments, host_resources, policies, vms};
 use crate::failure::{Exit, Failure};
 
 pub(super) type Json = serde_json::Value;
@@ -37,6 +38,7 @@ pub(super) enum Resource {
     Policy,
     Pool,
     Device,
+    Attachment,
 }
 
 /// Result of a write, or of its dry run.
@@ -183,7 +185,7 @@ pub(super) fn name_taken(what: String) -> anyhow::Error {
 }
 
 impl Resource {
-    pub(super) const ALL: [Self; 9] = [
+    pub(super) const ALL: [Self; 10] = [
         Self::Vm,
         Self::Volume,
         Self::Image,
@@ -193,6 +195,7 @@ impl Resource {
         Self::Policy,
         Self::Pool,
         Self::Device,
+        Self::Attachment,
     ];
 
     pub(super) fn name(self) -> &'static str {
@@ -206,6 +209,7 @@ impl Resource {
             Self::Policy => "blixard_policy",
             Self::Pool => "blixard_pool",
             Self::Device => "blixard_device",
+            Self::Attachment => "blixard_attachment",
         }
     }
 
@@ -234,6 +238,11 @@ impl Resource {
             Self::Policy => attributes_of::<Policy>(),
             Self::Pool => attributes_of::<PoolEntry>(),
             Self::Device => attributes_of::<DeviceEntry>(),
+            Self::Attachment => [
+                attributes_of::<AttachmentEntry>(),
+                computed_of::<attachments::Status>(),
+            ]
+            .concat(),
         };
         [own, computed_of::<Identifiers>()].concat()
     }
@@ -245,7 +254,12 @@ impl Resource {
             Self::Volume => &["image"],
             Self::Image => &["from", "checksum", "data", "project"],
             Self::Grant => &["ttl_s"],
-            Self::Network | Self::Project | Self::Policy | Self::Pool | Self::Device => &[],
+            Self::Network
+            | Self::Project
+            | Self::Policy
+            | Self::Pool
+            | Self::Device
+            | Self::Attachment => &[],
         }
     }
 
@@ -266,6 +280,7 @@ impl Resource {
             Self::Grant => vec!["client", "project"],
             Self::Pool => vec!["name", "host", "path"],
             Self::Device => vec!["name", "host"],
+            Self::Attachment => vec!["point", "to"],
         };
         names.retain(|name| prior.get(name) != config.get(name));
 
@@ -288,6 +303,10 @@ impl Resource {
                 let (host, name) = text.split_once('/').unwrap_or(("", text));
                 json!({ "name": name, "host": host })
             }
+            Self::Attachment => {
+                let (to, point) = text.split_once('/').unwrap_or((text, ""));
+                json!({ "point": point, "to": to })
+            }
             _ => json!({ "name": text, "full_name": text }),
         }
     }
@@ -299,6 +318,7 @@ impl Resource {
             (Self::Grant, "") => text("client").to_owned(),
             (Self::Grant, project) => format!("{}/{project}", text("client")),
             (Self::Pool | Self::Device, _) => format!("{}/{}", text("host"), text("name")),
+            (Self::Attachment, _) => format!("{}/{}", text("to"), text("point")),
             _ => text("name").to_owned(),
         }
     }
@@ -327,6 +347,7 @@ impl Resource {
         match self {
             Self::Vm => vms::read(client, stored).await,
             Self::Policy => policies::read(client, stored).await,
+            Self::Attachment => attachments::read(client, stored).await,
             Self::Pool => host_resources::read::<PoolEntry>(client, stored).await,
             Self::Device => host_resources::read::<DeviceEntry>(client, stored).await,
             Self::Volume => {
@@ -387,6 +408,7 @@ impl Resource {
                 write_volume(&client, wanted, stored, dry_run).await?
             }
             Self::Policy => policies::write(client, wanted, stored, dry_run).await?,
+            Self::Attachment => attachments::write(client, wanted, stored, dry_run).await?,
             Self::Pool => {
                 host_resources::write::<PoolEntry>(client, wanted, stored, dry_run).await?
             }
@@ -466,6 +488,7 @@ impl Resource {
         let deleted = match self {
             Self::Vm => return vms::delete(client, stored).await,
             Self::Policy => return policies::delete(client, stored).await,
+            Self::Attachment => return attachments::delete(client, stored).await,
             Self::Pool => return host_resources::delete::<PoolEntry>(client, stored).await,
             Self::Device => return host_resources::delete::<DeviceEntry>(client, stored).await,
             Self::Volume => {
