@@ -52,7 +52,7 @@ colleague=$(BLIXARD_STATE_DIR="$PWD/colleague" blixard client id -o name)
 echo hello | blixard doc set config motd -
 
 step "a container has every setting, and no plan shows its variables"
-# The mark on its command line makes an image a container. The fake driver boots nothing.
+# The mark on its command line makes an image a container. The fake driver makes no volume, so the VM cannot start.
 blixard image import --name boxed --kernel "$KERNEL" --root first.raw --cmdline blixard.container=boxed
 configure container <<END
 resource "blixard_volume" "rows" {
@@ -62,6 +62,7 @@ resource "blixard_volume" "rows" {
 resource "blixard_vm" "boxed" {
   name    = "boxed"
   image   = "boxed"
+  start   = false
   volumes = [blixard_volume.rows.name]
   container = {
     env        = { PASSWORD = "first-secret" }
