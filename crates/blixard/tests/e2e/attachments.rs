@@ -136,6 +136,14 @@ fn a_file_attaches_what_the_guest_lacks(guest: &Guest) {
     });
     assert_eq!(guest.json(&apply)["attachments"], Value::Null);
 
+    // A backup of the same VM does not count as its snapshot.
+    let snapshot = views[0]["id"].as_str().unwrap();
+    let detach = format!("backup detach {snapshot} --from rescue");
+    guest.run(&detach).ends_with(0);
+    let plan = guest.json(&format!("{apply} --dry-run"));
+    let lacking = json!([{"point": "db@good", "to": "rescue", "paths": null}]);
+    assert_eq!(plan["attachments"], lacking);
+
     guest.run("backup detach --from rescue").ends_with(0);
     await_no_disks(guest);
 }
