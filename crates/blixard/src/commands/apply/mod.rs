@@ -1,8 +1,9 @@
 //! `blixard apply` and `blixard export`: VMs as a file.
 //!
-//! `apply` keeps no state of its own. It plans by a dry run for each VM, and changes nothing unless the whole plan is
-//! possible. Each write names the id and revision that the plan has read. So a command that was interrupted can be run
-//! again, and a change by another client is never overwritten unseen.
+//! `apply` keeps no state of its own. It plans by a dry run for each VM, and changes nothing unless all of these
+//! succeed. An attachment has no dry run, because it needs a running guest. Each write names the id and revision that
+//! the plan has read. So a command that was interrupted can be run again, and a change by another client is never
+//! overwritten unseen.
 
 mod attachments;
 mod document;

@@ -1,4 +1,5 @@
-//! Carries out a plan. It stops at the first failure, and deletes last, so that a failure loses nothing.
+//! Carries out a plan. It stops at the first failure. Of the steps for VMs, deletions come last, so that a failure
+//! among them loses nothing. Attachments follow, and can still fail.
 
 use anyhow::Context;
 use blixard_api::{
