@@ -4,10 +4,11 @@ use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use blixard_api::{AttachPoint, AttachmentState, AttachmentView, Client};
+use blixard_api::{AttachPoint, AttachmentState, AttachmentView, Client, ClientError};
 use blixard_core::{ErrorCode, PointId, SnapshotName, TargetName, UnixMs, VmName};
 use clap::Args;
 
+use super::super::vm::retry::patiently;
 use super::choice::Surroundings;
 use super::{Wanted, choose};
 use crate::failure::{Exit, Failure};
@@ -137,10 +138,13 @@ pub(super) async fn attach(
     vm: &VmName,
     point: &AttachPoint,
 ) -> anyhow::Result<AttachmentView> {
-    let id = client.attach_point(vm, point).await?.id;
+    // A second request for the same point changes nothing.
+    let requested = patiently(client, async |client| client.attach_point(vm, point).await);
+    let id = requested.await?.id;
     let is_waiting = |it: &AttachmentView| it.id == id && it.state != AttachmentState::Attached;
     let gives_up = format!("its node keeps trying, until `blixard backup detach {id} --from {vm}`");
-    let views = wait(client, vm, is_waiting, &gives_up).await?;
+    let read = async || patiently(client, async |client| client.attachments(vm).await).await;
+    let views = wait(read, is_waiting, &gives_up).await?;
     views.into_iter().find(|it| it.id == id).ok_or_else(|| {
         let text = format!("VM {vm} has stopped, or another user has detached {id}");
         Failure::new(Exit::Conflict, text).into()
@@ -181,14 +185,13 @@ pub(super) async fn snapshot_named(
 
 /// Waits until no attachment of a VM is waiting, and returns them all. Fails if a waiting one keeps failing.
 async fn wait(
-    client: &Client,
-    vm: &VmName,
+    read: impl AsyncFn() -> Result<Vec<AttachmentView>, ClientError>,
     is_waiting: impl Fn(&AttachmentView) -> bool,
     next_step: &str,
 ) -> anyhow::Result<Vec<AttachmentView>> {
     let begun = Instant::now();
     loop {
-        let views = client.attachments(vm).await?;
+        let views = read().await?;
         let Some(view) = views.iter().find(|it| is_waiting(it)) else {
             return Ok(views);
         };
@@ -219,7 +222,8 @@ impl Detach {
 
         let is_waiting = |it: &AttachmentView| it.state == AttachmentState::Detaching;
         let ids = output::list(&points);
-        let text = match wait(client, vm, is_waiting, "its node keeps trying").await {
+        let read = async || client.attachments(vm).await;
+        let text = match wait(read, is_waiting, "its node keeps trying").await {
             Err(error) if error.is::<Failure>() => return Err(error),
             _ if points.is_empty() => format!("VM {vm} has nothing attached\n"),
             Ok(_) => format!("VM {vm} no longer has {ids}\n"),
