@@ -14,14 +14,23 @@ mod support;
 use std::process::ExitCode;
 
 use failure::{ErrorView, Exit};
+use support::output::Output;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    if let Some(result) = commands::run_for_node() {
+        return exit_code(result, Output::default());
+    }
     let cli = commands::parse();
     let output = cli.output;
-    match commands::run(cli) {
+    exit_code(commands::run(cli), output)
+}
+
+/// Shows the error of a command, and returns its exit code.
+fn exit_code(result: anyhow::Result<ExitCode>, output: Output) -> ExitCode {
+    match result {
         Ok(code) => code,
         Err(error) => {
             let exit = failure::exit_of(&error);

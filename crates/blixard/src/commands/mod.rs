@@ -57,7 +57,6 @@ mod volume;
 mod voters;
 mod what_if;
 
-use std::ffi::OsString;
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -290,20 +289,6 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     /// Write the reference of the commands. Packages already contain it as manual pages.
     #[command(hide = true)]
     Man(reference::Arguments),
-    /// Route the traffic of this host's guests. Nodes start routers themselves.
-    #[command(hide = true, disable_help_flag = true)]
-    Router {
-        /// Arguments, passed on unchanged.
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<OsString>,
-    },
-    /// Run one hypervisor process and supervise it. Nodes start guards themselves.
-    #[command(hide = true, disable_help_flag = true)]
-    Guard {
-        /// Arguments, passed on unchanged.
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<OsString>,
-    },
 }
 
 /// Commands of `blixard cluster`. Those in `WithoutNode` also work on a host that belongs to no cluster yet.
@@ -325,12 +310,7 @@ impl Verb {
             Self::Node(_) | Self::Config(_) | Self::Fetch(_) | Self::Provider(_) => true,
             Self::Pool(_) | Self::Device(_) => false,
             Self::Policy(_) | Self::Project(_) | Self::Sso(_) | Self::Login(_) => false,
-            Self::Completions(_)
-            | Self::Man(_)
-            | Self::Guard { .. }
-            | Self::Router { .. }
-            | Self::Version(_)
-            | Self::Names { .. } => true,
+            Self::Completions(_) | Self::Man(_) | Self::Version(_) | Self::Names { .. } => true,
             Self::Run(_)
             | Self::SshConfig
             | Self::Logs(_)
@@ -361,6 +341,18 @@ impl Verb {
 /// Returns the definition of the command line, with all help texts.
 pub(crate) fn command() -> clap::Command {
     help::arrange(Cli::command())
+}
+
+/// Runs a guard or a router, if the command line names one. Only nodes start these, and a guest waits for them. So they
+/// do not spend time on the definitions of all commands.
+pub(crate) fn run_for_node() -> Option<anyhow::Result<ExitCode>> {
+    let mut arguments = std::env::args_os().skip(1);
+    match arguments.next()?.to_str()? {
+        // The hypervisor dies with the thread that started it. So the guard runs on this thread, and starts no other.
+        "guard" => Some(local::guard(arguments.collect())),
+        "router" => Some(local::router(&Vec::from_iter(arguments))),
+        _ => None,
+    }
 }
 
 /// Parses the command line. Ends the process when it only asks for help or is wrong.
@@ -423,7 +415,7 @@ fn try_parse() -> Result<Cli, clap::Error> {
     Ok(cli)
 }
 
-/// Runs the command. Returns success, or an exit code of the command's own, as guards and checks have.
+/// Runs the command. Returns success, or an exit code of the command's own, as checks and workloads have.
 pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     let Cli {
         node,
@@ -432,9 +424,6 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         ..
     } = with_host_numbers(cli)?;
     let done = match verb {
-        // The hypervisor dies with the thread that started it. So the guard runs on this thread, and starts no other.
-        Verb::Guard { arguments } => return local::guard(arguments),
-        Verb::Router { arguments } => return local::router(&arguments),
         // These commands choose their exit code: the severity of their findings, or the code of a workload.
         Verb::Net(verb) => return ask(&full_name, net::run(node, verb)),
         Verb::Doctor(doctor) => return ask(&full_name, doctor::run(node, doctor)),
