@@ -148,6 +148,17 @@ blixard volume create other --image other --size 16M
 same "$(exit_code blixard run --rm good --name once --memory 256M --volume other:/data 2>once.err)" 8
 grep 'volume other is neither blank nor ext4' once.err
 
+step "a volume whose formatting was interrupted is formatted again, and a damaged file system is not"
+mke2fs -q -t ext4 -b 4096 damaged.raw 16M
+dd if=/dev/zero of=damaged.raw bs=4096 count=1 conv=notrunc status=none
+cp damaged.raw interrupted.raw
+echo 'blixard is formatting this volume' | dd of=interrupted.raw bs=4096 seek=4095 conv=sync,notrunc status=none
+run_with_volume() {
+    blixard image import --data "$1.raw" && blixard volume create "$1" --image "$1" --size 16M &&
+        blixard run --rm good --name once --memory 256M --volume "$1:/data" -- /.blixard/bin/sh -c 'echo >/data/file'
+}
+same "$(exit_code run_with_volume interrupted) $(exit_code run_with_volume damaged)" "0 8"
+
 step "a copy of a container mounts the copy of its volume"
 blixard volume create kept --size 64M
 blixard run good --name first --memory 256M --volume kept:/data -- /.blixard/bin/sh -c 'cat /data/*; echo kept >/data/file'

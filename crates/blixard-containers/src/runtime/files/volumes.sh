@@ -14,8 +14,27 @@ device_of() {
     return 1
 }
 
-# Each table of partitions and each file system has bytes in the first MiB.
-is_blank() { cmp -s -n 1048576 "$1" /dev/zero; }
+# Content of a volume's last block while mke2fs runs.
+mark='blixard is formatting this volume'
+
+last_block_of() { echo $(($(cat "/sys/block/${1##*/}/size") / 8 - 1)); }
+write_last_block() { dd of="$1" bs=4096 count=1 seek="$(last_block_of "$1")" conv=sync,notrunc,fsync status=none; }
+has_mark() { [ "$(dd if="$1" bs=4096 skip="$(last_block_of "$1")" status=none | tr -d '\0')" = "$mark" ]; }
+
+# Each table of partitions and each file system has bytes in the first MiB. So does a volume whose guest was killed while
+# it formatted. mke2fs writes the first block last.
+is_blank() {
+    cmp -s -n 4096 "$1" /dev/zero || return 1
+    cmp -s -n 1048576 "$1" /dev/zero || has_mark "$1"
+}
+
+# The file system ends before the mark, and takes that block when it grows.
+format() {
+    echo "$mark" | write_last_block "$1" || return 1
+    # The shell would prefer the mke2fs of busybox.
+    /usr/sbin/mke2fs -q -t ext4 -b 4096 -m 0 -E nodiscard,assume_storage_prezeroed=1 "$1" "$(last_block_of "$1")" || return 1
+    write_last_block "$1" </dev/zero
+}
 
 # Gives a new volume a copy of the image's folder $2. A subfolder hides lost+found, which databases refuse.
 fill() {
@@ -38,9 +57,7 @@ mount_volume() {
     [ ! -d "$top" ] || return 0
     device=$(device_of "$1") || { echo "the VM has no volume $1 for $2"; return 1; }
     if is_blank "$device"; then
-        # The shell would prefer the mke2fs of busybox.
-        /usr/sbin/mke2fs -q -t ext4 -b 4096 -m 0 -E nodiscard,assume_storage_prezeroed=1 "$device" >&2 ||
-            { echo "cannot format volume $1"; return 1; }
+        format "$device" >&2 || { echo "cannot format volume $1"; return 1; }
     fi
     mkdir -p "$top" "/run/mounts/$1"
     mount -t ext4 "$device" "$top" >&2 || { echo "volume $1 is neither blank nor ext4"; return 1; }
