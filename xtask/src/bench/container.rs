@@ -4,11 +4,13 @@
 //! traffic between the nodes crosses a link. An import before the first run fills the client's cache with the runtime.
 //!
 //! QEMU accepts a connection to a published port before its guest listens, and then retries only after seconds. So the
-//! request starts at the console line with which nginx reports its start.
+//! request starts at the console line with which nginx reports its start. The guest of the node and the bare one boot at
+//! the same time, and so have the same speed.
 
 use super::Request;
 use super::boot::{OutputReader, Qemu, USER_NETWORK, VM};
 use super::internet::far_apart;
+use super::processors;
 use super::samples::{Goal, Results, Samples};
 use super::transfer::start_daemon;
 use super::update::wait_for_copy;
@@ -23,6 +25,7 @@ use blixard_lab::{Link, browser};
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::thread;
 use std::time::Instant;
 
 /// Addresses on the first host, which has no other programs.
@@ -30,6 +33,9 @@ const REGISTRY: &str = "127.0.0.1:5000";
 const REGISTRY_PORT: u16 = 5000;
 const MIRROR_PORT: u16 = 8000;
 const PUBLISHED: &str = "127.0.0.1:8080";
+const PUBLISHED_BARE: &str = "127.0.0.1:8081";
+/// File in the folder of a VM with the beginning of its console. `vm logs` would take a processor from a guest.
+const CONSOLE: &str = "console-00000000000000000000.log";
 /// Most CPU time of an import, as a multiple of that of skopeo and umoci.
 const IMPORT_GOAL: f64 = 1.5;
 /// Longest time that a cluster may add until the first answer.
@@ -64,15 +70,16 @@ impl Costs {
     }
 }
 
-/// A boot through a node, until the first answer.
-struct Boot {
-    /// Time until the answer, with the CPU time of QEMU.
+/// A boot through a node and a bare one, until their first answers.
+struct Boots {
+    /// Time until the answer of the node's guest, with the CPU time of QEMU.
     guest: Cost,
+    /// The same for the bare guest.
+    bare: Cost,
     /// Time until `vm create` returns, with the CPU time of that command, the node and the guard until the answer.
     control: Cost,
     /// Time until the process of QEMU begins. The speed of the emulated guest has no effect on it.
     launch_seconds: f64,
-    qemu: Qemu,
 }
 
 pub(super) fn run(request: &Request) -> Result<Results> {
@@ -106,13 +113,12 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             imported.add(&import(&cluster, folder, 1)?);
             unpacked.add(&unpack(cluster.dir())?);
 
-            let boot = boot(request, &cluster)?;
-            let bare_boot = boot_bare(request, &boot.qemu)?;
-            answered.add(&boot.guest);
-            control.add(&boot.control);
-            launch.add(boot.launch_seconds);
-            bare.add(&bare_boot);
-            delay.add(boot.guest.seconds - bare_boot.seconds);
+            let boots = boot_both(request, &cluster)?;
+            answered.add(&boots.guest);
+            control.add(&boots.control);
+            launch.add(boots.launch_seconds);
+            bare.add(&boots.bare);
+            delay.add(boots.guest.seconds - boots.bare.seconds);
 
             let at_start = received_mib()?;
             fetch(&mut cluster, "nginx-1")?;
@@ -233,52 +239,96 @@ fn unpack(folder: &Path) -> Result<Cost> {
     cost_of(Command::new("sh").args(["-c", &line]).current_dir(folder))
 }
 
-/// Creates a VM, waits for its first answer, and deletes it.
-fn boot(request: &Request, cluster: &Cluster) -> Result<Boot> {
-    let ports = format!("{PUBLISHED}:80");
+/// Returns the command that creates the VM, and prints its view.
+fn create_command(cluster: &Cluster, published: &str) -> Command {
+    let ports = format!("{published}:80");
     let mut create = cluster.command_to(1, &["vm", "create", VM, "--image", "nginx-1"]);
     create.args(["--host", "1", "--memory", "256M", "--publish", &ports]);
-    create.args(USER_NETWORK);
+    create.args(USER_NETWORK).args(["-o", "json"]);
+    create
+}
+
+fn delete_vm(cluster: &Cluster) -> Result<()> {
+    cluster.ask(1, &["vm", "stop", VM, "--force"])?;
+    cluster.ask(1, &["vm", "delete", VM]).map(drop)
+}
+
+/// Returns the arguments for the bare guest, from a VM that exists only for this.
+fn bare_qemu(cluster: &Cluster) -> Result<Qemu> {
+    process::output(&mut create_command(cluster, PUBLISHED_BARE))?;
+    let qemu = Qemu::of(cluster)?;
+    delete_vm(cluster)?;
+    Ok(qemu)
+}
+
+/// Starts the bare guest and creates a VM at the same moment, and waits for both answers.
+fn boot_both(request: &Request, cluster: &Cluster) -> Result<Boots> {
+    let qemu = bare_qemu(cluster)?;
+    // The kernel would otherwise write the unpacked image during the boots.
+    nix::unistd::sync();
 
     let node_before = Usage::of(cluster.pid(1)?)?;
+    let commands_before = cpu_seconds_of_commands()?;
     let started = Instant::now();
-    let mut control = cost_of(&mut create)?;
-    let view = cluster.ask_json(1, &["vm", "status", VM])?;
+    let mut bare_console = OutputReader::start(qemu.command())?;
+    let view = process::output(&mut create_command(cluster, PUBLISHED))?;
+    let mut control = Cost {
+        seconds: started.elapsed().as_secs_f64(),
+        cpu_seconds: cpu_seconds_of_commands()? - commands_before,
+    };
+
+    let view = serde_json::from_slice(&view).context("read the view of the VM")?;
     let pid = cluster::unsigned(&view, "/live/pid")?.try_into()?;
     let launch_seconds = started.elapsed().as_secs_f64() - age_seconds(pid)?;
-    let mut console = OutputReader::start(cluster.command_to(1, &["vm", "logs", "-f", VM]))?;
-    let guest = first_answer(request, &mut console, pid, started)?;
+    let folder = cluster.data_dir(1).join("vms");
+    let mut tail = Command::new("tail");
+    tail.args(["--lines=+1", "--follow"]);
+    tail.arg(folder.join(cluster::text(&view, "/id")?).join(CONSOLE));
+    let mut console = OutputReader::start(tail)?;
+
+    let bare_pid = bare_console.pid();
+    let [guest, bare] = thread::scope(|scope| {
+        let answers = [
+            scope.spawn(|| first_answer(request, &mut console, PUBLISHED, pid, started)),
+            scope.spawn(|| {
+                first_answer(
+                    request,
+                    &mut bare_console,
+                    PUBLISHED_BARE,
+                    bare_pid,
+                    started,
+                )
+            }),
+        ];
+        processors::exchange_until([pid, bare_pid], || {
+            answers.iter().all(|it| it.is_finished())
+        })?;
+        anyhow::Ok(answers.map(|it| it.join().expect("a request does not panic")))
+    })?;
     control.cpu_seconds += Usage::of(cluster.pid(1)?)?.cpu_seconds_since(&node_before);
     control.cpu_seconds += Usage::of(parent_of(pid)?)?.cpu_seconds;
 
-    let qemu = Qemu::of(cluster)?;
-    cluster.ask(1, &["vm", "delete", VM])?;
-    Ok(Boot {
-        guest,
+    delete_vm(cluster)?;
+    Ok(Boots {
+        guest: guest?,
+        bare: bare?,
         control,
         launch_seconds,
-        qemu,
     })
-}
-
-fn boot_bare(request: &Request, qemu: &Qemu) -> Result<Cost> {
-    let started = Instant::now();
-    let mut console = OutputReader::start(qemu.command())?;
-    let pid = console.pid();
-    first_answer(request, &mut console, pid, started)
 }
 
 /// Waits for nginx, and requests its page. Returns the time since `started`, with the CPU time of QEMU.
 fn first_answer(
     request: &Request,
     console: &mut OutputReader,
+    address: &str,
     qemu_pid: u32,
     started: Instant,
 ) -> Result<Cost> {
     console.wait_for("the start of nginx", request, |line| {
         line.ends_with("start worker processes")
     })?;
-    let response = browser::request(browser::connect(PUBLISHED)?, "GET /", &["Host: nginx"], "")?;
+    let response = browser::request(browser::connect(address)?, "GET /", &["Host: nginx"], "")?;
     let seconds = started.elapsed().as_secs_f64();
 
     ensure!(response.body == "first\n", "nginx answered {response:?}");

@@ -34,6 +34,7 @@ mod memory;
 mod migrate;
 mod plan;
 mod pools;
+mod processors;
 mod projects;
 mod reach;
 mod replicate;
