@@ -149,15 +149,16 @@ same "$(exit_code blixard run --rm good --name once --memory 256M --volume other
 grep 'volume other is neither blank nor ext4' once.err
 
 step "a volume whose formatting was interrupted is formatted again, and a damaged file system is not"
-mke2fs -q -t ext4 -b 4096 damaged.raw 16M
-dd if=/dev/zero of=damaged.raw bs=4096 count=1 conv=notrunc status=none
-cp damaged.raw interrupted.raw
-echo 'blixard is formatting this volume' | dd of=interrupted.raw bs=4096 seek=4095 conv=sync,notrunc status=none
-run_with_volume() {
-    blixard image import --data "$1.raw" && blixard volume create "$1" --image "$1" --size 16M &&
-        blixard run --rm good --name once --memory 256M --volume "$1:/data" -- /.blixard/bin/sh -c 'echo >/data/file'
-}
-same "$(exit_code run_with_volume interrupted) $(exit_code run_with_volume damaged)" "0 8"
+blixard volume create torn --size 16M
+with_torn() { blixard run --rm good --name once --memory 256M --volume torn:/data -- /.blixard/bin/sh -c "$1"; }
+with_torn 'echo >/data/old'
+disk=$(ls node*/vms/volumes/"$(blixard volume show torn -o json | sed -n 's/^  "id": "\(.*\)",/\1/p')"/disk.qcow2)
+# mke2fs writes the first block last.
+qemu-io -c 'write -z 0 4k' "$disk"
+same "$(exit_code with_torn true)" 8
+echo 'blixard is formatting this volume' >mark && truncate --size 4k mark
+qemu-io -c 'write -s mark 16380k 4k' "$disk"
+same "$(with_torn 'echo >/data/new; ls /data')" new
 
 step "a copy of a container mounts the copy of its volume"
 blixard volume create kept --size 64M
