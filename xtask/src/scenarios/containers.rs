@@ -5,7 +5,7 @@ use super::{DISKS, NODES, prepare};
 use crate::cross::Architecture;
 use crate::{guest, mirror, setup, workspace_root};
 use anyhow::Result;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Shell functions that build images.
 pub(crate) const IMAGES: &str = include_str!("images.sh");
@@ -39,6 +39,25 @@ pub fn databases() -> Result<()> {
     ];
     let script = [DISKS, NODES, IMAGES, REGISTRY, include_str!("databases.sh")];
     super::run("databases", &script.concat(), &paths)
+}
+
+/// Writes `kernel`, `initrd`, `root` and `cmdline` of a container into a new folder, for a host that is too slow to pull it.
+pub(crate) fn write_parts(folder: &Path) -> Result<()> {
+    prepare(&[setup::SCENARIOS, setup::CONTAINERS].concat())?;
+    std::fs::create_dir(folder)?;
+
+    let paths = [
+        ("ARCHIVE", guest::archive::provide(Architecture::AMD64)?),
+        ("PARTS", folder.to_owned()),
+    ];
+    let script = [
+        DISKS,
+        NODES,
+        IMAGES,
+        REGISTRY,
+        include_str!("container_parts.sh"),
+    ];
+    super::run("container-parts", &script.concat(), &paths)
 }
 
 /// Returns a folder with packages of Debian, their dependencies and a shell. Unpacks them only the first time.

@@ -6,6 +6,7 @@
 use super::Host;
 use crate::cluster::{self, Profile};
 use crate::qemus::Qemu;
+use crate::scenarios::containers;
 use crate::{dist, guest, workspace_root};
 use anyhow::Result;
 use std::fs;
@@ -42,6 +43,7 @@ pub(crate) fn run() -> Result<()> {
         fs::copy(guest::initrd_with_agent()?, files.join("initrd"))?;
         fs::copy(guest::folder().join(guest::KERNEL), files.join("vmlinuz"))?;
         fs::write(files.join("cmdline"), blixard_lab::QUICK_BOOT)?;
+        containers::write_parts(&files.join("container"))?;
         dist::package::write_test_deb(
             &workspace_root(),
             &cluster::blixard(Profile::Dev)?,

@@ -1,5 +1,6 @@
 # Runs as root in an emulated Debian 13 host that has KVM. Its folder has new.deb, a Linux guest with an ssh server and
-# QEMU's agent as vmlinuz and initrd, its arguments as cmdline, and guest.raw, a disk that writes GUEST-RUNS.
+# QEMU's agent as vmlinuz and initrd, its arguments as cmdline, guest.raw, a disk that writes GUEST-RUNS, and
+# the parts of an image in the folder container.
 # Node 1 is the packaged service. Node 2 is a copy of the program in /opt, which the user ada runs.
 
 copy='/opt/my [tools]/blixard'
@@ -107,6 +108,33 @@ join_without_root() {
     eventually prints '^2 .*, KVM' cluster status
 }
 
+run_a_container() {
+    step "a container formats its volume, and moves to the node without root"
+    run blixard image import --name app --kernel container/kernel --initrd container/initrd --root container/root \
+        --cmdline "$(cat container/cmdline)"
+    run blixard volume create data --size 64M
+    workload='trap "echo got its signal; exit" TERM; until [ -e /end ]; do sleep 1; done; cat /data/note; exit 3'
+    run blixard vm create web --image app --memory 256M --node 1 --restart never --volume data:/data -- \
+        /.blixard/bin/sh -c "$workload"
+    in_guest 'echo kept >/data/note; cat /proc/sys/kernel/random/boot_id'
+    boot=$(tail -n 1 output)
+    run blixard vm set web --unset node
+    run blixard vm migrate web --to 2 -o json
+    said '"mode": "live"'
+    has_continued
+
+    step "it gets its stop signal, and reports its exit code"
+    in_guest 'echo >/end.later'
+    run blixard vm stop web
+    must prints 'got its signal' vm logs web
+    run blixard vm start web
+    # The session may end with the workload.
+    blixard vm exec web --timeout 2m 'mv /end.later /end' || true
+    eventually prints 'exited with code 3' vm status web
+    must prints '^kept' vm logs web
+    run blixard vm delete web --yes
+}
+
 boot_a_microvm() {
     step "a microvm with --cpu cluster has a clock, the processor's defences and vhost-net, and no nesting"
     run blixard image import --name linux --kernel vmlinuz --initrd initrd --cmdline "$(cat cmdline)"
@@ -187,6 +215,7 @@ echo -1 >/proc/sys/kernel/panic
 must systemctl set-property system.slice AllowedCPUs=1-2
 install_the_service
 join_without_root
+run_a_container
 boot_a_microvm
 boot_a_pc
 grow_and_move
