@@ -5,7 +5,7 @@
 //!
 //! QEMU accepts a connection to a published port before its guest listens, and then retries only after seconds. So the
 //! request starts at the console line with which nginx reports its start. The guest of the node and the bare one boot at
-//! the same time, and so have the same speed.
+//! the same time, and so have nearly the same speed.
 
 use super::Request;
 use super::boot::{OutputReader, Qemu, USER_NETWORK, VM};

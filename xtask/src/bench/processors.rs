@@ -1,7 +1,7 @@
-//! Gives two processes the same speed, on a machine whose processors change their speeds.
+//! Gives two processes nearly the same speed, on a machine whose processors change their speeds.
 //!
 //! Two equal emulated boots differ by seconds if one follows the other, and by a second if they run side by side. They
-//! differ by about 0.15 s if they also exchange their processors several times a second.
+//! mostly differ less if they also exchange their processors several times a second.
 
 use crate::process;
 use anyhow::{Context, Result};
