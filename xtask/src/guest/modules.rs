@@ -191,7 +191,23 @@ fn contents(file: &Path, busybox: &Path) -> Result<Vec<u8>> {
     if !contents.starts_with(b"\x7fELF") {
         bail!("kernel module {} is not an ELF file", file.display());
     }
-    Ok(contents)
+    Ok(without_signature(contents))
+}
+
+/// Cuts off the signature of a module. An emulated guest would spend a twentieth of its boot on checking them.
+///
+/// A signed module ends with the signature, a header of 12 bytes whose last four are its length, and a marker.
+fn without_signature(mut module: Vec<u8>) -> Vec<u8> {
+    let unsigned_length = || {
+        let signed = module.strip_suffix(b"~Module signature appended~\n")?;
+        let (rest, [.., a, b, c, d]) = signed.split_last_chunk::<12>()?;
+        rest.len()
+            .checked_sub(u32::from_be_bytes([*a, *b, *c, *d]) as usize)
+    };
+    if let Some(length) = unsigned_length() {
+        module.truncate(length);
+    }
+    module
 }
 
 #[cfg(test)]
@@ -235,6 +251,13 @@ mod tests {
             .into_iter()
             .map(|module| module.file_name)
             .collect())
+    }
+
+    #[test]
+    fn only_a_signature_is_cut_off() {
+        let signed = b"\x7fELFsig\0\0\x02\0\0\0\0\0\0\0\0\x03~Module signature appended~\n";
+        assert_eq!(without_signature(signed.to_vec()), b"\x7fELF");
+        assert_eq!(without_signature(module("a")), module("a"));
     }
 
     #[test]
