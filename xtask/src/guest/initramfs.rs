@@ -47,6 +47,12 @@ const FOLDERS: &[&str] = &[
     "www",
 ];
 
+/// Finds the volumes under a kernel without modules. `QUICK_BOOT` has turned off its scan of 256 SCSI targets, and
+/// with it the hot plug.
+const SCAN_VOLUMES: &str = "echo sync >/sys/module/scsi_mod/parameters/scan
+for host in /sys/class/scsi_host/*; do echo '0 0 -' >$host/scan; done
+";
+
 /// Builds the uncompressed archive.
 pub(super) fn archive(busybox: &Path, modules: &[Module]) -> Result<Vec<u8>> {
     let mut tree = Tree::new();
@@ -82,6 +88,9 @@ pub(super) fn archive(busybox: &Path, modules: &[Module]) -> Result<Vec<u8>> {
             contents: module.contents.clone(),
         };
         tree.insert(format!("lib/modules/{}", module.file_name), file);
+    }
+    if modules.is_empty() {
+        load_volumes += SCAN_VOLUMES;
     }
     tree.insert(
         "lib/modules/order".to_owned(),

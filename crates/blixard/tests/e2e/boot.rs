@@ -192,7 +192,7 @@ fn only_repeated_resets_panics_and_hangs_are_failures() {
         "--name",
         "bare",
         "--kernel",
-        &guest_file("vmlinuz"),
+        &guest_file("lean/vmlinuz"),
         "--cmdline",
         QUICK_BOOT,
     ];
