@@ -49,9 +49,15 @@ const FOLDERS: &[&str] = &[
 
 /// Finds the volumes under a kernel without modules. `QUICK_BOOT` has turned off its scan of 256 SCSI targets, and
 /// with it the hot plug.
-const SCAN_VOLUMES: &str = "echo sync >/sys/module/scsi_mod/parameters/scan
+///
+/// The file of a disk exists before it can be opened. So the script waits for each disk, as `insmod` does.
+const SCAN_VOLUMES: &str = r#"echo sync >/sys/module/scsi_mod/parameters/scan
 for host in /sys/class/scsi_host/*; do echo '0 0 -' >$host/scan; done
-";
+opens() { set -- $1/block/*; true <"/dev/${1##*/}"; }
+for device in /sys/class/scsi_device/*/device; do
+    while grep -qsx 0 $device/type && ! opens $device 2>/dev/null; do sleep 0.05; done
+done
+"#;
 
 /// Builds the uncompressed archive.
 pub(super) fn archive(busybox: &Path, modules: &[Module]) -> Result<Vec<u8>> {
