@@ -7,9 +7,35 @@ use clap::{Arg, ArgAction};
 
 use super::*;
 
+/// clap makes such checks only with debug assertions, which external packages are compiled without.
 #[test]
 fn command_definitions_are_valid() {
-    command().debug_assert();
+    let mut root = command();
+    // This gives each command the global flags.
+    root.build();
+    visit(&root, "blixard", &|command, path| {
+        let mut names = Vec::new();
+        for argument in command.get_arguments() {
+            let longs = argument.get_long().into_iter();
+            let longs = longs.chain(argument.get_all_aliases().unwrap_or_default());
+            let shorts = argument.get_short().into_iter();
+            let shorts = shorts.chain(argument.get_all_short_aliases().unwrap_or_default());
+            names.push(format!("the id {}", argument.get_id()));
+            names.extend(longs.map(|long| format!("--{long}")));
+            names.extend(shorts.map(|short| format!("-{short}")));
+            // This panics at a conflict with an unknown argument.
+            command.get_arg_conflicts_with(argument);
+        }
+        for inner in command.get_subcommands() {
+            names.push(inner.get_name().to_owned());
+            names.extend(inner.get_all_aliases().map(str::to_owned));
+        }
+
+        let mut seen = BTreeSet::new();
+        for name in names {
+            assert!(seen.insert(name.clone()), "`{path}` has {name} twice");
+        }
+    });
 }
 
 fn visit(command: &clap::Command, path: &str, check: &dyn Fn(&clap::Command, &str)) {
