@@ -12,7 +12,7 @@ in_lan dnsmasq --conf-file=/dev/null --pid-file= --port=0 --leasefile-ro --dhcp-
 start_node
 blixard net create lan --bridge br0
 in_guest() { blixard vm exec --timeout 10m nas -- sh -euc "$1"; }
-has_ssh() { in_lan python3 -c "import socket; assert socket.create_connection(('$1', 22), 120).recv(4) == b'SSH-'"; }
+has_ssh() { in_lan python3 -c "import socket; assert socket.create_connection(('$1', 22), 5).recv(4) == b'SSH-'"; }
 gateway() { in_guest 'ip route get 203.0.113.9' | awk 'NR == 1 { print $3 }'; }
 stop() { blixard vm stop nas --timeout 3m; }
 
