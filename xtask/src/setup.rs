@@ -126,32 +126,10 @@ pub enum Tool {
     Umoci,
     /// `skopeo`: pushes them.
     Skopeo,
-    /// `make`, with the next five: compiles the lean kernel of the test guest.
-    Make,
-    /// See [`Tool::Make`].
-    Flex,
-    /// See [`Tool::Make`].
-    Bison,
-    /// See [`Tool::Make`].
-    Bc,
-    /// See [`Tool::Make`].
-    Lz4,
-    /// Headers of libelf. They are files and no program.
-    Libelf,
 }
 
 /// Tools for the task `guest`.
 pub const GUEST: &[Tool] = &[Tool::QemuImg, Tool::Gzip, Tool::Zstd, Tool::Cpio, Tool::Ssh];
-/// Tools for compiling Linux.
-pub const KERNEL: &[Tool] = &[
-    Tool::Make,
-    Tool::Flex,
-    Tool::Bison,
-    Tool::Bc,
-    Tool::Lz4,
-    Tool::Libelf,
-    Tool::Xz,
-];
 /// Tools for booting a guest.
 pub const BOOT: &[Tool] = &[Tool::Qemu, Tool::Ip, Tool::Nft, Tool::QemuImg];
 /// Tools for `cargo xtask ci`.
@@ -290,7 +268,6 @@ pub const CONTAINERS: &[Tool] = &[
 /// Tools for all tasks.
 pub const ALL_TOOLS: &[&[Tool]] = &[
     TESTS,
-    KERNEL,
     PACKAGE,
     FUZZ,
     SCHEMA,
@@ -365,12 +342,6 @@ impl Tool {
             Self::Registry => "docker-registry",
             Self::Umoci => "umoci",
             Self::Skopeo => "skopeo",
-            Self::Make => "make",
-            Self::Flex => "flex",
-            Self::Bison => "bison",
-            Self::Bc => "bc",
-            Self::Lz4 => "lz4",
-            Self::Libelf => "libelf",
         }
     }
 
@@ -385,9 +356,6 @@ impl Tool {
         }
         if self == Self::ArmFirmware {
             return has_any(&["/usr/share/AAVMF", "/usr/share/edk2/aarch64"]);
-        }
-        if self == Self::Libelf {
-            return std::path::Path::new("/usr/include/gelf.h").is_file();
         }
         // Fedora and Ubuntu have another name for the program.
         if self == Self::Chromium && process::find("chromium-browser").is_some() {
@@ -425,15 +393,6 @@ impl Tool {
             (Self::Registry, _) => "docker-registry",
             (Self::Umoci, _) => "umoci",
             (Self::Skopeo, _) => "skopeo",
-            (Self::Make, _) => "make",
-            (Self::Flex, _) => "flex",
-            (Self::Bison, _) => "bison",
-            (Self::Bc, _) => "bc",
-            (Self::Lz4, _) => "lz4",
-            (Self::Libelf, Debian | Ubuntu) => "libelf-dev",
-            (Self::Libelf, Fedora) => "elfutils-libelf-devel",
-            (Self::Libelf, Arch) => "libelf",
-            (Self::Libelf, Alpine) => "elfutils-dev",
             (Self::Npm, _) => "npm",
             (Self::Restic, _) => "restic",
             (Self::Pasta, _) => "passt",

@@ -51,10 +51,10 @@ use link::EmulatedLink;
 use port_mapping::Daemon;
 
 /// Kernel arguments that shorten the boot of the test guest on an emulated processor by a third. No test needs what they
-/// turn off, except the scan for SCSI disks, which the guest's `load-volumes` turns on again.
+/// turn off.
 pub const QUICK_BOOT: &str = "quiet nopti mitigations=off nokaslr ipv6.disable=1 cryptomgr.notests audit=0 rodata=off \
     init_on_alloc=0 lsm=capability initcall_blacklist=tracer_init_tracefs,trace_eval_init,init_blk_tracer,\
-    init_kprobe_trace,slab_sysfs_init,crypto_kdf108_init,init_encrypted,init_ima scsi_mod.scan=manual";
+    init_kprobe_trace,slab_sysfs_init,crypto_kdf108_init,init_encrypted,init_ima";
 
 /// Code for a boot sector that starts the watchdog of a VM, through the BIOS. The watchdog expires two seconds later.
 pub const START_WATCHDOG: &[u8] = &[

@@ -79,7 +79,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         cluster.wait_for_voters(SOURCE, 3, 3)?;
         let received = |node: u64| lab.received_bytes(hosts[usize::try_from(node - SOURCE)?]);
         let file = cluster.dir().join("long.raw");
-        guest::write_long_disk(&guest::folder(), &file, IMAGE_BYTES)?;
+        guest::write_long_disk(&file, IMAGE_BYTES)?;
         cluster.ask(
             SOURCE,
             &[

@@ -5,7 +5,6 @@ use crate::{guest, process};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use std::io::{Read, Write};
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Instant;
@@ -43,20 +42,19 @@ impl Cluster {
 
     /// Imports the tiny guest as an image, with one of its initial ramdisks.
     pub(crate) fn import_guest(&self, node: u64, name: &str, initrd: &str) -> Result<Value> {
-        self.import_guest_with(node, name, &guest::folder(), initrd, "console=ttyS0 quiet")
+        self.import_guest_with(node, name, initrd, "console=ttyS0 quiet")
     }
 
-    /// Does the same with the files of a folder, and with these kernel arguments.
+    /// Does the same with these kernel arguments.
     pub(crate) fn import_guest_with(
         &self,
         node: u64,
         name: &str,
-        folder: &Path,
         initrd: &str,
         cmdline: &str,
     ) -> Result<Value> {
         let [kernel, initrd] =
-            [guest::KERNEL, initrd].map(|file| folder.join(file).display().to_string());
+            [guest::KERNEL, initrd].map(|file| guest::folder().join(file).display().to_string());
         let files = [
             "--kernel",
             &kernel,

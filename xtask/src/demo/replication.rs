@@ -57,7 +57,7 @@ fn add_node(cluster: &mut Cluster, progress: &mut Progress) -> Result<()> {
     })?;
     cluster.ask(FIRST_NODE, &["cluster", "set", "--copies", "1"])?;
     let file = cluster.dir().join("long.raw");
-    guest::write_long_disk(&guest::folder().join(guest::LEAN), &file, IMAGE_BYTES)?;
+    guest::write_long_disk(&file, IMAGE_BYTES)?;
     cluster.ask(
         FIRST_NODE,
         &[

@@ -52,7 +52,6 @@ fn import(cluster: &mut Cluster, progress: &mut Progress) -> Result<u64> {
     let image = cluster.import_guest_with(
         FIRST_NODE,
         IMAGE,
-        &guest::folder().join(guest::LEAN),
         guest::LOGIN_INITRD,
         blixard_lab::QUICK_BOOT,
     )?;

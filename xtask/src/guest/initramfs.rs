@@ -47,18 +47,6 @@ const FOLDERS: &[&str] = &[
     "www",
 ];
 
-/// Finds the volumes under a kernel without modules. `QUICK_BOOT` has turned off its scan of 256 SCSI targets, and
-/// with it the hot plug.
-///
-/// The file of a disk exists before it can be opened. So the script waits for each disk, as `insmod` does.
-const SCAN_VOLUMES: &str = r#"echo sync >/sys/module/scsi_mod/parameters/scan
-for host in /sys/class/scsi_host/*; do echo '0 0 -' >$host/scan; done
-opens() { set -- $1/block/*; true <"/dev/${1##*/}"; }
-for device in /sys/class/scsi_device/*/device; do
-    while grep -qsx 0 $device/type && ! opens $device 2>/dev/null; do sleep 0.05; done
-done
-"#;
-
 /// Builds the uncompressed archive.
 pub(super) fn archive(busybox: &Path, modules: &[Module]) -> Result<Vec<u8>> {
     let mut tree = Tree::new();
@@ -94,9 +82,6 @@ pub(super) fn archive(busybox: &Path, modules: &[Module]) -> Result<Vec<u8>> {
             contents: module.contents.clone(),
         };
         tree.insert(format!("lib/modules/{}", module.file_name), file);
-    }
-    if modules.is_empty() {
-        load_volumes += SCAN_VOLUMES;
     }
     tree.insert(
         "lib/modules/order".to_owned(),

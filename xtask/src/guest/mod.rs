@@ -1,9 +1,8 @@
 //! Builds a tiny bootable Linux guest in `target/guest`, for tests and the demo.
 //!
 //! The folder contains `vmlinuz` (the distribution's kernel), `initrd.gz` (busybox, drivers and a few scripts),
-//! `initrd-login.gz` (the same, with an ssh server), `disk.qcow2` (kernel and `initrd.gz`, with a boot loader),
-//! `disk-gfxterm.qcow2` (the same, with a graphical terminal), and `guest.json` (a record of the sources).
-//! `lean/` has the first four files with the [`lean`] kernel, and `disk-login.qcow2`.
+//! `disk.qcow2` (both, with a boot loader), `disk-gfxterm.qcow2` (the same, with a graphical terminal),
+//! `initrd-login.gz` and `disk-login.qcow2` (with an ssh server), and `guest.json` (a record of the sources).
 //! Packages are downloaded and unpacked, never installed. Nothing is built when the same recipe has made the
 //! existing files.
 //!
@@ -22,7 +21,6 @@ pub(crate) mod cloud;
 mod cpio;
 mod disk;
 mod initramfs;
-mod lean;
 mod login;
 mod modules;
 mod packages;
@@ -56,8 +54,6 @@ pub(crate) const LOGIN_INITRD: &str = "initrd-login.gz";
 pub(crate) const DISK: &str = "disk.qcow2";
 const GRAPHICAL_DISK: &str = "disk-gfxterm.qcow2";
 const LOGIN_DISK: &str = "disk-login.qcow2";
-/// Folder of the guest with the lean kernel, below [`folder`].
-pub(crate) const LEAN: &str = "lean";
 
 /// Sources that determine the output. A change in one of them makes the existing files stale.
 const RECIPE: &[&str] = &[
@@ -65,13 +61,10 @@ const RECIPE: &[&str] = &[
     include_str!("../../../crates/blixard-containers/src/runtime/cpio.rs"),
     include_str!("disk.rs"),
     include_str!("initramfs.rs"),
-    include_str!("lean.rs"),
     include_str!("login.rs"),
     include_str!("modules.rs"),
     include_str!("packages.rs"),
     include_str!("files/inittab"),
-    include_str!("files/lean.options"),
-    include_str!("files/lean.sh"),
     include_str!("files/rc"),
     include_str!("files/rc.local"),
     include_str!("files/profile"),
@@ -98,14 +91,13 @@ struct Output {
     bytes: u64,
 }
 
-/// Writes the disk of the guest in `folder` as a raw image, and extends it to `bytes` with random data that a boot never
-/// reads.
-pub(crate) fn write_long_disk(folder: &Path, path: &Path, bytes: u64) -> Result<()> {
+/// Writes the guest's disk as a raw image, and extends it to `bytes` with random data that a boot never reads.
+pub(crate) fn write_long_disk(path: &Path, bytes: u64) -> Result<()> {
     let mut convert = Command::new("qemu-img");
     process::output(
         convert
             .args(["convert", "-O", "raw"])
-            .arg(folder.join(DISK))
+            .arg(folder().join(DISK))
             .arg(path),
     )?;
     let mut file = File::options()
@@ -176,7 +168,6 @@ pub fn run(refresh: bool, check: bool) -> Result<()> {
     }
     if check {
         boot_check::run(&folder)?;
-        boot_check::run(&folder.join(LEAN)).context("check the lean guest")?;
     }
     Ok(())
 }
@@ -216,50 +207,38 @@ fn build(folder: &Path, refresh: bool) -> Result<()> {
     let initrd = gzip(&initramfs::archive(&busybox, &modules)?)?;
     let image =
         fs::read(&kernel.image).with_context(|| format!("read {}", kernel.image.display()))?;
-    let (lean_image, lean_initrd) = match lean::kernel()? {
-        Some(lean_image) => (lean_image, gzip(&initramfs::archive(&busybox, &[])?)?),
-        None => (image.clone(), initrd.clone()),
-    };
-    let login =
-        gzip(&login::archive(&folder.join("login"), refresh).context("add an ssh server")?)?;
-
     // The record is deleted first and written last, so an interrupted build has none.
     let _ = fs::remove_file(folder.join(RECORD));
-    fs::create_dir_all(folder.join(LEAN)).context("create the folder of the lean guest")?;
-    let in_lean = |name: &str| format!("{LEAN}/{name}");
+    publish(folder, KERNEL, &image)?;
+    publish(folder, INITRD, &initrd)?;
     // The kernel unpacks the second archive over the first.
-    let login_initrd = [&initrd[..], &login].concat();
-    let lean_login_initrd = [&lean_initrd[..], &login].concat();
-    let mut names = Vec::new();
-    for (name, contents) in [
-        (KERNEL.to_owned(), &image),
-        (INITRD.to_owned(), &initrd),
-        (LOGIN_INITRD.to_owned(), &login_initrd),
-        (in_lean(KERNEL), &lean_image),
-        (in_lean(INITRD), &lean_initrd),
-        (in_lean(LOGIN_INITRD), &lean_login_initrd),
-    ] {
-        publish(folder, &name, contents)?;
-        names.push(name);
-    }
-
+    let login =
+        gzip(&login::archive(&folder.join("login"), refresh).context("add an ssh server")?)?;
+    let login = [&initrd[..], &login].concat();
+    publish(folder, LOGIN_INITRD, &login)?;
     let serial = disk::Terminal::Serial;
     let graphical = disk::Terminal::Graphical;
-    for (name, image, initrd, terminal) in [
-        (DISK.to_owned(), &image, &initrd, serial),
-        (GRAPHICAL_DISK.to_owned(), &image, &initrd, graphical),
-        (in_lean(DISK), &lean_image, &lean_initrd, serial),
-        (in_lean(LOGIN_DISK), &lean_image, &lean_login_initrd, serial),
+    for (name, initrd, terminal) in [
+        (DISK, &initrd, serial),
+        (GRAPHICAL_DISK, &initrd, graphical),
+        (LOGIN_DISK, &login, serial),
     ] {
-        disk::make(&packages.root, image, initrd, terminal, &folder.join(&name))
+        disk::make(&packages.root, &image, initrd, terminal, &folder.join(name))
             .with_context(|| format!("build {name}"))?;
-        names.push(name);
     }
-
     let mut outputs = Vec::new();
-    for name in names {
-        let bytes = fs::metadata(folder.join(&name))?.len();
-        outputs.push(Output { name, bytes });
+    for name in [
+        KERNEL,
+        INITRD,
+        LOGIN_INITRD,
+        DISK,
+        GRAPHICAL_DISK,
+        LOGIN_DISK,
+    ] {
+        outputs.push(Output {
+            name: name.to_owned(),
+            bytes: fs::metadata(folder.join(name))?.len(),
+        });
     }
     let record = Record {
         recipe: recipe(),

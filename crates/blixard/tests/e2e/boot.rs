@@ -192,7 +192,7 @@ fn only_repeated_resets_panics_and_hangs_are_failures() {
         "--name",
         "bare",
         "--kernel",
-        &guest_file("lean/vmlinuz"),
+        &guest_file("vmlinuz"),
         "--cmdline",
         QUICK_BOOT,
     ];

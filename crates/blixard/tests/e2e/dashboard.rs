@@ -68,7 +68,7 @@ impl Browser {
 #[test]
 fn from_an_empty_cluster_to_a_shell_a_snapshot_a_move_and_a_restore() {
     let cluster = Cluster::start(Plan::qemu(2));
-    let url = publish(std::fs::read(guest_file("lean/disk-login.qcow2")).unwrap());
+    let url = publish(std::fs::read(guest_file("disk-login.qcow2")).unwrap());
     std::fs::create_dir_all(cluster.env.path("config")).unwrap();
     cluster.env.write(
         "config/images.toml",

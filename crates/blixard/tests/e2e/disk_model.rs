@@ -78,8 +78,8 @@ impl Guest {
             model,
             boots: 1,
         };
-        let kernel = guest_file("lean/vmlinuz");
-        let initrd = guest_file("lean/initrd.gz");
+        let kernel = guest_file("vmlinuz");
+        let initrd = guest_file("initrd.gz");
         let import = format!(
             "image import --name tiny --kernel {kernel} --initrd {initrd} --root {}",
             as_text(&root)

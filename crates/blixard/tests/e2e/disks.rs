@@ -23,7 +23,7 @@ fn qemu_img(arguments: &[&str]) {
 #[test]
 fn imported_disks_boot_and_are_exported_unchanged() {
     let cluster = Cluster::start(Plan::qemu(1));
-    let disk = guest_file("lean/disk.qcow2");
+    let disk = guest_file("disk.qcow2");
     let mut command = cluster.env.command(&[
         "image",
         "import",
@@ -111,7 +111,7 @@ fn incomplete_disks_are_rejected() {
     let backing = path("backing.qcow2");
     let outside = path("outside.qcow2");
     let data = path("outside.data");
-    let disk = guest_file("lean/disk.qcow2");
+    let disk = guest_file("disk.qcow2");
     qemu_img(&[
         "create", "-q", "-f", "qcow2", "-b", &disk, "-F", "qcow2", &backing,
     ]);

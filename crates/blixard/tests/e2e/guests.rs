@@ -17,7 +17,7 @@ use crate::program::{GUEST_TIMEOUT, as_text, eventually, rest_after};
 /// Output of the test guest when its shell is ready.
 pub(crate) const READY: &str = "blixard-guest: ready";
 
-/// Returns the path of one of the test guest's files. Those in `lean/` have a kernel that boots faster.
+/// Returns the path of one of the test guest's files.
 pub(crate) fn guest_file(name: &str) -> String {
     let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/guest");
     let path = std::env::var_os("BLIXARD_GUEST_DIR")
@@ -65,12 +65,12 @@ fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
 impl Cluster {
     /// Imports the test guest as image `tiny`.
     pub(crate) fn import_tiny(&self, id: usize) {
-        self.import_guest(id, "lean/initrd.gz");
+        self.import_guest(id, "initrd.gz");
     }
 
     /// Imports the test guest as image `tiny`, with one of its initial ramdisks.
     pub(crate) fn import_guest(&self, id: usize, initrd: &str) {
-        let kernel = guest_file("lean/vmlinuz");
+        let kernel = guest_file("vmlinuz");
         let initrd = guest_file(initrd);
         let import = [
             "image", "import", "--name", "tiny", "--kernel", &kernel, "--initrd", &initrd,
@@ -82,10 +82,10 @@ impl Cluster {
     /// Imports the test guest with further files.
     pub(crate) fn import_with_files(&self, name: &str, cmdline: &str, files: &[(&str, &[u8])]) {
         // The kernel creates no folders, so the files come after the archive that has them.
-        let mut whole = std::fs::read(guest_file("lean/initrd.gz")).unwrap();
+        let mut whole = std::fs::read(guest_file("initrd.gz")).unwrap();
         whole.resize(whole.len().next_multiple_of(4), 0);
         whole.extend(archive(files));
-        let kernel = guest_file("lean/vmlinuz");
+        let kernel = guest_file("vmlinuz");
         let initrd = self.env.write(&format!("{name}.initrd"), whole);
         let import = [
             "image",

@@ -11,8 +11,7 @@ use crate::program::as_text;
 /// Several times the amount that the guest reads during its boot.
 const DISK_BYTES: usize = 64 << 20;
 
-/// Creates the test guest's disk, extended by content that no boot reads. With the lean kernel, the guest would finish
-/// reading before the second crash.
+/// Creates the test guest's disk, extended by content that no boot reads.
 fn extended_disk(cluster: &Cluster) -> String {
     let path = cluster.env.path("long.raw");
     let mut convert = Command::new("qemu-img");

@@ -265,7 +265,7 @@ fn unresponsive_guests_are_forced_off_and_others_stay_stopped() {
         "--name",
         "stubborn",
         "--kernel",
-        &guest_file("lean/vmlinuz"),
+        &guest_file("vmlinuz"),
         "--cmdline",
         "panic=0",
     ];

@@ -62,7 +62,7 @@ impl Guest {
 #[test]
 fn commands_and_copies_behave_as_their_users_expect() {
     let guest = Guest(Cluster::start(Plan::qemu(2)));
-    guest.0.import_guest(2, "lean/initrd-login.gz");
+    guest.0.import_guest(2, "initrd-login.gz");
     let run = [
         "run",
         "tiny",

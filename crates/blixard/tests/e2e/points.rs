@@ -181,8 +181,7 @@ fn backups_restore_in_this_cluster_in_another_and_without_any() {
         .ends_with(0);
     check_file(&extracted.join("disk0.qcow2"), &first_disk);
     assert!(
-        fs::read(extracted.join("kernel")).unwrap()
-            == fs::read(guest_file("lean/vmlinuz")).unwrap()
+        fs::read(extracted.join("kernel")).unwrap() == fs::read(guest_file("vmlinuz")).unwrap()
     );
 
     let id = guest.json("vm status db")["id"].clone();
