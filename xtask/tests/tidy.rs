@@ -7,6 +7,8 @@
 
 #[path = "tidy/casts.rs"]
 mod casts;
+#[path = "tidy/features.rs"]
+mod features;
 #[path = "tidy/protocols.rs"]
 mod protocols;
 #[path = "tidy/tuples.rs"]

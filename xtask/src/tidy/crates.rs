@@ -171,7 +171,12 @@ const CRATES: &[(&str, &[&str])] = &[
     // Simulated networks for tests and benchmarks.
     ("blixard-lab", &[]),
     ("xtask", &["blixard-lab"]),
+    ("bench", &["blixard-lab", "xtask"]),
+    // Each crate has it as a dev-dependency: see the rule `features`.
+    ("workspace-hack", &[]),
 ];
+/// Crates outside of the folder `crates`.
+const TOP_LEVEL_CRATES: [&str; 3] = ["bench", "fuzz", "xtask"];
 /// Packages that a crate must not depend on, by the beginning of the name, with the reason. Dev-dependencies are
 /// allowed.
 const FORBIDDEN: &[(&str, &[&str], &str)] = &[
@@ -236,9 +241,9 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-fn is_member_manifest(path: &str) -> bool {
+pub(super) fn is_member_manifest(path: &str) -> bool {
     let folder = path.strip_suffix("/Cargo.toml").unwrap_or_default();
-    ["fuzz", "xtask"].contains(&folder)
+    TOP_LEVEL_CRATES.contains(&folder)
         || folder
             .strip_prefix("crates/")
             .is_some_and(|name| !name.contains('/'))
@@ -278,7 +283,7 @@ fn check_manifest(manifest: &TextFile, findings: &mut Vec<Finding>) -> Result<()
     };
     for dependency in dependencies(&table) {
         let is_own_crate = dependency.package.starts_with("blixard")
-            || ["fuzz", "xtask"].contains(&dependency.package.as_str());
+            || TOP_LEVEL_CRATES.contains(&dependency.package.as_str());
         if is_own_crate && !allowed.contains(&dependency.package.as_str()) {
             find(format!(
                 "{name} must not depend on {}: the allowed directions are in xtask/src/tidy/crates.rs",
@@ -304,13 +309,15 @@ fn check_manifest(manifest: &TextFile, findings: &mut Vec<Finding>) -> Result<()
     Ok(())
 }
 
-struct Dependency {
-    package: String,
-    is_for_tests: bool,
+pub(super) struct Dependency {
+    pub(super) package: String,
+    /// Features that the manifest adds to those of the workspace.
+    pub(super) features: Vec<String>,
+    pub(super) is_for_tests: bool,
 }
 
 /// Returns all dependencies of a manifest, including those for a single platform.
-fn dependencies(manifest: &Table) -> Vec<Dependency> {
+pub(super) fn dependencies(manifest: &Table) -> Vec<Dependency> {
     let platforms = manifest
         .get("target")
         .and_then(Value::as_table)
@@ -333,8 +340,11 @@ fn dependencies(manifest: &Table) -> Vec<Dependency> {
                     .and_then(Value::as_str)
                     .unwrap_or(name)
                     .to_owned();
+                let features = value.get("features").and_then(Value::as_array);
+                let features = features.into_iter().flatten().filter_map(Value::as_str);
                 found.push(Dependency {
                     package,
+                    features: features.map(str::to_owned).collect(),
                     is_for_tests: section == "dev-dependencies",
                 });
             }

@@ -10,6 +10,7 @@ mod crates;
 mod cycles;
 mod documents;
 mod effects;
+mod features;
 mod formats;
 mod lexer;
 mod licences;
@@ -63,6 +64,7 @@ pub fn check(root: &Path) -> Result<Vec<Finding>> {
     let rules = [
         casts::check,
         crates::check,
+        features::check,
         modules::check,
         cycles::check,
         effects::check,
