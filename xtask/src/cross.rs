@@ -14,7 +14,7 @@ const TOOLS: &str = "cargo-zigbuild==0.24.1\nziglang==0.17.1\n";
 
 /// Architecture of hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Architecture {
+pub struct Architecture {
     /// Its name in Linux, Rust and RPM, and that in Debian.
     pub(crate) linux: &'static str,
     pub(crate) debian: &'static str,
@@ -24,7 +24,8 @@ pub(crate) struct Architecture {
 }
 
 impl Architecture {
-    pub(crate) const AMD64: Self = Self {
+    /// x86-64.
+    pub const AMD64: Self = Self {
         linux: "x86_64",
         debian: "amd64",
         qemu: "qemu-system-x86",
@@ -71,8 +72,6 @@ fn cargo_for(target: &str, subcommand: &str) -> Result<Command> {
     cargo.args([subcommand, "--locked", "--package=blixard"]);
     cargo.arg("--target-dir").arg(target_folder());
     cargo.env("PATH", std::env::join_paths(path)?);
-    cargo.env("CARGO_PROFILE_DEV_DEBUG", "0");
-    cargo.env_remove("RUSTC_WORKSPACE_WRAPPER");
     cargo.current_dir(workspace_root());
     if !add_target(target)? {
         let source = library_source().with_context(|| format!("rustup cannot add {target}"))?;

@@ -1,4 +1,4 @@
-//! The development tasks, as a library so that the rules of `tidy` also run in `cargo test`.
+//! The development tasks, as a library for the benchmarks and for the tests of `tidy`.
 //!
 //! This crate works on the workspace from outside: it runs programs, reads the source tree, and writes below `target/`.
 //! It does not depend on any crate of the product, so it builds in seconds on a new machine.
@@ -10,31 +10,32 @@ use std::path::{Path, PathBuf};
 
 mod backports;
 pub mod bench;
+mod cache;
 pub mod ci;
-mod cluster;
-mod cross;
+pub mod cluster;
+pub mod cross;
 pub mod demo;
 pub mod dist;
 pub mod distribution;
 pub mod fuzz;
 pub mod grafana;
 pub mod guest;
-mod interrupt;
-pub mod lint;
-mod mirror;
-mod package_cache;
+pub mod interrupt;
+pub mod mirror;
 pub mod pages;
 pub mod process;
 pub mod qemus;
+mod releases;
 pub mod scenarios;
 pub mod schema;
+mod scripts;
 pub mod service;
 pub mod setup;
 pub mod sim;
 pub mod site;
 mod suite;
 pub mod tidy;
-pub mod upgrade;
+mod upgrade;
 
 /// Returns the root of the workspace that this program was built from.
 pub fn workspace_root() -> PathBuf {

@@ -7,8 +7,8 @@ use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use xtask::{
-    bench, ci, demo, dist, fuzz, grafana, guest, lint, pages, qemus, scenarios, schema, service,
-    setup, sim, site, tidy, upgrade, workspace_root,
+    bench, ci, demo, dist, fuzz, grafana, guest, pages, qemus, scenarios, service, setup, sim,
+    site, tidy, workspace_root,
 };
 
 #[derive(Parser)]
@@ -33,15 +33,26 @@ enum Task {
         #[arg(long)]
         check: bool,
     },
-    /// Show Blixard in two minutes: three nodes, an image, a vm, crashes, a fetch from many nodes.
+    /// Show Blixard in a minute: a cluster of three nodes, a boot, a live move and a failover.
     /// Installs missing tools and builds the program first.
     Demo {
+        /// Also show logins, the guests' network, a snapshot, crashes of nodes, and a boot during a download.
+        #[arg(long, conflicts_with_all = ["keep", "end"])]
+        long: bool,
         /// Leave the cluster and its vm running, and print commands to try.
         #[arg(long)]
         keep: bool,
         /// End the cluster that an earlier demo left running in this folder, and delete its vms and files.
         #[arg(long, value_name = "DIR", conflicts_with = "keep")]
         end: Option<PathBuf>,
+    },
+    /// Run the lints, all tests without guests, and the demo; or only the tests of one crate. Installs missing tools.
+    Test {
+        /// Run only the tests of this crate that need no guests.
+        #[arg(value_name = "CRATE")]
+        name: Option<String>,
+        /// Run only the tests of the crate with this word in their name, also those with guests.
+        word: Option<String>,
     },
     /// Run a benchmark and print its results as a table. The same results go to target/bench as JSON.
     Bench {
@@ -140,8 +151,8 @@ enum Task {
     },
     /// Install the tools that the other tasks need (QEMU and a few more). Prints each command before it runs.
     Setup,
-    /// Run the gate, which every change must pass: format, tidy, clippy, the guest, all tests and the demo. Installs
-    /// missing tools.
+    /// Run the gate, which every change must pass: `cargo xtask test`, then the main promises with real guests. Or run
+    /// the deep checks.
     Ci(ci::Arguments),
     /// Check the rules that the compiler cannot enforce: dependencies between crates and modules, names, sizes,
     /// licences.
@@ -149,15 +160,19 @@ enum Task {
 }
 
 fn main() -> ExitCode {
-    if let Some(result) = lint::as_rustc() {
-        return exit_code(result);
-    }
     exit_code(match Cli::parse().task {
         Task::Guest { refresh, check } => {
             guest::run(refresh, check).and_then(|()| guest::archive::provide_for_tests())
         }
         Task::Demo { end: Some(dir), .. } => demo::end(&dir),
-        Task::Demo { keep, end: None } => demo::run(keep),
+        Task::Demo { keep: true, .. } => demo::keep(),
+        Task::Demo { long: true, .. } => demo::run(demo::Length::Long),
+        Task::Demo { .. } => demo::run(demo::Length::Short),
+        Task::Test { name: None, .. } => ci::test(),
+        Task::Test {
+            name: Some(name),
+            word,
+        } => ci::test_crate(&name, word.as_deref()),
         Task::Bench {
             name,
             runs,
@@ -174,34 +189,34 @@ fn main() -> ExitCode {
             seconds,
             input: input.as_deref(),
         }),
-        Task::Schema => schema::run(),
+        Task::Schema => ci::run_only(&["schema"]),
         Task::Grafana => grafana::run(),
-        Task::Boot => scenarios::boot(),
-        Task::Access => scenarios::access(),
-        Task::Networks => scenarios::networks(),
-        Task::SingleFiles => scenarios::single_files(),
-        Task::Containers => scenarios::containers::run(),
-        Task::Databases => scenarios::containers::databases(),
-        Task::Ansible => scenarios::ansible(),
-        Task::SignOn => scenarios::sign_on::run(),
-        Task::Opentofu => scenarios::opentofu::run(),
-        Task::Backups => scenarios::backups(),
+        Task::Boot => ci::run_only(&["boot"]),
+        Task::Access => ci::run_only(&["access"]),
+        Task::Networks => ci::run_only(&["networks"]),
+        Task::SingleFiles => ci::run_only(&["single-files"]),
+        Task::Containers => ci::run_only(&["containers"]),
+        Task::Databases => ci::run_only(&["databases"]),
+        Task::Ansible => ci::run_only(&["ansible"]),
+        Task::SignOn => ci::run_only(&["sign-on"]),
+        Task::Opentofu => ci::run_only(&["opentofu"]),
+        Task::Backups => ci::run_only(&["backups"]),
         Task::Site { program } => site::run(program),
         Task::Pages => pages::run(),
-        Task::Hardware => scenarios::hardware(),
-        Task::Replicas => scenarios::replicas(),
-        Task::Power => scenarios::power(),
+        Task::Hardware => ci::run_only(&["hardware"]),
+        Task::Replicas => ci::run_only(&["replicas"]),
+        Task::Power => ci::run_only(&["power"]),
         Task::Tutorial { program } => scenarios::tutorial::run(program),
-        Task::Provision => scenarios::provision(),
-        Task::Arm => scenarios::arm::run(),
-        Task::Client => scenarios::client::run(),
+        Task::Provision => ci::run_only(&["provision"]),
+        Task::Arm => ci::run_only(&["arm-guests", "arm-host"]),
+        Task::Client => ci::run_only(&["client"]),
         Task::Service { release } => service::run(&release),
-        Task::Upgrade => upgrade::run(),
+        Task::Upgrade => ci::run_only(&["upgrade"]),
         Task::Sim(arguments) => sim::run(&arguments),
         Task::Setup => setup::install_missing(&setup::ALL_TOOLS.concat())
             .and_then(|()| qemus::Qemu::V7_2.install().map(drop)),
         Task::Ci(arguments) => ci::run(&arguments),
-        Task::Hosts => ci::run(&ci::Arguments::matrix_of_hosts()),
+        Task::Hosts => ci::run_matrix_of_hosts(),
         Task::Tidy => tidy::run(&workspace_root()),
     })
 }

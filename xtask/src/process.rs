@@ -1,6 +1,5 @@
 //! Runs other programs, and turns failures into errors that show the command and its output.
 
-use crate::lint;
 use anyhow::{Context, Result, bail};
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -65,14 +64,7 @@ pub fn text(command: &mut Command) -> Result<String> {
 /// Returns a cargo command for a separate build. It removes the variables that cargo set for this program. They would
 /// reach the build scripts of dependencies and rebuild some of them, with everything that depends on them.
 pub fn cargo() -> Command {
-    let mut command = without_package_variables("cargo");
-    if let Some(wrapper) = lint::wrapper() {
-        // Without debug information, compiling takes an eighth less time. Panics still show their line.
-        command
-            .env("RUSTC_WORKSPACE_WRAPPER", wrapper)
-            .env("CARGO_PROFILE_DEV_DEBUG", "0");
-    }
-    command
+    without_package_variables("cargo")
 }
 
 /// Returns a command without the variables that cargo has set for this program.

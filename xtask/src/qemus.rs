@@ -4,7 +4,7 @@
 
 use crate::cross::Architecture;
 use crate::distribution::Distribution;
-use crate::{mirror, package_cache, process, workspace_root};
+use crate::{cache, mirror, process, workspace_root};
 use anyhow::{Context, Result, ensure};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -12,8 +12,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// Cache of root. The guests of root run as other users, which cannot enter its home folder.
-const SHARED_CACHE: &str = "/var/cache/blixard-xtask";
 /// Age from which the newest QEMU is downloaded again.
 const NEWEST_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Starts the unpacked program with the loader, libraries, modules and BIOS of its suite.
@@ -84,11 +82,7 @@ impl Qemu {
             return Ok(link.canonicalize()?);
         }
 
-        let cache = if nix::unistd::geteuid().is_root() {
-            SHARED_CACHE.into()
-        } else {
-            package_cache::user_folder()?
-        };
+        let cache = cache::folder()?;
         let folder = cache.join(format!("{}-{}", self.architecture.qemu, self.suite));
         if self.suite == Self::NEWEST.suite
             && let Ok(facts) = folder.metadata()
@@ -97,7 +91,6 @@ impl Qemu {
             fs::remove_dir_all(&folder)?;
         }
         if !folder.is_dir() {
-            fs::create_dir_all(&cache).with_context(|| format!("create {}", cache.display()))?;
             self.unpack(&cache, &folder)
                 .with_context(|| format!("unpack {}", self.name))?;
         }

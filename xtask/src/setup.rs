@@ -54,7 +54,7 @@ pub enum Tool {
     Rpm,
     /// `fakeroot`: simulates root for `dpkg` when another user runs the task.
     Fakeroot,
-    /// `shellcheck`: checks the scripts of the package.
+    /// `shellcheck`: checks all shell scripts.
     Shellcheck,
     /// `objdump`, with `strip`: inspects the program and removes its debug symbols.
     Binutils,
@@ -132,8 +132,9 @@ pub enum Tool {
 pub const GUEST: &[Tool] = &[Tool::QemuImg, Tool::Gzip, Tool::Zstd, Tool::Cpio, Tool::Ssh];
 /// Tools for booting a guest.
 pub const BOOT: &[Tool] = &[Tool::Qemu, Tool::Ip, Tool::Nft, Tool::QemuImg];
-/// Tools for `cargo xtask ci`.
+/// Tools for `cargo xtask test` and the gate.
 pub const TESTS: &[Tool] = &[
+    Tool::Shellcheck,
     Tool::Qemu,
     Tool::QemuImg,
     Tool::Gzip,
@@ -168,7 +169,6 @@ pub const PACKAGE: &[Tool] = &[
     Tool::Dpkg,
     Tool::Rpm,
     Tool::Fakeroot,
-    Tool::Shellcheck,
     Tool::Binutils,
     Tool::ArmBinutils,
     Tool::SystemdAnalyze,
@@ -530,7 +530,7 @@ fn install(distribution: Distribution, packages: &[&str]) -> Result<()> {
 }
 
 /// Returns a program of a package of conda-forge, which is installed into `target` if necessary.
-pub(crate) fn from_conda_forge(package: &str, program: &str) -> Result<PathBuf> {
+pub fn from_conda_forge(package: &str, program: &str) -> Result<PathBuf> {
     file_of_conda_forge(package, &format!("bin/{program}"))
 }
 

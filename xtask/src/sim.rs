@@ -1,12 +1,14 @@
 //! `cargo xtask sim`: builds the simulator and runs it.
 
+use crate::suite::OPTIMISED_CORE;
 use crate::{process, workspace_root};
 use anyhow::{Context, Result};
 use clap::Args;
 
-/// Optimisation of the simulated crate for long runs. All other crates keep their profile, so that other builds share
-/// them. The sample runs without it, because compiling takes longer than it saves.
-const OPTIMISATION: &str = "profile.dev.package.blixard-consensus.opt-level=1";
+/// Number of seeds from which an optimised build saves more time than it takes.
+const LONG_RUN_SEEDS: u64 = 50;
+/// Setting of cargo that optimises the consensus code.
+const OPTIMISED_CONSENSUS: &str = "profile.dev.package.blixard-consensus.opt-level=1";
 
 /// Options of the simulator.
 #[derive(Debug, Args)]
@@ -52,6 +54,10 @@ impl Arguments {
             ..Self::check(1)
         }
     }
+
+    fn is_long(&self) -> bool {
+        self.check || self.seeds >= LONG_RUN_SEEDS
+    }
 }
 
 /// Runs the simulator.
@@ -61,18 +67,10 @@ impl Arguments {
 pub fn run(arguments: &Arguments) -> Result<()> {
     let mut cargo = process::cargo();
     cargo.current_dir(workspace_root());
-    // With the whole workspace selected, external packages are built with the same features as for the other tests, so
-    // one build serves both.
-    cargo.args([
-        "test",
-        "--quiet",
-        "--locked",
-        "--workspace",
-        "--bin",
-        "blixard-simulator",
-    ]);
-    if !arguments.sample {
-        cargo.args(["--config", OPTIMISATION]);
+    // `cargo run` would ignore the dev-dependencies, and compile external packages again with fewer features.
+    cargo.args(["test", "--quiet", "--locked", "--package=blixard-simulator"]);
+    if arguments.is_long() {
+        cargo.args(["--config", OPTIMISED_CORE, "--config", OPTIMISED_CONSENSUS]);
     }
     cargo.arg("--");
     for (name, number) in [

@@ -5,9 +5,12 @@
 use crate::{process, workspace_root};
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use std::ffi::OsString;
 use std::process::{Command, Stdio};
+use std::sync::OnceLock;
 use std::{fmt, fs};
+use tempfile::NamedTempFile;
 use xml::reader::{EventReader, XmlEvent};
 
 /// Version of nextest for a machine that has none.
@@ -18,6 +21,12 @@ const SLOTS_PER_PROCESSOR: usize = 4;
 const SLOWEST: usize = 10;
 /// Longest part of a test's panic that the summary repeats.
 const PANIC_BYTES_MAX: usize = 1500;
+
+/// Setting of cargo that optimises the core, for long series.
+pub(crate) const OPTIMISED_CORE: &str = "profile.dev.package.blixard-core.opt-level=1";
+
+/// Nextest's list of the test programs, once this process has built them.
+static PROGRAMS: OnceLock<Vec<u8>> = OnceLock::new();
 
 /// Names of a test and of its program, as nextest has them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,14 +41,18 @@ pub(crate) struct Selection {
     /// A filterset of nextest.
     filter: String,
     variables: Vec<(&'static str, OsString)>,
+    /// True if only the core is built, with optimisation.
+    is_of_optimised_core: bool,
 }
 
 impl Selection {
-    pub(crate) fn gate() -> Self {
+    /// Selects tests that take minutes at most.
+    pub(crate) fn new(filter: &str) -> Self {
         Self {
             profile: "default",
-            filter: "all()".to_owned(),
+            filter: filter.to_owned(),
             variables: Vec::new(),
+            is_of_optimised_core: false,
         }
     }
 
@@ -47,9 +60,13 @@ impl Selection {
     pub(crate) fn deep(filter: &str) -> Self {
         Self {
             profile: "deep",
-            filter: filter.to_owned(),
-            variables: Vec::new(),
+            ..Self::new(filter)
         }
+    }
+
+    pub(crate) fn of_optimised_core(mut self) -> Self {
+        self.is_of_optimised_core = true;
+        self
     }
 
     pub(crate) fn with(mut self, variable: &'static str, value: impl Into<OsString>) -> Self {
@@ -110,28 +127,93 @@ struct TestResult {
     failure: Option<String>,
 }
 
-/// Builds all tests, and thereby all crates of the workspace. Returns cargo's messages about the files.
-pub(crate) fn build() -> Result<String> {
+/// Builds all tests, and thereby all crates of the workspace.
+pub(crate) fn build() -> Result<()> {
+    programs().map(drop)
+}
+
+/// Builds all tests unless this process has done that. Returns a file with nextest's list of the test programs.
+///
+/// With that list, nextest does not wait for cargo's lock, which clippy may hold for minutes.
+fn programs() -> Result<NamedTempFile> {
+    let list = match PROGRAMS.get() {
+        Some(list) => list,
+        None => {
+            install_nextest()?;
+            let mut cargo = nextest("list");
+            cargo.args(["--workspace", "--locked", "--list-type=binaries-only"]);
+            cargo.arg("--message-format=json").stderr(Stdio::inherit());
+            let list = process::output(&mut cargo)?;
+            PROGRAMS.get_or_init(|| list)
+        }
+    };
+    let file = NamedTempFile::new().context("create a temporary file")?;
+    fs::write(&file, list).context("write the list of test programs")?;
+    Ok(file)
+}
+
+/// Returns all tests of the workspace.
+pub(crate) fn list() -> Result<Vec<TestId>> {
+    let programs = programs()?;
+    let mut cargo = nextest("list");
+    cargo.args(["--message-format=json", "--binaries-metadata"]);
+    let listing: Value = serde_json::from_slice(&process::output(cargo.arg(programs.path()))?)?;
+
+    let mut tests = Vec::new();
+    let suites = listing["rust-suites"].as_object();
+    for (program, suite) in suites.context("nextest has listed no test programs")? {
+        for (name, _) in suite["testcases"].as_object().into_iter().flatten() {
+            tests.push(TestId {
+                program: program.clone(),
+                name: name.clone(),
+            });
+        }
+    }
+    Ok(tests)
+}
+
+/// Returns an error with the names of all crates, unless the workspace has this crate.
+pub(crate) fn ensure_is_crate(name: &str) -> Result<()> {
     let mut cargo = process::cargo();
-    cargo.args([
-        "test",
-        "--workspace",
-        "--locked",
-        "--no-run",
-        "--message-format=json-render-diagnostics",
-    ]);
-    let output = cargo
-        .current_dir(workspace_root())
-        .stderr(Stdio::inherit())
-        .output()
-        .context("start cargo")?;
+    cargo.args(["metadata", "--no-deps", "--format-version=1"]);
+    let output = process::output(cargo.current_dir(workspace_root()))?;
+    let metadata: Value = serde_json::from_slice(&output)?;
+
+    let packages = metadata["packages"].as_array().into_iter().flatten();
+    let mut crates: Vec<&str> = packages
+        .filter_map(|package| package["name"].as_str())
+        .collect();
+    crates.sort_unstable();
     ensure!(
-        output.status.success(),
-        "`{}` ended with {}",
-        process::shown(&cargo),
-        output.status
+        crates.contains(&name),
+        "there is no crate {name}; choose one of: {}",
+        crates.join(", ")
     );
-    String::from_utf8(output.stdout).context("read cargo's messages")
+    Ok(())
+}
+
+/// Builds the tests of one crate, and runs those that these arguments of nextest select.
+pub(crate) fn run_crate(name: &str, selection: &[&str]) -> Result<()> {
+    install_nextest()?;
+    let mut cargo = nextest_run();
+    cargo.args(["--package", name]).args(selection);
+    let status = cargo.status().context("start cargo")?;
+    ensure!(status.success(), "the tests of {name} have not passed");
+    Ok(())
+}
+
+fn nextest(subcommand: &str) -> Command {
+    let mut cargo = process::cargo();
+    cargo.args(["nextest", subcommand]);
+    cargo.current_dir(workspace_root()).stdin(Stdio::null());
+    cargo
+}
+
+fn nextest_run() -> Command {
+    let slots = SLOTS_PER_PROCESSOR * std::thread::available_parallelism().map_or(1, usize::from);
+    let mut cargo = nextest("run");
+    cargo.arg(format!("--test-threads={slots}"));
+    cargo
 }
 
 /// Runs tests, and saves their times in `target/ci/STEP.times`, slowest first.
@@ -139,7 +221,7 @@ pub(crate) fn build() -> Result<String> {
 /// # Errors
 /// [`FailedTests`] when tests have failed, and another error when nextest has not run them all.
 pub(crate) fn run(step: &str, selection: &Selection) -> Result<()> {
-    install_nextest()?;
+    let programs = programs()?;
     let report = workspace_root()
         .join("target/nextest")
         .join(selection.profile)
@@ -147,23 +229,15 @@ pub(crate) fn run(step: &str, selection: &Selection) -> Result<()> {
     // The report of an earlier run must not count for this one.
     let _ = fs::remove_file(&report);
 
-    let mut cargo = process::cargo();
-    cargo.args([
-        "nextest",
-        "run",
-        "--workspace",
-        "--locked",
-        "--profile",
-        selection.profile,
-        "-E",
-        &selection.filter,
-    ]);
-    let slots = SLOTS_PER_PROCESSOR * std::thread::available_parallelism().map_or(1, usize::from);
-    cargo.arg(format!("--test-threads={slots}"));
-    cargo
-        .envs(selection.variables.iter().cloned())
-        .current_dir(workspace_root())
-        .stdin(Stdio::null());
+    let mut cargo = nextest_run();
+    cargo.args(["--profile", selection.profile, "-E", &selection.filter]);
+    if selection.is_of_optimised_core {
+        cargo.args(["--locked", "--package=blixard-core"]);
+        cargo.args(["--config", OPTIMISED_CORE]);
+    } else {
+        cargo.arg("--binaries-metadata").arg(programs.path());
+    }
+    cargo.envs(selection.variables.iter().cloned());
     let ended = process::check(&mut cargo);
     let Ok(report) = fs::read(&report) else {
         ended?;
@@ -201,15 +275,17 @@ pub(crate) fn run(step: &str, selection: &Selection) -> Result<()> {
     }
 }
 
+/// Installs nextest if the machine lacks it.
 fn install_nextest() -> Result<()> {
     if process::output(Command::new("cargo").args(["nextest", "--version"])).is_ok() {
         return Ok(());
     }
-    // Not `process::cargo`, which would lint it.
-    let mut command = Command::new("cargo");
-    command.args(["install", "--locked", NEXTEST]);
-    println!("running: {}", process::shown(&command));
-    process::check(&mut command).context("install nextest, which runs the tests")
+    // An optimised build takes several times as long, and nextest only starts tests and waits for them.
+    let mut cargo = process::cargo();
+    cargo.args(["install", "--locked", "--debug", NEXTEST]);
+    cargo.env("CARGO_PROFILE_DEV_DEBUG", "false");
+    println!("running: {}", process::shown(&cargo));
+    process::check(&mut cargo).context("install nextest, which runs the tests")
 }
 
 /// Reads a report in the format of JUnit.

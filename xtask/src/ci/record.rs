@@ -1,30 +1,40 @@
-//! The results of earlier runs in this clone.
+//! The results of earlier runs.
+//!
+//! The passes of the deep checks are a file of the repository, so that each clone knows which check has waited longest.
+//! Failures concern one work tree, and stay below `target/`.
 
-use super::shown_time;
-use super::source::Source;
+use super::{json_file, shown_time};
+use crate::process;
 use crate::suite::TestId;
-use anyhow::{Context, Result};
+use anyhow::Result;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
-use std::time::Duration;
-use std::{fs, io};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, SystemTime};
 
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Record {
-    /// Last pass of each step.
-    passes: BTreeMap<String, Pass>,
-    /// Steps that failed when they last ran.
-    failures: BTreeMap<String, Failure>,
-    /// Deep run that has not passed all of its steps yet.
-    deep_run: Option<DeepRun>,
+const PASSES: &str = ".ci/deep-passes.json";
+const FAILURES: &str = "target/ci/failures.json";
+
+/// The last pass of each deep check.
+pub(super) type Passes = BTreeMap<String, Pass>;
+/// The steps that failed when they last ran.
+pub(super) type Failures = BTreeMap<String, Failure>;
+
+/// A pass of a deep check.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Pass {
+    /// End of the check in UTC, as in RFC 3339. These texts sort by time.
+    pub(super) at: String,
+    /// Commit that the check ran on.
+    pub(super) commit: String,
+    pub(super) seconds: u64,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-struct Pass {
-    source: Source,
-    time: Duration,
+impl Pass {
+    pub(super) fn duration(&self) -> Duration {
+        Duration::from_secs(self.seconds)
+    }
 }
 
 /// The inputs that repeat a failure.
@@ -35,108 +45,92 @@ pub(super) struct Failure {
     pub(super) tests: Vec<TestId>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-struct DeepRun {
-    source: Source,
-    passed: BTreeSet<String>,
+/// The results of a work tree. Each change is written at once, because a run may be interrupted at any time.
+pub(super) struct Record {
+    root: PathBuf,
 }
 
 impl Record {
-    pub(super) fn read(path: &Path) -> Result<Self> {
-        match fs::read(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
-            content => {
-                let content = content.with_context(|| format!("read {}", path.display()))?;
-                serde_json::from_slice(&content)
-                    .with_context(|| format!("{} is damaged: delete it", path.display()))
-            }
+    pub(super) fn of(root: &Path) -> Self {
+        Self {
+            root: root.to_owned(),
         }
     }
 
-    pub(super) fn write(&self, path: &Path) -> Result<()> {
-        let fresh = path.with_extension("part");
-        fs::create_dir_all(path.parent().context("the record is in no folder")?)?;
-        fs::write(&fresh, serde_json::to_vec_pretty(self)?)
-            .with_context(|| format!("write {}", fresh.display()))?;
-        fs::rename(&fresh, path).with_context(|| format!("write {}", path.display()))
+    pub(super) fn passes(&self) -> Result<Passes> {
+        json_file::read(&self.root.join(PASSES))
     }
 
-    /// Continues the unfinished deep run of this source, or begins another.
-    pub(super) fn begin_deep_run(&mut self, source: &Source) {
-        match &self.deep_run {
-            Some(run) if run.source.is_same_as(source) => {
-                println!(
-                    "ci: continuing the deep run of {source}, which has passed {} steps",
-                    run.passed.len()
-                );
-            }
-            _ => {
-                self.deep_run = Some(DeepRun {
-                    source: source.clone(),
-                    passed: BTreeSet::new(),
-                })
-            }
+    pub(super) fn failures(&self) -> Result<Failures> {
+        json_file::read(&self.root.join(FAILURES))
+    }
+
+    /// Returns the commit of the work tree, or `None` if the tree has other content than that commit.
+    pub(super) fn clean_commit(&self) -> Option<String> {
+        let changes = self.git(&["status", "--porcelain", "--", ".", &format!(":!{PASSES}")])?;
+        if !changes.is_empty() {
+            return None;
         }
+        self.git(&["rev-parse", "--short=10", "HEAD"])
     }
 
-    pub(super) fn end_deep_run(&mut self) {
-        self.deep_run = None;
+    /// Returns the output of git. A tree without history, such as an archive, has none.
+    fn git(&self, arguments: &[&str]) -> Option<String> {
+        let mut git = Command::new("git");
+        let output = process::text(git.args(arguments).current_dir(&self.root)).ok()?;
+        Some(output.trim().to_owned())
     }
 
-    pub(super) fn has_passed_in_deep_run(&self, step: &str) -> bool {
-        self.deep_run
-            .as_ref()
-            .is_some_and(|run| run.passed.contains(step))
+    pub(super) fn note_pass(&self, check: &str, commit: &str, duration: Duration) -> Result<()> {
+        let pass = Pass {
+            at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+            commit: commit.to_owned(),
+            seconds: duration.as_secs(),
+        };
+        json_file::update(&self.root.join(PASSES), |passes: &mut Passes| {
+            passes.insert(check.to_owned(), pass);
+        })?;
+        println!("ci: {check} has passed; commit {PASSES}");
+        Ok(())
     }
 
-    pub(super) fn failure(&self, step: &str) -> Option<&Failure> {
-        self.failures.get(step)
+    pub(super) fn note_failure(&self, step: &str, failure: Failure) -> Result<()> {
+        json_file::update(&self.root.join(FAILURES), |failures: &mut Failures| {
+            failures.insert(step.to_owned(), failure);
+        })
     }
 
-    pub(super) fn note_pass(&mut self, step: &str, source: &Source, time: Duration) {
-        self.clear_failure(step);
-        self.passes.insert(
-            step.to_owned(),
-            Pass {
-                source: source.clone(),
-                time,
-            },
-        );
-        if let Some(run) = &mut self.deep_run
-            && run.source.is_same_as(source)
-        {
-            run.passed.insert(step.to_owned());
-        }
+    pub(super) fn clear_failure(&self, step: &str) -> Result<()> {
+        json_file::update(&self.root.join(FAILURES), |failures: &mut Failures| {
+            failures.remove(step);
+        })
     }
 
-    pub(super) fn note_failure(&mut self, step: &str, failure: Failure) {
-        self.failures.insert(step.to_owned(), failure);
-        if let Some(run) = &mut self.deep_run {
-            run.passed.remove(step);
-        }
-    }
+    /// Formats a table with the last pass of each of these deep checks.
+    pub(super) fn status(&self, checks: &[&str]) -> Result<String> {
+        let passes = self.passes()?;
+        let failures = self.failures()?;
 
-    pub(super) fn clear_failure(&mut self, step: &str) {
-        self.failures.remove(step);
-    }
-
-    /// Formats a table with the last pass of each step.
-    pub(super) fn status(&self, steps: &[&str], present: &Source) -> String {
-        let mut table = format!("{:14}{:25}{:11}NOTE\n", "STEP", "LAST PASSED AT", "TIME");
-        for step in steps {
-            let pass = self.passes.get(*step);
-            let source = pass.map_or("never".to_owned(), |pass| pass.source.to_string());
-            let time = pass.map(|pass| shown_time(pass.time)).unwrap_or_default();
-            let note = if self.failures.contains_key(*step) {
+        let mut table = row(["CHECK", "LAST PASSED", "COMMIT", "TIME", "NOTE"]);
+        for check in checks {
+            let note = if failures.contains_key(*check) {
                 "its last run failed"
-            } else if pass.is_some_and(|pass| pass.source.is_same_as(present)) {
-                "up to date"
             } else {
                 ""
             };
-            table += format!("{step:14}{source:25}{time:11}{note}").trim_end();
-            table.push('\n');
+            table += &match passes.get(*check) {
+                Some(pass) => {
+                    let time = shown_time(pass.duration());
+                    row([check, &pass.at, &pass.commit, &time, note])
+                }
+                None => row([check, "never", "", "", note]),
+            };
         }
-        table
+        Ok(table)
     }
+}
+
+fn row([check, at, commit, time, note]: [&str; 5]) -> String {
+    let line = format!("{check:14}{at:22}{commit:12}{time:11}{note}");
+    format!("{}\n", line.trim_end())
 }

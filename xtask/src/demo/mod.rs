@@ -1,12 +1,9 @@
-//! `cargo xtask demo`: shows the features of Blixard in a minute or two, and checks each of them.
+//! `cargo xtask demo`: shows Blixard in about a minute, and checks each step.
 //!
-//! Three nodes on this machine form a cluster, an image is replicated, a vm boots, commands run in guests, guests talk by name,
-//! a snapshot brings back an erased disk, a vm survives its host,
-//! and nodes are killed. A fourth node joins and boots a vm from an image that is still
-//! being fetched. Then three nodes fetch that image at once. At the end the cluster is shut down and its files are
-//! removed. Each step is printed after its check. The first failure ends the demo and prints the ends of all logs.
-//! `steps`, `network`, `snapshots`, `failover` and `replication` contain the steps, `progress` prints them, and [`crate::cluster`] runs the
-//! nodes and cleans up.
+//! Three nodes on this machine form a cluster, a VM boots, a guest moves live, and a VM survives its host. The long demo
+//! adds logins, the guests' network, a snapshot, crashes of nodes, and a VM that boots while its image is fetched.
+//! At the end the cluster is shut down and its files are removed. Each step is printed after its check. The first
+//! failure ends the demo and prints the ends of all logs. [`crate::cluster`] runs the nodes and cleans up.
 
 mod dashboard;
 mod failover;
@@ -21,54 +18,99 @@ mod steps;
 use crate::cluster::{self, Cluster, Profile};
 use crate::interrupt::Interrupt;
 use crate::{guest, setup};
-use anyhow::{Context, Result};
+use anyhow::{Context, Error, Result};
+use guest_vm::Vm;
 use progress::Progress;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::thread;
 
-/// Installs missing tools, builds the program and runs the demo. With `keep`, it stops after the first part and leaves
-/// the cluster running for the user.
-pub fn run(keep: bool) -> Result<()> {
-    setup::install_missing(setup::BOOT)?;
-    println!("demo: building blixard and the guest");
-    let binary = cluster::blixard(Profile::Dev).context("build blixard")?;
-    guest::run(false, false)?;
-    let interrupt = Interrupt::listen()?;
-    let mut cluster = Cluster::new(&binary, &interrupt)?;
+/// Extent of the demo.
+#[derive(Debug, Clone, Copy)]
+pub enum Length {
+    /// A cluster, a boot, a live move and a failover.
+    Short,
+    /// All steps.
+    Long,
+}
+
+/// Runs the demo, and removes its cluster.
+pub fn run(length: Length) -> Result<()> {
+    let (mut cluster, _) = prepare()?;
     let mut progress = Progress::new();
+    let result = match length {
+        Length::Short => short_story(&mut cluster, &mut progress),
+        Length::Long => long_story(&mut cluster, &mut progress),
+    };
+    result.map_err(|error| report_failure(&cluster, &progress, error))?;
+    progress.finish();
+    Ok(())
+}
+
+/// Starts a cluster with a VM, and leaves it running for the user.
+pub fn keep() -> Result<()> {
+    let (mut cluster, binary) = prepare()?;
+    let mut progress = Progress::new();
+    let vm = steps::create_cluster_and_vm(&mut cluster, &mut progress)
+        .map_err(|error| report_failure(&cluster, &progress, error))?;
+
+    let link = dashboard::start(&mut cluster)?;
+    steps::print_commands_to_try(&cluster, &binary, &vm)?;
+    println!("\nThe dashboard, for one browser (`blixard ui` opens another):\n\n  {link}");
+    cluster.keep_running();
+    Ok(())
+}
+
+/// Installs missing tools, and builds the guest and the program. Returns a cluster without nodes, and the program.
+fn prepare() -> Result<(Cluster, PathBuf)> {
+    println!("demo: building blixard and the guest");
+    // The guest mostly waits for downloads, so it is built beside the program.
+    let binary = thread::scope(|scope| {
+        let program = scope.spawn(|| cluster::blixard(Profile::Dev).context("build blixard"));
+        let guest = setup::install_missing(setup::BOOT).and_then(|()| guest::run(false, false));
+        if let Err(error) = &guest {
+            println!("demo: {error:#}\ndemo: the build of blixard goes on, for the next try");
+        }
+        guest.and(program.join().expect("the build does not panic"))
+    })?;
+
+    let cluster = Cluster::new(&binary, &Interrupt::listen()?)?;
     println!(
         "demo: starting three nodes on this machine; all their files are in {}",
         cluster.dir().display()
     );
-    let result = steps::create_cluster_and_vm(&mut cluster, &mut progress).and_then(|vm| {
-        if keep {
-            return Ok(Some(vm));
-        }
-        steps::use_guests(&mut cluster, &mut progress, &vm)?;
-        network::run(&mut cluster, &mut progress, &vm)?;
-        moves::run(&mut cluster, &mut progress)?;
-        snapshots::run(&mut cluster, &mut progress)?;
-        failover::run(&mut cluster, &mut progress, vm.node)?;
-        steps::crashes(&mut cluster, &mut progress, &vm)?;
-        replication::run(&mut cluster, &mut progress)?;
-        steps::end(&mut cluster, &mut progress, &vm)?;
-        Ok(None)
-    });
-    match result {
-        Ok(None) => progress.finish(),
-        Ok(Some(vm)) => {
-            let link = dashboard::start(&mut cluster)?;
-            steps::print_commands_to_try(&cluster, &binary, &vm)?;
-            println!("\nThe dashboard, for one browser (`blixard ui` opens another):\n\n  {link}");
-            cluster.keep_running();
-        }
-        Err(error) => {
-            println!("demo: FAILED after {}", progress.elapsed());
-            println!("{}", cluster.log_tails());
-            println!("demo: ending all processes that it started");
-            return Err(error.context("a step of the demo failed"));
-        }
-    }
-    Ok(())
+    Ok((cluster, binary))
+}
+
+fn short_story(cluster: &mut Cluster, progress: &mut Progress) -> Result<()> {
+    let vm = steps::create_cluster_and_vm(cluster, progress)?;
+    moves::run(cluster, progress)?;
+    failover::run(cluster, progress, vm.node)?;
+    steps::delete_vms(cluster, progress, &[&vm])?;
+    steps::shut_down(cluster, progress)
+}
+
+fn long_story(cluster: &mut Cluster, progress: &mut Progress) -> Result<()> {
+    let vm = steps::create_cluster_and_vm(cluster, progress)?;
+    steps::use_guests(cluster, progress, &vm)?;
+    network::run(cluster, progress, &vm)?;
+    moves::run(cluster, progress)?;
+    snapshots::run(cluster, progress)?;
+    failover::run(cluster, progress, vm.node)?;
+    steps::crashes(cluster, progress, &vm)?;
+    replication::run(cluster, progress)?;
+
+    steps::stop_vm(cluster, progress, &vm)?;
+    let running_vm = Vm::read(cluster, steps::FIRST_NODE, steps::SPARE)?;
+    steps::delete_vms(cluster, progress, &[&vm, &running_vm])?;
+    steps::shut_down(cluster, progress)
+}
+
+/// Prints the ends of the logs, and returns the error of the demo.
+fn report_failure(cluster: &Cluster, progress: &Progress, error: Error) -> Error {
+    println!("demo: FAILED after {}", progress.elapsed());
+    println!("{}", cluster.log_tails());
+    println!("demo: ending all processes that it started");
+    error.context("a step of the demo failed")
 }
 
 /// Ends the cluster that an earlier demo left running in its folder, and deletes its vms and files.

@@ -14,7 +14,7 @@ pub(super) const FIRST_NODE: u64 = 1;
 pub(super) const IMAGE: &str = "tiny";
 /// Names of the main vm, and of the vm that is created while a node is down.
 const WEB: &str = "web";
-const SPARE: &str = "spare";
+pub(super) const SPARE: &str = "spare";
 pub(super) const MEMORY: &str = "256M";
 /// Default number of copies of an image: soon after the import a second node fetches one.
 const COPIES: usize = 2;
@@ -384,8 +384,8 @@ fn check_adoption(
     Ok(())
 }
 
-/// Stops and deletes the vms, and ends the nodes.
-pub(super) fn end(cluster: &mut Cluster, progress: &mut Progress, vm: &Vm) -> Result<()> {
+/// Stops a vm by its power button.
+pub(super) fn stop_vm(cluster: &mut Cluster, progress: &mut Progress, vm: &Vm) -> Result<()> {
     let stopped = cluster.ask_json(FIRST_NODE, &["vm", "stop", vm.name])?;
     let phase = cluster::text(&stopped, "/phase")?;
     let reason = cluster::text(&stopped, "/reason")?;
@@ -406,9 +406,16 @@ pub(super) fn end(cluster: &mut Cluster, progress: &mut Progress, vm: &Vm) -> Re
         "stopped vm {}: its guest shut down after the power button was pressed",
         vm.name
     ));
+    Ok(())
+}
 
-    let spare = Vm::read(cluster, FIRST_NODE, SPARE)?;
-    for gone in [vm, &spare] {
+/// Deletes the vms, which must be all vms of the cluster.
+pub(super) fn delete_vms(
+    cluster: &mut Cluster,
+    progress: &mut Progress,
+    vms: &[&Vm],
+) -> Result<()> {
+    for gone in vms {
         cluster.ask(FIRST_NODE, &["vm", "delete", gone.name])?;
         ensure!(
             !gone.is_alive(),
@@ -431,10 +438,12 @@ pub(super) fn end(cluster: &mut Cluster, progress: &mut Progress, vm: &Vm) -> Re
         left == Value::Array(vec![]),
         "all vms were deleted, but `vm list` shows {left}"
     );
-    progress.step_done(&format!(
-        "deleted both vms, {SPARE} while it was running; none of their files is left"
-    ));
+    progress.step_done("deleted all vms; none of their processes and folders is left");
+    Ok(())
+}
 
+/// Ends the nodes, and removes their files.
+pub(super) fn shut_down(cluster: &mut Cluster, progress: &mut Progress) -> Result<()> {
     let dir = cluster.dir().to_owned();
     cluster.shut_down()?;
     ensure!(!dir.exists(), "{} is still there", dir.display());

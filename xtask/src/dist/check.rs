@@ -40,15 +40,6 @@ const CONTENTS: &[(&str, &str)] = &[
         "./usr/share/doc/blixard/changelog.gz",
     ),
 ];
-const SCRIPTS: [&str; 7] = [
-    "packaging/deb/postinst",
-    "packaging/deb/prerm",
-    "packaging/deb/postrm",
-    "packaging/apparmor/configure.sh",
-    "packaging/install.sh",
-    "packaging/setup.sh",
-    "crates/blixard/src/commands/provision/machine.sh",
-];
 /// Highest exposure of the service in tenths, as systemd calculates it; 100 means no confinement. Most of the current
 /// value comes from being root with access to devices and the network, and from the namespaces and taps of guests. The
 /// limit detects further permissions.
@@ -104,14 +95,6 @@ pub(super) fn contents(package: &Path, architecture: Architecture) -> Result<()>
         "dist: all {} files have the right mode and owner",
         listed.lines().filter(|line| line.starts_with('-')).count()
     );
-    Ok(())
-}
-
-/// Checks the scripts that run on a user's hosts with `shellcheck`.
-pub(super) fn scripts(source: &Path) -> Result<()> {
-    let mut shellcheck = Command::new("shellcheck");
-    process::check(shellcheck.args(SCRIPTS).current_dir(source))?;
-    println!("dist: shellcheck found no problem in the scripts");
     Ok(())
 }
 

@@ -56,7 +56,6 @@ pub fn run(is_dev: bool) -> Result<()> {
 
     check::guest(&package.program(), scratch.path())?;
     check::contents(&deb, package.architecture)?;
-    check::scripts(&workspace_root())?;
     check::lifecycle(&deb, &scratch.path().join("dpkg"))?;
     rpm::check(&rpm, &scratch.path().join("rpm"))?;
     let unit = workspace_root().join("packaging/blixard.service");

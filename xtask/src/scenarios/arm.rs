@@ -23,12 +23,6 @@ const PACKAGES: [&str; 9] = [
     "systemd-boot-efi",
 ];
 
-/// Runs both scenarios.
-pub fn run() -> Result<()> {
-    guests()?;
-    host()
-}
-
 /// Runs ARM guests by emulation, on nodes beside one for x86-64.
 pub(crate) fn guests() -> Result<()> {
     let qemus = vec![

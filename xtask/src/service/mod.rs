@@ -8,7 +8,7 @@ pub(crate) mod kvm;
 use crate::cluster::{self, Profile};
 use crate::interrupt::Interrupt;
 use crate::process::{self, KillOnDrop};
-use crate::{dist, guest, setup, upgrade, workspace_root};
+use crate::{dist, guest, releases, setup, workspace_root};
 use anyhow::{Context, Result, ensure};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,8 +17,6 @@ use std::time::{Duration, Instant};
 
 /// Debian release of the deep check. Its systemd 252 lacks `DelegateSubgroup=` and `RestartSteps=`.
 pub const RELEASE: &str = "bookworm";
-/// Version and commit of the release whose package is upgraded.
-const LAST_RELEASE: (&str, &str) = upgrade::RELEASES[upgrade::RELEASES.len() - 1];
 /// Dependencies of the package. The guest cannot download them.
 const DEPENDENCIES: &[&str] = &["iproute2", "nftables", "qemu-system-x86", "qemu-utils"];
 const INSTALL: &str = include_str!("install.sh");
@@ -49,7 +47,7 @@ pub fn run(release: &str) -> Result<()> {
 
 /// Writes the package of the last release into a folder, as `old.deb`.
 pub(crate) fn write_old_deb(folder: &Path) -> Result<()> {
-    let old = upgrade::build_release(LAST_RELEASE)?;
+    let old = releases::LAST.build()?;
     dist::package::write_test_deb(&old.source, &old.program, &folder.join("old.deb"))
 }
 
@@ -110,7 +108,7 @@ impl Host<'_> {
 
 /// Returns a disk whose boot sector writes a line to the serial port and halts. Linux would take minutes to boot under
 /// two emulators.
-pub(crate) fn boot_sector_disk() -> Vec<u8> {
+pub fn boot_sector_disk() -> Vec<u8> {
     // cli, because the BIOS writes its own text in a timer interrupt; mov dx, 0x3f8
     let mut disk = vec![0xfa, 0xba, 0xf8, 0x03];
     for byte in b"GUEST-RUNS\n" {

@@ -1,20 +1,16 @@
-//! The steps of the gate and of the deep checks.
+//! The deep checks: everything that takes too long for the gate.
 //!
-//! The gate has fixed seeds, so its result depends only on the commit. Deep checks get a fresh seed.
+//! A check that makes random choices gets a fresh seed in each run.
 
+use super::guests;
+use super::step::{Inputs, Step, run_tests};
 use crate::qemus::Qemu;
-use crate::suite::{Selection, TestId};
-use crate::{
-    dist, fuzz, guest, package_cache, pages, process, scenarios, schema, service, setup, sim, site,
-    suite, tidy, upgrade, workspace_root,
-};
-use anyhow::{Context, Result};
-use std::process::Command;
+use crate::suite::Selection;
+use crate::{demo, dist, fuzz, guest, scenarios, schema, service, sim, site, upgrade};
+use anyhow::Result;
 
 /// Number of rounds of a series in a deep run.
 const DEEP_ROUNDS: &str = "100";
-/// Nice value of a step that must not delay the tests.
-const LOWEST_PRIORITY: i32 = 19;
 const SERIES_ADVICE: &str = "the output of the test shows its seed and each round";
 const QEMU_ADVICE: &str = "put target/STEP first on the PATH, and run the test alone";
 /// Tests for other versions of QEMU. A lazy boot needs 7.0.
@@ -27,83 +23,18 @@ const DEVICES: &str = "(binary(e2e) and test(/^hardware::/))";
 const CONTAINERS: &str =
     "(binary(e2e) and test(/^(containers::|container_settings::a_container)/))";
 
-/// A step: its name, its function, and advice for the case that it fails.
-pub(super) struct Step {
-    pub(super) name: &'static str,
-    pub(super) run: fn(&Inputs) -> Result<()>,
-    pub(super) advice: &'static str,
-}
-
-/// Inputs of one run of a step.
-#[derive(Debug, Clone)]
-pub(super) struct Inputs {
-    pub(super) name: &'static str,
-    /// Seed for a deep check.
-    pub(super) seed: u32,
-    /// The only tests to run. An empty list means all tests of the step.
-    pub(super) tests: Vec<TestId>,
-}
-
-/// Stages of the gate. Quick steps come first, so that small mistakes show within seconds. The steps beside the tests
-/// use the processor time that the tests leave.
-pub(super) const GATE: &[&[Step]] = &[
-    &[Step {
-        name: "toolchain",
-        run: |_| toolchain(),
-        advice: "install the components named above and run this again",
-    }],
-    &[
-        Step {
-            name: "format",
-            run: |_| cargo(&["fmt", "--all", "--check"]),
-            advice: "run `cargo fmt --all`",
-        },
-        Step {
-            name: "tidy",
-            run: |_| tidy::run(&workspace_root()),
-            advice: "each finding has advice; the rules are in xtask/src/tidy",
-        },
-    ],
-    &[
-        Step {
-            name: "build",
-            run: |_| suite::build().map(|messages| package_cache::save(&messages)),
-            advice: "run `cargo clippy --workspace --all-targets` and fix what it reports",
-        },
-        Step {
-            name: "tools",
-            run: |_| prepare_tests(),
-            advice: "run `cargo xtask setup`, then `cargo xtask guest --refresh --check`",
-        },
-    ],
-    &[
-        Step {
-            name: "tests",
-            run: |inputs| tests(inputs, Selection::gate()),
-            advice: "run one test with `cargo nextest run --workspace --no-capture NAME`",
-        },
-        Step {
-            name: "doctests",
-            run: |_| {
-                in_background(|| cargo(&["test", "--workspace", "--locked", "--doc", "--quiet"]))
-            },
-            advice: "run `cargo test --workspace --doc`",
-        },
-        Step {
-            name: "pages",
-            run: |_| in_background(pages::run),
-            advice: "run `cargo xtask pages`; it shows each finding",
-        },
-        Step {
-            name: "simulator",
-            run: |_| in_background(|| sim::run(&sim::Arguments::sample())),
-            advice: "run `cargo xtask sim --seed S` with the seed that is named; `BLIXARD_SIM_TRACE=info` shows the history",
-        },
-    ],
-];
-
-/// Deep checks, which run one at a time.
-pub(super) const DEEP: &[Step] = &[
+/// All deep checks.
+pub(super) const CHECKS: &[Step] = &[
+    Step {
+        name: "guests",
+        run: |inputs| run_tests(inputs, Selection::new(&guests::of_deep_check())),
+        advice: "run one test with `cargo xtask test blixard NAME`",
+    },
+    Step {
+        name: "long-demo",
+        run: |_| demo::run(demo::Length::Long),
+        advice: "run `cargo xtask demo --long`; it shows the last log lines of each node",
+    },
     Step {
         name: "guest",
         run: |_| guest::run(false, true),
@@ -111,12 +42,7 @@ pub(super) const DEEP: &[Step] = &[
     },
     Step {
         name: "properties",
-        run: |inputs| {
-            series(
-                inputs,
-                "kind(lib) or package(blixard-core) or package(fuzz)",
-            )
-        },
+        run: properties,
         advice: "the output of the test shows the smallest input that fails",
     },
     Step {
@@ -244,7 +170,7 @@ pub(super) const DEEP: &[Step] = &[
     },
     Step {
         name: "browser",
-        run: |inputs| tests(inputs, Selection::deep("binary(browser)")),
+        run: |inputs| run_tests(inputs, Selection::deep("binary(browser)")),
         advice: "target/tmp has a screenshot of each page",
     },
     Step {
@@ -351,67 +277,27 @@ pub(super) const DEEP: &[Step] = &[
     },
 ];
 
-/// Returns the names of all steps, in the order in which they run.
-pub(crate) fn names() -> Vec<&'static str> {
-    GATE.iter()
-        .copied()
-        .flatten()
-        .chain(DEEP)
-        .map(|step| step.name)
-        .collect()
-}
-
-fn toolchain() -> Result<()> {
-    for (program, component) in [("fmt", "rustfmt"), ("clippy", "clippy")] {
-        if process::output(Command::new("cargo").args([program, "--version"])).is_ok() {
-            continue;
-        }
-        let mut command = Command::new("rustup");
-        command.args(["component", "add", component]);
-        println!("running: {}", process::shown(&command));
-        process::check(&mut command)
-            .with_context(|| format!("install {component}, which `cargo {program}` needs"))?;
-    }
-    Ok(())
-}
-
-fn cargo(arguments: &[&str]) -> Result<()> {
-    process::check(
-        process::cargo()
-            .args(arguments)
-            .current_dir(workspace_root()),
-    )
-}
-
-fn in_background(work: impl FnOnce() -> Result<()>) -> Result<()> {
-    // On Linux this affects only the thread of this step, and the programs that it starts.
-    rustix::process::nice(LOWEST_PRIORITY).context("lower the priority of the step")?;
-    work()
-}
-
-/// Installs and builds what the tests run. Does nothing the second time.
-fn prepare_tests() -> Result<()> {
-    setup::install_missing(setup::TESTS)?;
-    Qemu::V7_2.install()?;
-    guest::archive::provide_for_tests()?;
-    guest::run(false, false)
-}
-
-fn tests(inputs: &Inputs, selection: Selection) -> Result<()> {
-    prepare_tests()?;
-    suite::run(inputs.name, &selection.limited_to(&inputs.tests))
-}
-
 /// Runs tests with many rounds and a fresh seed.
 fn series(inputs: &Inputs, filter: &str) -> Result<()> {
+    run_tests(inputs, with_many_rounds(inputs, filter))
+}
+
+fn with_many_rounds(inputs: &Inputs, filter: &str) -> Selection {
     let seed = inputs.seed.to_string();
     println!("ci: {} has the seed {seed}", inputs.name);
-    let selection = Selection::deep(filter).with("BLIXARD_E2E_ROUNDS", DEEP_ROUNDS);
-    tests(
+    Selection::deep(filter)
+        .with("BLIXARD_E2E_ROUNDS", DEEP_ROUNDS)
+        .with("BLIXARD_E2E_SEED", &seed)
+        .with("PROPTEST_RNG_SEED", &seed)
+}
+
+/// Runs the property tests. Those of the core take so long that an optimised build pays for itself.
+fn properties(inputs: &Inputs) -> Result<()> {
+    let of_other_crates = "(kind(lib) and not package(blixard-core)) or package(fuzz)";
+    series(inputs, of_other_crates)?;
+    run_tests(
         inputs,
-        selection
-            .with("BLIXARD_E2E_SEED", &seed)
-            .with("PROPTEST_RNG_SEED", &seed),
+        with_many_rounds(inputs, "all()").of_optimised_core(),
     )
 }
 
@@ -421,5 +307,5 @@ fn with_qemu(inputs: &Inputs, qemu: Qemu, filter: &str) -> Result<()> {
     let path = std::env::join_paths(
         std::iter::once(qemu.install()?).chain(std::env::split_paths(&others)),
     )?;
-    tests(inputs, Selection::deep(filter).with("PATH", path))
+    run_tests(inputs, Selection::deep(filter).with("PATH", path))
 }

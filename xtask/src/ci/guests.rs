@@ -1,0 +1,170 @@
+//! Divides the tests with real guests between the gate and the deep checks.
+//!
+//! A test that no table names runs in `cargo xtask test`. So each test belongs to exactly one step.
+
+use crate::suite::TestId;
+use anyhow::{Result, ensure};
+
+/// The tests of a program whose names begin with one of the prefixes.
+struct Tests {
+    program: &'static str,
+    prefixes: &'static [&'static str],
+}
+
+const fn e2e(prefixes: &'static [&'static str]) -> Tests {
+    Tests {
+        program: "blixard::e2e",
+        prefixes,
+    }
+}
+
+const fn contract(prefixes: &'static [&'static str]) -> Tests {
+    Tests {
+        program: "blixard-hypervisor::contract",
+        prefixes,
+    }
+}
+
+/// The tests of the main promises, which the gate runs. All tests about data and about running at most once stay here.
+const PROMISES: &[Tests] = &[
+    // A VM runs at most once, and comes back after the loss of its host.
+    e2e(&[
+        "failover::",
+        "moves::faults::",
+        "partition::partitioned_follower_",
+        "recover::recovery_continues_",
+        "restart::partitioned_node_",
+    ]),
+    // No copy of a disk is lost.
+    e2e(&[
+        "attachments::",
+        "backups::a_lost_key_file_",
+        "backups::a_restore_",
+        "backups::a_schedule_",
+        "backups::projects_",
+        "container_settings::a_container_",
+        "disks::imported_disks_",
+        "hardware::the_state_of_a_tpm_",
+        "lost_copies::",
+        "points::",
+        "pools::",
+        "replicas::",
+    ]),
+    // QEMU keeps the contract of drivers. Points also work with the QEMU of Debian 12.
+    contract(&["host::", "qemu::", "qemu_7_2::"]),
+    // What a release has stored stays whole, and its clusters upgrade.
+    e2e(&["released_disks::", "upgrade::three_nodes_"]),
+    // Guests outlive their nodes and the majority, and restart after a failure.
+    e2e(&[
+        "crash::guests_survive_",
+        "lifecycle::vm_is_restarted_",
+        "outage::a_guest_is_reached_",
+    ]),
+    // A running guest moves between NATs.
+    e2e(&["moves::a_guest_moves_"]),
+    // Guests share one network, within their rules and projects.
+    e2e(&[
+        "guest_network::a_guest_reaches_the_outside_",
+        "guest_network::guests_behind_nats_",
+        "guest_network::projects::",
+    ]),
+    // Users reach a guest through any node.
+    e2e(&["logins::commands_and_copies_"]),
+    // An image arrives whole, also under a guest that has already booted.
+    e2e(&["lazy::", "transfer::transfer_resumes_after_"]),
+    // A container runs as a VM.
+    e2e(&["containers::"]),
+];
+
+/// The other tests with real guests, which the deep check `guests` runs.
+const OTHERS: &[Tests] = &[e2e(&[
+    "access::",
+    "boot::",
+    "container_settings::run_prints_",
+    "dashboard::",
+    "firmware::",
+    "guest_network::a_host_without_a_router_",
+    "guest_network::address_name_and_ports_",
+    "guest_network::floods_",
+    "guest_network::guests_talk_through_a_relay",
+    "guest_network::lan::",
+    "guest_network::laptop::",
+    "guest_network::names::",
+    "guest_network::subnet::",
+    "hardware::a_guest_returns_",
+    "hardware::imported_vms_",
+    "hosts::a_host_gets_",
+    "hosts::an_arm_guest_",
+    "hosts::the_test_of_a_host_",
+    "lifecycle::unresponsive_guests_",
+    "logins::a_wait_",
+    "mobility::consoles_",
+    "moves::a_guest_keeps_its_memory_",
+    "moves::nodes::a_connection_lasts_",
+    "screen::",
+    "tunnels::",
+])];
+
+/// Returns nextest's filter for the tests without guests.
+pub(super) fn without_guests() -> String {
+    format!("not ({} or {})", filter(PROMISES), filter(OTHERS))
+}
+
+/// Returns nextest's filter for the tests of the main promises.
+pub(super) fn of_promises() -> String {
+    filter(PROMISES)
+}
+
+/// Returns nextest's filter for the other tests with guests.
+pub(super) fn of_deep_check() -> String {
+    filter(OTHERS)
+}
+
+fn filter(table: &[Tests]) -> String {
+    let mut terms = Vec::new();
+    for Tests { program, prefixes } in table {
+        let alternatives = prefixes.join("|");
+        terms.push(format!(
+            "(binary_id(={program}) and test(/^({alternatives})/))"
+        ));
+    }
+    terms.join(" or ")
+}
+
+/// Checks that each prefix names a test. Otherwise a promise could lose its test without notice.
+pub(super) fn check_names(existing: &[TestId]) -> Result<()> {
+    for Tests { program, prefixes } in PROMISES.iter().chain(OTHERS) {
+        for prefix in *prefixes {
+            let is_used = existing
+                .iter()
+                .any(|test| test.program == *program && test.name.starts_with(prefix));
+            ensure!(
+                is_used,
+                "no test of {program} begins with `{prefix}`: correct xtask/src/ci/guests.rs"
+            );
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_promise_without_its_test_is_reported() {
+        let mut existing = Vec::new();
+        for Tests { program, prefixes } in PROMISES.iter().chain(OTHERS) {
+            existing.extend(prefixes.iter().map(|prefix| TestId {
+                program: (*program).to_owned(),
+                name: format!("{prefix}works"),
+            }));
+        }
+        check_names(&existing).unwrap();
+
+        existing.retain(|test| test.name != "pools::works");
+        let error = check_names(&existing).unwrap_err().to_string();
+        assert!(error.contains("`pools::`"), "{error}");
+    }
+}
