@@ -14,11 +14,11 @@ static IS_REQUESTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 /// Flag for a request to end the task. From the first call of [`Interrupt::listen`] on, the signals only set this flag,
 /// so the task must check it often.
 #[derive(Debug, Clone)]
-pub(crate) struct Interrupt(Arc<AtomicBool>);
+pub struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
     /// Listens for SIGINT, SIGTERM and SIGHUP.
-    pub(crate) fn listen() -> Result<Self> {
+    pub fn listen() -> Result<Self> {
         let flag = IS_REQUESTED.clone();
         for signal in [SIGINT, SIGTERM, SIGHUP] {
             signal_hook::flag::register(signal, flag.clone()).context("listen for signals")?;
@@ -32,7 +32,7 @@ impl Interrupt {
     }
 
     /// Returns an error once a signal has arrived.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub fn check(&self) -> Result<()> {
         if self.0.load(Ordering::Relaxed) {
             bail!("interrupted");
         }
@@ -40,7 +40,7 @@ impl Interrupt {
     }
 
     /// Waits for a fixed time. Returns an error once a signal has arrived.
-    pub(crate) fn wait(&self, time: Duration) -> Result<()> {
+    pub fn wait(&self, time: Duration) -> Result<()> {
         let end = Instant::now() + time;
         while Instant::now() < end {
             self.check()?;

@@ -9,7 +9,6 @@
 use std::path::{Path, PathBuf};
 
 mod backports;
-pub mod bench;
 mod cache;
 pub mod ci;
 pub mod cluster;

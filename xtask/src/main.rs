@@ -3,11 +3,14 @@
 // This program runs in a terminal and prints its progress there.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
+use anyhow::Context;
 use clap::{Parser, Subcommand};
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use xtask::{
-    bench, ci, demo, dist, fuzz, grafana, guest, pages, qemus, scenarios, service, setup, sim,
+    ci, demo, dist, fuzz, grafana, guest, pages, process, qemus, scenarios, service, setup, sim,
     site, tidy, workspace_root,
 };
 
@@ -54,18 +57,12 @@ enum Task {
         /// Run only the tests of the crate with this word in their name, also those with guests.
         word: Option<String>,
     },
-    /// Run a benchmark and print its results as a table. The same results go to target/bench as JSON.
+    /// Run a benchmark and print its results as a table. Without a name, list the benchmarks.
+    #[command(disable_help_flag = true)]
     Bench {
-        /// Name of the benchmark; without it, the names are listed.
-        name: Option<String>,
-        /// Number of repetitions, for benchmarks that repeat.
-        #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
-        runs: u32,
-        /// Measure a development build. It takes seconds to build, and is several times slower than a release.
-        #[arg(long)]
-        dev: bool,
-        #[command(flatten)]
-        options: bench::Options,
+        /// The name of a benchmark and its flags; `cargo xtask bench --help` lists them.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<OsString>,
     },
     /// Build a release in target/dist, and check it: packages, a tarball, an installer and signed checksums.
     Dist {
@@ -173,12 +170,7 @@ fn main() -> ExitCode {
             name: Some(name),
             word,
         } => ci::test_crate(&name, word.as_deref()),
-        Task::Bench {
-            name,
-            runs,
-            dev,
-            options,
-        } => bench::run(name.as_deref(), runs, dev, &options),
+        Task::Bench { arguments } => bench(&arguments),
         Task::Dist { dev } => dist::run(dev),
         Task::Fuzz {
             target,
@@ -219,6 +211,16 @@ fn main() -> ExitCode {
         Task::Hosts => ci::run_matrix_of_hosts(),
         Task::Tidy => tidy::run(&workspace_root()),
     })
+}
+
+/// Replaces this process by the build and the run of the benchmarks. They are a crate of their own, so that the other
+/// tasks do not compile them.
+fn bench(arguments: &[OsString]) -> anyhow::Result<()> {
+    let mut cargo = process::cargo();
+    cargo.args(["run", "--quiet", "--profile=xtask", "--package=bench", "--"]);
+    // This returns only if cargo does not start.
+    let error = cargo.args(arguments).exec();
+    Err(error).context("start cargo")
 }
 
 fn exit_code(result: anyhow::Result<()>) -> ExitCode {

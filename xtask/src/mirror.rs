@@ -14,14 +14,16 @@ const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
 /// An archive of Debian, which has all of its releases.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Archive {
+pub enum Archive {
+    /// Releases and their backports.
     Main,
+    /// Security updates.
     Security,
 }
 
 impl Archive {
     /// Returns the URL from which apt gets this archive.
-    pub(crate) fn url(self) -> Result<String> {
+    pub fn url(self) -> Result<String> {
         if let Some(url) = self.find(&known_lists()?) {
             return Ok(url);
         }

@@ -34,19 +34,19 @@ impl Cluster {
     }
 
     /// Builds a command that queries the given node.
-    pub(crate) fn command_to(&self, node: u64, arguments: &[&str]) -> Command {
+    pub fn command_to(&self, node: u64, arguments: &[&str]) -> Command {
         let mut command = self.command(node, arguments);
         command.env("BLIXARD_NODE_ADDR", self.registry(node));
         command
     }
 
     /// Imports the tiny guest as an image, with one of its initial ramdisks.
-    pub(crate) fn import_guest(&self, node: u64, name: &str, initrd: &str) -> Result<Value> {
+    pub fn import_guest(&self, node: u64, name: &str, initrd: &str) -> Result<Value> {
         self.import_guest_with(node, name, initrd, "console=ttyS0 quiet")
     }
 
     /// Does the same with these kernel arguments.
-    pub(crate) fn import_guest_with(
+    pub fn import_guest_with(
         &self,
         node: u64,
         name: &str,
@@ -71,17 +71,12 @@ impl Cluster {
 
     /// Runs a command that queries the given node, and returns its output. Returns an error when it does not exit with
     /// 0.
-    pub(crate) fn ask(&self, node: u64, arguments: &[&str]) -> Result<String> {
+    pub fn ask(&self, node: u64, arguments: &[&str]) -> Result<String> {
         self.ask_with_input(node, arguments, "")
     }
 
     /// Like [`Cluster::ask`], with text for the command's standard input.
-    pub(crate) fn ask_with_input(
-        &self,
-        node: u64,
-        arguments: &[&str],
-        input: &str,
-    ) -> Result<String> {
+    pub fn ask_with_input(&self, node: u64, arguments: &[&str], input: &str) -> Result<String> {
         let mut command = self.command_to(node, arguments);
         command
             .stdin(Stdio::piped())
@@ -136,7 +131,7 @@ impl Cluster {
     }
 
     /// Runs a command that queries the given node, and returns its JSON output.
-    pub(crate) fn ask_json(&self, node: u64, arguments: &[&str]) -> Result<Value> {
+    pub fn ask_json(&self, node: u64, arguments: &[&str]) -> Result<Value> {
         let answer = self.ask(node, &[arguments, &["-o", "json"]].concat())?;
         serde_json::from_str(&answer)
             .with_context(|| format!("`blixard {}` answered {answer:?}", arguments.join(" ")))
@@ -165,16 +160,16 @@ fn at<'a, T>(
 }
 
 /// Returns the number at a JSON pointer.
-pub(crate) fn unsigned(view: &Value, pointer: &str) -> Result<u64> {
+pub fn unsigned(view: &Value, pointer: &str) -> Result<u64> {
     at(view, pointer, "number", Value::as_u64)
 }
 
 /// Returns the text at a JSON pointer.
-pub(crate) fn text<'a>(view: &'a Value, pointer: &str) -> Result<&'a str> {
+pub fn text<'a>(view: &'a Value, pointer: &str) -> Result<&'a str> {
     at(view, pointer, "text", Value::as_str)
 }
 
 /// Returns the list at a JSON pointer.
-pub(crate) fn array<'a>(view: &'a Value, pointer: &str) -> Result<&'a Vec<Value>> {
+pub fn array<'a>(view: &'a Value, pointer: &str) -> Result<&'a Vec<Value>> {
     at(view, pointer, "list", Value::as_array)
 }

@@ -8,7 +8,7 @@ use std::process::Stdio;
 
 /// Build profile of the binary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Profile {
+pub enum Profile {
     /// Development build, which is quick to build.
     Dev,
     /// Release build, as `cargo install` makes it.
@@ -17,7 +17,7 @@ pub(crate) enum Profile {
 
 impl Profile {
     /// Returns cargo's name for the profile.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Dev => "dev",
             Self::Release => "release",
@@ -27,19 +27,19 @@ impl Profile {
 
 /// Paths of the built programs.
 #[derive(Debug)]
-pub(crate) struct Binaries {
+pub struct Binaries {
     blixard: PathBuf,
     examples: Vec<(String, PathBuf)>,
 }
 
 impl Binaries {
     /// Returns the path of `blixard`.
-    pub(crate) fn blixard(&self) -> &Path {
+    pub fn blixard(&self) -> &Path {
         &self.blixard
     }
 
     /// Returns the path of a requested example program.
-    pub(crate) fn example(&self, name: &str) -> Result<&Path> {
+    pub fn example(&self, name: &str) -> Result<&Path> {
         let found = self.examples.iter().find(|(known, _)| known == name);
         found
             .map(|(_, path)| path.as_path())
@@ -48,12 +48,12 @@ impl Binaries {
 }
 
 /// Builds `blixard` without examples.
-pub(crate) fn blixard(profile: Profile) -> Result<PathBuf> {
+pub fn blixard(profile: Profile) -> Result<PathBuf> {
     Ok(build(profile, &[])?.blixard)
 }
 
 /// Builds `blixard` and examples of `blixard-node`, with cargo's progress on the terminal.
-pub(crate) fn build(profile: Profile, examples: &[&str]) -> Result<Binaries> {
+pub fn build(profile: Profile, examples: &[&str]) -> Result<Binaries> {
     let mut command = process::cargo();
     // The features of external packages depend on the selected crates. With the whole workspace they are the same as
     // for the tests, so one build serves both.

@@ -8,8 +8,8 @@ mod ask;
 mod build;
 mod processes;
 
-pub(crate) use ask::{array, text, unsigned};
-pub(crate) use build::{Profile, blixard, build};
+pub use ask::{array, text, unsigned};
+pub use build::{Binaries, Profile, blixard, build};
 pub(crate) use processes::is_alive;
 
 use crate::interrupt::Interrupt;
@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Longest wait for a condition in a cluster. It is far longer than needed, because machines are busy.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(180);
+pub const TIMEOUT: Duration = Duration::from_secs(180);
 /// Interval between two checks of a condition.
 const POLL: Duration = Duration::from_millis(10);
 /// Number of lines of each log that a failure prints.
@@ -37,7 +37,7 @@ const MARK: &str = "cluster-of-cargo-xtask";
 
 /// Way in which a node gets its cluster.
 #[derive(Debug, Clone)]
-pub(crate) enum JoinMode {
+pub enum JoinMode {
     /// Creates a new cluster.
     NewCluster,
     /// Joins through the address of a node of the cluster.
@@ -65,7 +65,7 @@ struct Node {
 
 /// A cluster of real nodes. The module's documentation describes it.
 #[derive(Debug)]
-pub(crate) struct Cluster {
+pub struct Cluster {
     dir: PathBuf,
     binary: PathBuf,
     interrupt: Interrupt,
@@ -79,7 +79,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Creates a cluster without nodes, in a new temporary folder.
-    pub(crate) fn new(binary: &Path, interrupt: &Interrupt) -> Result<Self> {
+    pub fn new(binary: &Path, interrupt: &Interrupt) -> Result<Self> {
         let dir = tempfile::Builder::new()
             .prefix("blixard-")
             .tempdir()
@@ -98,23 +98,17 @@ impl Cluster {
     }
 
     /// Sets an environment variable for nodes that are started later.
-    pub(crate) fn set(&mut self, variable: &'static str, value: &str) {
+    pub fn set(&mut self, variable: &'static str, value: &str) {
         self.settings.push((variable, value.to_owned()));
     }
 
     /// Removes an environment variable for nodes that are started later.
-    pub(crate) fn unset(&mut self, variable: &'static str) {
+    pub fn unset(&mut self, variable: &'static str) {
         self.settings.retain(|(name, _)| *name != variable);
     }
 
     /// Assigns a simulated host and a port to a node. The node and the commands that query it then run on that host.
-    pub(crate) fn assign_host(
-        &mut self,
-        id: u64,
-        lab: &Arc<Lab>,
-        host: Host,
-        port: u16,
-    ) -> Result<()> {
+    pub fn assign_host(&mut self, id: u64, lab: &Arc<Lab>, host: Host, port: u16) -> Result<()> {
         let bind = SocketAddr::new(lab.ipv4(host)?.into(), port);
         self.simulated_hosts.insert(
             id,
@@ -128,36 +122,37 @@ impl Cluster {
     }
 
     /// Returns the folder of the cluster.
-    pub(crate) fn dir(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         &self.dir
     }
 
     /// Returns the folder with the user's key and tickets.
-    pub(crate) fn state_dir(&self) -> PathBuf {
+    pub fn state_dir(&self) -> PathBuf {
         self.dir.join("state")
     }
 
     /// Returns the data folder of a node.
-    pub(crate) fn data_dir(&self, id: u64) -> PathBuf {
+    pub fn data_dir(&self, id: u64) -> PathBuf {
         self.dir.join(format!("node-{id}"))
     }
 
     /// Returns the registry file of a node, which `--addr` accepts.
-    pub(crate) fn registry(&self, id: u64) -> PathBuf {
+    pub fn registry(&self, id: u64) -> PathBuf {
         self.data_dir(id).join(format!("node-{id}-registry.json"))
     }
 
-    pub(crate) fn log(&self, id: u64) -> PathBuf {
+    /// Returns the path of a node's log.
+    pub fn log(&self, id: u64) -> PathBuf {
         self.dir.join(format!("node-{id}.log"))
     }
 
     /// Returns the numbers of all nodes, running or stopped.
-    pub(crate) fn ids(&self) -> Vec<u64> {
+    pub fn ids(&self) -> Vec<u64> {
         self.nodes.keys().copied().collect()
     }
 
     /// Returns the process id of a running node.
-    pub(crate) fn pid(&self, id: u64) -> Result<u32> {
+    pub fn pid(&self, id: u64) -> Result<u32> {
         let child = self.nodes.get(&id).and_then(|node| node.child.as_ref());
         Ok(child
             .with_context(|| format!("node {id} does not run"))?
@@ -165,7 +160,7 @@ impl Cluster {
     }
 
     /// Returns the address of a node's HTTP server.
-    pub(crate) fn http_address(&self, id: u64) -> Result<SocketAddr> {
+    pub fn http_address(&self, id: u64) -> Result<SocketAddr> {
         let bind = self
             .nodes
             .get(&id)
@@ -175,12 +170,12 @@ impl Cluster {
     }
 
     /// Returns a free TCP port for a vm.
-    pub(crate) fn free_port(&self) -> Result<u16> {
+    pub fn free_port(&self) -> Result<u16> {
         blixard_lab::free_port(Ipv4Addr::LOCALHOST.into())
     }
 
     /// Starts a new node, without waiting for it.
-    pub(crate) fn start(&mut self, id: u64, join_mode: &JoinMode) -> Result<()> {
+    pub fn start(&mut self, id: u64, join_mode: &JoinMode) -> Result<()> {
         let bind = match self.simulated_hosts.get(&id) {
             Some(simulated) => simulated.bind,
             None => SocketAddr::from((Ipv4Addr::LOCALHOST, self.free_port()?)),
@@ -222,7 +217,7 @@ impl Cluster {
     }
 
     /// Restarts a node with the arguments of its first start.
-    pub(crate) fn restart(&mut self, id: u64) -> Result<()> {
+    pub fn restart(&mut self, id: u64) -> Result<()> {
         let log = OpenOptions::new()
             .create(true)
             .append(true)
@@ -254,7 +249,7 @@ impl Cluster {
     }
 
     /// Kills a node with SIGKILL, as in a crash. Its guests continue.
-    pub(crate) fn kill(&mut self, id: u64) -> Result<()> {
+    pub fn kill(&mut self, id: u64) -> Result<()> {
         let node = self
             .nodes
             .get_mut(&id)
@@ -271,13 +266,13 @@ impl Cluster {
     }
 
     /// Kills a node with its guards and guests, as the loss of its host does.
-    pub(crate) fn kill_host(&mut self, id: u64) -> Result<()> {
+    pub fn kill_host(&mut self, id: u64) -> Result<()> {
         self.kill(id)?;
         processes::kill_all(&self.data_dir(id))
     }
 
     /// Waits until this many VMs are protected. Returns all VMs.
-    pub(crate) fn wait_for_protection(
+    pub fn wait_for_protection(
         &mut self,
         asked: u64,
         count: usize,
@@ -300,16 +295,12 @@ impl Cluster {
 
     /// Repeats `check` until it succeeds. Returns its last error after the time limit. The wait ends early when a node
     /// has ended by itself or the user interrupts the task.
-    pub(crate) fn wait_for<T>(
-        &mut self,
-        what: &str,
-        check: impl FnMut(&Self) -> Result<T>,
-    ) -> Result<T> {
+    pub fn wait_for<T>(&mut self, what: &str, check: impl FnMut(&Self) -> Result<T>) -> Result<T> {
         self.wait_at_most(TIMEOUT, what, check)
     }
 
     /// Like [`Self::wait_for`], with another time limit.
-    pub(crate) fn wait_at_most<T>(
+    pub fn wait_at_most<T>(
         &mut self,
         timeout: Duration,
         what: &str,
@@ -350,7 +341,7 @@ impl Cluster {
 
     /// Waits until the asked node reports these numbers of reachable and of all voters. Returns its view of the
     /// cluster.
-    pub(crate) fn wait_for_voters(
+    pub fn wait_for_voters(
         &mut self,
         asked: u64,
         reachable: u64,
@@ -377,7 +368,7 @@ impl Cluster {
 
     /// Ends all nodes with SIGTERM and removes the folder. Returns an error when a node does not exit with 0, or a
     /// guard or hypervisor remains.
-    pub(crate) fn shut_down(&mut self) -> Result<()> {
+    pub fn shut_down(&mut self) -> Result<()> {
         self.terminate_nodes()?;
         fs::remove_dir_all(&self.dir).with_context(|| format!("remove {}", self.dir.display()))?;
         self.skips_cleanup = true;
@@ -432,7 +423,7 @@ impl Cluster {
     }
 
     /// Returns the ends of all logs, for the report of a failure.
-    pub(crate) fn log_tails(&self) -> String {
+    pub fn log_tails(&self) -> String {
         let mut tails = String::new();
         for &id in self.nodes.keys() {
             tails += &tail(&format!("log of node {id}"), &self.log(id));

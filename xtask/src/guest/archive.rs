@@ -18,7 +18,7 @@ pub fn provide_for_tests() -> Result<()> {
 }
 
 /// Downloads the packages of an architecture if they are missing, and returns the root of the archive.
-pub(crate) fn provide(architecture: Architecture) -> Result<PathBuf> {
+pub fn provide(architecture: Architecture) -> Result<PathBuf> {
     let root = super::folder().join("debian");
     let marker = root.join(format!("complete-{}", architecture.debian));
     if fs::read_to_string(&marker).is_ok_and(|it| it == PACKAGES) {

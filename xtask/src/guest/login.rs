@@ -73,7 +73,7 @@ pub(super) fn archive(folder: &Path, refresh: bool) -> Result<Vec<u8>> {
 }
 
 /// Builds an archive with a program of this machine, and a script that the guest runs at the end of its boot.
-pub(crate) fn archive_with(program: &Path, script: &str) -> Result<Vec<u8>> {
+pub fn archive_with(program: &Path, script: &str) -> Result<Vec<u8>> {
     let mut tree = Tree::new();
     for file in libraries(program, Path::new("/"))?
         .into_iter()

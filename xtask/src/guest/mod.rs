@@ -24,10 +24,10 @@ mod initramfs;
 mod login;
 mod modules;
 mod packages;
-pub(crate) mod qmp;
+pub mod qmp;
 
 pub(crate) use boot_check::page;
-pub(crate) use login::archive_with;
+pub use login::archive_with;
 
 use crate::{process, setup, workspace_root};
 use anyhow::{Context, Result, bail};
@@ -40,16 +40,16 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 /// Prefix of all lines that the guest's scripts print.
-pub(crate) const GUEST_PREFIX: &str = "blixard-guest:";
+pub const GUEST_PREFIX: &str = "blixard-guest:";
 /// Line that the guest prints when it has booted.
-pub(crate) const READY: &str = "blixard-guest: ready";
+pub const READY: &str = "blixard-guest: ready";
 const RECORD: &str = "guest.json";
 /// File name of the guest's kernel, below [`folder`].
-pub(crate) const KERNEL: &str = "vmlinuz";
+pub const KERNEL: &str = "vmlinuz";
 /// File name of the guest's initial ramdisk, below [`folder`].
-pub(crate) const INITRD: &str = "initrd.gz";
+pub const INITRD: &str = "initrd.gz";
 /// File name of the initial ramdisk that also has an ssh server, below [`folder`].
-pub(crate) const LOGIN_INITRD: &str = "initrd-login.gz";
+pub const LOGIN_INITRD: &str = "initrd-login.gz";
 /// File name of the bootable disk, below [`folder`].
 pub(crate) const DISK: &str = "disk.qcow2";
 const GRAPHICAL_DISK: &str = "disk-gfxterm.qcow2";
@@ -92,7 +92,7 @@ struct Output {
 }
 
 /// Writes the guest's disk as a raw image, and extends it to `bytes` with random data that a boot never reads.
-pub(crate) fn write_long_disk(path: &Path, bytes: u64) -> Result<()> {
+pub fn write_long_disk(path: &Path, bytes: u64) -> Result<()> {
     let mut convert = Command::new("qemu-img");
     process::output(
         convert
@@ -112,7 +112,7 @@ pub(crate) fn write_long_disk(path: &Path, bytes: u64) -> Result<()> {
 }
 
 /// Returns the folder of the guest that [`run`] builds.
-pub(crate) fn folder() -> PathBuf {
+pub fn folder() -> PathBuf {
     workspace_root().join("target/guest")
 }
 

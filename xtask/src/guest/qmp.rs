@@ -12,14 +12,14 @@ use std::time::Duration;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A connection to one QEMU process.
-pub(crate) struct Qmp {
+pub struct Qmp {
     reader: BufReader<UnixStream>,
     writer: UnixStream,
 }
 
 impl Qmp {
     /// Connects and leaves the negotiation mode.
-    pub(crate) fn connect(socket: &Path) -> Result<Self> {
+    pub fn connect(socket: &Path) -> Result<Self> {
         let writer = UnixStream::connect(socket)
             .with_context(|| format!("connect to {}", socket.display()))?;
         writer.set_read_timeout(Some(ANSWER_TIMEOUT))?;
@@ -36,12 +36,12 @@ impl Qmp {
     }
 
     /// Runs a command without arguments, and returns its result.
-    pub(crate) fn execute(&mut self, command: &str) -> Result<Value> {
+    pub fn execute(&mut self, command: &str) -> Result<Value> {
         self.call(command, json!({}))
     }
 
     /// Runs a command, and returns its result.
-    pub(crate) fn call(&mut self, command: &str, arguments: Value) -> Result<Value> {
+    pub fn call(&mut self, command: &str, arguments: Value) -> Result<Value> {
         let request = json!({ "execute": command, "arguments": arguments });
         writeln!(self.writer, "{request}").with_context(|| format!("send {command} to QEMU"))?;
         loop {
@@ -59,7 +59,7 @@ impl Qmp {
     }
 
     /// Reads messages until QEMU reports the event, and returns the event's data.
-    pub(crate) fn wait_for_event(&mut self, name: &str) -> Result<Value> {
+    pub fn wait_for_event(&mut self, name: &str) -> Result<Value> {
         loop {
             let message = self
                 .line()

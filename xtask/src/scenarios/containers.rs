@@ -8,7 +8,7 @@ use anyhow::Result;
 use std::path::{Path, PathBuf};
 
 /// Shell functions that build images.
-pub(crate) const IMAGES: &str = include_str!("images.sh");
+pub const IMAGES: &str = include_str!("images.sh");
 const REGISTRY: &str = include_str!("registry.sh");
 
 /// Compares imported images with the files that umoci unpacks. Runs nginx, an ARM container and a containerDisk, and
@@ -61,7 +61,7 @@ pub(crate) fn write_parts(folder: &Path) -> Result<()> {
 }
 
 /// Returns a folder with packages of Debian, their dependencies and a shell. Unpacks them only the first time.
-pub(crate) fn root_with(packages: &[&str]) -> Result<PathBuf> {
+pub fn root_with(packages: &[&str]) -> Result<PathBuf> {
     let target = workspace_root().join("target");
     let root = target.join(format!("{}-root", packages.join("-")));
     if root.is_dir() {

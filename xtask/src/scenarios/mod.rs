@@ -169,7 +169,7 @@ fn tiny_guest() -> Result<[(&'static str, PathBuf); 2]> {
 }
 
 /// Returns an rclone that can serve S3. That of Debian is too old, so the one of conda-forge is installed if necessary.
-pub(crate) fn rclone() -> Result<PathBuf> {
+pub fn rclone() -> Result<PathBuf> {
     let serves_s3 = |program: &PathBuf| {
         process::text(Command::new(program).args(["serve", "s3", "--help"]))
             .is_ok_and(|help| help.contains("--auth-key"))
