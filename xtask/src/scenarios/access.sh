@@ -1,4 +1,6 @@
 # Uses a Debian guest on node 2 through node 1.
+: || { . prelude.sh; . servers.sh; } # Never runs: see .shellcheckrc.
+
 export BLIXARD_CLUSTER_COPIES=1
 start_node --id 1 --bind 127.0.0.1:7001 --data-dir node-1
 start_node --id 2 --bind 127.0.0.1:7002 --data-dir node-2 --peers 127.0.0.1:7001

@@ -1,5 +1,7 @@
 # Reaches a guest on each of two nodes with Ansible. KERNEL and INITRD are the files of the tiny guest with an ssh server.
 # That guest has no Python, so only the modules `raw` and `script` can run there.
+: || . prelude.sh # Never runs: see .shellcheckrc.
+
 start_node --id 1 --bind 127.0.0.1:7001 --data-dir node-1
 start_node --id 2 --bind 127.0.0.1:7002 --data-dir node-2 --peers 127.0.0.1:7001
 export BLIXARD_NODE_ADDR="$PWD/node-1/node-1-registry.json"

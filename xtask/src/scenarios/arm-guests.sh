@@ -1,5 +1,7 @@
 # ARM guests on nodes that emulate them. Node 1 runs guests for x86-64. QEMU_7 and QEMU_NEWEST are folders with these
 # programs, each beside the firmware of its suite.
+: || { . prelude.sh; . nodes.sh; . arm.sh; } # Never runs: see .shellcheckrc.
+
 with_qemu() {
     export BLIXARD_ARCHITECTURE=arm64
     unset BLIXARD_QEMU BLIXARD_FIRMWARE_DIR

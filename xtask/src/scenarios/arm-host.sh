@@ -1,4 +1,6 @@
 # Nodes 2 and 3 are the program of PACKAGE, on an emulated ARM host with KVM. Node 1 runs on this machine.
+: || { . prelude.sh; . nodes.sh; . arm.sh; } # Never runs: see .shellcheckrc.
+
 address=10.9.0.1
 # Emulation makes each step of a node some twenty times slower. The host has a slow clock instead.
 export BLIXARD_RAFT_HEARTBEAT_MS=500 BLIXARD_RAFT_ELECTION_MIN_MS=5000 BLIXARD_RAFT_ELECTION_MAX_MS=6000

@@ -17,11 +17,11 @@ reach() {
     await_boot
 }
 # Writes a word to a sector behind the partition, or reads it.
-put() { same "$(in_guest "echo $1 | dd of=/dev/vda seek=200000 conv=sync,fsync 2>/dev/null && echo done")" done; }
+put() { same "$(in_guest "echo $1 | dd of=/dev/vda seek=200000 conv=sync,fsync 2>/dev/null && echo done")" "done"; }
 holds() { same "$(in_guest 'dd if=/dev/vda skip=200000 count=1 iflag=direct 2>/dev/null | head -n 1')" "$1"; }
 # Does the same with a UEFI variable.
 variable=/sys/firmware/efi/efivars/Test-12345678-1234-1234-1234-123456789abc
-put_variable() { same "$(in_guest "printf '\\7\\0\\0\\0$1' >$variable && echo done")" done; }
+put_variable() { same "$(in_guest "printf '\\7\\0\\0\\0$1' >$variable && echo done")" "done"; }
 holds_variable() { same "$(in_guest "tail -c +5 $variable")" "$1"; }
 move_live() {
     put "before-$1"
@@ -41,6 +41,7 @@ cp "$DEBIAN/usr/bin/busybox" guest/bin
 modprobe -d "$DEBIAN" -S "$release" --show-depends --all virtio_pci virtio_blk virtio_net virtio_scsi sd_mod sr_mod \
     efivarfs evdev | awk '$1 == "insmod" && !seen[$2]++ { print $2 }' >modules
 number=10
+# shellcheck disable=SC2013 # Each line is one word.
 for module in $(cat modules); do
     number=$((number + 1))
     xz -dc "$module" >"guest/modules/$number.ko"

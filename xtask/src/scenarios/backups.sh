@@ -1,4 +1,6 @@
 # Tests snapshots and backups of a tiny guest under faults.
+: || { . prelude.sh; . disks.sh; } # Never runs: see .shellcheckrc.
+
 export BLIXARD_NODE_ADDR="$PWD/node/node-1-registry.json"
 start_own_node() {
     "$PROGRAM" node --id 1 --bind 127.0.0.1:7001 --data-dir node >>node.log 2>&1 &
@@ -49,18 +51,18 @@ qemu-img compare -q -F raw extracted/volume-data.qcow2 volume
 
 step "a target that hangs delays neither writes, nor snapshots, nor a start"
 write 200 24
-kill -STOP $s3
+kill -STOP "$s3"
 blixard backup create db --no-wait
 write 200 2
 timeout 60 "$PROGRAM" vm snapshot create db meanwhile
 blixard vm restart db
-kill -CONT $s3
+kill -CONT "$s3"
 await_jobs
 blixard backup verify
 
 step "a target that is gone or full fails the backup with a reason, and loses no older one"
 write 210 4
-kill -KILL $s3
+kill -KILL "$s3"
 blixard backup create db 2>&1 | grep 'has failed.*refused'
 start_s3
 mount -t tmpfs -o size=8M none full

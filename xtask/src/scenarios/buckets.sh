@@ -1,4 +1,6 @@
 # Tests backups on SeaweedFS, with a certificate of its own and with Object Lock. WEED is its program.
+: || . prelude.sh # Never runs: see .shellcheckrc.
+
 export AWS_ACCESS_KEY_ID=key-of-the-test AWS_SECRET_ACCESS_KEY=secret-of-the-test
 endpoint=https://localhost:9000
 s3() {

@@ -1,4 +1,7 @@
 # A day's work with the program that has no node. CLIENT is that program.
+: || { . prelude.sh; . disks.sh; } # Never runs: see .shellcheckrc.
+
+# shellcheck disable=SC2119 # The node needs no flags.
 start_node
 blixard() { "$CLIENT" "$@"; }
 refuses() {

@@ -1,5 +1,7 @@
 # Containers that umoci builds, skopeo pushes, and Debian's registry serves for tokens. NGINX is a folder with the
 # unpacked packages of nginx, DISK a bootable disk, and TOFU the program of OpenTofu.
+: || { . prelude.sh; . nodes.sh; . images.sh; . registry.sh; } # Never runs: see .shellcheckrc.
+
 has_state() { blixard vm show "$1" | grep -q "^state .*$2"; }
 
 # Lists all that a layer can say about each file. The time of a folder depends on the program that fills it.
@@ -32,7 +34,7 @@ has_files() {
 
 step "the registry needs a token, and that a password"
 start 1
-same "$(exit_code blixard image import $registry/nginx)" 1
+same "$(exit_code blixard image import "$registry/nginx")" 1
 log_in
 
 step "umoci builds nginx, and a second layer with each kind of change"
@@ -59,22 +61,22 @@ END
 )
 umoci repack --refresh-bundle --image oci:nginx bundle
 umoci config --image oci:nginx --config.entrypoint nginx --config.stopsignal SIGQUIT
-push oci:oci:nginx docker://$registry/nginx:1
+push oci:oci:nginx "docker://$registry/nginx:1"
 
 step "a user without root gets the files that umoci unpacks, and the same image from other layers and manifests"
-blixard image import $registry/nginx:1
+blixard image import "$registry/nginx:1"
 umoci unpack --image oci:nginx unpacked
 has_files nginx-1 unpacked/rootfs
 push --dest-compress --dest-compress-format zstd oci:oci:nginx oci:zstd:nginx
 grep -rq 'tar+zstd' zstd/blobs --max-count 1
-push --preserve-digests oci:zstd:nginx docker://$registry/zstd
-push --format v2s2 oci:oci:nginx docker://$registry/docker
+push --preserve-digests oci:zstd:nginx "docker://$registry/zstd"
+push --format v2s2 oci:oci:nginx "docker://$registry/docker"
 mkdir other && cp -r .docker config cert.pem "$PROGRAM" other && chown -R 1234 other && chmod 711 .
 key=$(blixard client create other --role operator)
 for name in zstd docker; do
     # The same name is accepted only for the same content.
     (cd other && setpriv --reuid 1234 --regid 1234 --clear-groups env -i HOME="$PWD" TMPDIR="$PWD" BLIXARD_KEY="$key" \
-        BLIXARD_CONFIG_DIR="$PWD/config" SSL_CERT_FILE=cert.pem "./${PROGRAM##*/}" image import $registry/$name --name nginx-1)
+        BLIXARD_CONFIG_DIR="$PWD/config" SSL_CERT_FILE=cert.pem "./${PROGRAM##*/}" image import "$registry/$name" --name nginx-1)
 done
 
 step "nginx serves, logs, moves and stops"
@@ -99,14 +101,14 @@ step "an update of 5 MiB has at most 10 MiB of new chunks"
 head -c 5M /dev/urandom >bundle/rootfs/etc/added
 umoci repack --image oci:update bundle
 umoci config --image oci:update --config.entrypoint nginx
-push oci:oci:update docker://$registry/nginx:2
-blixard image import $registry/nginx:2 --base nginx-1 -o json >update.json
+push oci:oci:update "docker://$registry/nginx:2"
+blixard image import "$registry/nginx:2" --base nginx-1 -o json >update.json
 python3 -c 'import json; new = json.load(open("update.json"))["compared"]["fresh_bytes"]; print(new); assert 5 << 20 <= new <= 10 << 20'
 
 step "a full disk and a killed import leave nothing"
 mkdir small && mount -t tmpfs -o size=300M tmpfs small
-same "$(TMPDIR=small exit_code blixard image import $registry/nginx:2 --name lost)" 1
-"$PROGRAM" image import $registry/nginx:2 --name lost &
+same "$(TMPDIR=small exit_code blixard image import "$registry/nginx:2" --name lost)" 1
+"$PROGRAM" image import "$registry/nginx:2" --name lost &
 soon sh -c "ls -l /proc/$!/fd | grep -q $TMPDIR/"
 kill -KILL $!
 same "$(blixard image list -o name | xargs) [$(find small tmp -mindepth 1)]" "nginx-1 nginx-2 []"
@@ -171,7 +173,7 @@ step "OpenTofu creates a container from a reference, and its update keeps the vo
 for version in one two; do
     echo "version $version" >plain/file
     build $version plain
-    push oci:oci:$version docker://$registry/job:$version
+    push oci:oci:$version "docker://$registry/job:$version"
 done
 mkdir bin tofu && ln -s "$PROGRAM" bin/blixard && : >tofurc
 PATH="$PWD/bin:$PATH"
@@ -247,9 +249,10 @@ same "$(blixard vm exec old-web -- cat /var/www/html/index.html)" second
 blixard vm stop old-web
 
 step "a containerDisk boots"
+# shellcheck disable=SC2153 # containers.rs sets DISK.
 mkdir -p enclosing/disk && cp "$DISK" enclosing/disk/tiny.qcow2
 build disk enclosing
-push oci:oci:disk docker://$registry/containerdisks/tiny
+push oci:oci:disk "docker://$registry/containerdisks/tiny"
 echo "images: [{name: tiny, from: '$registry/containerdisks/tiny'}]" >images.yaml
 echo "vms: []" >>images.yaml
 blixard apply -f images.yaml
@@ -280,8 +283,8 @@ edit_image large-image "$(zstd -dc layer.zst | openssl sha256 -r | cut -c -64)" 
 config['rootfs']['diff_ids'] = ['sha256:' + sys.argv[2]]
 manifest['layers'] = [store({'mediaType': 'application/vnd.oci.image.layer.v1.tar+zstd'}, open('layer.zst', 'rb').read())]
 END
-push --preserve-digests dir:large-image docker://$registry/large
-python3 - "$PROGRAM" image import $registry/large <<'END'
+push --preserve-digests dir:large-image "docker://$registry/large"
+python3 - "$PROGRAM" image import "$registry/large" <<'END'
 import resource, subprocess, sys
 subprocess.check_call(sys.argv[1:])
 peak_mib = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss >> 10

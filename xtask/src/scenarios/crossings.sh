@@ -1,5 +1,7 @@
 # Guests that cross between hosts with other versions of QEMU, and with other firmware.
 # QEMU_5, QEMU_7, QEMU_10 and QEMU_NEWEST are folders with these programs. OVMF has the firmware of Debian 12.
+: || { . prelude.sh; . disks.sh; . nodes.sh; } # Never runs: see .shellcheckrc.
+
 start_with() {
     export BLIXARD_QEMU="$2/qemu-system-x86_64" BLIXARD_FIRMWARE_DIR="$PWD/$3"
     if [ "$1" = 1 ] || [ -d "node$1" ]; then start "$1"; else start "$1" --join "$(blixard cluster token create)"; fi
@@ -89,8 +91,10 @@ blixard vm set db --ha
 soon prints '^HA  *active' vm status db
 turn_clock_back
 others=$(cat node2.pid node3.pid node4.pid)
+# shellcheck disable=SC2086 # One argument for each process.
 kill -STOP $others
 soon prints '^state  *paused' vm status db
+# shellcheck disable=SC2086 # One argument for each process.
 kill -CONT $others
 soon is_running
 has_continued
@@ -102,6 +106,7 @@ step "an old QEMU sends all writes of an emulated guest that never empties its T
 fill='fa baf803 b80010 66bb01000000 8ed8 31f6 6669dbcd0d0100 6643 66891c 83c604 75ef 050010 3d0090 75e3 6631db'
 count='b80010 8ed8 6685db 7407 66391e0000 751c 67668d4b01 66890e0000 fec4 80fc90 75e1 6643 85db 75d8 b02b ee ebd3'
 lost='b021 ee f4'
+# shellcheck disable=SC2059 # Only the format turns an octal escape into a byte.
 hex() { for byte in $(echo "$*" | tr -d ' ' | fold -w 2); do printf "\\$(printf %o "0x$byte")"; done; }
 hex "$fill $count $lost" >counter.raw
 truncate -s 510 counter.raw && hex 55aa >>counter.raw && truncate -s 1M counter.raw

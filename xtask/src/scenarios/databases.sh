@@ -1,5 +1,7 @@
 # PostgreSQL and Redis from images, with the commands of docs/postgresql.md. POSTGRESQL and REDIS are folders with their
 # unpacked packages.
+: || { . prelude.sh; . disks.sh; . nodes.sh; . images.sh; . registry.sh; } # Never runs: see .shellcheckrc.
+
 postgres=$registry/postgres
 
 shown() { blixard vm show db | sed -n "s/^$1  *\([^ ,]*\).*/\1/p"; }
@@ -103,8 +105,8 @@ blixard vm stop db
 step "Redis runs with another command, and answers a second container"
 build redis "$REDIS"
 umoci config --image oci:redis --config.cmd redis-server
-push oci:oci:redis docker://$registry/redis
+push oci:oci:redis "docker://$registry/redis"
 # With the command of its image, Redis has no password, and refuses other hosts.
-blixard run --detach --name cache $registry/redis -- redis-server --requirepass secret
+blixard run --detach --name cache "$registry/redis" -- redis-server --requirepass secret
 eventually has_logged cache 'Ready to accept connections'
-same "$(blixard run --rm $registry/redis --env REDISCLI_AUTH=secret -- redis-cli -h cache incrby visits 7)" 7
+same "$(blixard run --rm "$registry/redis" --env REDISCLI_AUTH=secret -- redis-cli -h cache incrby visits 7)" 7

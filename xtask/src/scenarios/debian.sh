@@ -1,4 +1,6 @@
 # The first commands of the README, and the traits of other publishers' images.
+: || { . prelude.sh; . servers.sh; } # Never runs: see .shellcheckrc.
+
 start_node
 has_address() { blixard vm list | grep "^$1 .* $(blixard vm status "$1" | sed -n 's/^network *\([0-9.]*\),.*/\1/p')[ ,]"; }
 in_guest() { blixard vm exec --timeout 10m "$1" -- sh -euc "$2"; }

@@ -32,6 +32,7 @@ run_db() {
     truncate -s "$1" model
     blixard image import --name tiny --kernel "$KERNEL" --initrd "$INITRD" --root root.qcow2 --cmdline 'quiet mitigations=off'
     blixard run tiny --name db --memory 256M --disk "$@" -- true
+    # shellcheck disable=SC2034 # The scenarios read it.
     id=$(blixard vm status db -o json | field id)
 }
 

@@ -1,4 +1,6 @@
 # Lets keys expire while they are in use. The guest runs on node 1, through which all commands go.
+: || { . prelude.sh; . nodes.sh; . browser.sh; } # Never runs: see .shellcheckrc.
+
 now() { date +%s; }
 # Runs a command in the background, with input that stays open. NAME.end gets its exit code and the time of its end.
 begin() {

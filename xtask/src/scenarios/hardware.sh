@@ -1,4 +1,6 @@
 # Guests of other hypervisors, and those that need Secure Boot and a TPM.
+: || { . prelude.sh; . servers.sh; } # Never runs: see .shellcheckrc.
+
 start_node
 in_guest() { blixard vm exec --timeout 10m "$1" -- sh -euc "$2"; }
 
@@ -58,6 +60,7 @@ for word in first second; do
     { head -c 32768 /dev/zero && printf '\001CD001\001%s' $word; } >$word.iso
     truncate -s 1M $word.iso
 done
+# shellcheck disable=SC2018 # Only ASCII letters are wanted.
 cd_has() { [ "$(on_mail 'dd if=/dev/sr0 bs=2048 skip=16 count=1 iflag=direct 2>/dev/null' | tr -dc a-z)" = "$1" ]; }
 blixard vm cd insert mail first.iso
 eventually cd_has first

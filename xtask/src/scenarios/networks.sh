@@ -1,4 +1,6 @@
 # A Debian guest in a LAN, whose cards cloud-init configures. The LAN has a router with a DHCP server.
+: || { . prelude.sh; . servers.sh; } # Never runs: see .shellcheckrc.
+
 mount -t tmpfs tmpfs /run
 ip netns add lan
 in_lan() { ip netns exec lan "$@"; }
@@ -9,6 +11,7 @@ in_lan ip link set eth0 up
 in_lan dnsmasq --conf-file=/dev/null --pid-file= --port=0 --leasefile-ro --dhcp-range=192.0.2.0,static \
     --dhcp-host=02:00:00:00:00:07,192.0.2.7
 
+# shellcheck disable=SC2119 # The node needs no flags.
 start_node
 blixard net create lan --bridge br0
 in_guest() { blixard vm exec --timeout 10m nas -- sh -euc "$1"; }

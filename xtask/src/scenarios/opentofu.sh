@@ -1,6 +1,8 @@
 # Tests the provider with real OpenTofu, which TOFU names. EXAMPLE is the folder of the manual's example.
 # Three nodes have the fake driver. At the end, a node of another cluster runs QEMU, also with the tiny guest of
 # KERNEL and INITRD.
+: || { . prelude.sh; . nodes.sh; } # Never runs: see .shellcheckrc.
+
 mkdir bin
 ln -s "$PROGRAM" bin/blixard
 export PATH="$PWD/bin:$PATH" TF_CLI_CONFIG_FILE="$PWD/tofurc" TF_IN_AUTOMATION=1 TF_INPUT=0
@@ -219,6 +221,7 @@ tofu_exits 0 show
 echo 'nonsensitive(jsonencode(blixard_vm.full))' | "$TOFU" -chdir=all console >vm.json
 grep -o '[a-z_]*\\":' vm.json | tr -d '\\":' | sort -u >attributes
 grep -qx disk_iops attributes
+# shellcheck disable=SC2013 # Each line is one word.
 for attribute in $(grep -vxE 'id|revision|full_name|address|phase' attributes); do
     grep -q "\b$attribute *=" all/main.tf container/main.tf || { echo "no VM has $attribute" >&2; exit 1; }
 done

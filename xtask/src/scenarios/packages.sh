@@ -1,4 +1,6 @@
 # Systems that the distribution ships as packages, unchanged.
+: || { . prelude.sh; . servers.sh; } # Never runs: see .shellcheckrc.
+
 start_node --data-dir data
 prints() { blixard vm logs "$1" | grep -aq "$2"; }
 

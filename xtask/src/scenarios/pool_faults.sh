@@ -1,5 +1,7 @@
 # Tests a pool that hangs for minutes, and then one that gives errors. Its file system is a FUSE program, which the
 # scenario stops or kills. db is in another pool of the same host, and must notice nothing.
+: || { . prelude.sh; . disks.sh; . nodes.sh; } # Never runs: see .shellcheckrc.
+
 mount_bad() {
     bindfs -f --write-rate=2M bad-disk bad &
     server=$!

@@ -1,5 +1,7 @@
 # Cuts the power of a host while it writes a replica, takes over a VM, and restores a snapshot.
 # That host is a VM with node 3. Killing its QEMU loses all that its kernel has not written to its disk.
+: || { . prelude.sh; . disks.sh; . nodes.sh; } # Never runs: see .shellcheckrc.
+
 address=10.9.0.1
 
 # Runs a shell command on the host of node 3.

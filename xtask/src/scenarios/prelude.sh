@@ -1,4 +1,6 @@
 # Prepares a scenario, in an empty folder and in new namespaces. PROGRAM is the path of blixard.
+set -eu
+
 blixard() { "$PROGRAM" "$@"; }
 step() { echo "$0: $*"; }
 same() { [ "$1" = "$2" ] || { echo "expected \"$2\", got \"$1\"" >&2; exit 1; }; }

@@ -40,6 +40,7 @@ said() {
 on() {
     host=$1
     shift
+    # shellcheck disable=SC2029 # The caller writes the command for the remote shell.
     /usr/bin/ssh "root@$host" "$@"
 }
 
@@ -165,7 +166,7 @@ step "a cluster of the last release, set up by hand, has a guest with HA on each
 rm -r .config/blixard
 for host in host1 host2 host3; do
     erase $host
-    on $host dpkg --install /mnt/old.deb >/dev/null
+    on "$host" dpkg --install /mnt/old.deb >/dev/null
 done
 on host1 systemctl enable --now blixard
 for host in host2 host3; do
@@ -224,6 +225,7 @@ package=$(cd slow && echo ./*_amd64.deb)
 rm "slow/$package"
 mkfifo "slow/$package"
 # The pipe opens when the upload begins, and has its content only after the failure.
+# shellcheck disable=SC2094 # The link replaces the name of the pipe, which stays open.
 {
     # A command that wrongly goes on to the next host must not wait at the pipe for ever.
     ln -sf "/mnt/release/$package" "slow/$package"

@@ -1,4 +1,6 @@
 # Imports a disk on XFS, where the node's copy shares its blocks.
+: || . prelude.sh # Never runs: see .shellcheckrc.
+
 truncate -s 1G xfs.raw
 mkfs.xfs -q xfs.raw
 mkdir xfs

@@ -1,4 +1,6 @@
 # Tests a replica under faults. Node 1 has no room for it, and db begins on node 2, so its replica is on node 3.
+: || { . prelude.sh; . disks.sh; . nodes.sh; } # Never runs: see .shellcheckrc.
+
 lacks_nothing() { status_has 'whole, \(.* lacks 0 B\|has all data\)'; }
 replica_is() { qemu-img compare -q -U -F raw "node$1/vms/replicas/$id/disk.qcow2" "$2"; }
 is_copied() { soon lacks_nothing && replica_is "${1:-3}" model; }
@@ -78,10 +80,10 @@ blixard backup create db
 write 300 24
 blixard backup create db --no-wait
 soon sh -c "ls /proc/$(qemu_pid)/fd -l | grep -q scratch"
-kill -STOP $s3
+kill -STOP "$s3"
 write 300 2
 is_copied
-kill -CONT $s3
+kill -CONT "$s3"
 await_jobs
 blixard backup verify
 

@@ -1,7 +1,10 @@
 # Signs users and CI jobs in. NODE_JS runs PROVIDER, whose head describes its files.
+: || { . prelude.sh; . nodes.sh; . browser.sh; } # Never runs: see .shellcheckrc.
+
 issuer=https://localhost:9000
 provider_answers() { kill -0 "$provider" || exit 1; browse --fail "$issuer/jwks" 2>/dev/null; }
 start_provider() {
+    # shellcheck disable=SC2153 # sign_on.rs sets PROVIDER.
     "$NODE_JS" "$PROVIDER" "$@" >>provider.log 2>&1 &
     provider=$!
     soon provider_answers
@@ -32,7 +35,7 @@ log_in() {
     fill_in_forms "$2" >/dev/null
     wait $login && ended=0 || ended=$?
     cat login.log >&2
-    return $ended
+    return "$ended"
 }
 # Begins the dashboard's login in a new browser, and prints the URL of its callback. A script of sed edits the request.
 callback_for() {
@@ -222,6 +225,7 @@ word=$(blixard client create ci --role operator --project shop --ttl 90d)
 echo "$word" >>secrets
 same "$(with_key "$word" vm list -o name)" web.shop
 with_key "$word" volume create made-by-ci --size 1M
+# shellcheck disable=SC2094 # The subcommand only has the same name as the file.
 blixard client show "$(with_key "$word" client id -o name)" >client
 has 'operator in shop for [89][09]' client
 fails 2 'BLIXARD_KEY' with_key "${word%?????}" vm list
@@ -233,8 +237,10 @@ is_revoked() { [ "$(exit_code with_key "$word" vm list 2>/dev/null)" = 4 ]; }
 soon is_revoked
 
 step "no log, event or entry of the audit trail has a secret"
+# shellcheck disable=SC2094 # The subcommand only has the same name as the file.
 blixard events -n 1000 -o json >events
 blixard cluster log -n 1000 -o json >trail
+# shellcheck disable=SC2094 # The subcommand only has the same name as the file.
 blixard logs --since 1h >logs
 has made-by-ci events
 has 'ada' trail

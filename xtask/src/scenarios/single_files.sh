@@ -1,4 +1,6 @@
 # Copies files from attached backups and snapshots, in the Debian guest `rescue` on node 1, while their sources fail.
+: || { . prelude.sh; . disks.sh; . nodes.sh; } # Never runs: see .shellcheckrc.
+
 in_rescue() { blixard vm exec -n rescue "$@"; }
 attached() { blixard backup attachments rescue -o json | field "$1"; }
 cpu_ticks() { awk '{ print $14 + $15 }' "/proc/$(cat node1.pid)/stat"; }
@@ -33,7 +35,7 @@ echo "fetched $(($(attached fetched_bytes) >> 20)) MiB"
 in_rescue 'cmp /mnt/usr/bin/bash /usr/bin/bash'
 
 step "for three minutes, a target that hangs gives errors, and the guest goes on"
-kill -STOP $s3
+kill -STOP "$s3"
 in_rescue "systemd-run -q -u reader sh -c 'for n in \$(seq 300 999); do dd if=$disk of=/dev/null bs=1M skip=\$n count=1 iflag=direct; done'"
 eventually sh -c "'$PROGRAM' backup attachments rescue | grep 'no answer within'"
 lines=$(wc -l <node1.log) ticks=$(cpu_ticks) memory=$(memory_mib) began=$(date +%s)
@@ -44,7 +46,7 @@ echo "log lines $(($(wc -l <node1.log) - lines)), CPU $((($(cpu_ticks) - ticks) 
 [ $(($(wc -l <node1.log) - lines)) -le 60 ]
 [ $(($(memory_mib) - memory)) -le 64 ]
 blixard vm snapshot create rescue meanwhile
-kill -CONT $s3
+kill -CONT "$s3"
 in_rescue 'systemctl stop reader; cmp /mnt/usr/bin/perl /usr/bin/perl && umount /mnt'
 
 step "a guest loses the disks that were detached while its node was dead"

@@ -1,5 +1,6 @@
 # Runs as root in a Debian guest, once at each boot. Its folder has the releases `release` and `broken`, the last
 # release's package as old.deb, and guest.raw, a disk that writes GUEST-RUNS to its serial port.
+: || . functions.sh # Never runs: see .shellcheckrc.
 
 ln -sf release/*.deb new.deb
 
@@ -52,7 +53,7 @@ deny_actions() {
 upgrade_from_the_last_release() {
     step "upgrade from the last release, with a running guest"
     install_package old.deb
-    echo "bind = \"$address:7001\"" >>$settings
+    echo "bind = \"$address:7001\"" >>"$settings"
     must systemctl --quiet enable --now blixard
     run blixard image import --name guest guest.raw
     create_guest old
@@ -154,6 +155,7 @@ use_the_networks() {
     must [ "$(taps_of_vlan 20),$(taps_of_vlan 30),$(taps_of_vlan 1)" = 0,1, ]
     must [ "$(cat /sys/class/net/br0/address /sys/class/net/br0/mtu)" = "$before" ]
     run blixard vm delete firewall --yes
+    # shellcheck disable=SC2016 # The inner shell expands it, at each attempt.
     eventually sh -c '[ "$(ls /sys/class/net/br0/brif)" = uplink ]'
     eventually guest_is_alone
 }
@@ -223,7 +225,7 @@ purge() {
     eventually unit_is disabled inactive
 
     step "purge, with the data directory as a mount point"
-    echo "bind = \"$address:7001\"" >>$settings
+    echo "bind = \"$address:7001\"" >>"$settings"
     must systemctl --quiet enable --now blixard
     run dpkg --purge blixard
     said "the mount point $data is kept"
@@ -250,7 +252,7 @@ manage_over_ssh() {
 
     step "an upgrade over ssh returns from a program that does not start"
     install_package old.deb
-    echo "bind = \"$address:7001\"" >>$settings
+    echo "bind = \"$address:7001\"" >>"$settings"
     must systemctl --quiet enable --now blixard
     run as_ada host init root@$address
     run blixard image import --name guest guest.raw
@@ -273,7 +275,7 @@ manage_over_ssh() {
 
     step "a host without the package gets the program, and runs guests with limits"
     mkdir -p /etc/blixard
-    echo "bind = \"$address:7001\"" >$settings
+    echo "bind = \"$address:7001\"" >"$settings"
     run as_ada host init root@$address --name second --no-test
     must [ "$(readlink "/proc/$(unit MainPID)/exe")" = /usr/local/bin/blixard ]
     eventually unit_is enabled active

@@ -1,5 +1,6 @@
 # Runs as root in an emulated Debian 13 host that has KVM, an IOMMU, an NVMe controller and a USB stick. Its folder has
 # new.deb and a static busybox. The disks of both devices begin with their names.
+: || . functions.sh # Never runs: see .shellcheckrc.
 
 nvme=0000:01:00.0
 # The clock of this host is slow.
@@ -61,7 +62,7 @@ END
 install_the_service() {
     install_package new.deb
     printf '%s\n' 'bind = "127.0.0.1:7001"' 'accelerator = "kvm"' \
-        'raft = { heartbeat_ms = 500, election_min_ms = 3000, election_max_ms = 4000 }' >$settings
+        'raft = { heartbeat_ms = 500, election_min_ms = 3000, election_max_ms = 4000 }' >"$settings"
     must systemctl --quiet enable --now blixard
     eventually prints ', KVM' cluster status
 }

@@ -1,4 +1,5 @@
 # Functions for the scripts that run in a Debian host.
+# shellcheck disable=SC2034 # The checks read the variables.
 
 settings=/etc/blixard/blixard.toml
 # Emulation on a busy machine is slow.
@@ -69,6 +70,7 @@ field() {
 
 # A node that starts also runs a QEMU without a guest, to ask for its abilities. That one has no name.
 hypervisors() {
+    # shellcheck disable=SC2013 # Each line is one word.
     for pid in $(grep --files-with-matches --no-messages '^qemu-system' /proc/[0-9]*/comm | cut -d/ -f3); do
         if grep -qszx -- -name "/proc/$pid/cmdline"; then echo "$pid"; fi
     done

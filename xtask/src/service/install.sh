@@ -2,6 +2,7 @@
 # guest, and arguments for its kernel. The folder gets root.raw, which runs check.sh at each boot, and the empty file
 # system data.raw.
 # Runs as root, in a mount namespace of its own.
+set -eu
 cd "$2"
 mke2fs -q -t ext4 -L data data.raw 2G
 qemu-img convert -O raw "$1" root.raw

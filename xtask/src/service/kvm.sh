@@ -2,6 +2,7 @@
 # QEMU's agent as vmlinuz and initrd, its arguments as cmdline, guest.raw, a disk that writes GUEST-RUNS, and
 # the parts of an image in the folder container.
 # Node 1 is the packaged service. Node 2 is a copy of the program in /opt, which the user ada runs.
+: || . functions.sh # Never runs: see .shellcheckrc.
 
 copy='/opt/my [tools]/blixard'
 second=/home/ada/data
@@ -59,7 +60,7 @@ install_the_service() {
     install_package new.deb
     # Emulation makes each step of a node some twenty times slower.
     printf '%s\n' 'bind = "127.0.0.1:7001"' 'accelerator = "kvm"' 'capacity.memory_mib = 3072' \
-        'raft = { heartbeat_ms = 500, election_min_ms = 3000, election_max_ms = 4000 }' >$settings
+        'raft = { heartbeat_ms = 500, election_min_ms = 3000, election_max_ms = 4000 }' >"$settings"
     # At a boot, udev may not have loaded KVM yet.
     must modprobe --remove kvm_amd
     must systemctl --quiet enable --now blixard
@@ -91,10 +92,12 @@ join_without_root() {
     usermod -aG kvm ada
     test_as_ada
     said '^failure  *router'
+    # shellcheck disable=SC2016 # The backticks are part of the message.
     sed -n 's/.*save `\([^`]*\)`.*/\1/p' output >/etc/apparmor.d/blixard-local
     must apparmor_parser -r /etc/apparmor.d/blixard-local
     test_as_ada
     said 'has no TPM (swtpm.*Permission denied'
+    # shellcheck disable=SC2016 # The backticks are part of the message.
     sed -n 's/.*add `\([^`]*\)`.*/\1/p' output >>/etc/apparmor.d/local/usr.bin.swtpm
     must apparmor_parser -r /etc/apparmor.d/usr.bin.swtpm
     test_as_ada
@@ -102,7 +105,7 @@ join_without_root() {
     said '^ok  *resume'
     must_not grep '^failure\|has no TPM' output
 
-    install -o ada $settings /home/ada/blixard.toml
+    install -o ada "$settings" /home/ada/blixard.toml
     as_ada "$copy" node --config blixard.toml --data-dir $second --bind 127.0.0.1:7002 \
         --join "$(blixard cluster token create)" >second.log 2>&1 &
     eventually prints '^2 .*, KVM' cluster status
@@ -157,6 +160,7 @@ boot_a_pc() {
 
     step "a guest reboots"
     blixard vm exec small reboot || true
+    # shellcheck disable=SC2016 # The inner shell expands it, at each attempt.
     eventually sh -c '[ "$(blixard vm logs small | grep -ac "blixard-guest: ready")" = 2 ]'
     run blixard vm delete small --yes
 }
@@ -166,6 +170,7 @@ grow_and_move() {
     in_guest 'echo first >/dev/vda; sync'
     run blixard vm snapshot create web first
     run blixard vm set web --unset node --vcpus 2 --memory 1152M
+    # shellcheck disable=SC2016 # The inner shell expands it, at each attempt.
     eventually sh -c '[ "$(blixard vm exec web "nproc; grep -l online /sys/devices/system/memory/*/state | wc -l" | xargs)" = "2 9" ]'
     for node in 2 1; do
         in_guest "echo before-$node >/dev/vda; sync"

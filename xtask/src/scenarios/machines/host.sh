@@ -1,5 +1,6 @@
 # Turns new namespaces into a Debian machine with the name $0, and keeps them until standard input ends. The current
 # folder has the files that mod.rs writes.
+set -eu
 hostname "$0"
 
 # The machine sees the programs of this one, but all that it writes stays in memory. The size is only a limit: it gives
