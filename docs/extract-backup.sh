@@ -43,6 +43,7 @@ write_file disk0 image.raw
 qemu-img convert -f raw -O qcow2 "$folder/image.raw" "$folder/disk0.qcow2"
 rm "$folder/image.raw"
 
+# shellcheck disable=SC2013 # The names have no spaces.
 for name in $(sed -n 's/^file \(volume-[a-z0-9-]*\) .*/\1/p' <<<"$list"); do
     write_file "$name" volume.raw
     qemu-img convert -f raw -O qcow2 "$folder/volume.raw" "$folder/$name.qcow2"
