@@ -22,6 +22,9 @@ use schedule::Shard;
 use std::time::Duration;
 use step::{Stage, Step};
 
+/// Flags that exclude those of `--deep`. Beside one of these flags, clap would not insist on `--deep`.
+const OTHER_SELECTIONS: [&str; 3] = ["failed", "only", "status"];
+
 /// Selection of the steps.
 #[derive(Debug, Default, Args)]
 pub struct Arguments {
@@ -30,10 +33,10 @@ pub struct Arguments {
     #[arg(long, group = "selection")]
     deep: bool,
     /// With --deep: start only checks whose last pass would fit into the rest of this time.
-    #[arg(long, value_name = "MINUTES", requires = "deep", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "MINUTES", requires = "deep", conflicts_with_all = OTHER_SELECTIONS, value_parser = clap::value_parser!(u32).range(1..))]
     oldest: Option<u32>,
     /// With --deep: divide the checks into N parts of about the same time, and run part K.
-    #[arg(long, value_name = "K/N", requires = "deep")]
+    #[arg(long, value_name = "K/N", requires = "deep", conflicts_with_all = OTHER_SELECTIONS)]
     shard: Option<Shard>,
     /// Repeat the steps that failed when they last ran, with the same seed. Of the tests, repeat only those that failed.
     #[arg(long, group = "selection")]
