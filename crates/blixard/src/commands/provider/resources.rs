@@ -367,6 +367,8 @@ impl Resource {
                 let client = &image_client(client, decode(&stored["project"])?);
                 let found =
                     existing(patiently(client, async |client| client.image(&name).await).await)?;
+                let found =
+                    found.filter(|view| stored["id"].is_null() || stored["id"] == json!(view.id));
                 Ok(found.map(|view| fields_of(view.id, &json!({ "name": view.name }))))
             }
             Self::Network => {
@@ -501,6 +503,10 @@ impl Resource {
                 patiently(client, async |client| client.delete_volume(&name).await).await
             }
             Self::Image => {
+                // Another image may have the name by now.
+                if self.read(client, stored).await?.is_none() {
+                    return Ok(());
+                }
                 let name = decode(&stored["name"])?;
                 let client = &image_client(client, decode(&stored["project"])?);
                 patiently(client, async |client| client.delete_image(&name).await).await
