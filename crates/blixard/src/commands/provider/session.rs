@@ -50,6 +50,18 @@ fn fault_of(error: &anyhow::Error) -> Option<&blixard_api::Fault> {
     }
 }
 
+/// Adds the next step to the refusal of a change that needs a new VM.
+fn with_replace_advice(error: anyhow::Error) -> anyhow::Error {
+    if fault_of(&error).map(|fault| fault.code) != Some(ErrorCode::NeedsNewVm) {
+        return error;
+    }
+    let next_step =
+        "`tofu apply -replace=ADDRESS` deletes the VM with its disk, and creates it again";
+    Failure::new(Exit::Conflict, error)
+        .next_step(next_step)
+        .into()
+}
+
 /// Returns the configuration, with the attributes that it leaves out taken from `others`.
 fn merge(attributes: &[Attribute], config: &Value, others: &Value) -> Value {
     let Value::Map(_) = config else {
@@ -276,7 +288,7 @@ impl Session {
                 Ok(written) => result = Some(written),
                 // The write that follows reports the refusal, with its next step.
                 Err(error) if self.is_applying.get() && stored.is_none() => drop(error),
-                Err(error) if self.is_applying.get() => return Err(error),
+                Err(error) if self.is_applying.get() => return Err(with_replace_advice(error)),
                 Err(error) => reply.warnings.extend(self.defer(error)?),
             }
         }
@@ -374,14 +386,13 @@ impl Session {
             Some(ErrorCode::NameTaken) if stored.is_none() => {
                 let name = resource.name_for_import(&wanted);
                 let import = format!("tofu import {}.RESOURCE {name}", resource.name());
-                let next_step = format!("an interrupted apply may have made it: `{import}` takes it over");
-                Failure::new(Exit::Conflict, error).next_step(next_step).into()
+                let next_step =
+                    format!("an interrupted apply may have made it: `{import}` takes it over");
+                Failure::new(Exit::Conflict, error)
+                    .next_step(next_step)
+                    .into()
             }
-            Some(ErrorCode::NeedsNewVm) => {
-                let next_step = "`tofu apply -replace=ADDRESS` deletes the VM with its disk, and creates it again";
-                Failure::new(Exit::Conflict, error).next_step(next_step).into()
-            }
-            _ => error,
+            _ => with_replace_advice(error),
         })?;
         reply.value = resolve(planned, &self.state_of(resource, written.fields));
         // The resource exists now. OpenTofu would replace one whose apply has failed, with its disk.
