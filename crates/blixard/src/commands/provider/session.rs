@@ -304,6 +304,11 @@ impl Session {
                     reply.value.set(name, config.get(name).clone());
                 }
             }
+            // An apply repeats no empty plan. So the first plan had unknown values, and with them the spelling of the
+            // configuration, which this plan must keep.
+            if self.is_applying.get() && reply.value == *prior {
+                reply.value = merge(attributes, config, prior);
+            }
             return Ok(());
         }
         if resource != Resource::Vm {
