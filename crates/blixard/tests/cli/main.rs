@@ -34,6 +34,7 @@ mod pools;
 #[path = "../program/mod.rs"]
 #[allow(dead_code, reason = "each test program uses its own part of it")]
 mod program;
+mod provider;
 mod provision;
 mod proxy;
 mod reach;
