@@ -11,6 +11,7 @@ mod hellos;
 mod host_name;
 mod hypervisor;
 mod join_targets;
+mod key_lookups;
 mod leave;
 mod membership;
 mod number;
@@ -21,6 +22,9 @@ mod relays;
 mod services;
 mod signals;
 mod tasks;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;
 mod upkeep;
 mod watchdog;
 mod work;
@@ -33,6 +37,7 @@ use anyhow::{Context, anyhow};
 use blixard_core::{ClusterId, NodeId};
 
 use crate::api::join::JoinRefusal;
+use crate::api::state::copies;
 use crate::availability::Availability;
 use crate::config::NodeConfig;
 use crate::http::{self, Stage};
@@ -118,7 +123,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node and returns when it is a member of its cluster. There is no time limit for joining.
+    /// Starts a node and returns when it is a member of its cluster and admits the clients. There is no time limit for
+    /// joining.
     ///
     /// # Errors
     /// Fails as described by [`StartError`].
@@ -352,9 +358,15 @@ async fn become_ready(
     let Services {
         config,
         data,
+        core,
         signals,
         ..
     } = services;
+    // Tools connect as soon as they find the node. The tasks that keep these copies may be in a pause.
+    let has_contact = *signals.contact.borrow();
+    copies::update_access(&core.raft, &core.transport, has_contact);
+    copies::update_document_peers(&core.raft, &core.documents, core.transport.id(), &[]);
+
     let facts = me.bootstrap();
     me.registry().write(data.path())?;
     let registry = Registry::path(data.path(), config.id);

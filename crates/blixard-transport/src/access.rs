@@ -6,7 +6,7 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use blixard_core::{ClientRole, EndpointId, Rights, RoleGrant, UnixMs};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::Protocol;
 use blixard_runtime::clock;
@@ -15,6 +15,28 @@ use blixard_runtime::clock;
 pub const REFUSED: u32 = 403;
 /// Longest time without a look at the clock while a grant is going to end. The clock may be set meanwhile.
 const CLOCK_CHECK_MS: u64 = 10_000;
+/// Longest delay of a refusal by a lookup. A learner of 1,000 members gets its entries about once a second.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Most lookups that the owner of the list has not received yet. Further keys are refused without one.
+const LOOKUPS_QUEUED_MAX: usize = 256;
+
+/// Request to update the list for a key that it is about to refuse. The handshake waits until this value is dropped.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct KeyLookup {
+    /// Key that has connected.
+    pub key: EndpointId,
+    /// Protocol that the key has asked for.
+    pub protocol: Protocol,
+    done: oneshot::Sender<()>,
+}
+
+impl KeyLookup {
+    /// Waits until the handshake no longer waits for this lookup.
+    pub async fn timed_out(&mut self) {
+        self.done.closed().await;
+    }
+}
 
 /// The keys that may connect. Clones share it. A change applies to new connections, and ends open ones that are no
 /// longer allowed.
@@ -32,6 +54,8 @@ struct Keys {
     clients: HashMap<EndpointId, Vec<RoleGrant>>,
     /// Relay passes of nodes that have a ticket and are about to join, each with its expiry. See `relay::pass`.
     passes: HashMap<String, Option<UnixMs>>,
+    /// Queue of the task that looks up missing keys, if there is one.
+    lookups: Option<mpsc::Sender<KeyLookup>>,
 }
 
 impl Keys {
@@ -86,6 +110,60 @@ impl AccessList {
             .expect("no holder of this lock panics")
             .clients = clients.into_iter().collect();
         self.changes.send_modify(|changes| *changes += 1);
+    }
+
+    /// Replaces the grants of one key. Without grants, the key is no longer a client.
+    #[doc(hidden)]
+    pub fn set_grants_of(&self, key: EndpointId, grants: Vec<RoleGrant>) {
+        let mut keys = self.keys.write().expect("no holder of this lock panics");
+        let earlier = if grants.is_empty() {
+            keys.clients.remove(&key)
+        } else {
+            keys.clients.insert(key, grants.clone())
+        };
+        drop(keys);
+
+        // A notification wakes every open connection. A new key has none, and an unknown key must not cause that work.
+        if earlier.is_some_and(|earlier| earlier != grants) {
+            self.changes.send_modify(|changes| *changes += 1);
+        }
+    }
+
+    /// Returns the keys that are about to be refused at a handshake, so that the caller can add those that the list
+    /// lacks by mistake. An earlier receiver gets no further keys.
+    #[doc(hidden)]
+    pub fn lookups(&self) -> mpsc::Receiver<KeyLookup> {
+        let (sender, receiver) = mpsc::channel(LOOKUPS_QUEUED_MAX);
+        let mut keys = self.keys.write().expect("no holder of this lock panics");
+        keys.lookups = Some(sender);
+        receiver
+    }
+
+    /// Like [`Self::refuse`], but has a key looked up before it is refused.
+    pub(super) async fn refuse_after_lookup(
+        &self,
+        key: &EndpointId,
+        alpn: &[u8],
+    ) -> Option<&'static str> {
+        self.refuse(key, alpn)?;
+        if let Some(done) = self.request_lookup(*key, alpn) {
+            // The list decides, also after a lookup that took too long.
+            let _ = tokio::time::timeout(LOOKUP_TIMEOUT, done).await;
+        }
+        self.refuse(key, alpn)
+    }
+
+    /// Queues a lookup, and returns a channel that closes at its end. Returns `None` if no task takes the lookup.
+    fn request_lookup(&self, key: EndpointId, alpn: &[u8]) -> Option<oneshot::Receiver<()>> {
+        let (done, ended) = oneshot::channel();
+        let lookup = KeyLookup {
+            key,
+            protocol: Protocol::of_alpn(alpn)?,
+            done,
+        };
+        let keys = self.keys.read().expect("no holder of this lock panics");
+        keys.lookups.as_ref()?.try_send(lookup).ok()?;
+        Some(ended)
     }
 
     /// Replaces the relay passes and their expiry.

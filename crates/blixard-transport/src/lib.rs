@@ -51,6 +51,8 @@ use iroh::address_lookup::MemoryLookup;
 use iroh::endpoint::{BindOpts, PortmapperConfig, presets};
 use iroh::{Endpoint, EndpointAddr, NetReportConfig, RelayMap, RelayMode, TransportAddr};
 
+#[doc(hidden)]
+pub use access::KeyLookup;
 pub use access::{AccessList, REFUSED};
 pub use address_ranges::is_private;
 pub use blixard_runtime::private_file::write_private;

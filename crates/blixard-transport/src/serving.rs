@@ -38,7 +38,11 @@ impl EndpointHooks for Hook {
             return AfterHandshakeOutcome::Accept;
         }
         let key = EndpointId(*connection.remote_id().as_bytes());
-        match self.access.refuse(&key, connection.alpn()) {
+        match self
+            .access
+            .refuse_after_lookup(&key, connection.alpn())
+            .await
+        {
             None => {
                 // A peer that reaches this endpoint can probably be reached too, so end its backoff.
                 self.connections.reset_backoff(key);

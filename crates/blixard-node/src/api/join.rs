@@ -11,10 +11,12 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use blixard_core::{
     Actor, Change, ClusterId, Command, EndpointId, Generation, Node, NodeId, Rejection, Role,
+    TokenId,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
+use crate::api::state::copies;
 use crate::doctor::KeyConflict;
 use blixard_consensus::Raft;
 use blixard_runtime::clock;
@@ -147,14 +149,6 @@ pub enum JoinRefusal {
     OtherKey,
 }
 
-fn address(node: &Node) -> PeerAddress {
-    PeerAddress {
-        endpoint: node.endpoint,
-        addresses: node.addresses.clone(),
-        relay_url: node.relay_url.clone(),
-    }
-}
-
 /// Returns all members, as this node knows them.
 pub(crate) fn members(raft: &Raft) -> Vec<Member> {
     raft.read(|state| {
@@ -163,7 +157,7 @@ pub(crate) fn members(raft: &Raft) -> Vec<Member> {
             .values()
             .map(|node| Member {
                 id: node.id,
-                address: address(node),
+                address: copies::address_of(node),
             })
             .collect()
     })
@@ -256,7 +250,7 @@ async fn decide(
     }
     if is_member {
         transport.met(caller, request.incarnation);
-        transport.learn(&address(&request.node));
+        transport.learn(&copies::address_of(&request.node));
     }
     // This node's view of the group may be old, but it is good enough here: a node has log entries before it becomes a
     // voter. So a voter without a log has lost it.
@@ -342,13 +336,28 @@ async fn decide(
         })
         .await
     {
-        Ok(Ok(_)) => JoinAnswer::Admitted {
-            cluster,
-            members: members(raft),
-        },
+        Ok(Ok(_)) => {
+            copies::add_member(raft, transport, caller);
+            if token.is_some_and(|(id, _)| is_used_up(raft, id)) {
+                copies::update_passes(raft, transport);
+            }
+            JoinAnswer::Admitted {
+                cluster,
+                members: members(raft),
+            }
+        }
         Ok(Err(rejection)) => JoinAnswer::Refused(JoinRefusal::Rejected(rejection)),
         Err(error) => JoinAnswer::TryLater(error.to_string()),
     }
+}
+
+fn is_used_up(raft: &Raft, id: TokenId) -> bool {
+    raft.read(|state| {
+        state
+            .tokens
+            .get(&id)
+            .is_none_or(|token| token.uses_left == Some(0))
+    })
 }
 
 /// Separate limits for reading and deciding, so that endpoints that send nothing do not delay the others.

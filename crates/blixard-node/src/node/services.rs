@@ -255,7 +255,7 @@ impl Services {
             end_when_endpoint_fails(s.core.transport, s.signals.end)
         });
         tasks.keep("contact", self, |s| {
-            keep_contact(s.core.raft, s.signals.contact)
+            keep_contact(s.core.raft, s.core.transport, s.signals.contact)
         });
         tasks.keep("paths", self, |s| {
             watch_paths(s.config.id, s.core.raft, s.core.transport)

@@ -10,13 +10,14 @@ use tokio::sync::watch;
 
 use super::Ended;
 use super::data_dir::DataDir;
-use super::enter;
+use super::{enter, key_lookups};
 use crate::api::join::{self, Member};
+use crate::api::state::copies;
 use blixard_api::bootstrap::Bootstrap;
 use blixard_consensus::Raft;
 use blixard_runtime::tasks;
-use blixard_sharing::documents::{DocumentPeers, Documents};
-use blixard_transport::{PeerAddress, Registry, Transport, relay};
+use blixard_sharing::documents::Documents;
+use blixard_transport::{PeerAddress, Registry, Transport};
 
 /// Number of non-voting members that receive a hello in one round.
 const HELLO_OTHERS: usize = 5;
@@ -24,6 +25,13 @@ const HELLO_OTHERS: usize = 5;
 const CONTACT_EVERY: Duration = Duration::from_secs(10);
 /// Time in which changes of the state are collected, to handle them together. Few of them affect the list of members.
 pub(super) const BATCH_TIME: Duration = Duration::from_millis(20);
+/// Shortest pause between two updates of a copy of the state. No answer may depend on the next update, and the long
+/// pause of the unit tests shows that.
+const COPY_PAUSE: Duration = if cfg!(test) {
+    Duration::from_secs(3600)
+} else {
+    BATCH_TIME
+};
 /// Time for which a node that recovers its cluster continues, so that the client receives its answer.
 const ANSWER_TIME: Duration = Duration::from_millis(300);
 
@@ -140,9 +148,13 @@ impl ThisNode {
 
 /// Checks repeatedly whether this node is in contact with a leader that a majority follows. Raft's own metrics are not
 /// enough: a follower that is cut off, or whose leader died, may name the old leader forever.
-pub(super) async fn keep_contact(raft: Raft, contact: watch::Sender<bool>) {
+pub(super) async fn keep_contact(raft: Raft, transport: Transport, contact: watch::Sender<bool>) {
     loop {
         let reached = raft.barrier().await.is_ok();
+        if reached && !*contact.borrow() {
+            // The contact makes the node ready, so the access list first gets the changes that the node has missed.
+            copies::update_access(&raft, &transport, true);
+        }
         contact.send_if_modified(|contact| std::mem::replace(contact, reached) != reached);
         if reached {
             // A change of leader also triggers a check.
@@ -151,11 +163,24 @@ pub(super) async fn keep_contact(raft: Raft, contact: watch::Sender<bool>) {
     }
 }
 
-/// Keeps the access list and the known addresses equal to the replicated state. Until this node has caught up, its
-/// replica may lack members, so it only adds entries.
+/// Keeps the access list and the known addresses equal to the replicated state, and looks up the keys that the list
+/// lacks in between.
 pub(super) async fn keep_access(
     raft: Raft,
     transport: Transport,
+    data: Arc<DataDir>,
+    contact: watch::Receiver<bool>,
+) {
+    tokio::join!(
+        key_lookups::answer(&raft, &transport, contact.clone()),
+        follow_access(&raft, &transport, data, contact),
+    );
+}
+
+/// Updates the access list after changes of the state, and saves the members for the next start.
+async fn follow_access(
+    raft: &Raft,
+    transport: &Transport,
     data: Arc<DataDir>,
     mut contact: watch::Receiver<bool>,
 ) {
@@ -165,16 +190,9 @@ pub(super) async fn keep_access(
     loop {
         caught_up |= *contact.borrow();
         applied.notice();
-        let clients = raft.read(|state| {
-            Vec::from_iter(state.client_keys().map(|key| (key, state.grants_of(key))))
-        });
-        let client_count = clients.len();
-        let members = join::members(&raft);
-        let own = transport.id();
-        let addresses = members.iter().map(|member| &member.address);
-        addresses
-            .filter(|address| address.endpoint != own)
-            .for_each(|address| transport.learn(address));
+        copies::update_access(raft, transport, caught_up);
+
+        let members = join::members(raft);
         if caught_up && members != saved {
             let data = data.clone();
             let saving = members.clone();
@@ -184,25 +202,10 @@ pub(super) async fn keep_access(
             }
             saved.clone_from(&members);
         }
-        let keys = members.iter().map(|member| member.address.endpoint);
-        if caught_up {
-            transport.access().set_members(keys);
-        } else {
-            transport.access().add_members(keys);
-        }
-        transport.access().set_group(raft.members());
-        transport.access().set_grants(clients);
-        transport.access().set_passes(raft.read(|state| {
-            let tokens = state
-                .tokens
-                .values()
-                .filter(|token| !token.revoked && token.uses_left != Some(0));
-            tokens
-                .map(|token| (relay::pass(&token.secret_hash), token.expires_at))
-                .collect::<Vec<_>>()
-        }));
+
         // The check of a key takes as long as a look at several items.
-        tasks::pause(BATCH_TIME, members.len() * 5 + client_count).await;
+        let client_count = raft.read(|state| state.client_keys().count());
+        tasks::pause(COPY_PAUSE, members.len() * 5 + client_count).await;
         tokio::select! {
             () = applied.changed() => {}
             // If `contact` is closed, its value no longer changes.
@@ -223,24 +226,17 @@ pub(super) async fn keep_document_peers(
     let mut applied = raft.watch();
     loop {
         applied.notice();
-        let mut members = join::members(&raft);
-        if members.is_empty() {
+        let count = raft.read(|state| state.nodes.len());
+        let mut saved = Vec::new();
+        if count == 0 {
             let data = data.clone();
-            members = tasks::blocking(move || enter::known_members(data.path()))
+            let members = tasks::blocking(move || enter::known_members(data.path()))
                 .await
                 .unwrap_or_default();
+            saved.extend(members.iter().map(|member| member.address.endpoint));
         }
-        let secret = raft.read(|state| state.documents_secret);
-        let count = members.len();
-        let members = members
-            .into_iter()
-            .map(|member| member.address.endpoint)
-            .filter(|member| *member != own);
-        documents.set_peers(DocumentPeers {
-            secret,
-            members: members.collect(),
-        });
-        tasks::pause(BATCH_TIME, count).await;
+        copies::update_document_peers(&raft, &documents, own, &saved);
+        tasks::pause(COPY_PAUSE, count + saved.len()).await;
         applied.changed().await;
     }
 }

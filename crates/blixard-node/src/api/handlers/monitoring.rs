@@ -18,7 +18,7 @@ use crate::api::messages::request::{Query, RequestContext};
 use crate::api::messages::response::Json;
 use crate::api::services::forward::ById;
 use crate::api::services::peer_client::request_for_client;
-use crate::api::state::Server;
+use crate::api::state::{Server, copies};
 use blixard_telemetry::logs::Filter;
 
 /// Time for which a list of VMs waits for their use, and the number of nodes that are asked at once.
@@ -176,6 +176,12 @@ pub(crate) async fn dashboard_link(
         );
         return Err(Fault::new(FaultKind::Conflict, text));
     };
+    // A session ends when the access list lacks its key, which another node may have granted a moment ago.
+    copies::update_client(
+        &server.inner.raft,
+        &server.inner.transport,
+        context.caller.0,
+    );
     Ok(Json(dashboard.link(
         context.caller.0,
         &server.inner.transport.address().addresses,

@@ -1,7 +1,5 @@
 //! Turns the verified claims of a user or CI job into grants for a key.
 
-use std::time::Duration;
-
 use blixard_api::{ClientView, Fault, FaultKind};
 use blixard_core::limits::WORD_CHARS_MAX;
 use blixard_core::{
@@ -11,12 +9,10 @@ use blixard_core::{
 use blixard_oidc::{Claims, Issuer, LoginError, RelyingParty, Token, quoted};
 use blixard_runtime::clock;
 
-use crate::api::state::Server;
+use crate::api::state::{Server, copies};
 
 /// Claims that name a user for people, the best first.
 const NAME_CLAIMS: [&str; 4] = ["preferred_username", "email", "name", "sub"];
-/// Time for which a login waits until this node lets the key connect.
-const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Describes a client by its grants that have not ended. Returns `None` if it has none.
 pub(crate) fn client_view(state: &State, key: EndpointId) -> Option<ClientView> {
@@ -172,8 +168,7 @@ impl Server {
         };
         raft.propose(&command).await??;
 
-        let admitted = self.inner.transport.access().client_admitted(&key);
-        let _ = tokio::time::timeout(ADMISSION_TIMEOUT, admitted).await;
+        copies::update_client(raft, &self.inner.transport, key);
         let view = raft.read(|state| client_view(state, key));
         view.ok_or_else(|| Fault::not_found("the login has ended right after it began"))
     }

@@ -1,6 +1,7 @@
 //! The state of the server, and its parts.
 
 pub(super) mod audit_queue;
+pub(crate) mod copies;
 pub(super) mod departure;
 pub(crate) mod downloads;
 pub(super) mod liveness;

@@ -11,6 +11,7 @@ use blixard_core::{
 use tokio::sync::Semaphore;
 
 use super::audit_queue::AuditQueue;
+use super::copies::{self, Outdated};
 use super::departure::Departure;
 use super::liveness::Liveness;
 use super::open_consoles::Consoles;
@@ -131,12 +132,7 @@ impl Server {
                 .values()
                 .filter(|node| node.endpoint != me.endpoint)
                 .take(max.saturating_sub(1));
-            let address = |node: &blixard_core::Node| PeerAddress {
-                endpoint: node.endpoint,
-                addresses: node.addresses.clone(),
-                relay_url: node.relay_url.clone(),
-            };
-            others.map(address).collect::<Vec<_>>()
+            others.map(copies::address_of).collect::<Vec<_>>()
         });
         std::iter::once(me).chain(others).collect()
     }
@@ -184,7 +180,7 @@ impl Server {
         )
     }
 
-    /// Proposes a change in the name of the caller.
+    /// Proposes a change in the name of the caller. A grant or revocation holds on this node when this returns.
     pub(crate) async fn change(
         &self,
         context: RequestContext,
@@ -198,7 +194,33 @@ impl Server {
         }
 
         let command = context.command(change)?;
-        Ok(self.inner.raft.propose(&command).await??)
+        let answer = self.inner.raft.propose(&command).await??;
+        if let Some(outdated) = Outdated::by(&command.change) {
+            self.update_copies(outdated, context.caller.0);
+        }
+        Ok(answer)
+    }
+
+    /// Updates the copies of the state after a change by `caller` that this node has applied.
+    fn update_copies(&self, outdated: Outdated, caller: EndpointId) {
+        let ApiServices {
+            raft,
+            transport,
+            documents,
+            ..
+        } = &self.inner.services;
+        match outdated {
+            // A lower role closes the caller's connection, which would lose the answer. Each request checks the role in
+            // the replica, so the change holds anyway.
+            Outdated::Client(key) if key == caller => {}
+            Outdated::Client(key) => copies::update_client(raft, transport, key),
+            Outdated::Clients => copies::update_clients(raft, transport),
+            Outdated::Passes => copies::update_passes(raft, transport),
+            Outdated::Members => {
+                copies::update_members(raft, transport, true);
+                copies::update_document_peers(raft, documents, transport.id(), &[]);
+            }
+        }
     }
 
     /// Describes an image on this node for the audit trail: the name of the image and the number of the node.
