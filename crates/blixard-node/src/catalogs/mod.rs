@@ -93,6 +93,8 @@ struct Inner {
     services: CatalogServices,
     /// Blobs of the images that this cluster publishes.
     published: watch::Sender<BTreeSet<BlobHash>>,
+    /// Held from a read of the catalog until `published` has it, so that no older list follows a newer one.
+    refreshing: tokio::sync::Mutex<()>,
     pulls: KeptFile<Pulls>,
     /// Guards that keep the agent from removing images that are being pulled.
     guards: Mutex<BTreeMap<ImageId, blixard_agent::agent::Importing>>,
@@ -111,6 +113,7 @@ impl Catalogs {
         let inner = Inner {
             services,
             published: watch::Sender::default(),
+            refreshing: tokio::sync::Mutex::default(),
             pulls,
             guards: Mutex::default(),
             failures: Mutex::default(),
@@ -124,7 +127,8 @@ impl Catalogs {
         Ok(catalogs)
     }
 
-    /// Publishes an image of this cluster under its name, or replaces its note.
+    /// Publishes an image of this cluster under its name, or replaces its note. This node serves the image when this
+    /// returns.
     ///
     /// # Errors
     /// When the documents cannot be written.
@@ -139,7 +143,7 @@ impl Catalogs {
         documents
             .set(&own, &image_key(name)?, image.encode())
             .await?;
-        Ok(())
+        Ok(self.refresh().await?)
     }
 
     /// Withdraws an image: other clusters can no longer see or fetch it. They keep the images that they have pulled.
@@ -152,7 +156,7 @@ impl Catalogs {
             .documents
             .delete(&DocumentName::catalog(), &image_key(name)?)
             .await?;
-        Ok(())
+        Ok(self.refresh().await?)
     }
 
     /// Returns this cluster's own catalog, if it exists, and those that it follows.
@@ -296,6 +300,7 @@ impl Catalogs {
             shares_images,
             ..
         } = &self.inner.services;
+        let _refreshing = self.inner.refreshing.lock().await;
         let own = DocumentName::catalog();
         let exists = documents
             .list()
@@ -347,4 +352,73 @@ fn image_key(name: &ImageName) -> Result<DocumentKey, DocumentError> {
     Ok(format!("{IMAGES}{name}")
         .parse::<DocumentKey>()
         .context("build the key of an image's record")?)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use blixard_blobs::testing::{TestNode, disk};
+    use blixard_consensus::testing;
+    use blixard_core::{DocumentsSecret, Part};
+    use blixard_runtime::tasks;
+    use blixard_sharing::documents::DocumentPeers;
+    use blixard_transport::SecretKey;
+
+    use super::*;
+
+    /// Opens the catalogs of a node, without their task.
+    pub(super) async fn open_catalogs(node: &TestNode) -> Catalogs {
+        let raft = testing::single_leader(&node.dir.join("raft"), &node.transport).await;
+        let images = node.images.clone();
+        let transport = node.transport.clone();
+        let key = SecretKey::generate();
+        let dir = node.dir.join("documents");
+        let documents = Documents::open(&dir, &key, transport.clone(), Arc::default())
+            .await
+            .unwrap();
+        let transfers = Transfers::open(
+            &node.dir.join("pulled.json"),
+            1,
+            images.clone(),
+            Arc::default(),
+        )
+        .unwrap();
+        let agent = blixard_agent::testing::agent(node, raft.clone());
+        let services = CatalogServices {
+            raft,
+            transport,
+            images,
+            documents,
+            transfers,
+            agent,
+            shares_images: true,
+        };
+        Catalogs::open(&node.dir.join("pulls.json"), services).unwrap()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn publishing_and_withdrawing_hold_without_a_round_of_the_task() {
+        let node = TestNode::start().await;
+        let catalogs = open_catalogs(&node).await;
+        let documents = catalogs.inner.services.documents.clone();
+        documents.set_peers(DocumentPeers {
+            secret: Some(DocumentsSecret([7; 32])),
+            members: BTreeSet::new(),
+        });
+        let running = tasks::spawn_tied(documents.clone().run());
+
+        let name = "tiny".parse().unwrap();
+        let hash = BlobHash([1; 32]);
+        let image = PublishedImage {
+            manifest: disk(Part { hash, bytes: 7 }),
+            note: None,
+        };
+        catalogs.publish(&name, &image).await.unwrap();
+        assert!(catalogs.inner.published.borrow().contains(&hash));
+        catalogs.withdraw(&name).await.unwrap();
+        assert!(catalogs.inner.published.borrow().is_empty());
+
+        drop(running);
+        documents.shutdown().await;
+    }
 }

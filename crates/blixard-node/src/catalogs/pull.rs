@@ -479,46 +479,16 @@ fn command(id: ImageId, pull: &Pull, plan: impl FnOnce(Image) -> Change, me: Nod
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::sync::Arc;
-
     use blixard_core::Part;
 
     use super::*;
-    use blixard_agent::transfers::Transfers;
+    use crate::catalogs::tests::open_catalogs;
     use blixard_blobs::testing::TestNode;
-    use blixard_consensus::testing;
-    use blixard_sharing::documents::Documents;
-    use blixard_transport::SecretKey;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn content_shared_with_another_image_is_registered_for_a_pulled_image() {
         let node = TestNode::start().await;
-        let raft = testing::single_leader(&node.dir.join("raft"), &node.transport).await;
-        let images = node.images.clone();
-        let transport = node.transport.clone();
-        let key = SecretKey::generate();
-        let dir = node.dir.join("documents");
-        let documents = Documents::open(&dir, &key, transport.clone(), Arc::default())
-            .await
-            .unwrap();
-        let transfers = Transfers::open(
-            &node.dir.join("pulled.json"),
-            1,
-            images.clone(),
-            Arc::default(),
-        )
-        .unwrap();
-        let agent = blixard_agent::testing::agent(&node, raft.clone());
-        let services = CatalogServices {
-            raft,
-            transport,
-            images: images.clone(),
-            documents: documents.clone(),
-            transfers,
-            agent,
-            shares_images: true,
-        };
-        let catalogs = Catalogs::open(&node.dir.join("pulls.json"), services).unwrap();
+        let catalogs = open_catalogs(&node).await;
         // The pull ends when the kernel is inspected, because the file is not a kernel.
         let blob = node.import(b"no kernel").await;
         let kernel = Part {
@@ -544,9 +514,9 @@ mod tests {
             Ok(PullProgress::Failed(_))
         ));
         assert!(
-            images.kept().contains(&id),
+            node.images.kept().contains(&id),
             "the content is removed together with the other image"
         );
-        documents.shutdown().await;
+        catalogs.inner.services.documents.shutdown().await;
     }
 }

@@ -389,12 +389,8 @@ async fn a_catalog_ticket_gives_access_only_to_published_images() {
             .expect("every image has a part")
             .hash
     };
-    until("the image to be served", async || {
-        sent_to_unknown_client(&node, secret, blob(&tiny))
-            .await
-            .is_some_and(|bytes| bytes > 1 << 20)
-    })
-    .await;
+    let sent = sent_to_unknown_client(&node, secret, blob(&tiny)).await;
+    assert!(sent.is_some_and(|bytes| bytes > 1 << 20), "{sent:?}");
     assert_eq!(
         sent_to_unknown_client(&node, secret, blob(&hidden)).await,
         Some(0),
@@ -428,10 +424,11 @@ async fn a_catalog_ticket_gives_access_only_to_published_images() {
     );
 
     client.withdraw_image(&tiny.name).await.unwrap();
-    until("the image to be withdrawn", async || {
-        sent_to_unknown_client(&node, secret, blob(&tiny)).await == Some(0)
-    })
-    .await;
+    assert_eq!(
+        sent_to_unknown_client(&node, secret, blob(&tiny)).await,
+        Some(0),
+        "the image was withdrawn"
+    );
     client
         .stop_document_share(&DocumentName::catalog(), share)
         .await
