@@ -36,10 +36,6 @@ async fn the_audit_trail_has_every_write_on_every_node() {
         .await
         .unwrap();
     let operator = client(&bench.user("friend"), nodes[1].registry()).await;
-    until("the other node to know the operator", async || {
-        operator.vms(false).await.is_ok()
-    })
-    .await;
 
     // The trail is watched at one node, while the requests go through the other.
     let watched = operator.watch_audit(1).await.unwrap();

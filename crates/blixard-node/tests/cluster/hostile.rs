@@ -134,18 +134,6 @@ async fn the_control_api_cuts_off_slow_endless_and_oversized_requests() {
     let (_, node, honest) = bench.one(&[]).await;
     import(&honest, "large", kernel(1, 16 << 20)).await;
     let transport = endpoint(new_client(&honest, ClientRole::Admin).await, &node).await;
-    let peer = Registry::read(node.registry()).unwrap().endpoint_id;
-    until("the node to accept the client", async || {
-        let Ok(connection) = transport.connect(peer, Protocol::Api).await else {
-            return false;
-        };
-        let Ok((mut send, mut recv)) = connection.open_bi().await else {
-            return false;
-        };
-        let request = b"GET /v1/cluster HTTP/1.1\r\nhost: x\r\n\r\n";
-        send.write_all(request).await.is_ok() && matches!(recv.read(&mut [0]).await, Ok(Some(_)))
-    })
-    .await;
     let connection = connect(&transport, &node, Protocol::Api).await;
 
     let post = |length: usize| {

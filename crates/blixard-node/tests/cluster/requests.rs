@@ -236,23 +236,8 @@ async fn reusing_a_request_id_for_another_request_is_rejected() {
     client.grant_client(key.id(), &grant).await.unwrap();
     let transport = endpoint(key, &nodes[0]).await;
     let node = Registry::read(nodes[0].registry()).unwrap().endpoint_id;
-    let mut hers = None;
-    until("the node to know the key", async || {
-        let Ok(connection) = transport.connect(node, Protocol::Api).await else {
-            return false;
-        };
-        let request = Request::get("/v1/vms")
-            .header("host", "test")
-            .body(axum::body::Body::empty())
-            .unwrap();
-        hers = wire::send(&connection, request)
-            .await
-            .is_ok()
-            .then_some(connection);
-        hers.is_some()
-    })
-    .await;
-    refused(&hers.unwrap(), &id(6), "DELETE /v1/vms/db", "").await;
+    let hers = transport.connect(node, Protocol::Api).await.unwrap();
+    refused(&hers, &id(6), "DELETE /v1/vms/db", "").await;
     transport.close().await;
 
     // At another node, a request to leave is a different request.

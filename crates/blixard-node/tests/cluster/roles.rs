@@ -228,21 +228,14 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("GET", "/v1/net/tunnel", Operator),
 ];
 
-/// Connects to a node, and retries until the node knows the key.
+/// Connects to a node that knows the key.
 pub(crate) async fn connect(transport: &Transport, node: &Node, protocol: Protocol) -> Connection {
     let peer = Registry::read(node.registry()).unwrap().endpoint_id;
-    let mut connected = None;
-    until("the node to know the key", async || {
-        let Ok(connection) = transport.connect(peer, protocol).await else {
-            return false;
-        };
-        // A refusal arrives shortly after the handshake, so only the first request shows it.
-        let answer = wire::send(&connection, request("GET", "/v1/nothing", &[])).await;
-        connected = answer.is_ok().then_some(connection);
-        connected.is_some()
-    })
-    .await;
-    connected.unwrap()
+    let connection = transport.connect(peer, protocol).await.unwrap();
+    // A refusal arrives shortly after the handshake, so only the first request shows it.
+    let answer = wire::send(&connection, request("GET", "/v1/nothing", &[])).await;
+    answer.expect("the node refuses the key");
+    connection
 }
 
 pub(crate) fn request(
@@ -417,10 +410,7 @@ async fn roles_apply_to_forwarded_requests() {
         .await
         .unwrap();
     let asks = client(&bench.user("viewer"), nodes[0].registry()).await;
-    until("the node to know the viewer", async || {
-        asks.vm(&web.name).await.is_ok()
-    })
-    .await;
+    asks.vm(&web.name).await.unwrap();
     assert!(
         asks.vm_logs(&web.name, false, LogStart::Last(100))
             .await
@@ -498,10 +488,6 @@ async fn open_streams_end_when_their_role_is_revoked() {
         .await
         .unwrap();
     let friend = client(&bench.user("friend"), node.registry()).await;
-    until("the node to know the client", async || {
-        friend.vm(&web).await.is_ok()
-    })
-    .await;
 
     let mut console = friend.vm_console(&web).await.unwrap();
     let kept = admin
