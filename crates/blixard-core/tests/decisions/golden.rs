@@ -4,6 +4,8 @@
 //! difference means that a node could no longer read what it wrote before. `BLIXARD_BLESS=1` creates the file of a new
 //! kind of change, and never changes an existing one.
 
+mod fourth_level;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 

@@ -6,15 +6,14 @@
 //! this release if there is none.
 
 use std::collections::BTreeSet;
-use std::mem::discriminant;
 use std::path::Path;
 
-use blixard_core::{Command, Outcome, State};
+use blixard_core::{Change, Command, Outcome, State};
 use data_encoding::HEXLOWER;
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 
-use crate::generator::{steps, upgraded_prelude};
+use crate::generator::{by_node, steps, upgraded_prelude};
 
 /// Number of generated logs in which a recording looks for new outcomes.
 const LOGS_SEARCHED: usize = 400;
@@ -28,12 +27,20 @@ fn line(command: &Command, outcome: &Outcome, state: &State) -> String {
     )
 }
 
+/// Returns the variant of a change, and its inner variant if it has one, as in `Pool(Report`.
+fn kind_of(change: &Change) -> String {
+    let text = format!("{change:?}");
+    let words = text.split(|letter: char| !letter.is_alphabetic());
+    let variants = words.filter(|word| word.starts_with(char::is_uppercase));
+    Vec::from_iter(variants.take(2)).join("(")
+}
+
 /// Generates logs, and keeps each up to its last outcome that is of a new kind.
 fn record() -> String {
     let mut runner = TestRunner::deterministic();
     let mut seen = BTreeSet::new();
     let mut logs = Vec::new();
-    for _ in 0..LOGS_SEARCHED {
+    for number in 0..LOGS_SEARCHED {
         let mut state = State::default();
         let mut at = 10_000;
         let mut lines = Vec::new();
@@ -41,12 +48,19 @@ fn record() -> String {
         for command in upgraded_prelude(3) {
             lines.push(line(&command, &state.apply(&command), &state));
         }
+        // Random steps seldom reach the newest level, so every second log begins there.
+        while number % 2 == 1
+            && let Some(level) = state.plan_level()
+        {
+            let command = by_node(1, Change::RaiseLevel { level });
+            lines.push(line(&command, &state.apply(&command), &state));
+        }
         for step in steps(150).new_tree(&mut runner).unwrap().current() {
             let command = step.command(&state, &mut at);
             let mut next = state.clone();
             let outcome = next.apply(&command);
             let kind = match &outcome {
-                Ok(_) => format!("{:?}", discriminant(&command.change)),
+                Ok(_) => kind_of(&command.change),
                 Err(rejection) => rejection
                     .to_string()
                     .split(' ')
@@ -77,7 +91,7 @@ fn logs_of_earlier_releases_give_the_same_outcomes_and_states() {
         std::fs::write(own, record()).unwrap();
     }
     assert!(
-        ["0.1.0.log", "0.2.0.log", "0.3.0.log"]
+        ["0.1.0.log", "0.2.0.log", "0.3.0.log", "0.4.0.log"]
             .iter()
             .all(|file| folder.join(file).exists())
     );
