@@ -6,9 +6,9 @@
 //! state      postcard                     the same postcard, then sections: each a name, a length and JSON
 //! ```
 //!
-//! At level 3, the state begins with the number 3. Its layout is that of format 2, but its events, answers and
-//! rejections have variants for which an older release would report a damaged file. From level 4 on, it begins with the
-//! number 4, for the same reason: the event of the rise names a level that release 0.3.0 cannot decode.
+//! The state begins with the number of its feature level. From level 3 on, its layout is still that of format 2, but an
+//! older release would report a damaged file: events, answers and rejections have new variants, and the event of the
+//! rise names a level that the older release cannot decode.
 //!
 //! A log entry that begins with the number 4 is a batch of commands, so no format of commands may get that number.
 //!
@@ -23,8 +23,6 @@ use crate::{Command, FeatureLevel, State};
 
 const POSTCARD: u8 = 1;
 const EXTENSIBLE: u8 = 2;
-const STATE_OF_LEVEL_3: u8 = 3;
-const STATE_OF_LEVEL_4: u8 = 4;
 const ALWAYS_ENCODES: &str = "plain data always encodes into memory";
 
 /// A field of the state that was added after format 1.
@@ -238,7 +236,7 @@ impl State {
     /// # Errors
     /// When it was written by a newer version, or is damaged.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (format, body) = split_format(bytes, STATE_OF_LEVEL_4)?;
+        let (format, body) = split_format(bytes, state_format_of(FeatureLevel::LATEST))?;
         let (mut state, sections): (Self, Vec<(&str, &[u8])>) = if format == POSTCARD {
             (from_postcard(body)?, Vec::new())
         } else {
@@ -293,13 +291,7 @@ fn format_of(level: FeatureLevel) -> u8 {
 }
 
 fn state_format_of(level: FeatureLevel) -> u8 {
-    if level >= FeatureLevel::FOURTH {
-        STATE_OF_LEVEL_4
-    } else if level == FeatureLevel::THIRD {
-        STATE_OF_LEVEL_3
-    } else {
-        format_of(level)
-    }
+    level.number()
 }
 
 /// Rejects content in another format than that of its level: some members of that level could not read it.

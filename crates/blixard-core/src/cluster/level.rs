@@ -15,11 +15,12 @@ use crate::Node;
 pub const LEVEL_LABEL: &str = "feature-level";
 
 /// First release of each level, from level 1.
-const FIRST_RELEASES: [Release; 4] = [
+const FIRST_RELEASES: [Release; 5] = [
     Release([0, 1, 0]),
     Release([0, 2, 0]),
     Release([0, 3, 0]),
     Release([0, 4, 0]),
+    Release([0, 5, 0]),
 ];
 
 /// Major, minor and patch number of a release. Later releases are greater.
@@ -72,6 +73,8 @@ impl FeatureLevel {
     pub const THIRD: Self = Self(3);
     /// Level of release 0.4.0, which brings the trash, and keeps more copies through failovers.
     pub const FOURTH: Self = Self(4);
+    /// Level of release 0.5.0.
+    pub const FIFTH: Self = Self(5);
     /// Highest level that this release can read.
     pub const LATEST: Self = Self(FIRST_RELEASES.len() as u8);
 
