@@ -72,7 +72,8 @@ fn has_all_of(today: &Value, released: &Value) -> bool {
 async fn snapshot_and_log_give_the_digest_of_the_release() -> Result<()> {
     check_digest("0.1.0").await?;
     check_digest("0.2.0").await?;
-    check_digest("0.3.0").await
+    check_digest("0.3.0").await?;
+    check_digest("0.4.0").await
 }
 
 async fn check_digest(release: &str) -> Result<()> {
@@ -204,11 +205,59 @@ async fn a_node_has_everything_that_release_0_3_0_stored() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_has_everything_that_release_0_4_0_stored() -> Result<()> {
+    let dir = unpack("0.4.0")?;
+    let (node, client) = open_and_compare(&dir, 4).await?;
+    for (command, today) in [
+        ("notify list", json!(client.recipients().await?)),
+        ("net list", json!(client.lans().await?)),
+        ("volume list", json!(client.volumes().await?)),
+        ("project list", json!(client.projects().await?)),
+        ("policy list", json!(client.policies().await?)),
+        ("sso list", json!(client.sign_on().await?.rules)),
+    ] {
+        assert!(
+            has_all_of(&today, &listed(dir.path(), command)?),
+            "{command}: {today}"
+        );
+    }
+
+    // The other fields of these views describe the machine that runs the test.
+    let pools = json!(client.pools().await?);
+    let recorded = json!([
+        { "name": "default" },
+        { "name": "fast", "node": 1, "path": "/var/tmp/blixard-recording/fast" },
+    ]);
+    assert!(has_all_of(&pools, &recorded), "{pools}");
+    let devices = json!(client.devices().await?);
+    let recorded = json!([{ "definition": { "name": "stick", "node": 1, "usb": "ffff:fffe" } }]);
+    assert!(has_all_of(&devices, &recorded), "{devices}");
+    let nodes = json!(client.cluster(false).await?.nodes);
+    let recorded = json!([{ "name": "attic", "labels": { "zone": "home" } }]);
+    assert!(has_all_of(&nodes, &recorded), "{nodes}");
+
+    let web = json!(client.definition(&"web.lab".parse()?).await?.definition);
+    let recorded = json!({
+        "hardware": { "watchdog": true, "nested": true },
+        "ignore_policies": ["snapshots"],
+    });
+    assert!(has_all_of(&web, &recorded), "{web}");
+
+    client.close().await;
+    node.shutdown().await;
+    Ok(())
+}
+
 /// Starts a node in the directory of a release with this feature level. Waits until the level has risen, and compares
 /// the content that all releases have.
 async fn open_and_compare(dir: &TempDir, level: u8) -> Result<(Node, Client)> {
     extend_share(dir.path())?;
-    let (node, client) = start_node(dir.path()).await?;
+    let (node, mut client) = start_node(dir.path()).await?;
+    if level >= 4 {
+        // Since release 0.4.0, the listings of the command line have all projects.
+        client = client.in_project(None);
+    }
     let risen = async {
         while client.feature_level(false).await?.level <= level {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;

@@ -80,6 +80,7 @@ macro_rules! parsed {
 mod api;
 mod client;
 mod data;
+mod fourth_release;
 mod node;
 mod renamed;
 mod second_release;
