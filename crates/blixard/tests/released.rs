@@ -41,7 +41,7 @@ type Promises = BTreeSet<String>;
 const REQUIRED: &str = "required ";
 
 /// Versions of the releases, oldest first. When a release is recorded, it is the last one.
-const RELEASES: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];
+const RELEASES: [&str; 4] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0"];
 
 fn path_of(release: &str, file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -510,7 +510,9 @@ fn command_lines_have_the_same_results() {
         "vms.yaml",
         "vms:\n- name: applied\n  image: disk\n  memory: 64M\n",
     );
-    std::fs::create_dir(env.path("nas")).unwrap();
+    for target in ["nas", "vault"] {
+        std::fs::create_dir(env.path(target)).unwrap();
+    }
     let first = env.node();
     let other = env.node_in("other");
     let second = join(&env, "2", &first);
@@ -643,6 +645,8 @@ fn settings_keep_their_names_and_defaults() {
     let show =
         |arguments: &[&str], variables: &[(String, &str)]| -> BTreeMap<String, (String, String)> {
             let mut command = env.command(&["config", "show", "-o", "json"]);
+            // The test environment changes this default.
+            command.env_remove("BLIXARD_TRASH_RESERVE_MAX_GIB");
             command
                 .args(arguments)
                 .envs(variables.iter().map(|(name, value)| (name, *value)));
