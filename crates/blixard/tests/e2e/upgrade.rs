@@ -296,7 +296,7 @@ fn release_is_refused(cluster: &mut Cluster, old: Version<'_>) {
 }
 
 /// Commands that list objects, by the minor number of the first release that has them.
-const LIST_COMMANDS: [&[&str]; 3] = [
+const LIST_COMMANDS: [&[&str]; 4] = [
     &[
         "catalog list",
         "cluster clients",
@@ -319,6 +319,17 @@ const LIST_COMMANDS: [&[&str]; 3] = [
         "net list",
         "vm snapshot list web",
         "volume list",
+    ],
+    &[
+        "client list",
+        "device list",
+        "host list",
+        "operation list",
+        "policy list",
+        "pool list",
+        "project list",
+        "sso list",
+        "trash list",
     ],
 ];
 
@@ -345,24 +356,20 @@ fn the_command_line_of_a_release_lists_a_cluster_with_projects() {
         NEW.run(&cluster, 1, line).ends_with(0);
     }
 
-    // A release names no project. Today's program gets the same answers when it names the project `default`.
     let release = std::env::var("BLIXARD_E2E_RELEASE").ok();
     let old = Version {
         program: release.as_deref().unwrap_or(PROGRAM),
         arguments: &[],
     };
-    let flags = if release.is_some() {
-        ""
-    } else {
-        " --project default"
-    };
+    let mut version = cluster.env.command_of(old.program, &["--version"]);
+    let version = CommandResult::of(version.output().unwrap()).stdout;
+    let minor: usize = version.split('.').nth(1).unwrap().parse().unwrap();
+    // Releases before 0.4.0 name no project. Later programs get the same answers when they name the project `default`.
+    let flags = if minor < 4 { "" } else { " --project default" };
     let output_of = |line: &str| {
         let result = old.run(&cluster, 1, &format!("{line}{flags}"));
         result.ends_with(0).stdout
     };
-    let mut version = cluster.env.command_of(old.program, &["--version"]);
-    let version = CommandResult::of(version.output().unwrap()).stdout;
-    let minor: usize = version.split('.').nth(1).unwrap().parse().unwrap();
 
     for line in LIST_COMMANDS.into_iter().take(minor).flatten() {
         output_of(line);

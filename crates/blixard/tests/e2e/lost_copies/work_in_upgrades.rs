@@ -1,7 +1,7 @@
-//! A rolling upgrade from release 0.3.0, while a move and a backup are under way.
+//! A rolling upgrade from release 0.3.0 or a later one, while a move and a backup are under way.
 //!
-//! `cargo xtask upgrade` sets `BLIXARD_E2E_RELEASE` to the program of that release. Without it, the old nodes run
-//! today's program with a label that holds them at its feature level.
+//! `cargo xtask upgrade` sets `BLIXARD_E2E_RELEASE` to the program of each such release. Without it, the old nodes run
+//! today's program with a label that holds them at the feature level of 0.3.0.
 
 use std::fs;
 
