@@ -69,6 +69,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     cargo.current_dir(workspace_root());
     // `cargo run` would ignore the dev-dependencies, and compile external packages again with fewer features.
     cargo.args(["test", "--quiet", "--locked", "--package=blixard-simulator"]);
+    cargo.arg("--bin=blixard-simulator");
     if arguments.is_long() {
         cargo.args(["--config", OPTIMISED_CORE, "--config", OPTIMISED_CONSENSUS]);
     }
