@@ -62,19 +62,9 @@ pub(super) const TEST: &[Stage] = &[
             advice: "run `cargo clippy --workspace --all-targets`, and fix what it reports",
         },
         Step {
-            name: "doctests",
-            run: |_| in_background(|| cargo("test --workspace --locked --doc --quiet")),
-            advice: "run `cargo test --workspace --doc`",
-        },
-        Step {
             name: "pages",
             run: |_| in_background(pages::run),
             advice: "run `cargo xtask pages`; it shows each finding",
-        },
-        Step {
-            name: "simulator",
-            run: |_| in_background(|| sim::run(&sim::Arguments::sample())),
-            advice: "run `cargo xtask sim --seed S` with the seed that is named; `BLIXARD_SIM_TRACE=info` shows the history",
         },
     ],
     &[Step {
@@ -85,11 +75,23 @@ pub(super) const TEST: &[Stage] = &[
 ];
 
 /// Stages that the gate runs after those of [`TEST`].
-pub(super) const PROMISES: &[Stage] = &[&[Step {
-    name: "promises",
-    run: test_promises,
-    advice: TEST_ADVICE,
-}]];
+pub(super) const PROMISES: &[Stage] = &[&[
+    Step {
+        name: "promises",
+        run: test_promises,
+        advice: TEST_ADVICE,
+    },
+    Step {
+        name: "doctests",
+        run: |_| in_background(|| cargo("test --workspace --locked --doc --quiet")),
+        advice: "run `cargo test --workspace --doc`",
+    },
+    Step {
+        name: "simulator",
+        run: |_| in_background(|| sim::run(&sim::Arguments::sample())),
+        advice: "run `cargo xtask sim --seed S` with the seed that is named; `BLIXARD_SIM_TRACE=info` shows the history",
+    },
+]];
 
 fn install_toolchain() -> Result<()> {
     for (program, component) in [("fmt", "rustfmt"), ("clippy", "clippy")] {
