@@ -12,6 +12,7 @@ use anyhow::Result;
 /// Number of rounds of a series in a deep run.
 const DEEP_ROUNDS: &str = "100";
 const SERIES_ADVICE: &str = "the output of the test shows its seed and each round";
+const PROPERTY_ADVICE: &str = "the output of the test shows the smallest input that fails";
 const QEMU_ADVICE: &str = "put target/STEP first on the PATH, and run the test alone";
 /// Tests for other versions of QEMU. A lazy boot needs 7.0.
 const CONTRACT: &str = "(binary(contract) and not test(/^(fake|qemu_7_2)::/))";
@@ -42,8 +43,24 @@ pub(super) const CHECKS: &[Step] = &[
     },
     Step {
         name: "properties",
-        run: properties,
-        advice: "the output of the test shows the smallest input that fails",
+        // These series take so long that an optimised build pays for itself.
+        run: |inputs| {
+            run_tests(
+                inputs,
+                with_many_rounds(inputs, "all()").of_optimised_core(),
+            )
+        },
+        advice: PROPERTY_ADVICE,
+    },
+    Step {
+        name: "random-inputs",
+        run: |inputs| {
+            series(
+                inputs,
+                "(kind(lib) and not package(blixard-core)) or package(fuzz)",
+            )
+        },
+        advice: PROPERTY_ADVICE,
     },
     Step {
         name: "seeds",
@@ -289,16 +306,6 @@ fn with_many_rounds(inputs: &Inputs, filter: &str) -> Selection {
         .with("BLIXARD_E2E_ROUNDS", DEEP_ROUNDS)
         .with("BLIXARD_E2E_SEED", &seed)
         .with("PROPTEST_RNG_SEED", &seed)
-}
-
-/// Runs the property tests. Those of the core take so long that an optimised build pays for itself.
-fn properties(inputs: &Inputs) -> Result<()> {
-    let of_other_crates = "(kind(lib) and not package(blixard-core)) or package(fuzz)";
-    series(inputs, of_other_crates)?;
-    run_tests(
-        inputs,
-        with_many_rounds(inputs, "all()").of_optimised_core(),
-    )
 }
 
 /// Runs tests with another QEMU than that of this machine.
