@@ -221,7 +221,6 @@ fn nextest_run() -> Command {
 /// # Errors
 /// [`FailedTests`] when tests have failed, and another error when nextest has not run them all.
 pub(crate) fn run(step: &str, selection: &Selection) -> Result<()> {
-    let programs = programs()?;
     let report = workspace_root()
         .join("target/nextest")
         .join(selection.profile)
@@ -231,11 +230,15 @@ pub(crate) fn run(step: &str, selection: &Selection) -> Result<()> {
 
     let mut cargo = nextest_run();
     cargo.args(["--profile", selection.profile, "-E", &selection.filter]);
+    // The file must exist until nextest has ended.
+    let program_list;
     if selection.is_of_optimised_core {
+        install_nextest()?;
         cargo.args(["--locked", "--package=blixard-core"]);
         cargo.args(["--config", OPTIMISED_CORE]);
     } else {
-        cargo.arg("--binaries-metadata").arg(programs.path());
+        program_list = programs()?;
+        cargo.arg("--binaries-metadata").arg(program_list.path());
     }
     cargo.envs(selection.variables.iter().cloned());
     let ended = process::check(&mut cargo);
