@@ -265,6 +265,7 @@ impl MembershipTask {
             self.signals.departure.confirm();
         }
         leave(&self.me, &self.data, reason, &self.agent, &self.driver).await;
+        self.signals.departure.answered().await;
         Ended::Removed(self.me.record.id)
     }
 }

@@ -187,6 +187,7 @@ async fn remove_node(
             ))
         })?;
     }
+    let _request = (node == server.inner.me).then(|| server.inner.departure.begin_request());
     let own_departure = async {
         tokio::time::sleep(ASK_MEMBERS_AFTER).await;
         server.inner.departure.confirmed().await;
