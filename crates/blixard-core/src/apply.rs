@@ -324,6 +324,10 @@ impl State {
             Change::Attachment(id, change) => self.change_attachments(*id, change),
             Change::Pool(change) => self.change_pools(by, change),
             Change::Device(change) => self.change_devices(by, change),
+            Change::ReportStamp(node, report) => {
+                check_reporter(by, *node)?;
+                self.report_stamp(*node, report)
+            }
             Change::Team(change) => self.change_teams(change, at),
             Change::Trash(change) => self.change_trash(change, at),
             Change::RecordAccess { node, .. } => check_reporter(by, *node).map(|()| Answer::Done),

@@ -141,6 +141,7 @@ impl State {
             self.check_vm(vm)
         })?;
         self.check_disks()?;
+        self.check_histories()?;
         self.check_points()?;
         self.check_storage()?;
         self.check_availability()?;

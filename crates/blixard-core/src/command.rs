@@ -465,6 +465,9 @@ pub enum Change {
     Pool(crate::PoolChange),
     /// Names a device of a host, removes a name, or reports on the devices of a node.
     Device(crate::DeviceChange),
+    /// Reports the stamp of one of a node's disks.
+    #[doc(hidden)]
+    ReportStamp(NodeId, Box<crate::copies::StampReport>),
 }
 
 impl Change {
@@ -475,6 +478,11 @@ impl Change {
         match self {
             Self::DefineVm(command) if command.successor.is_none() => Some(command.id),
             Self::ReportVmDisk { disk, .. } => Some(disk.owning_vm()),
+            // An outdated volume concerns the VM that has it, which only the state knows.
+            Self::ReportStamp(_, report) => match &**report {
+                crate::copies::StampReport::Current(stamp) => Some(stamp.disk.owning_vm()),
+                crate::copies::StampReport::Outdated(_) => None,
+            },
             Self::StartVm(id)
             | Self::StopVm { id, .. }
             | Self::RestartVm { id, .. }

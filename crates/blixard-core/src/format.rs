@@ -169,6 +169,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.devices),
         decode: |state, json| from_json(json).map(|value| state.devices = value),
     },
+    Section {
+        name: "histories",
+        encode: |state| unless_default(&state.histories),
+        decode: |state, json| from_json(json).map(|value| state.histories = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

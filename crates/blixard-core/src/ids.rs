@@ -149,6 +149,14 @@ bytes_id!(
     /// Names the content that a replica has got. The hypervisor records all later writes under this name.
     PointMark, 8, "the mark of a point"
 );
+bytes_id!(
+    /// Identifies a branch in the history of a disk. A promotion or restore gives its own id to the branch that it begins.
+    BranchId, 8, "the id of a branch"
+);
+bytes_id!(
+    /// Identifies one boot of a host.
+    BootId, 16, "the id of a boot"
+);
 
 /// Converts an id from and to the type that it has in released records.
 macro_rules! released_as_point_id {
@@ -166,7 +174,7 @@ macro_rules! released_as_point_id {
         }
     )*};
 }
-released_as_point_id!(OperationId, EntryId, PointMark);
+released_as_point_id!(OperationId, EntryId, PointMark, BranchId);
 
 bytes_id!(
     /// Identifies one request of one user. A command that arrives twice under the same id is applied once.

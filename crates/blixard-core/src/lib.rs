@@ -11,6 +11,8 @@ mod check;
 mod cluster;
 mod command;
 mod compat;
+#[doc(hidden)]
+pub mod copies;
 mod encoding;
 mod error_code;
 mod failover;
@@ -64,6 +66,7 @@ pub use cluster::notification::{
 pub use cluster::recovery::{LogStatus, RecoveryPlan, RecoveryRefusal};
 pub use cluster::zones::Zone;
 pub use command::{Answer, Change, Command, Outcome, RequestKey};
+pub use copies::{PointStamp, Stamp};
 pub use encoding::decode_text;
 pub use error_code::ErrorCode;
 pub use failover::availability::{
@@ -81,6 +84,8 @@ pub use ids::{
     OperationId, ParseIdError, PointId, PointMark, PoolId, RequestId, Revision, RuleId, SecretHash,
     ShareId, TokenId, UnixMs, VmId,
 };
+#[doc(hidden)]
+pub use ids::{BootId, BranchId};
 pub use image::boot::{BootRecord, ByteRange};
 pub use image::cache::{Cached, KeepReason};
 pub use image::chunks;

@@ -127,6 +127,10 @@ pub struct State {
     /// Devices of hosts that guests may get.
     #[serde(skip)]
     pub devices: crate::Devices,
+    /// The newest stamp of each disk, from feature level 5 on.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub histories: BTreeMap<DiskId, crate::copies::DiskHistory>,
     /// See [`State::build_index`]. No snapshot has it.
     #[serde(skip)]
     #[doc(hidden)]

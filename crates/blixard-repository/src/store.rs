@@ -226,7 +226,7 @@ impl VmStore {
         let all =
             in_order(self.points()?.into_iter().map(read), progress).filter_map(Result::transpose);
         let mut all: Vec<PointManifest> = all.collect::<io::Result<_>>()?;
-        all.sort_by_key(|manifest| std::cmp::Reverse(manifest.point.created_at));
+        all.sort_by_key(|manifest| std::cmp::Reverse(manifest.point.order()));
         Ok(all)
     }
 

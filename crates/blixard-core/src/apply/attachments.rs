@@ -90,7 +90,16 @@ impl State {
             }
             AttachmentSource::Backup(target) => {
                 self.check_target_in(vm.name.project(), target)?;
-                self.target(target).map(drop)
+                self.target(target)?;
+
+                let deletion = crate::JobTask::DeleteBackup(target.clone(), attachment.id);
+                let mut jobs = self.points.vms.values().flat_map(|points| &points.jobs);
+                if self.level >= crate::FeatureLevel::FIFTH && jobs.any(|job| job.task == deletion) {
+                    return Err(Rejection::Impossible(format!(
+                        "{attachment} is being deleted: choose another backup"
+                    )));
+                }
+                Ok(())
             }
         }
     }

@@ -212,6 +212,8 @@ impl State {
                     RestoreSource::Vm(id) => vm(id),
                     RestoreSource::Snapshot(id, point) => format!("{} snapshot={point}", vm(id)),
                     RestoreSource::Backup(target, point) => format!("{target} backup={point}"),
+                    RestoreSource::Empty => "empty".to_owned(),
+                    RestoreSource::CopyOn(node) => format!("node {node}"),
                 };
                 (
                     AuditOperation::CreateVm,
@@ -339,6 +341,7 @@ impl State {
             | Change::ReportHostName { .. }
             | Change::ReportRun { .. }
             | Change::ReportHalt { .. }
+            | Change::ReportStamp(..)
             | Change::RaiseLevel { .. } => return None,
         })
     }
@@ -351,6 +354,12 @@ impl State {
                 let name = self.vms.get(vm).map(|it| it.name.to_string());
                 let restart = if *restart { " restart" } else { "" };
                 format!("{job} vm={}{restart}", name.unwrap_or(vm.to_string()))
+            }
+            OperationChange::Recover(recovery) => {
+                let vm = recovery.vm;
+                let job = self.job_object(vm, &JobTask::Restore(recovery.restore_source()));
+                let name = self.vms.get(&vm).map(|vm| vm.name.to_string());
+                format!("{job} vm={} recover", name.unwrap_or(vm.to_string()))
             }
             OperationChange::Import(_, request) => {
                 format!(
@@ -409,6 +418,8 @@ impl State {
             }
             JobTask::DeleteBackup(target, id) => format!("delete backup {id} target={target}"),
             JobTask::VerifyBackups(target) => format!("verify target={target}"),
+            JobTask::Restore(RestoreSource::Empty) => "restore empty".to_owned(),
+            JobTask::Restore(RestoreSource::CopyOn(node)) => format!("restore copy node={node}"),
             JobTask::Restore(RestoreSource::Vm(id)) => format!("restore from={id}"),
             JobTask::Restore(RestoreSource::Snapshot(_, id)) => {
                 format!("restore snapshot {}", snapshot(*id))

@@ -44,6 +44,7 @@ impl State {
     /// Removes the record of a VM's own disk, which a user has deleted or given up.
     pub(super) fn forget_disk_of(&mut self, vm: VmId) {
         self.disks.remove(&DiskId::of_vm(vm));
+        self.histories.remove(&DiskId::of_vm(vm));
     }
 
     pub(super) fn report_vm_disk(
@@ -65,6 +66,7 @@ impl State {
         } else {
             disk.holders.remove(&node);
         }
+        self.reread_stamp(id);
         Ok(Answer::Done)
     }
 }

@@ -332,6 +332,19 @@ impl State {
             let text = format!("VM {} cannot be suspended, because {reason}", vm.name);
             return Err(Rejection::Impossible(text));
         }
+        // The saved guest would need a volume that the VM loses as soon as that guest has ended.
+        let mut volumes = self.volumes_of(id).map(|(_, volume)| volume);
+        if self.level >= crate::FeatureLevel::FIFTH
+            && let Some(volume) = volumes.find(|volume| self.is_detaching(volume))
+        {
+            let name = &volume.definition.name;
+            return Err(Rejection::Impossible(format!(
+                "the guest has yet to release volume {name}: unmount it there, or run `blixard volume detach {name} \
+                 --force`, and suspend the VM afterwards"
+            )));
+        }
+        drop(volumes);
+
         let shrinks = self
             .vms
             .get(&id)

@@ -227,7 +227,7 @@ impl State {
     }
 
     /// Detaches the vms of a removed node, which have lost their disks. The scheduler places them again, and they stay
-    /// off until a user decides whether to start them from the bare image. Vms that were being deleted are removed at
+    /// off until a user has chosen a copy, or the bare image. Vms that were being deleted are removed at
     /// once, because no files are left to delete. A VM with a whole replica keeps its records, and waits for a failover.
     fn detach_vms_of(&mut self, id: NodeId) {
         let detached: Vec<_> = self.vms_on(id).map(|vm| vm.id).collect();
@@ -274,7 +274,8 @@ impl State {
     /// Forgets what belongs to a VM's disk of which no whole copy is left.
     pub(super) fn forget_own_disk(&mut self, vm: VmId) {
         // Without the record, the VM would start on an empty disk.
-        if !self.may_have_copy_in_trash(vm) {
+        let is_lost = self.has_stamps() && self.is_disk_made(vm);
+        if !is_lost && !self.may_have_copy_in_trash(vm) {
             self.forget_disk_of(vm);
         }
         self.add_lost_snapshots(vm, self.points_of(vm).snapshots.clone());

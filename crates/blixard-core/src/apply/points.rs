@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::copies::OwnCopy;
 use crate::limits::{
     self, Checked, ENDED_JOBS_MAX, JOBS_PER_VM_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VM_MAX,
     TARGETS_MAX, check_limit, impossible, listed,
@@ -206,7 +207,10 @@ impl State {
         let earlier_keep = policy_in(self).map(|policy| policy.keep);
         let answer = self.define_vm(command, at)?;
 
+        // A schedule that begins, as after a pause, says nothing about the backups of earlier schedules.
+        let is_new_schedule = earlier_keep.is_none() && self.level >= FeatureLevel::FIFTH;
         if self.level >= FeatureLevel::FOURTH
+            && !is_new_schedule
             && self.is_admin(by, at)
             && policy_in(self).is_some_and(|it| Some(it.keep) != earlier_keep)
         {
@@ -280,7 +284,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn check_not_restoring(&self, id: VmId) -> Checked {
+    pub(crate) fn check_not_restoring(&self, id: VmId) -> Checked {
         let Some(vm) = self
             .vms
             .get(&id)
@@ -357,8 +361,20 @@ impl State {
         Ok(Answer::Done)
     }
 
+    /// Ends the job of a restore, if it has one. Its node may have replaced the disks just before.
+    pub(super) fn cancel_restore(&mut self, vm: VmId, job: PointId) {
+        if self.job(vm, job).is_none() {
+            return;
+        }
+        let points = self.points.vms.entry(vm).or_default();
+        points.record_end(job, Some("it was cancelled".to_owned()));
+        for disk in self.disks_of_guest(vm) {
+            self.reread_stamp(disk);
+        }
+    }
+
     /// Keeps a VM off. It counts as started from now on, because its disk will have the data of a guest.
-    fn hold_for_restore(&mut self, id: VmId) {
+    pub(super) fn hold_for_restore(&mut self, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id) else {
             return;
         };
@@ -489,7 +505,7 @@ impl State {
         ))
     }
 
-    pub(super) fn snapshot(&self, vm: &Vm, point: PointId) -> Result<&Snapshot, Rejection> {
+    pub(crate) fn snapshot(&self, vm: &Vm, point: PointId) -> Result<&Snapshot, Rejection> {
         let found = self
             .points_of(vm.id)
             .snapshots
@@ -538,6 +554,9 @@ impl State {
             RestoreSource::Vm(of) => Some(self.node_of_original(*of, None, plan.vm())?),
             RestoreSource::Snapshot(of, point) => {
                 Some(self.node_of_original(*of, Some(*point), plan.vm())?)
+            }
+            RestoreSource::Empty | RestoreSource::CopyOn(_) => {
+                return limits::invalid("only a recovery has this source".to_owned());
             }
         };
 
@@ -642,7 +661,10 @@ impl State {
             (JobTask::VerifyBackups(_), JobResult::Verified) => {}
             (JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..), JobResult::Deleted) => {}
             (JobTask::Restore(_), JobResult::Restored(login)) => {
-                self.record_restore(id, node, *login)
+                self.record_restore(id, node, *login);
+                for disk in self.disks_of_guest(id) {
+                    self.set_own_copy(disk, OwnCopy::Unread);
+                }
             }
             _ => return limits::invalid(format!("this result does not belong to the {task}")),
         }

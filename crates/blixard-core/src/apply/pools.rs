@@ -81,6 +81,7 @@ impl State {
                 for pool in own.flat_map(BTreeMap::values_mut).filter(|it| it.id == *id) {
                     pool.status = status.clone();
                 }
+                self.reread_stamps_in_failed_pools(*node);
             }
             PoolChange::Locate(node, disks) => {
                 check_reporter(by, *node)?;
@@ -88,6 +89,16 @@ impl State {
             }
         }
         Ok(Answer::Done)
+    }
+
+    /// Has a node read the stamps of its unavailable disks again, because a pool may return with other content.
+    fn reread_stamps_in_failed_pools(&mut self, node: NodeId) {
+        for disk in Vec::from_iter(self.pools.located_on(node)) {
+            let is_own = self.node_of_disk(disk) == Some(node);
+            if is_own && self.pools.obstacle_of_copy(node, disk).is_some() {
+                self.reread_stamp(disk);
+            }
+        }
     }
 
     /// Returns the disks of a node that are in a pool, or that are to be there.
@@ -154,6 +165,7 @@ impl State {
             };
         }
         self.pools.locations.retain(|_, disks| !disks.is_empty());
+        self.reread_stamps_in_failed_pools(node);
         self.separate_lost_disks(node);
         Ok(())
     }

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use crate::copies::OwnCopy;
 use crate::limits::{self, Checked};
 use crate::{
     Answer, Change, DiskGroup, DiskId, EventKind, Failover, FeatureLevel, GroupName, NodeId,
     Original, Outcome, Phase, Placement, PointId, PointLogin, Power, Promotion, Rejection, Replica,
-    Salvage, State, StorageEvent, StorageEventKind, StorageReport, Vm, VmId,
+    Salvage, State, StorageEvent, StorageEventKind, StorageReport, Vm, VmDefinition, VmId,
 };
 
 impl State {
@@ -243,7 +244,41 @@ impl State {
     /// # Errors
     /// The reason why apply would reject the failover.
     pub fn check_failover(&self, group: &DiskGroup, to: NodeId) -> Checked {
+        self.check_has_replica(group, to)?;
+        let vm = group.vm().and_then(|vm| self.vms.get(&vm));
+        if vm.is_some_and(|vm| self.runs_under_lease(vm)) {
+            let name = &group.name;
+            return Err(Rejection::Impossible(format!(
+                "{name} is protected, and its node still has a lease: wait"
+            )));
+        }
+        self.check_replica_can_take_over(group, to)
+    }
+
+    /// Checks the same for a time at which the guest of the group has ended.
+    pub(crate) fn check_replica_can_take_over(&self, group: &DiskGroup, to: NodeId) -> Checked {
+        self.check_has_replica(group, to)?;
+        match group.vm().and_then(|vm| self.vms.get(&vm)) {
+            Some(vm) => self.check_can_run(vm, &self.definition(vm), to),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that a node can run a VM, apart from the space for its disks.
+    pub(crate) fn check_can_run(&self, vm: &Vm, definition: &VmDefinition, to: NodeId) -> Checked {
         let node = self.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
+        if self.is_fenced(to) {
+            return Err(Rejection::Impossible(format!("node {to} is fenced")));
+        }
+        self.can_take_over_as(node, vm, definition)
+            .map_err(|reason| Rejection::DoesNotFit {
+                node: to,
+                reason: reason.to_string(),
+            })
+    }
+
+    fn check_has_replica(&self, group: &DiskGroup, to: NodeId) -> Checked {
+        self.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
         if !self
             .replicas_of(group)
             .get(&to)
@@ -260,23 +295,7 @@ impl State {
                 "node {to} cannot use its replica: {obstacle}"
             )));
         }
-        let Some(vm) = group.vm().and_then(|vm| self.vms.get(&vm)) else {
-            return Ok(());
-        };
-        if self.runs_under_lease(vm) {
-            let name = &group.name;
-            return Err(Rejection::Impossible(format!(
-                "{name} is protected, and its node still has a lease: wait"
-            )));
-        }
-        if self.is_fenced(to) {
-            return Err(Rejection::Impossible(format!("node {to} is fenced")));
-        }
-        self.can_take_over(node, vm)
-            .map_err(|reason| Rejection::DoesNotFit {
-                node: to,
-                reason: reason.to_string(),
-            })
+        Ok(())
     }
 
     pub(super) fn fail_over(&mut self, failover: &Failover) -> Outcome {
@@ -301,7 +320,7 @@ impl State {
             .map_or(Answer::Done, |vm| self.place_anew(vm, failover.to.node)))
     }
 
-    pub(super) fn check_promotion_id(&self, id: PointId) -> Checked {
+    pub(crate) fn check_promotion_id(&self, id: PointId) -> Checked {
         if self
             .storage
             .promotions
@@ -360,6 +379,7 @@ impl State {
 
     pub(super) fn begin_promotion(&mut self, disk: DiskId, promotion: Promotion) {
         self.storage.promotions.insert(disk, promotion);
+        self.set_own_copy(disk, OwnCopy::Unread);
         self.storage
             .volumes
             .entry(disk)

@@ -161,6 +161,7 @@ impl State {
             Change::DeleteVolume(id)
             | Change::Trash(TrashChange::PurgeVolume(id))
             | Change::Operation(_, OperationChange::Detach(id, _)) => of_disk(id),
+            Change::Operation(_, OperationChange::Recover(recovery)) => of_vm(&recovery.vm),
             Change::FailOver(failover) => of_disk(&failover.group),
             Change::Trash(TrashChange::Restore(restoration)) => match &restoration.owner {
                 Some(owner) => Reach::of(Some(ProjectName::of_name(owner.name().as_str()))),

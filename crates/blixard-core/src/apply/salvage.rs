@@ -103,6 +103,16 @@ impl State {
         }
     }
 
+    /// Records the snapshots of a VM whose disk is lost as being in one of its replicas.
+    pub(super) fn salvage_snapshots_of_replicas(&mut self, vm: VmId, failover: &Failover) {
+        let record = &self.vms[&vm];
+        let epoch = record.epoch;
+        match self.whole_replicas(record).first().copied() {
+            Some(node) => self.salvage_snapshots(vm, Placement { node, epoch }, failover),
+            None => self.add_lost_snapshots(vm, self.points_of(vm).snapshots.clone()),
+        }
+    }
+
     /// Keeps the records of snapshots that a VM loses, for a later restore from the trash.
     pub(super) fn add_lost_snapshots(
         &mut self,
@@ -323,7 +333,7 @@ impl State {
         let snapshots = &mut self.points.vms.entry(vm).or_default().snapshots;
         let position = snapshots
             .iter()
-            .position(|other| is_earlier && other.point.created_at > snapshot.point.created_at);
+            .position(|other| is_earlier && other.point.order() > snapshot.point.order());
         snapshots.insert(position.unwrap_or(snapshots.len()), snapshot);
         Ok(Answer::Done)
     }

@@ -60,7 +60,7 @@ impl State {
         });
     }
 
-    fn restore_entry(&mut self, restoration: &Restoration, at: UnixMs) -> Outcome {
+    pub(super) fn restore_entry(&mut self, restoration: &Restoration, at: UnixMs) -> Outcome {
         let Restoration { disk, entry, .. } = *restoration;
         let node = entry.node;
         self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
@@ -102,7 +102,7 @@ impl State {
     }
 
     /// Checks that a node has no work left that would delete or move the files of a disk.
-    fn check_no_work_on(&self, disk: DiskId, node: NodeId) -> Checked {
+    pub(crate) fn check_no_work_on(&self, disk: DiskId, node: NodeId) -> Checked {
         let is_dropped = self.replica(disk, node).is_some_and(|it| !it.is_wanted());
         let is_salvaged = self.storage.salvages.values().any(|it| {
             it.at.node == node && it.saved.is_none() && it.disks().any(|own| own == disk)
@@ -155,14 +155,7 @@ impl State {
 
     /// Checks that a node can take a VM with a disk for which it has reserved no space.
     fn check_room(&self, vm: &Vm, definition: &crate::VmDefinition, node: NodeId) -> Checked {
-        if self.is_fenced(node) {
-            return impossible(format!("node {node} is fenced"));
-        }
-        self.can_take_over_as(&self.nodes[&node], vm, definition)
-            .map_err(|reason| Rejection::DoesNotFit {
-                node,
-                reason: reason.to_string(),
-            })?;
+        self.check_can_run(vm, definition, node)?;
         if self.replica(DiskId::of_vm(vm.id), node).is_some() {
             return Ok(());
         }
@@ -249,29 +242,11 @@ impl State {
             self.check_not_suspended(id)?;
             self.check_not_restoring(id)?;
         }
-        if self.definition(vm).disks.is_empty() {
-            return impossible(format!("VM {name} has no disk"));
-        }
-        if !is_here {
-            self.check_room(vm, &self.definition(vm), node)?;
-        }
+        self.check_entry_fits(vm, node, &restoration.volumes)?;
 
         let own = DiskId::of_vm(id);
-        let volumes = self.volumes_of(id).filter(|(disk, volume)| {
-            restoration.volumes.contains(disk) && volume.is_made && !self.is_detaching(volume)
-        });
-        let disks: Vec<DiskId> = [own].into_iter().chain(volumes.map(|it| it.0)).collect();
-        for disk in &disks {
-            self.check_no_work_on(*disk, node)?;
-        }
+        let disks = self.disks_of_entry(id, &restoration.volumes);
         if let Some(mut group) = self.disk_group(own).filter(|_| !is_here) {
-            // The entry would take the place of the replica, and the trash would delete those snapshots after a day.
-            if self.is_collected_from(&group, node) {
-                return impossible(format!(
-                    "the replica on node {node} has snapshots that VM {name} has yet to get back: wait, or run \
-                     `blixard vm failover {name} --to {node}` first"
-                ));
-            }
             group.disks.retain(|disk| disks.contains(&disk.id));
             let Restoration {
                 from,
@@ -283,6 +258,42 @@ impl State {
             self.add_salvage(&group, &Failover::new(own, from, left, point_at));
         }
         Ok(disks)
+    }
+
+    /// Returns the own disk of a VM, and those `volumes` of an entry that the VM still has.
+    fn disks_of_entry(&self, vm: VmId, volumes: &[DiskId]) -> Vec<DiskId> {
+        let mut disks = vec![DiskId::of_vm(vm)];
+        for (disk, volume) in self.volumes_of(vm) {
+            if volumes.contains(&disk) && volume.is_made && !self.is_detaching(volume) {
+                disks.push(disk);
+            }
+        }
+        disks
+    }
+
+    /// Checks that an existing VM can continue from an entry of a node's trash, once its guest has ended.
+    pub(crate) fn check_entry_fits(&self, vm: &Vm, node: NodeId, volumes: &[DiskId]) -> Checked {
+        let name = &vm.name;
+        let is_here = vm.placement.is_some_and(|at| at.node == node);
+        if self.definition(vm).disks.is_empty() {
+            return impossible(format!("VM {name} has no disk"));
+        }
+        if !is_here {
+            self.check_room(vm, &self.definition(vm), node)?;
+        }
+        for disk in self.disks_of_entry(vm.id, volumes) {
+            self.check_no_work_on(disk, node)?;
+        }
+
+        // The entry would take the place of the replica, and the trash would delete those snapshots after a day.
+        let group = self.disk_group(DiskId::of_vm(vm.id));
+        if !is_here && group.is_some_and(|group| self.is_collected_from(&group, node)) {
+            return impossible(format!(
+                "the replica on node {node} has snapshots that VM {name} has yet to get back: wait, or run \
+                 `blixard vm failover {name} --to {node}` first"
+            ));
+        }
+        Ok(())
     }
 
     fn restored_name(&self, restoration: &Restoration) -> Option<GroupName> {

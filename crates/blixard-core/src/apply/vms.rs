@@ -68,6 +68,7 @@ impl State {
         let needs_run = self.vms.get(&id).is_some_and(|vm| self.needs_new_run(vm));
         if needs_run {
             self.check_not_moving(id)?;
+            self.check_has_its_data(id)?;
         }
         let vm = self.vm_not_deleting(id)?;
         if needs_run {
@@ -103,6 +104,7 @@ impl State {
         limits::stop_timeout(timeout_ms)?;
         self.check_not_restoring(id)?;
         self.check_not_moving(id)?;
+        self.check_has_its_data(id)?;
         let vm = self.vm_not_deleting(id)?;
         vm.desired.stop_timeout_ms = timeout_ms;
         vm.begin_run();
@@ -261,6 +263,12 @@ impl State {
         if is_new_phase {
             self.guests.remove(&id);
             self.forget_health(id);
+        }
+        // A start may have begun a branch, and a short run may have ended before its node has reported the open disks.
+        if observed.phase == Phase::Running || self.vms[&id].is_run_over() {
+            for disk in self.disks_of_guest(id) {
+                self.reread_stamp(disk);
+            }
         }
         self.finish_resize(id);
         Ok(Answer::Done)

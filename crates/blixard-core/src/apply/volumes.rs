@@ -140,6 +140,7 @@ impl State {
         let node = volume.node;
         self.record_deletion(id);
         self.storage.volumes.remove(&id);
+        self.histories.remove(&id);
         self.drop_replicas_of(id);
         self.retire(id, node);
         self.finish_deletions();
@@ -271,6 +272,7 @@ impl State {
         {
             self.storage.by_vm.remove(&vm);
         }
+        self.reread_stamp(id);
     }
 
     fn volume_on(&mut self, id: DiskId, node: NodeId) -> Result<&mut Volume, Rejection> {

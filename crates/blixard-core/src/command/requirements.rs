@@ -2,13 +2,27 @@
 
 use crate::{
     Allow, Change, ClientRole, DeviceChange, FeatureLevel, Job, JobResult, JobTask, MoveChange,
-    MoveStep, PoolChange, StorageReport, VmName, VolumeName,
+    MoveStep, OperationChange, PoolChange, StorageReport, VmName, VolumeName,
 };
 
 impl Change {
     /// Returns the lowest feature level whose releases can read this change.
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Self::ReportStamp(..) | Self::Operation(_, OperationChange::Recover(_)) => {
+                FeatureLevel::FIFTH
+            }
+            Self::Operation(_, OperationChange::Import(_, request)) if request.recovers => {
+                FeatureLevel::FIFTH
+            }
+            Self::EndJob {
+                result: JobResult::Made(point) | JobResult::MadeAndPruned(point, _),
+                ..
+            }
+            | Self::ReportStorage {
+                report: StorageReport::Salvaged(_, Some(point)),
+                ..
+            } if !point.stamps.is_empty() => FeatureLevel::FIFTH,
             _ if self.has_name_with_project() => FeatureLevel::FOURTH,
             Self::InitCluster { .. }
             | Self::ChangeSettings(_)
@@ -232,6 +246,7 @@ impl Change {
             | Self::RecordAccess { .. }
             | Self::Pool(_)
             | Self::Device(_)
+            | Self::ReportStamp(..)
             | Self::RaiseLevel { .. } => None,
         }
     }

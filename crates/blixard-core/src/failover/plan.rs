@@ -3,10 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use crate::copies::CopyRank;
 use crate::limits::listed;
 use crate::storage::last_copies::advice_on_trash;
 use crate::{
-    BlobHash, DiskGroup, FeatureLevel, NodeId, PointId, Restoration, SnapshotName, State, UnixMs,
+    BlobHash, DiskGroup, FeatureLevel, NodeId, PointId, Restoration, SnapshotName, Stamp, State,
+    UnixMs,
 };
 
 /// Complete point of a replica, as its node describes it.
@@ -19,6 +21,8 @@ pub struct ReplicaPoint {
     pub version: Option<BlobHash>,
     /// Snapshots that the replica has. Nodes of release 0.3.0 do not tell.
     pub snapshots: Option<Vec<PointId>>,
+    /// Stamps of its disks. A replica of release 0.4.0 or earlier has none.
+    pub stamps: Vec<Stamp>,
 }
 
 /// Answer of a node that was asked for the point of its replica.
@@ -56,6 +60,7 @@ impl ReplicaPoint {
             at,
             version,
             snapshots,
+            stamps: Vec::new(),
         }
     }
 }
@@ -110,26 +115,32 @@ impl State {
                         "node {node} does not have all disks from one instant"
                     ));
                 }
-                (Ok(()), ReplicaAnswer::Complete(point)) => plans.push(FailoverPlan {
-                    to: *node,
-                    point_at: point.at,
-                    is_current: version.is_some() && point.version == version,
-                    lacking_snapshots: self.snapshots_lacked(group, point.snapshots.as_deref()),
-                    loses_memory: self.is_suspended(group),
-                }),
+                (Ok(()), ReplicaAnswer::Complete(point)) => {
+                    let plan = FailoverPlan {
+                        to: *node,
+                        point_at: point.at,
+                        is_current: version.is_some() && point.version == version
+                            || self.are_complete(&point.stamps),
+                        lacking_snapshots: self.snapshots_lacked(group, point.snapshots.as_deref()),
+                        loses_memory: self.is_suspended(group),
+                    };
+                    plans.push((plan, self.rank_of_replica(group, &point.stamps)));
+                }
             }
         }
 
         plans
             .into_iter()
-            .max_by_key(|plan| {
+            .max_by_key(|(plan, rank)| {
                 let lacking = Reverse(plan.lacking_snapshots.len());
                 (
                     plan.is_current,
                     plan.is_current.then_some(lacking),
+                    *rank,
                     plan.point_at,
                 )
             })
+            .map(|(plan, _)| plan)
             .ok_or_else(|| {
                 refusals.extend(self.advice_on_volumes(group));
                 // A failover may have overtaken a restore on that node, whose entry is then still in the trash.
@@ -138,6 +149,17 @@ impl State {
                 }
                 format!("no replica can take over {name}: {}", refusals.join("; "))
             })
+    }
+
+    /// Returns true if the disks of a replica have every write.
+    pub(crate) fn are_complete(&self, stamps: &[Stamp]) -> bool {
+        !stamps.is_empty() && stamps.iter().all(|stamp| self.has_all_writes(stamp))
+    }
+
+    pub(crate) fn rank_of_replica(&self, group: &DiskGroup, stamps: &[Stamp]) -> CopyRank {
+        let first = group.disks[0].id;
+        let stamp = stamps.iter().find(|stamp| stamp.disk == first);
+        self.rank_of_copy(first, stamp)
     }
 
     /// Checks that no replica is newer than the entry of the trash which is about to replace a lost group. The answers
@@ -151,12 +173,26 @@ impl State {
         restoration: &Restoration,
         answers: &BTreeMap<NodeId, ReplicaAnswer>,
     ) -> Result<(), String> {
+        self.check_stamped_entry_is_newest(group, restoration, &[], answers)
+    }
+
+    /// Checks the same for an entry whose disks have these stamps.
+    #[doc(hidden)]
+    pub fn check_stamped_entry_is_newest(
+        &self,
+        group: &DiskGroup,
+        restoration: &Restoration,
+        stamps: &[Stamp],
+        answers: &BTreeMap<NodeId, ReplicaAnswer>,
+    ) -> Result<(), String> {
+        let entry = (self.rank_of_replica(group, stamps), restoration.point_at);
         let mut newer = Vec::new();
         for (node, answer) in answers {
-            if let ReplicaAnswer::Complete(point) = answer
-                && point.at > restoration.point_at
-            {
-                newer.push((point.at, *node));
+            if let ReplicaAnswer::Complete(point) = answer {
+                let replica = (self.rank_of_replica(group, &point.stamps), point.at);
+                if replica > entry {
+                    newer.push((replica, *node));
+                }
             }
         }
         let Some((_, node)) = newer.into_iter().max() else {

@@ -176,6 +176,11 @@ pub struct BackupRestore {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(skip)]
     pub project: Option<crate::ProjectName>,
+    /// True if a user has chosen the backup for a recovery, so that the VM may leave a node that does not answer.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(skip)]
+    #[doc(hidden)]
+    pub recovers: bool,
 }
 
 /// Restore of a backup as a new VM that runs in place of the original.
@@ -269,6 +274,9 @@ pub enum OperationChange {
     Download(ImageDownload),
     /// Begins to restore the backup of a VM as a new VM, which then runs in its place.
     TakeOver(Box<Takeover>),
+    /// Begins to bring a VM back from one of its copies.
+    #[doc(hidden)]
+    Recover(Box<crate::copies::Recovery>),
 }
 
 impl OperationChange {
@@ -281,6 +289,7 @@ impl OperationChange {
             | Self::Detach(..)
             | Self::Download(_)
             | Self::TakeOver(_)
+            | Self::Recover(_)
             | Self::Cancel => true,
             Self::Assign(_) | Self::Move(..) | Self::Expire | Self::End(_) => false,
         }
@@ -383,6 +392,7 @@ impl BackupRestore {
             restart: false,
             take_over: false,
             project: None,
+            recovers: false,
         }
     }
 

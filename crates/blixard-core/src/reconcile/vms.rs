@@ -456,6 +456,9 @@ impl VmContext<'_> {
         if self.vm.is_run_over() {
             return self.report(run, restarts, Phase::Preparing, None);
         }
+        if let Some(phase) = self.obstacle_of_disks() {
+            return self.report(run, restarts, phase, None);
+        }
         if let Some(lost) = self.awaited_volume.filter(|volume| volume.node.is_none()) {
             let name = &lost.definition.name;
             let reason = format!(
@@ -500,6 +503,17 @@ impl VmContext<'_> {
             }
             _ => self.report(run, restarts, Phase::Preparing, None),
         }
+    }
+
+    /// Returns the phase of a VM whose pool is unavailable. The guest starts when the pool returns, however late.
+    fn obstacle_of_disks(&self) -> Option<Phase> {
+        let pools = &self.state.pools;
+        let mut disks = self.state.disks_of_guest(self.vm.id).into_iter();
+        let obstacle = disks.find_map(|disk| pools.obstacle_of_copy(self.me, disk))?;
+        Some(Phase::Failed {
+            reason: cut(&format!("a disk cannot be used: {obstacle}")),
+            retrying: true,
+        })
     }
 
     /// Launches a guest that has not failed, once few enough others boot.

@@ -14,6 +14,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{PlantedBug, StepError};
+use crate::copies::Uptime;
 use crate::{
     BlobHash, DiskGroup, DiskId, NodeId, PointId, PointLogin, PointMark, State, StorageReport,
     UnixMs,
@@ -33,6 +34,9 @@ pub struct PointInfo {
     /// Time at which the replica has asked for it, by its own clock.
     #[serde(default)]
     pub asked_at: Option<UnixMs>,
+    /// The same instant, as no change of that clock affects it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub asked_uptime: Option<Uptime>,
 }
 
 impl PointInfo {
@@ -44,6 +48,7 @@ impl PointInfo {
             version: None,
             login: None,
             asked_at: None,
+            asked_uptime: None,
         }
     }
 
@@ -198,6 +203,8 @@ pub struct CopyRound {
     point: Option<PointInfo>,
     stage: Stage,
     is_for_last_writes: bool,
+    /// True if the replica is of an earlier release, and gets its stamps by a comparison.
+    needs_stamps: bool,
     bug: Option<PlantedBug>,
 }
 
@@ -210,6 +217,7 @@ impl CopyRound {
             point,
             stage: Stage::Begin,
             is_for_last_writes: false,
+            needs_stamps: false,
             bug: None,
         }
     }
@@ -220,6 +228,14 @@ impl CopyRound {
             stage: Stage::Receive(ReceiveMode::LastWrites),
             is_for_last_writes: true,
             ..Self::new(me, source, None)
+        }
+    }
+
+    /// Has the round compare a replica without stamps, whose point may not describe its data.
+    pub fn with_missing_stamps(self, needs_stamps: bool) -> Self {
+        Self {
+            needs_stamps,
+            ..self
         }
     }
 
@@ -268,6 +284,7 @@ impl CopyRound {
             Stage::Image => {
                 let next = match self.point {
                     None => Stage::Receive(ReceiveMode::FirstCopy),
+                    Some(_) if self.needs_stamps => Stage::Receive(ReceiveMode::Comparison),
                     Some(point) if point.is_current(self.source.version) => Stage::Confirm,
                     Some(_) => Stage::Receive(ReceiveMode::Changes),
                 };

@@ -4,8 +4,9 @@
 //! has, so the old node first saves them as a snapshot.
 
 use super::{PointInfo, reason_of};
+use crate::copies::OwnCopy;
 use crate::{
-    DiskId, FeatureLevel, NodeId, Point, PointId, PointLogin, Salvage, State, StorageReport,
+    DiskId, FeatureLevel, NodeId, Point, PointId, PointLogin, Salvage, Stamp, State, StorageReport,
     UnixMs, VmId,
 };
 
@@ -58,6 +59,10 @@ pub struct SalvageFacts {
     pub folder: Option<OldFolder>,
     /// True if the VM's disk has a replica here.
     pub has_replica: bool,
+    /// Stamps of the old disks, if all have one.
+    pub stamps: Option<Vec<Stamp>>,
+    /// True once the node has waited long enough for the new node's stamps.
+    pub has_waited: bool,
 }
 
 /// Action of the old node of a failover.
@@ -97,9 +102,12 @@ impl State {
         match facts.folder.map(|folder| (folder.guest, folder.epoch)) {
             Some((OldGuest::Running, _)) => return SalvageStep::Wait,
             Some((OldGuest::Ended { at, is_clean }, epoch)) if epoch == salvage.at.epoch => {
-                let has_later_writes = !is_clean || at >= salvage.point_at;
-                if has_later_writes && facts.snapshot.is_none() {
-                    return SalvageStep::Save(at);
+                if facts.snapshot.is_none() {
+                    match self.has_later_writes(salvage, me, facts, at) {
+                        None if is_clean => return SalvageStep::Wait,
+                        Some(false) if is_clean => {}
+                        _ => return SalvageStep::Save(at),
+                    }
                 }
             }
             // An earlier attempt has ended before its report.
@@ -121,6 +129,37 @@ impl State {
         }
         let report = StorageReport::Salvaged(id, facts.snapshot.clone());
         SalvageStep::Demote(Box::new(demotion), report)
+    }
+
+    /// Returns true if the old disks may have writes that the VM now lacks, or none until its new node has told.
+    fn has_later_writes(
+        &self,
+        salvage: &Salvage,
+        me: NodeId,
+        facts: &SalvageFacts,
+        ended_at: UnixMs,
+    ) -> Option<bool> {
+        let Some(stamps) = &facts.stamps else {
+            return Some(self.has_stamps() || ended_at >= salvage.point_at);
+        };
+        if stamps.iter().any(Stamp::is_open) {
+            return Some(true);
+        }
+        for stamp in stamps {
+            let disk = stamp.disk();
+            if self.own_copy(disk) == Some(OwnCopy::Unread) {
+                let may_tell = matches!(
+                    self.node_of_disk(disk),
+                    Some(node) if node != me && self.nodes_in_reach().contains(&node)
+                );
+                return (facts.has_waited || !may_tell).then_some(true);
+            }
+            let head = self.head_of(disk);
+            if !head.is_some_and(|head| head.contains(stamp)) || self.needs_its_copies(disk) {
+                return Some(true);
+            }
+        }
+        Some(false)
     }
 
     /// Returns the VM's own disk, and then those of its old volumes that this node has not got back.

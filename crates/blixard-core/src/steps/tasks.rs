@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::ReplicaSource;
+use crate::copies::{DiskHistory, DiskUse};
 use crate::{
     DiskDuty, DiskId, GuestAttachments, NodeId, OperationId, Relocation, Replica, State, VmId,
 };
@@ -24,6 +25,8 @@ pub enum NodeTask {
     Attachments(VmId),
     /// Moves the copy of a disk to another pool.
     Relocate(DiskId),
+    /// Reads the stamp of an own disk, and reports it.
+    Stamp(DiskId),
 }
 
 /// Facts that a task waits for between two attempts. A change ends the wait.
@@ -42,6 +45,8 @@ pub enum AwaitedFacts {
     Attachments(Option<GuestAttachments>),
     /// The change of pool that is due.
     Relocation(Option<Relocation>),
+    /// The history of a disk, and its use.
+    Stamp(Option<Box<DiskHistory>>, DiskUse),
 }
 
 impl NodeTask {
@@ -59,6 +64,7 @@ impl NodeTask {
             Self::Import(_) => (1_000, 30_000),
             Self::Attachments(_) => (500, 8_000),
             Self::Relocate(_) => (500, 60_000),
+            Self::Stamp(_) => (200, 15_000),
             Self::Schedules | Self::Disk(_) | Self::Moves(_) => (200, 5_000),
         };
         (first_ms << doublings).min(longest_ms)
@@ -75,6 +81,7 @@ impl NodeTask {
             | Self::Moves(_)
             | Self::Import(_)
             | Self::Relocate(_)
+            | Self::Stamp(_)
             | Self::Attachments(_) => false,
         }
     }
@@ -94,6 +101,13 @@ impl State {
             if self.attachments_of(vm.id).is_some() {
                 tasks.insert(NodeTask::Attachments(vm.id));
             }
+        }
+
+        if self.has_stamps() {
+            let of_vms = self.vms_on(me).map(|vm| DiskId::of_vm(vm.id));
+            let disks = of_vms.chain(self.disks_on(me));
+            let due = disks.filter(|disk| self.is_stamp_due(*disk, me));
+            tasks.extend(due.map(NodeTask::Stamp));
         }
 
         let located = self.pools.located_on(me);
@@ -129,6 +143,10 @@ impl State {
             NodeTask::Relocate(disk) => {
                 Some(AwaitedFacts::Relocation(self.relocation_of(disk, me)))
             }
+            NodeTask::Stamp(disk) => {
+                let history = self.histories.get(&disk).cloned().map(Box::new);
+                Some(AwaitedFacts::Stamp(history, self.use_of(disk)))
+            }
             NodeTask::Attachments(vm) => {
                 Some(AwaitedFacts::Attachments(self.attachments_of(vm).cloned()))
             }
@@ -148,6 +166,7 @@ impl State {
             NodeTask::Job(vm, _) => ("carry out a job of", own_disk(Some(vm))),
             NodeTask::Attachments(vm) => ("serve what is attached to", own_disk(Some(vm))),
             NodeTask::Relocate(disk) => ("change the pool of", Some(disk)),
+            NodeTask::Stamp(disk) => ("read the stamp of", Some(disk)),
             NodeTask::Moves(vm) => ("clean up after a move of", own_disk(Some(vm))),
             NodeTask::Disk(duty) => match duty {
                 DiskDuty::Create(disk) => ("create", Some(disk)),

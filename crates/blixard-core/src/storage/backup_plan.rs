@@ -3,13 +3,35 @@
 use std::collections::VecDeque;
 
 use crate::limits::Checked;
-use crate::{BackupPolicy, FeatureLevel, JobTask, Rejection, State, UnixMs, Vm, VmId, VmPoints};
+use crate::{
+    BackupPolicy, FeatureLevel, JobTask, Rejection, Schedule, State, UnixMs, Vm, VmId, VmPoints,
+};
 
 /// Longest wait before a scheduled backup that has failed is made again, in milliseconds.
 const BACKUP_RETRY_MS_MAX: u64 = 15 * 60 * 1000;
 
 fn retry_ms(policy: &BackupPolicy) -> u64 {
     policy.every.interval_ms().min(BACKUP_RETRY_MS_MAX)
+}
+
+/// Returns the time of the newest point, as far as the point before it vouches for that. One point under a clock that is
+/// far ahead would otherwise let all points of an earlier schedule expire.
+pub(super) fn credible_time(
+    points: impl Iterator<Item = (UnixMs, Schedule)>,
+    now: UnixMs,
+) -> UnixMs {
+    let mut previous = None;
+    let mut interval_ms = 0;
+    for (at, schedule) in points {
+        interval_ms = schedule.interval_ms().max(interval_ms);
+        if at < now {
+            previous = previous.max(Some(at));
+        }
+    }
+    match previous {
+        Some(previous) => now.min(previous.plus_ms(2 * interval_ms)),
+        None => now,
+    }
 }
 
 impl VmPoints {
@@ -167,6 +189,7 @@ impl State {
             }
         }
 
+        let now = credible_time(backups.iter().map(|(at, own)| (*at, own.every)), now);
         let mut expired = Vec::new();
         for (policy, positions) in groups {
             let times = Vec::from_iter(positions.iter().map(|position| backups[*position].0));

@@ -66,8 +66,8 @@ impl State {
             return Original::Promoting(promotion.node);
         }
         let on = |node| match self.pools.obstacle_of_copy(node, disk) {
-            None => Original::On(node),
-            Some(_) => Original::Missing(Some(node)),
+            None if !self.is_outdated(disk) => Original::On(node),
+            _ => Original::Missing(Some(node)),
         };
         if let Some(volume) = self.storage.volumes.get(&disk) {
             return volume.node.map_or(Original::Missing(None), on);
@@ -122,7 +122,7 @@ impl State {
 
     /// Returns the reason why the pool of a node's copy keeps it out of reach. A copy whose node has reported no place
     /// counts as being in the pool of its disk.
-    fn failure_of_pool(&self, node: NodeId, disk: DiskId) -> Option<String> {
+    pub(crate) fn failure_of_pool(&self, node: NodeId, disk: DiskId) -> Option<String> {
         if self.pools.location(node, disk).is_some() {
             return self.pools.obstacle_of_copy(node, disk);
         }
@@ -319,9 +319,15 @@ impl State {
             };
             let mut copies = self.nodes_with_copy(disk.id);
             copies.remove(&node);
-            losses.push(match copies.first() {
-                Some(other) => format!("{name} loses what its copy on node {other} lacks."),
-                None => format!("{name} loses all its data."),
+            let backup = group
+                .vm()
+                .and_then(|vm| self.points_of(vm).last_backup.as_ref());
+            losses.push(match (copies.first(), backup) {
+                (Some(other), _) => format!("{name} loses what its copy on node {other} lacks."),
+                (None, Some(backup)) => {
+                    format!("{name} loses what its backups on {} lack.", backup.target)
+                }
+                (None, None) => format!("{name} loses all its data."),
             });
         }
         if group
@@ -345,7 +351,11 @@ impl State {
             .salvages
             .values()
             .map(|it| DiskId::of_vm(it.vm));
-        let groups: BTreeSet<DiskId> = of_replicas.chain(of_salvages).collect();
+        let mut groups: BTreeSet<DiskId> = of_replicas.chain(of_salvages).collect();
+        if self.has_stamps() {
+            // A VM may have backups, or nothing at all.
+            groups.extend(self.disks.keys());
+        }
         groups
             .into_iter()
             .filter_map(|id| Some((self.name_of_disk(id)?, self.way_to_recover(id, reachable)?)))
@@ -354,6 +364,12 @@ impl State {
 
     /// Returns the next step for a group with a disk that no `reachable` node has.
     pub fn way_to_recover(&self, id: DiskId, reachable: &BTreeSet<NodeId>) -> Option<String> {
+        if self.has_stamps()
+            && let Some(vm) = self.vm_with_disk(id)
+            && let Some(advice) = self.advice_on_vm(vm, reachable)
+        {
+            return Some(advice);
+        }
         let Some(group) = self.group_for_failover(id) else {
             return self.way_to_awaited_volume(id.owning_vm(), reachable);
         };
@@ -477,8 +493,15 @@ impl State {
         {
             return self.pools.obstacle_of_copy(node, disk);
         }
-        let name = self.pool_of_disk(disk).filter(|it| !it.is_default())?;
-        match self.pools.get(node, &name) {
+        self.obstacle_of_pool(node, &self.pool_of_disk(disk)?)
+    }
+
+    /// Returns the reason why a node cannot write a new file to a pool.
+    pub(crate) fn obstacle_of_pool(&self, node: NodeId, name: &crate::PoolName) -> Option<String> {
+        if name.is_default() {
+            return None;
+        }
+        match self.pools.get(node, name) {
             Some(pool) => pool.obstacle(),
             None => Some(format!("pool {name} is missing")),
         }

@@ -131,6 +131,9 @@ pub struct Point {
     pub added_bytes: u64,
     /// Volumes that the VM had.
     pub volumes: Vec<PointVolume>,
+    /// Place of each disk in its history. The points of release 0.4.0 and earlier have none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stamps: Vec<crate::PointStamp>,
 }
 
 /// A volume in a point.
@@ -249,6 +252,10 @@ pub enum RestoreSource {
     Snapshot(VmId, PointId),
     /// A backup.
     Backup(TargetName, PointId),
+    /// The VM's image, without any write. From feature level 5 on, like the next.
+    Empty,
+    /// A copy that this node has already. No job writes it.
+    CopyOn(crate::NodeId),
 }
 
 /// Authority for logins that the guest of a point trusts.
@@ -301,6 +308,7 @@ impl Point {
             data_bytes: 0,
             added_bytes: 0,
             volumes: Vec::new(),
+            stamps: Vec::new(),
         }
     }
 
@@ -414,6 +422,10 @@ impl fmt::Display for JobTask {
             Self::Backup(target) | Self::ScheduledBackup(target) => write!(f, "backup to {target}"),
             Self::DeleteBackup(target, id) => write!(f, "deletion of backup {id} on {target}"),
             Self::VerifyBackups(target) => write!(f, "verification of the backups on {target}"),
+            Self::Restore(RestoreSource::Empty) => f.write_str("start with an empty disk"),
+            Self::Restore(RestoreSource::CopyOn(node)) => {
+                write!(f, "recovery from the copy on node {node}")
+            }
             Self::Restore(RestoreSource::Vm(_)) => f.write_str("copy of another VM's disk"),
             Self::Restore(RestoreSource::Snapshot(_, id)) => write!(f, "restore of snapshot {id}"),
             Self::Restore(RestoreSource::Backup(target, id)) => {

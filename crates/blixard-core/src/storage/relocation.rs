@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::copies::OwnCopy;
 use crate::{DiskId, DiskLocation, NodeId, PoolName, Replica, State, VmId};
 
 /// Kind of the folder in which a node keeps a disk.
@@ -107,7 +108,13 @@ impl State {
             let is_deleting = self.vms.get(&id).is_none_or(|vm| vm.desired.deleting);
             is_deleting || self.moves.active.contains_key(&id) || self.points_of(id).is_restoring()
         };
+        // The note in the data directory may be all that shows an old disk as such, and a move replaces that note.
+        let is_unverified = kind != CopyKind::Replica
+            && self
+                .own_copy(disk)
+                .is_some_and(|own| own != OwnCopy::Current);
         if vm.is_some_and(is_busy)
+            || is_unverified
             || self.storage.promotions.contains_key(&disk)
             || self.has_left_files(disk, me)
         {

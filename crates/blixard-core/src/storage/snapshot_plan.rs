@@ -28,6 +28,12 @@ impl VmPoints {
         scheduled.retain(|it| it.point.created_at <= now);
         scheduled.sort_by_key(|it| std::cmp::Reverse(it.point.created_at));
 
+        let times = scheduled.iter().filter_map(|snapshot| {
+            let schedule = snapshot.schedule?;
+            Some((snapshot.point.created_at, schedule.every))
+        });
+        let now = super::backup_plan::credible_time(times, now);
+
         let mut expired = Vec::new();
         while let Some(schedule) = scheduled.first().and_then(|newest| newest.schedule) {
             let (group, others): (Vec<_>, _) = scheduled
@@ -76,8 +82,14 @@ impl State {
         }
 
         let expired_at = |time| {
-            let mut expired = points.expired_snapshots(time).into_iter();
-            expired.find(|id| self.vms_reading(*id).next().is_none())
+            let expired = points.expired_snapshots(time);
+            let all = points.snapshots.iter().map(|snapshot| &snapshot.point);
+            let (due, kept): (Vec<_>, Vec<_>) = all.partition(|point| expired.contains(&point.id));
+            expired.iter().copied().find(|id| {
+                let point = due.iter().find(|point| point.id == *id);
+                point.is_some_and(|point| self.may_expire_point(vm.id, point, &kept))
+                    && self.vms_reading(*id).next().is_none()
+            })
         };
         let task = match points.snapshot_of_period(policy, now) {
             // Only a newer snapshot lets an old one go. A failover would otherwise find neither of them.

@@ -95,11 +95,6 @@ impl State {
 
     /// Checks that a node with a replica of a VM can run it. The replica has reserved the disk space, and an operator's
     /// failover overrides the placement rules.
-    pub(crate) fn can_take_over(&self, node: &Node, vm: &Vm) -> Result<(), RefusalReason> {
-        self.can_take_over_as(node, vm, &self.definition(vm))
-    }
-
-    /// Checks the same for a VM whose definition the state may not have yet.
     pub(crate) fn can_take_over_as(
         &self,
         node: &Node,

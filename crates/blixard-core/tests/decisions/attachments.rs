@@ -167,3 +167,13 @@ fn each_disk_has_its_own_serial_number_of_at_most_36_characters() {
     let ends = ["", "-a-name-of-19-letter", "_2", "-2"];
     assert_eq!(serials, ends.map(|end| format!("abababababababab{end}")));
 }
+
+#[test]
+fn a_backup_that_is_being_deleted_is_not_attached() {
+    let mut bench = running();
+    let deletion = JobTask::DeleteBackup(nas(), PointId([7; 8]));
+    let job = Job::new(PointId([9; 8]), deletion);
+    bench.ask(Change::AddJob { id: vm_id(1), job }).unwrap();
+
+    check_refused(&mut bench, example(), "is being deleted");
+}

@@ -298,6 +298,8 @@ impl Worker {
                 snapshot: host.files.snapshots.get(&id).cloned(),
                 folder,
                 has_replica: host.files.replicas.contains_key(&vm),
+                stamps: None,
+                has_waited: true,
             });
             match self
                 .raft

@@ -50,6 +50,8 @@ impl Worker {
         match task {
             NodeTask::Disk(duty) => self.attempt_duty(duty).await,
             NodeTask::Moves(vm) => Ok(self.follow_move(vm).await),
+            // Simulated disks have no stamps. The model of lost copies covers those.
+            NodeTask::Stamp(_) => std::future::pending().await,
             other => panic!("no simulated client causes {other:?}"),
         }
     }

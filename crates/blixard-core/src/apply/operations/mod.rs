@@ -3,6 +3,7 @@
 //! ```text
 //! records.rs     records each operation that a command begins, and each end that follows from the state
 //! restore.rs     the steps of a restore
+//! recovery.rs    brings a VM back from one of its copies
 //! rebalance.rs   the steps of a rebalancing
 //! detach.rs      the detachment of a volume
 //! download.rs    the download of an image
@@ -12,14 +13,15 @@ mod detach;
 mod download;
 mod rebalance;
 mod records;
+mod recovery;
 mod restore;
 
 use super::check_reporter;
 use crate::limits::{self, Checked};
 use crate::{
-    Actor, Answer, ClientRole, Command, Cordon, ErrorCode, EventKind, MoveChange, MoveStep,
-    Operation, OperationChange, OperationFailure, OperationId, OperationTask, Outcome, Rejection,
-    RestoreStep, State, UnixMs, VmOrder,
+    Actor, Answer, ClientRole, Command, Cordon, ErrorCode, EventKind, JobTask, MoveChange,
+    MoveStep, Operation, OperationChange, OperationFailure, OperationId, OperationTask, Outcome,
+    Rejection, RestoreStep, State, UnixMs, VmOrder,
 };
 
 const CANCELLED: &str = "a user has cancelled it";
@@ -42,6 +44,7 @@ impl State {
             }
             OperationChange::Import(node, request) => self.check_import(id, *node, request)?,
             OperationChange::TakeOver(takeover) => self.begin_takeover(id, takeover, at)?,
+            OperationChange::Recover(recovery) => self.begin_recovery(id, recovery, at)?,
             OperationChange::Rebalance(rebalance) => self.check_rebalance(id, rebalance)?,
             OperationChange::Detach(volume, _) => self.begin_detach(id, *volume, at)?,
             OperationChange::Download(download) => self.check_download(id, download)?,
@@ -69,6 +72,7 @@ impl State {
                 let vm = takeover.vm.definition.name.clone();
                 vec![EventKind::VmCreated { vm }]
             }
+            OperationChange::Recover(recovery) => Vec::from_iter(self.recovery_event(recovery)),
             OperationChange::Detach(volume, _) => self.detach_events(*volume),
             OperationChange::Move(vm, migration) => {
                 Vec::from_iter(self.move_event(&MoveChange::Begin(*vm, *migration)))
@@ -100,6 +104,12 @@ impl State {
         };
         let problem = match &operation.task {
             _ if operation.end.is_some() => "it has ended",
+            // A node replaces all disks or none, and the stamps show which of the two has happened.
+            OperationTask::Job(JobTask::Restore(_), _) | OperationTask::Restore(_)
+                if self.has_stamps() =>
+            {
+                return Ok(());
+            }
             OperationTask::Job(task, _) if !task.can_be_cancelled() => {
                 "its node may have changed data already: wait for its end"
             }
@@ -127,6 +137,11 @@ impl State {
         let cancel_move = MoveStep::Cancel(CANCELLED.to_owned());
 
         match &operation.task {
+            OperationTask::Job(JobTask::Restore(_), _) | OperationTask::Restore(_) => {
+                if let Ok(vm) = vm {
+                    self.cancel_restore(vm, id.into());
+                }
+            }
             // The end of the job or move ends these two records.
             OperationTask::Job(..) => {
                 return self.cancel_points(vm?, Some(id.into()), at).map(drop);
@@ -145,7 +160,7 @@ impl State {
                     let _ = self.step_move(vm, child.into(), &cancel_move, by);
                 }
             }
-            OperationTask::Restore(_) | OperationTask::Detach(_) | OperationTask::Download(_) => {}
+            OperationTask::Detach(_) | OperationTask::Download(_) => {}
         }
         let failure = OperationFailure::new(ErrorCode::Cancelled, CANCELLED);
         self.end_operation(id, Some(failure), at);

@@ -78,6 +78,10 @@ impl State {
                 let restore = self.new_restore(self.vms.get(vm)?, source, *restart, command.at);
                 (Some(*vm), OperationTask::Restore(restore))
             }
+            OperationChange::Recover(recovery) => {
+                let restore = self.new_recovery(recovery, command.at);
+                (Some(recovery.vm), OperationTask::Restore(restore))
+            }
             OperationChange::Import(node, request) => {
                 let restore = super::restore::new_import(*node, request, command.at);
                 (None, OperationTask::Restore(restore))
@@ -292,6 +296,11 @@ impl State {
     }
 
     pub(super) fn progress_of_job(&self, operation: &Operation, change: &Change) -> Progress {
+        if let OperationTask::Restore(restore) = &operation.task
+            && let RestoreSource::CopyOn(node) = restore.source
+        {
+            return self.progress_of_promotion(operation, node);
+        }
         let Some(vm) = operation.vm_id().filter(|id| self.vms.contains_key(id)) else {
             return failed(ErrorCode::VmNotFound, "the VM was deleted");
         };
@@ -411,6 +420,7 @@ fn only_vm_of(change: &Change) -> Option<VmId> {
         | Change::ReportVm { id, .. }
         | Change::ReportGuest { id, .. }
         | Change::ReportRun { id, .. } => Some(*id),
+        Change::ReportStamp(_, report) => Some(report.stamp().disk.owning_vm()),
         _ => None,
     }
 }

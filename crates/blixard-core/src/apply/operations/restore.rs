@@ -247,7 +247,9 @@ impl State {
             return Vec::new();
         };
         match (&operation.task, operation.vm_id()) {
-            (OperationTask::Restore(restore), Some(vm)) if restore.restarts => {
+            (OperationTask::Restore(restore), Some(vm))
+                if restore.restarts && restore.step != RestoreStep::Restoring =>
+            {
                 self.order_events(vm, VmOrder::Start)
             }
             _ => Vec::new(),

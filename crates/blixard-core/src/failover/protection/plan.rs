@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::copies::CopyRank;
 use crate::index_tables::VmSet;
 use crate::limits::EVENT_REASON_BYTES_MAX;
 use crate::vm::fit::Load;
 use crate::{
-    AvailabilityChange, DiskId, EventKind, NodeId, Placement, Power, Replica, State, UnixMs, Vm,
-    VmId,
+    AvailabilityChange, DiskId, EventKind, NodeId, Placement, Power, Replica, ReplicaPoint, Rpo,
+    State, UnixMs, Vm, VmId,
 };
 
 /// Voters below which the loss of a host can end the majority, so that a lease would only pause guests.
@@ -19,6 +20,8 @@ const VOTERS_MIN: usize = 3;
 /// A node is set aside while it was lost this often within this time.
 const SET_ASIDE_LOSSES: usize = 3;
 const SET_ASIDE_MS: u64 = 600_000;
+/// Age of a replica whose host has rebooted since its last point.
+const UNKNOWN_AGE_MS: u64 = u64::MAX;
 
 /// Point of a replica, as its node knows it now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +31,14 @@ pub struct CopyAge {
     pub point_at: UnixMs,
     /// Upper bound of its age, measured by one clock.
     pub age_ms: u64,
+    /// Time for which the VM's node has certainly been fenced, by a monotonic clock. Without a value, the time of day
+    /// gives an estimate.
+    #[doc(hidden)]
+    pub fenced_ms: Option<u64>,
+    /// Its place among the copies of its disks.
+    rank: CopyRank,
+    /// True if it has every write.
+    is_complete: bool,
 }
 
 /// Failover of one VM.
@@ -57,7 +68,30 @@ pub struct ProtectionGap {
 impl CopyAge {
     /// Describes a point.
     pub fn new(point_at: UnixMs, age_ms: u64) -> Self {
-        Self { point_at, age_ms }
+        Self {
+            point_at,
+            age_ms,
+            fenced_ms: None,
+            rank: CopyRank::default(),
+            is_complete: false,
+        }
+    }
+
+    /// Returns the reason why a VM may not fail over to this replica by itself.
+    fn refusal(self, vm: &Vm, limit: Rpo, estimated_fenced_ms: u64) -> Option<String> {
+        // The guest has written nothing since the fence.
+        let fenced_ms = self.fenced_ms.unwrap_or(estimated_fenced_ms);
+        if self.is_complete || self.age_ms <= limit.ms().saturating_add(fenced_ms) {
+            return None;
+        }
+        let lack = match self.age_ms {
+            UNKNOWN_AGE_MS => "may lack",
+            _ => "lacks",
+        };
+        Some(format!(
+            "its replica {lack} more than {limit}; `blixard vm failover {}` accepts that",
+            vm.name
+        ))
     }
 }
 
@@ -91,6 +125,18 @@ impl<'a> Room<'a, '_> {
 }
 
 impl State {
+    /// Describes the replica of a VM from the answer of its node. `age_ms` is none if that node does not know the age.
+    #[doc(hidden)]
+    pub fn copy_age(&self, vm: VmId, point: &ReplicaPoint, age_ms: Option<u64>) -> CopyAge {
+        let group = self.group_for_failover(DiskId::of_vm(vm));
+        let rank = group.map(|group| self.rank_of_replica(&group, &point.stamps));
+        CopyAge {
+            rank: rank.unwrap_or_default(),
+            is_complete: self.are_complete(&point.stamps),
+            ..CopyAge::new(point.at, age_ms.unwrap_or(UNKNOWN_AGE_MS))
+        }
+    }
+
     /// Returns true if a VM has no data that a failover could lose.
     pub fn is_stateless(&self, vm: &Vm) -> bool {
         let definition = self.definition(vm);
@@ -269,16 +315,12 @@ impl State {
             } else {
                 self.whole_replicas(vm)
             };
-            // The guest has written nothing since the fence.
             let fenced_at = self
                 .availability
                 .leases
                 .get(&from.node)
                 .and_then(|lease| lease.fenced_at);
-            let age_ms_max = definition
-                .max_loss()
-                .ms()
-                .saturating_add(fenced_at.map_or(0, |at| now.since_ms(at)));
+            let fenced_ms = fenced_at.map_or(0, |at| now.since_ms(at));
 
             let choice = |node: NodeId| {
                 let member = self
@@ -294,17 +336,15 @@ impl State {
                 } else {
                     Some(copy(vm.id, node).ok_or("it reports no point")?)
                 };
-                if copy.is_some_and(|copy| copy.age_ms > age_ms_max) {
-                    let limit = definition.max_loss();
-                    let name = &vm.name;
-                    return Err(format!(
-                        "its replica lacks more than {limit}; `blixard vm failover {name}` accepts that"
-                    ));
+                let limit = definition.max_loss();
+                if let Some(refusal) = copy.and_then(|copy| copy.refusal(vm, limit, fenced_ms)) {
+                    return Err(refusal);
                 }
                 let age_ms = copy.map(|copy| copy.age_ms);
                 Ok((
                     (
                         set_aside.contains(&node),
+                        Reverse(copy.map(|copy| copy.rank)),
                         age_ms,
                         self.fallbacks_on(node, &definition),
                         fit.cost(definition.placement.strategy),

@@ -1,0 +1,105 @@
+//! The file with the stamp of a disk or replica. It lies beside the data, so it returns with any old copy of a pool.
+
+use serde::{Deserialize, Serialize};
+
+use super::Stamp;
+use crate::BootId;
+use crate::steps::PointInfo;
+
+/// Content of the file. Readers ignore fields that they do not know.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StampFile {
+    /// The stamp.
+    pub stamp: Stamp,
+    /// Boot of the host in which a guest has opened the disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub opened_in: Option<BootId>,
+    /// True while a replica is on its way to this stamp. Its data is then a mixture of two points.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_changing: bool,
+    /// Point of a replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub point: Option<PointInfo>,
+}
+
+/// Stamps that a node finds in the folder of a disk or replica.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FoundStamps {
+    /// The file beside the data.
+    pub beside: Option<StampFile>,
+    /// The last stamp that the node has written, from its data directory. A pool that returns old differs from it.
+    pub noted: Option<Stamp>,
+}
+
+/// Complete content of one disk of a replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplicaCopy {
+    /// Its point.
+    pub point: PointInfo,
+    /// Its stamp. The replica of an earlier release has none.
+    pub stamp: Option<Stamp>,
+}
+
+impl StampFile {
+    /// Describes complete data without a point.
+    pub fn new(stamp: Stamp) -> Self {
+        Self {
+            stamp,
+            opened_in: None,
+            is_changing: false,
+            point: None,
+        }
+    }
+
+    /// Describes a replica that is getting the point with this stamp.
+    pub fn changing_to(stamp: Stamp) -> Self {
+        Self {
+            is_changing: true,
+            ..Self::new(stamp)
+        }
+    }
+
+    /// Describes a complete replica.
+    pub fn of_replica(stamp: Stamp, point: Option<PointInfo>) -> Self {
+        Self {
+            point,
+            ..Self::new(stamp)
+        }
+    }
+}
+
+impl FoundStamps {
+    /// Returns the stamp of the data, unless that is incomplete or unknown.
+    pub fn stamp(&self) -> Option<&Stamp> {
+        let complete = self.beside.as_ref().filter(|file| !file.is_changing);
+        complete.map(|file| &file.stamp)
+    }
+
+    /// Returns true if the data is older than what the node has last written there.
+    pub fn has_gone_back(&self) -> bool {
+        let Some(noted) = &self.noted else {
+            return false;
+        };
+        self.stamp().is_none_or(|stamp| stamp.is_behind(noted))
+    }
+
+    /// Returns the content of a replica. `recorded` is the point in the data directory, as earlier releases keep it.
+    pub fn replica(&self, recorded: Option<PointInfo>) -> Option<ReplicaCopy> {
+        if self.beside.is_none() && self.noted.is_none() {
+            return recorded.map(|point| ReplicaCopy { point, stamp: None });
+        }
+        Some(ReplicaCopy {
+            stamp: Some(self.stamp()?.clone()),
+            point: self.beside.as_ref()?.point?,
+        })
+    }
+
+    /// Returns true if the changes from `base` to `target` may be written to the data. A part of them may be there.
+    pub fn takes_changes(&self, base: Option<&Stamp>, target: &Stamp) -> bool {
+        match &self.beside {
+            Some(file) if file.stamp == *target => true,
+            Some(_) => base.is_some() && self.stamp() == base,
+            None => base.is_none(),
+        }
+    }
+}

@@ -1,0 +1,346 @@
+//! The newest stamp that the cluster has heard of for each disk, and the stamps that the disk's own node writes.
+//!
+//! A node writes a stamp first, and reports it afterwards. It reports when a guest begins or ends, and when a branch
+//! begins. Points come too often for the log, so the data directory notes them.
+
+use serde::{Deserialize, Serialize};
+
+use super::{FoundStamps, Stamp, StampFile};
+use crate::limits::impossible;
+use crate::{
+    Answer, BootId, BranchId, DiskId, FeatureLevel, NodeId, Outcome, Phase, State, UnixMs, VmId,
+};
+
+/// Record of a disk's history.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskHistory {
+    /// The newest stamp that the disk is known to have had.
+    pub(crate) head: Stamp,
+    /// Condition of the disk itself.
+    #[serde(default, skip_serializing_if = "OwnCopy::is_current")]
+    pub(crate) own: OwnCopy,
+}
+
+/// Condition of a disk on its own node, as opposed to its replicas.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OwnCopy {
+    /// Its node has found it at the head.
+    #[default]
+    Current,
+    /// It may have changed, and its node has yet to read its stamp again.
+    Unread,
+    /// It is older than the head, or its content is unknown.
+    Outdated,
+    /// It is outdated, and a user has chosen to continue from it.
+    Accepted,
+}
+
+/// Report of a node about one of its own disks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StampReport {
+    /// The disk has this stamp.
+    Current(Stamp),
+    /// The disk has had this stamp, and no longer has that content.
+    Outdated(Stamp),
+}
+
+/// Use of a disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskUse {
+    /// A guest may write to it.
+    Open,
+    /// Nothing writes to it.
+    AtRest,
+}
+
+/// Facts of a node at the moment at which it writes a stamp.
+#[derive(Debug, Clone, Copy)]
+pub struct Occasion {
+    /// Id for a branch, if one begins.
+    pub branch: BranchId,
+    /// Boot of the host.
+    pub boot: BootId,
+    /// Time of day.
+    pub at: UnixMs,
+}
+
+impl OwnCopy {
+    fn is_current(&self) -> bool {
+        *self == Self::Current
+    }
+}
+
+impl StampReport {
+    /// Returns its stamp.
+    pub fn stamp(&self) -> &Stamp {
+        match self {
+            Self::Current(stamp) | Self::Outdated(stamp) => stamp,
+        }
+    }
+}
+
+#[doc(hidden)]
+impl State {
+    /// Returns true if nodes write stamps. An earlier release would run a guest without changing them.
+    pub fn has_stamps(&self) -> bool {
+        self.level >= FeatureLevel::FIFTH
+    }
+
+    /// Returns the newest stamp that a disk is known to have had.
+    pub fn head_of(&self, disk: DiskId) -> Option<&Stamp> {
+        Some(&self.histories.get(&disk)?.head)
+    }
+
+    pub(crate) fn own_copy(&self, disk: DiskId) -> Option<OwnCopy> {
+        Some(self.histories.get(&disk)?.own)
+    }
+
+    /// Returns true if the node of a disk has found an old copy in its place.
+    pub fn is_outdated(&self, disk: DiskId) -> bool {
+        self.own_copy(disk) == Some(OwnCopy::Outdated)
+    }
+
+    /// Returns the own disk of a VM, and the volumes that its guest can use.
+    pub fn disks_of_guest(&self, vm: VmId) -> Vec<DiskId> {
+        let volumes = self.ready_volumes(vm).map(|(id, _)| id);
+        [DiskId::of_vm(vm)].into_iter().chain(volumes).collect()
+    }
+
+    /// Returns the use that a disk may have now.
+    pub fn use_of(&self, disk: DiskId) -> DiskUse {
+        let group = self.disk_group(self.group_id_of(disk));
+        match group.and_then(|group| self.version_at_rest(&group)) {
+            Some(_) => DiskUse::AtRest,
+            None => DiskUse::Open,
+        }
+    }
+
+    /// Returns true if a disk is on this node, and no work is replacing it.
+    pub fn is_settled_on(&self, disk: DiskId, node: NodeId) -> bool {
+        let is_there = match self.storage.volumes.get(&disk) {
+            Some(volume) => volume.is_made && volume.node == Some(node),
+            None => {
+                let record = self.disks.get(&disk);
+                record.is_some_and(|record| record.holders.contains(&node))
+            }
+        };
+        let vm = self.vm_with_disk(self.group_id_of(disk));
+        let is_replaced =
+            vm.is_some_and(|vm| vm.desired.deleting || self.points_of(vm.id).is_restoring());
+        is_there
+            && !is_replaced
+            && !self.storage.promotions.contains_key(&disk)
+            && self.pools.obstacle_of_copy(node, disk).is_none()
+    }
+
+    /// Returns true if a node has to read the stamp of one of its disks, and to report it.
+    pub fn is_stamp_due(&self, disk: DiskId, me: NodeId) -> bool {
+        if !self.has_stamps() {
+            return false;
+        }
+        let is_known = self.histories.get(&disk).is_some_and(|history| {
+            history.own == OwnCopy::Current && !self.contradicts_use(&history.head)
+        });
+        !is_known && self.is_settled_on(disk, me)
+    }
+
+    /// Returns true if a guest runs on a disk with a closed stamp, or if no guest has a disk with an open one.
+    fn contradicts_use(&self, stamp: &Stamp) -> bool {
+        let Some(vm) = self.vm_with_disk(self.group_id_of(stamp.disk)) else {
+            return stamp.is_open();
+        };
+        if stamp.is_open() {
+            return vm.is_run_over();
+        }
+        let observed = vm.observed.as_ref();
+        observed.is_some_and(|observed| observed.phase == Phase::Running)
+            && self.use_of(stamp.disk) == DiskUse::Open
+    }
+
+    /// Returns the stamp that a node has to give one of its own disks for a use.
+    ///
+    /// # Errors
+    /// The report of a disk that is older than it has been. No guest may use that disk, and no point may be taken of it.
+    pub fn stamp_own_disk(
+        &self,
+        disk: DiskId,
+        found: &FoundStamps,
+        usage: DiskUse,
+        occasion: Occasion,
+    ) -> Result<StampFile, StampReport> {
+        let mut stamp = self.present_stamp(disk, found, occasion)?;
+
+        // After a crash, nothing proves that the disk has all points which were taken of it.
+        let opened_in = found.beside.as_ref().and_then(|file| file.opened_in);
+        if stamp.is_open() && opened_in != Some(occasion.boot) {
+            stamp = self.begin_branch(disk, Some(&stamp), None, occasion);
+        }
+
+        Ok(match usage {
+            DiskUse::AtRest => StampFile::new(stamp.closed(occasion.at)),
+            DiskUse::Open => StampFile {
+                opened_in: Some(occasion.boot),
+                ..StampFile::new(stamp.opened(occasion.at))
+            },
+        })
+    }
+
+    fn present_stamp(
+        &self,
+        disk: DiskId,
+        found: &FoundStamps,
+        occasion: Occasion,
+    ) -> Result<Stamp, StampReport> {
+        let all_known = self.head_of(disk).into_iter().chain(&found.noted);
+        let Some(known) = all_known.max_by_key(|stamp| stamp.order()) else {
+            return Ok(match found.stamp() {
+                Some(stamp) => stamp.clone(),
+                // The disk is new, or an earlier release has made it.
+                None => self.begin_branch(disk, Some(&Stamp::of_unstamped(disk)), None, occasion),
+            });
+        };
+
+        match found.stamp() {
+            Some(stamp) if !stamp.is_behind(known) => Ok(stamp.clone()),
+            stamp if self.own_copy(disk) == Some(OwnCopy::Accepted) => {
+                Ok(self.branch_after(disk, stamp, Some(known), occasion))
+            }
+            _ => Err(StampReport::Outdated(known.clone())),
+        }
+    }
+
+    /// Returns the first stamp of a disk that continues from the copy `origin`. `replaced` is the content that a user's
+    /// command has chosen to replace. Content that was lost is not replaced, so its copies stay.
+    pub fn begin_branch(
+        &self,
+        disk: DiskId,
+        origin: Option<&Stamp>,
+        replaced: Option<&Stamp>,
+        occasion: Occasion,
+    ) -> Stamp {
+        let mut stamp = self.branch_after(disk, origin, replaced, occasion);
+        if let Some(replaced) = replaced {
+            stamp.replace(replaced);
+        }
+        stamp
+    }
+
+    /// Begins a branch whose number is also above that of `other`.
+    fn branch_after(
+        &self,
+        disk: DiskId,
+        origin: Option<&Stamp>,
+        other: Option<&Stamp>,
+        occasion: Occasion,
+    ) -> Stamp {
+        let known = [self.head_of(disk), origin, other].into_iter();
+        let highest = known.flatten().map(|stamp| stamp.order().0).max();
+        let number = highest.unwrap_or(0).saturating_add(1);
+
+        let mut stamp = Stamp::new(disk, number, occasion.branch, occasion.at);
+        if let Some(origin) = origin {
+            stamp.descend_from(origin);
+        }
+        stamp
+    }
+
+    /// Returns the stamp with which a promoted replica becomes the disk. `displaced` is the disk that it replaces at a
+    /// user's command. A copy of an earlier release stays without a stamp, unless the disk has had one.
+    pub fn stamp_of_promotion(
+        &self,
+        disk: DiskId,
+        replica: Option<&Stamp>,
+        displaced: Option<&Stamp>,
+        occasion: Occasion,
+    ) -> Option<Stamp> {
+        if replica.is_none() && self.head_of(disk).is_none() {
+            return None;
+        }
+        // An earlier attempt has begun the branch.
+        if replica.is_some_and(|stamp| stamp.has_begun_with(occasion.branch)) {
+            return replica.cloned();
+        }
+
+        // A move loses no write, although other replicas may have got later points of the paused guest.
+        let vm = self.group_id_of(disk).owning_vm();
+        let migration = self.moves.active.get(&vm);
+        let whole_branch = replica.map(Stamp::at_end_of_branch);
+        let origin = match migration {
+            Some(migration) if migration.is_committed() => whole_branch.as_ref(),
+            _ => replica,
+        };
+        Some(self.begin_branch(disk, origin, displaced, occasion))
+    }
+
+    /// Returns the content that a restore replaces in the folder of one of this node's disks.
+    pub fn replaced_by_restore(&self, disk: DiskId, found: &FoundStamps) -> Option<Stamp> {
+        match found.stamp() {
+            Some(stamp) => Some(stamp.clone()),
+            None if found.noted.is_none() && self.head_of(disk).is_none() => {
+                Some(Stamp::of_unstamped(disk))
+            }
+            None => None,
+        }
+    }
+
+    /// Returns the report for a disk of which a replica has later content, as after the return of an old data directory.
+    pub fn check_source_stamp(own: &Stamp, replica: &Stamp) -> Result<(), StampReport> {
+        if replica.contains(own) && !own.contains(replica) {
+            // The guest may have written on after the replica's point.
+            return Err(StampReport::Outdated(replica.clone().opened(replica.at)));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn report_stamp(&mut self, node: NodeId, report: &StampReport) -> Outcome {
+        let stamp = report.stamp();
+        let disk = stamp.disk;
+        stamp.check()?;
+        if self.node_of_disk(disk) != Some(node) || !self.is_settled_on(disk, node) {
+            return impossible(format!("disk {disk} is not at hand on node {node}"));
+        }
+
+        let history = self.histories.entry(disk).or_insert(DiskHistory {
+            head: stamp.clone(),
+            own: OwnCopy::Unread,
+        });
+        // Reports may overtake each other.
+        if stamp.is_behind(&history.head) {
+            return impossible(format!("disk {disk} has had a later stamp"));
+        }
+        history.head = stamp.clone();
+        history.own = match report {
+            StampReport::Current(_) => OwnCopy::Current,
+            StampReport::Outdated(_) if history.own == OwnCopy::Accepted => OwnCopy::Accepted,
+            StampReport::Outdated(_) => OwnCopy::Outdated,
+        };
+        Ok(Answer::Done)
+    }
+
+    pub(crate) fn set_own_copy(&mut self, disk: DiskId, own: OwnCopy) {
+        if let Some(history) = self.histories.get_mut(&disk) {
+            history.own = own;
+        }
+    }
+
+    /// Has the node of a disk read its stamp again. A disk that is outdated stays so until then.
+    pub(crate) fn reread_stamp(&mut self, disk: DiskId) {
+        if self.own_copy(disk) == Some(OwnCopy::Current) {
+            self.set_own_copy(disk, OwnCopy::Unread);
+        }
+    }
+
+    /// Checks that each history belongs to a disk.
+    pub(crate) fn check_histories(&self) -> Result<(), String> {
+        for (disk, history) in &self.histories {
+            let exists =
+                self.storage.volumes.contains_key(disk) || self.vm_with_disk(*disk).is_some();
+            if !exists || history.head.disk != *disk {
+                return Err(format!("the unknown disk {disk} has a history"));
+            }
+        }
+        Ok(())
+    }
+}

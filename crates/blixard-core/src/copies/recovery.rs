@@ -1,0 +1,235 @@
+//! The command that brings a VM back from one of its copies, and the checks that it has to pass.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::limits::{Checked, impossible};
+use crate::storage::space::Space;
+use crate::{DiskId, EntryId, NodeId, Original, Rejection, RestoreSource, State, UnixMs, Vm, VmId};
+
+/// Request to continue a VM from one copy. The VM keeps its name, addresses, ports and backups.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recovery {
+    /// The VM.
+    pub vm: VmId,
+    /// Epoch that the VM must have.
+    pub epoch: u64,
+    /// Copy from which its own disk continues.
+    pub source: RecoverySource,
+    /// Node on which it continues.
+    pub node: NodeId,
+    /// Instant of the copy, for people.
+    pub point_at: UnixMs,
+    /// Origin of each volume that changes. The others stay as they are.
+    pub volumes: BTreeMap<DiskId, VolumeSource>,
+    /// True to start the VM afterwards.
+    pub starts: bool,
+}
+
+/// Copy from which a VM continues.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RecoverySource {
+    /// The disk on its own node, even if that is outdated.
+    Disk,
+    /// The replica on the node.
+    Replica,
+    /// An entry of the node's trash.
+    Trash(EntryId),
+    /// A snapshot, a backup or the empty disk, which the node has to write.
+    Point(RestoreSource),
+}
+
+/// Copy from which a volume continues.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeSource {
+    /// The same copy as for the VM's own disk.
+    SameCopy,
+    /// Its replica on this node.
+    Replica(NodeId),
+    /// None. The VM continues without the volume, which keeps its name and its copies.
+    Detached,
+}
+
+impl Recovery {
+    /// Returns the volumes that continue from the same copy as the VM's own disk.
+    pub fn volumes_of_copy(&self) -> impl Iterator<Item = DiskId> {
+        let volumes = self.volumes.iter();
+        let same = volumes.filter(|(_, source)| **source == VolumeSource::SameCopy);
+        same.map(|(disk, _)| *disk)
+    }
+}
+
+#[doc(hidden)]
+impl State {
+    /// Returns true if the own disk of a VM was made, and is neither on its node nor on the way there.
+    pub(crate) fn has_lost_disk(&self, vm: &Vm) -> bool {
+        let disk = DiskId::of_vm(vm.id);
+        let record = self.disks.get(&disk);
+        record.is_some_and(|record| record.is_made && record.holders.is_empty())
+            && matches!(self.original_of(disk), Original::Missing(_))
+            && !self.points_of(vm.id).is_restoring()
+    }
+
+    /// Returns a disk of a VM's guest that is older than it has been.
+    pub(crate) fn outdated_disk_of(&self, vm: VmId) -> Option<DiskId> {
+        let mut disks = self.disks_of_guest(vm).into_iter();
+        disks.find(|disk| self.is_outdated(*disk))
+    }
+
+    /// Refuses the start of a VM that would run on an old or empty disk.
+    pub(crate) fn check_has_its_data(&self, id: VmId) -> Checked {
+        let Some(vm) = self.vms.get(&id).filter(|_| self.has_stamps()) else {
+            return Ok(());
+        };
+        // A VM that waits for a failover starts with it.
+        let is_lost = self.has_lost_disk(vm) && !self.awaits_failover(vm);
+        if !is_lost && self.outdated_disk_of(id).is_none() {
+            return Ok(());
+        }
+        let advice = self.advice_on_vm(vm, &self.nodes_in_reach());
+        impossible(format!(
+            "VM {} cannot start: {}",
+            vm.name,
+            advice.unwrap_or_default()
+        ))
+    }
+
+    /// Checks that the image and the volumes for which the restore of a VM waits can arrive.
+    ///
+    /// # Errors
+    /// The reason why not, with the next step.
+    pub fn check_restore_can_end(&self, id: VmId) -> Result<(), String> {
+        let Some(vm) = self.vms.get(&id) else {
+            return Ok(());
+        };
+        let name = &vm.name;
+        let image = self.images.get(&vm.image());
+        if let Some(image) = image.filter(|image| image.holders.is_empty()) {
+            let image = &image.name;
+            return Err(format!(
+                "no node has image {image} any more: import it again, or restore a backup, which has it"
+            ));
+        }
+        for (disk, volume) in self.volumes_of(id) {
+            let is_elsewhere = volume.node != vm.placement.map(|at| at.node);
+            let is_arriving = self.storage.promotions.contains_key(&disk);
+            if volume.is_made && is_elsewhere && !is_arriving && self.needs_its_copies(disk) {
+                let volume = &volume.definition.name;
+                return Err(format!(
+                    "volume {volume} is out of reach: run `blixard vm recover {name}`"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks all of a recovery that does not depend on whether the VM's guest has ended.
+    ///
+    /// # Errors
+    /// The reason why apply would reject it.
+    pub fn check_recovery(&self, recovery: &Recovery) -> Checked {
+        let vm = self.vms.get(&recovery.vm).ok_or(Rejection::UnknownVm)?;
+        let name = &vm.name;
+        let node = recovery.node;
+        if vm.desired.deleting {
+            return Err(Rejection::VmDeleting(name.clone()));
+        }
+        if vm.epoch != recovery.epoch {
+            return impossible(format!("VM {name} has changed its node meanwhile"));
+        }
+        self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
+        for (disk, source) in &recovery.volumes {
+            self.check_volume_source(vm, *disk, *source)?;
+        }
+
+        let own = DiskId::of_vm(vm.id);
+        let is_here = vm.placement.is_some_and(|at| at.node == node);
+        match &recovery.source {
+            RecoverySource::Disk if is_here && !self.has_lost_disk(vm) => {
+                self.check_not_restoring(vm.id)
+            }
+            RecoverySource::Disk => {
+                impossible(format!("node {node} does not have the disk of VM {name}"))
+            }
+            RecoverySource::Replica => {
+                let mut group = self.group_for_failover(own).ok_or(Rejection::UnknownVm)?;
+                group.disks.retain(|disk| {
+                    let source = recovery.volumes.get(&disk.id);
+                    source.is_none_or(|source| *source == VolumeSource::SameCopy)
+                });
+                self.check_replica_can_take_over(&group, node)
+            }
+            RecoverySource::Trash(entry) => {
+                self.check_promotion_id((*entry).into())?;
+                let volumes = Vec::from_iter(recovery.volumes_of_copy());
+                self.check_entry_fits(vm, node, &volumes)
+            }
+            RecoverySource::Point(source) => self.check_point_fits(vm, source, recovery),
+        }
+    }
+
+    fn check_volume_source(&self, vm: &Vm, disk: DiskId, source: VolumeSource) -> Checked {
+        let mut volumes = self.volumes_of(vm.id);
+        let Some((_, volume)) = volumes.find(|(id, _)| *id == disk) else {
+            return impossible(format!("the volumes of VM {} have changed", vm.name));
+        };
+        let VolumeSource::Replica(node) = source else {
+            return Ok(());
+        };
+        let is_whole = self.replica(disk, node).is_some_and(|copy| copy.is_whole());
+        if !is_whole || self.pools.obstacle_of_copy(node, disk).is_some() {
+            let name = &volume.definition.name;
+            return impossible(format!("node {node} has no whole replica of volume {name}"));
+        }
+        Ok(())
+    }
+
+    /// Checks that a node can write a snapshot, a backup or an empty disk for a VM.
+    fn check_point_fits(&self, vm: &Vm, source: &RestoreSource, recovery: &Recovery) -> Checked {
+        let name = &vm.name;
+        let node = recovery.node;
+        let is_here = vm.placement.is_some_and(|at| at.node == node);
+        let definition = self.definition(vm);
+        if definition.disks.is_empty() {
+            return impossible(format!("VM {name} has no disk"));
+        }
+        match source {
+            RestoreSource::Empty => {}
+            RestoreSource::Backup(target, _) => {
+                self.check_target_in(name.project(), target)?;
+                self.target(target)?;
+            }
+            RestoreSource::Snapshot(of, point) if *of == vm.id && is_here => {
+                self.snapshot(vm, *point)?;
+            }
+            _ => return impossible(format!("node {node} does not have that copy of VM {name}")),
+        }
+
+        let own = DiskId::of_vm(vm.id);
+        let mut needed = Space::default();
+        for disk in [own].into_iter().chain(recovery.volumes_of_copy()) {
+            let pool = self.pool_of_disk(disk).unwrap_or_default();
+            if let Some(obstacle) = self.obstacle_of_pool(node, &pool) {
+                return impossible(format!("on node {node}, {obstacle}"));
+            }
+            if self.node_of_disk(disk) == Some(node) {
+                continue;
+            }
+            self.check_no_work_on(disk, node)?;
+            // A replica has reserved the space.
+            if self.replica(disk, node).is_none() {
+                let volume = self.storage.volumes.get(&disk);
+                let mib = volume.map_or(definition.disk_mib(), |volume| volume.definition.size.0);
+                needed.add(&pool, mib);
+            }
+        }
+        self.check_space(node, &needed)?;
+        if is_here {
+            return Ok(());
+        }
+        self.check_can_run(vm, &definition, node)
+    }
+}

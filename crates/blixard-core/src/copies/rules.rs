@@ -1,0 +1,180 @@
+//! The first rule: a copy is overwritten or expires only in favour of a descendant, or by a command that names it.
+
+use super::{OwnCopy, Stamp, Uptime};
+use crate::steps::PointInfo;
+use crate::{BackupPolicy, DiskId, Point, State, UnixMs, VmId};
+
+/// Decision about a replica that is to get a point.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Overwrite {
+    /// The point may take the place of its content.
+    Allowed,
+    /// The replica has writes that no other copy is known to have. It goes to the trash, and a new one begins.
+    SetAside,
+}
+
+/// A backup of a VM, as its retention sees it.
+#[derive(Debug, Clone)]
+pub struct BackupAge {
+    /// Its point.
+    pub point: Point,
+    /// Schedule that has made it. Without one, only a user deletes the backup.
+    pub policy: Option<BackupPolicy>,
+}
+
+impl Point {
+    /// Returns the stamp of the VM's own disk.
+    #[doc(hidden)]
+    pub fn own_stamp(&self) -> Option<&Stamp> {
+        let own = self.stamps.iter().find(|disk| disk.volume.is_none());
+        own.map(|disk| &disk.stamp)
+    }
+
+    /// Returns a key that sorts the points of one VM from old to new. The time of day orders only equal content, and the
+    /// points of earlier releases.
+    #[doc(hidden)]
+    pub fn order(&self) -> (Option<(u32, u64)>, UnixMs) {
+        (self.own_stamp().map(Stamp::order), self.created_at)
+    }
+
+    fn supersedes(&self, copy: &Stamp) -> bool {
+        self.stamps.iter().any(|disk| disk.stamp.supersedes(copy))
+    }
+}
+
+impl PointInfo {
+    /// Returns an upper bound of the age of a replica's point. It is unknown after a reboot of the replica's host.
+    pub fn age_ms(&self, now: Uptime) -> Option<u64> {
+        now.since_ms(self.asked_uptime?)
+    }
+}
+
+#[doc(hidden)]
+impl State {
+    /// Decides whether the point `incoming` may overwrite a replica with the stamp `held`.
+    pub fn plan_overwrite(&self, held: Option<&Stamp>, incoming: &Stamp) -> Overwrite {
+        match held {
+            Some(held) if !incoming.supersedes(held) && !self.is_in_snapshot(held) => {
+                Overwrite::SetAside
+            }
+            _ => Overwrite::Allowed,
+        }
+    }
+
+    /// Returns true if a snapshot that no schedule deletes has all content of a copy.
+    fn is_in_snapshot(&self, copy: &Stamp) -> bool {
+        let vm = match self.storage.volumes.get(&copy.disk) {
+            Some(volume) => volume.vm,
+            None => Some(copy.disk.owning_vm()),
+        };
+        let listed = vm.into_iter().flat_map(|vm| &self.points_of(vm).snapshots);
+        let listed = listed.filter(|snapshot| snapshot.schedule.is_none());
+        let salvages = self.storage.salvages.values();
+        let last_writes = salvages.filter(|salvage| salvage.name.is_none());
+
+        listed
+            .map(|snapshot| &snapshot.point)
+            .chain(last_writes.filter_map(|salvage| salvage.saved.as_ref()))
+            .flat_map(|point| &point.stamps)
+            .any(|disk| disk.stamp.contains(copy))
+    }
+
+    /// Returns true if a copy may expire: the disk is at hand and has superseded it, or a user has deleted the disk.
+    /// A copy of an earlier release has no stamp.
+    pub fn may_expire(&self, disk: DiskId, copy: Option<&Stamp>) -> bool {
+        if self.needs_its_copies(disk) {
+            return false;
+        }
+        let Some(history) = self.histories.get(&disk) else {
+            return true;
+        };
+        let unstamped = Stamp::of_unstamped(disk);
+        let copy = copy.unwrap_or(&unstamped);
+
+        // The log does not have the points that are taken of an open disk.
+        let head = match &history.head {
+            head if head.is_open() => &head.at_end_of_branch(),
+            head => head,
+        };
+        history.own == OwnCopy::Current && head.supersedes(copy) || self.is_in_snapshot(copy)
+    }
+
+    /// Returns true if each disk of a point is superseded by one of the `kept` points, or may expire without them.
+    pub(crate) fn may_expire_point(&self, vm: VmId, point: &Point, kept: &[&Point]) -> bool {
+        if point.stamps.is_empty() {
+            // Among the points of earlier releases, only the time of day tells which one is the last.
+            let is_later = |other: &&Point| {
+                other.stamps.is_empty() && other.created_at >= point.created_at
+                    || other.supersedes(&Stamp::of_unstamped(DiskId::of_vm(vm)))
+            };
+            return kept.iter().any(is_later) || self.may_expire(DiskId::of_vm(vm), None);
+        }
+        point.stamps.iter().all(|disk| {
+            kept.iter().any(|other| other.supersedes(&disk.stamp))
+                || self.may_expire(disk.stamp.disk, Some(&disk.stamp))
+        })
+    }
+
+    /// Returns the backups that the retention of a VM deletes after it has made the backup `newest`.
+    ///
+    /// The last backup of a branch that was lost stays, whatever its age.
+    pub fn plan_retention<'a>(
+        &self,
+        vm: VmId,
+        backups: &'a [BackupAge],
+        newest: &Point,
+    ) -> Vec<&'a Point> {
+        let mut scheduled = Vec::new();
+        for backup in backups {
+            if let Some(policy) = &backup.policy {
+                scheduled.push((&backup.point, policy.clone()));
+            }
+        }
+        scheduled.sort_by_key(|(point, _)| std::cmp::Reverse(point.created_at));
+        let times = scheduled.iter();
+        let times = Vec::from_iter(times.map(|(point, policy)| (point.created_at, policy.clone())));
+
+        let mut due = Vec::new();
+        for position in self.expired_backups(vm, &times, newest.created_at) {
+            let point = scheduled[position].0;
+            // An attached backup expires with a later one.
+            if point.id != newest.id && self.check_not_attached(point.id).is_ok() {
+                due.push(point);
+            }
+        }
+        let all = backups.iter().map(|backup| &backup.point);
+        let is_due = |point: &Point| due.iter().any(|other| other.id == point.id);
+        let mut kept = Vec::from_iter(all.filter(|point| !is_due(point)));
+
+        // The last backup of a lost branch is found first, and then lets the earlier ones of that branch go.
+        due.sort_by_key(|point| std::cmp::Reverse(point.order()));
+        let mut expired = Vec::new();
+        for point in due {
+            if self.may_expire_point(vm, point, &kept) {
+                expired.push(point);
+            } else {
+                kept.push(point);
+            }
+        }
+        expired
+    }
+
+    /// Returns true if a copy has every write that a guest has ever made to its disk.
+    pub fn has_all_writes(&self, copy: &Stamp) -> bool {
+        let Some(history) = self.histories.get(&copy.disk) else {
+            return false;
+        };
+        // A protected guest starts only after the cluster has heard of its open disks. Any other may have begun unheard.
+        let is_head_final = self
+            .vm_with_disk(self.group_id_of(copy.disk))
+            .is_none_or(|vm| {
+                vm.is_run_over() || self.availability.protections.contains_key(&vm.id)
+            });
+        let is_read = matches!(history.own, OwnCopy::Current | OwnCopy::Outdated);
+        is_head_final
+            && is_read
+            && !history.head.is_open()
+            && copy.is_on_branch_of(&history.head)
+            && copy.contains(&history.head)
+    }
+}
