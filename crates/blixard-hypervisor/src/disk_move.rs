@@ -29,7 +29,7 @@ use crate::pools::{
 };
 use crate::spec::BaseDisk;
 
-const STAGED_FILE: &str = "moved.qcow2";
+pub(crate) const STAGED_FILE: &str = "moved.qcow2";
 const ABANDONED_FILE: &str = "abandoned.qcow2";
 const PREVIOUS_FILE: &str = "previous.qcow2";
 
@@ -87,7 +87,9 @@ impl PoolFiles {
         if pool_of(&disk).is_some() {
             symlink(fs::read_link(&disk)?, folder.join(PREVIOUS_FILE))?;
         }
-        self.prepare(&folder.join(STAGED_FILE), DISK_FILE, pool)
+        let real = self.prepare(&folder.join(STAGED_FILE), DISK_FILE, pool)?;
+        crate::stamp_file::copy_to(folder, parent_of(&real))?;
+        Ok(real)
     }
 
     /// Ends a change of pool, and deletes the file that is not the disk. Call this before a disk leaves its folder.

@@ -134,6 +134,8 @@ pub mod router;
 mod seed;
 mod sessions;
 mod spec;
+#[doc(hidden)]
+pub mod stamp_file;
 mod tpm;
 mod workload;
 

@@ -16,6 +16,7 @@ use crate::folder::{
 use crate::point::{FirmwareFile, FirmwareFiles, Place};
 use crate::pools::has_entry;
 use crate::root::{Root, rename};
+use crate::stamp_file::STAMP_FILE;
 
 /// File in which a restore builds a new disk.
 pub(crate) const RESTORED_FILE: &str = "restored.qcow2";
@@ -131,6 +132,11 @@ impl Root {
             return Ok(());
         }
         self.files.tidy(folder.path())?;
+        // The stamp goes first, because it must never describe the restored disk.
+        let stamp = folder.path().join(STAMP_FILE);
+        if has_entry(&stamp)? {
+            rename(&stamp, &replaced.join(STAMP_FILE))?;
+        }
         if has_entry(&disk)? && may_have_content(&disk) {
             rename(&disk, &replaced.join(DISK_FILE))?;
         }

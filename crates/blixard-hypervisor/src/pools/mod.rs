@@ -13,6 +13,7 @@
 //! A call that follows a link may hang with its pool. [`has_entry`], [`pool_of`] and [`PoolFiles::release`] follow none.
 
 pub(crate) mod copy;
+mod links;
 mod mounts;
 
 use std::collections::BTreeSet;
@@ -24,7 +25,8 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::POOL_FOLDER_PREFIX;
 
-pub use mounts::{FileSystemSpace, create_pool, space_of, test_pool};
+pub use links::{links_into, pools_at, relink};
+pub use mounts::{FileSystemSpace, check_is_mounted, create_pool, space_of, test_pool};
 
 /// Receiver of the bytes that are copied, and of all bytes. An error ends the copy.
 pub type MoveProgress<'a> = &'a mut dyn FnMut(u64, u64) -> io::Result<()>;

@@ -69,15 +69,7 @@ pub fn create_pool(folder: &Path, root: &Path) -> io::Result<()> {
             path.display()
         )));
     }
-    // A host without these files has no such mounts.
-    let [listed, mounted] =
-        ["/etc/fstab", "/proc/self/mounts"].map(|it| fs::read_to_string(it).unwrap_or_default());
-    if let Some(point) = missing_mount(&real, &listed, &mounted) {
-        return Err(io::Error::other(format!(
-            "{} is in /etc/fstab, and is not mounted: mount it first",
-            point.display()
-        )));
-    }
+    check_is_mounted(&real)?;
 
     for new in [path, folder] {
         match DirBuilder::new().mode(0o700).create(new) {
@@ -87,6 +79,20 @@ pub fn create_pool(folder: &Path, root: &Path) -> io::Result<()> {
         }
     }
     test_pool(folder)
+}
+
+/// Fails if /etc/fstab lists a file system above an absolute path, and that file system is not mounted.
+pub fn check_is_mounted(path: &Path) -> io::Result<()> {
+    // A host without these files has no such mounts.
+    let [listed, mounted] = ["/etc/fstab", "/proc/self/mounts"]
+        .map(|table| fs::read_to_string(table).unwrap_or_default());
+    match missing_mount(path, &listed, &mounted) {
+        Some(point) => Err(io::Error::other(format!(
+            "{} is in /etc/fstab, and is not mounted: mount it first",
+            point.display()
+        ))),
+        None => Ok(()),
+    }
 }
 
 fn cannot_create(path: &Path, error: &io::Error) -> io::Error {

@@ -1,0 +1,177 @@
+//! Keeps the stamp of a disk beside its data. The content of a stamp means nothing here.
+//!
+//! ```text
+//! ROOT/ID/stamp.json                        the stamp, or a note of it if the disk is in a pool
+//! PATH/blixard-POOL/ID-RANDOM/stamp.json    the stamp of the disk in that pool
+//! ```
+//!
+//! A pool that returns with old content has an old stamp, and the note shows that. The caller allows only one writer for
+//! each disk, but the disk may change its pool at any moment.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use crate::disk_move::{STAGED_FILE, has_leftovers};
+use crate::folder::{DISK_FILE, replace_file};
+use crate::pools::{has_entry, parent_of, pool_of, sync_folder, unless_missing};
+
+/// Name of the file.
+pub const STAMP_FILE: &str = "stamp.json";
+
+/// Returns the folder with the data of a file, if that file exists or has a link.
+fn folder_of_data(folder: &Path, file: &str) -> io::Result<Option<PathBuf>> {
+    let path = folder.join(file);
+    if pool_of(&path).is_some() {
+        let target = unless_missing(fs::read_link(&path))?;
+        return Ok(target.map(|target| parent_of(&target).to_owned()));
+    }
+    Ok(has_entry(&path)?.then(|| folder.to_owned()))
+}
+
+/// Reads the stamp beside the data of the disk in a folder. The caller knows that its pool is available.
+pub fn read(folder: &Path) -> io::Result<Option<Vec<u8>>> {
+    loop {
+        let Some(beside) = folder_of_data(folder, DISK_FILE)? else {
+            return Ok(None);
+        };
+        let content = unless_missing(fs::read(beside.join(STAMP_FILE)))?;
+        // A change of pool deletes the old folder.
+        if content.is_some() || folder_of_data(folder, DISK_FILE)? == Some(beside) {
+            return Ok(content);
+        }
+    }
+}
+
+/// Reads the last stamp that was written for the disk in a folder. It touches no pool.
+pub fn read_note(folder: &Path) -> io::Result<Option<Vec<u8>>> {
+    unless_missing(fs::read(folder.join(STAMP_FILE)))
+}
+
+/// Writes the stamp of the disk in a folder, durably.
+pub fn write(folder: &Path, content: &[u8]) -> io::Result<()> {
+    let mut written = Vec::new();
+    // The disk comes first, and again last. A change of pool that commits meanwhile turns the staged file into it.
+    for file in [DISK_FILE, STAGED_FILE, DISK_FILE] {
+        let Some(beside) = folder_of_data(folder, file)? else {
+            continue;
+        };
+        if written.contains(&beside) {
+            continue;
+        }
+        match replace_file(&beside.join(STAMP_FILE), content) {
+            Ok(()) => written.push(beside),
+            // A change of pool that cannot get the stamp cannot get the data either.
+            Err(_) if folder_of_data(folder, DISK_FILE)?.as_ref() != Some(&beside) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    if written.is_empty() {
+        return Err(io::Error::other("the disk has no file"));
+    }
+
+    if written.iter().any(|beside| beside == folder) {
+        return Ok(());
+    }
+    // A change of pool may be about to turn the note into the stamp.
+    if has_leftovers(folder) {
+        return replace_file(&folder.join(STAMP_FILE), content);
+    }
+    // The cluster knows most of what a lost note would show, so it costs no flush. Nor does it fail the pool's disk.
+    let _ = write_note(folder, content);
+    Ok(())
+}
+
+fn write_note(folder: &Path, content: &[u8]) -> io::Result<()> {
+    let temporary = folder.join("stamp.note");
+    let mut options = File::options();
+    options.create(true).write(true).truncate(true).mode(0o600);
+    options.open(&temporary)?.write_all(content)?;
+    fs::rename(temporary, folder.join(STAMP_FILE))
+}
+
+/// Removes the stamp of a disk that has no file any more.
+pub fn remove_note(folder: &Path) -> io::Result<()> {
+    match unless_missing(fs::remove_file(folder.join(STAMP_FILE)))? {
+        Some(()) => sync_folder(folder),
+        None => Ok(()),
+    }
+}
+
+/// Gives the stamp of the disk in a folder to its copy in the folder `to`, which has just been staged.
+pub(crate) fn copy_to(folder: &Path, to: &Path) -> io::Result<()> {
+    let Some(content) = read(folder)? else {
+        return Ok(());
+    };
+    let path = to.join(STAMP_FILE);
+    if to == folder {
+        // The note becomes the stamp.
+        if read_note(folder)?.as_ref() != Some(&content) {
+            return replace_file(&path, &content);
+        }
+        return File::open(path)?.sync_all().and(sync_folder(folder));
+    }
+
+    let mut options = File::options();
+    match options.create_new(true).write(true).mode(0o600).open(path) {
+        Ok(mut file) => file.write_all(&content).and_then(|()| file.sync_all())?,
+        // A writer has seen the staged file, and has a later stamp.
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        Err(error) => return Err(error),
+    }
+    sync_folder(to)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::disk_move;
+    use crate::pools::{PoolFiles, PoolFolder};
+
+    /// Returns the files of a root folder, the folder of a disk in it, and a pool.
+    fn disk_in_root(dir: &Path) -> (PoolFiles, PathBuf, PoolFolder) {
+        let folder = dir.join("root/disk");
+        let pool = dir.join(format!("blixard-{}", blixard_core::PoolId([1; 8])));
+        for path in [&folder, &pool] {
+            fs::create_dir_all(path).unwrap();
+        }
+        fs::write(folder.join(DISK_FILE), "data").unwrap();
+        let files = PoolFiles::new(&dir.join("root"));
+        (files, folder, PoolFolder::At(pool))
+    }
+
+    #[test]
+    fn a_stamp_follows_its_disk_into_a_pool_and_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let (files, folder, pool) = disk_in_root(dir.path());
+        write(&folder, b"1").unwrap();
+
+        fs::write(files.stage(&folder, &pool).unwrap(), "data").unwrap();
+        disk_move::commit(&folder).unwrap();
+        assert_eq!(read(&folder).unwrap().unwrap(), b"1");
+
+        fs::write(files.stage(&folder, &PoolFolder::Root).unwrap(), "data").unwrap();
+        write(&folder, b"2").unwrap();
+        disk_move::commit(&folder).unwrap();
+        assert_eq!(read(&folder).unwrap().unwrap(), b"2");
+    }
+
+    #[test]
+    fn a_stamp_that_is_written_during_a_change_of_pool_reaches_the_new_pool() {
+        let dir = tempfile::tempdir().unwrap();
+        let (files, folder, pool) = disk_in_root(dir.path());
+        write(&folder, b"1").unwrap();
+        let real = files.stage(&folder, &pool).unwrap();
+        fs::write(&real, "data").unwrap();
+
+        write(&folder, b"2").unwrap();
+        disk_move::commit(&folder).unwrap();
+
+        assert_eq!(read(&folder).unwrap().unwrap(), b"2");
+        fs::write(real.with_file_name(STAMP_FILE), "old").unwrap();
+        assert_eq!(read(&folder).unwrap().unwrap(), b"old");
+        assert_eq!(read_note(&folder).unwrap().unwrap(), b"2");
+    }
+}
