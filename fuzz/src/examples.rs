@@ -907,6 +907,13 @@ pub(crate) fn requests() -> Examples {
                 json!({ "to": 2, "is_confirmed": true }),
             ),
         ),
+        (
+            "vm_recover",
+            with_body(
+                "POST /v1/vms/web/recover",
+                json!({ "from": "replica:2", "is_confirmed": true }),
+            ),
+        ),
         ("trash", head("GET /v1/trash", "")),
         (
             "operation_begin",

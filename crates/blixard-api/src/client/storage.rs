@@ -93,6 +93,16 @@ impl Client {
         .await
     }
 
+    /// Lists the copies of a VM whose disks are lost, and begins its recovery if the request is confirmed.
+    pub async fn recover_vm(
+        &self,
+        vm: &blixard_core::VmName,
+        request: &crate::RecoverVm,
+    ) -> Result<crate::VmRecoveryView, ClientError> {
+        let path = format!("/v1/vms/{vm}/recover");
+        self.call(Method::POST, &path, Some(request)).await
+    }
+
     /// Continues a VM or volume from one of its replicas.
     pub async fn fail_over(
         &self,

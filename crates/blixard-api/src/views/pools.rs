@@ -24,6 +24,9 @@ pub struct PoolView {
     pub allocatable_mib: u64,
     /// Reason why it is unavailable.
     pub problem: Option<String>,
+    /// Disks of earlier pools. Only the answer to the addition of a pool has this, if it has found any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub found: Option<FoundDisks>,
 }
 
 impl PoolView {
@@ -37,6 +40,7 @@ impl PoolView {
         Some(Self {
             name: name.clone(),
             node,
+            found: None,
             path: pool.map(|it| it.definition.path.clone()),
             size_mib: pool.map_or(member.capacity.physical.disk_mib, |it| it.status.size_mib),
             free_mib: pool.map(|it| it.status.free_mib),
@@ -58,12 +62,32 @@ pub struct PutPool {
     /// True to check the request against the cluster, and to touch no folder.
     #[serde(default)]
     pub dry_run: bool,
+    /// True to take the disks that another cluster has left in the folder. That cluster must no longer use them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub adopt: bool,
+}
+
+/// Disks that earlier pools have left in the folder of a pool.
+#[derive(Debug, Clone, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct FoundDisks {
+    /// VMs and volumes whose disks are now in the node's trash, where they never expire.
+    pub taken: Vec<String>,
+    /// VMs and volumes of another cluster, whose disks were left alone.
+    pub foreign: Vec<String>,
+    /// Other members that have a pool in the folder. Their disks were left alone.
+    pub hosts: Vec<NodeId>,
 }
 
 impl PutPool {
     /// Creates the request.
     pub fn new(path: String, dry_run: bool) -> Self {
-        Self { path, dry_run }
+        Self {
+            path,
+            dry_run,
+            adopt: false,
+        }
     }
 }
 

@@ -46,6 +46,9 @@ pub struct TrashedDisk {
     pub name: Option<String>,
     /// True if it is known to be a volume.
     pub is_volume: bool,
+    /// Its place in the history of the disk; absent for a copy of release 0.4.0, and while its pool is unavailable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stamp: Option<blixard_core::Stamp>,
 }
 
 /// Reason why disks are in the trash.
@@ -131,6 +134,7 @@ impl TrashedDisk {
             id,
             name: owner.map(|name| name.as_str().to_owned()),
             is_volume: owner.is_some_and(|name| name.vm().is_none()),
+            stamp: None,
         }
     }
 }
