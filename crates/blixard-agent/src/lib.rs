@@ -13,6 +13,8 @@ pub mod nbd;
 pub mod network;
 pub mod pools;
 #[doc(hidden)]
+pub mod stamps;
+#[doc(hidden)]
 #[allow(clippy::unwrap_used)]
 pub mod testing;
 pub mod transfers;

@@ -52,11 +52,12 @@ pub fn agent(node: &TestNode, raft: Raft) -> Agent {
         testing::NODE,
         raft.clone(),
         driver.clone(),
-        vms,
+        vms.clone(),
         Default::default(),
     );
     let services = AgentServices {
         trash,
+        stamps: crate::stamps::Stamps::new(testing::NODE, raft.clone(), vms),
         images,
         transfers,
         disks,

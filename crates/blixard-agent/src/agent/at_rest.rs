@@ -1,7 +1,9 @@
 //! Facts about a VM for code that reads or replaces its disk.
 
-use blixard_core::{DiskId, Order, State, VmId};
+use blixard_core::copies::StampReport;
+use blixard_core::{DiskId, Order, Stamp, State, VmId};
 use blixard_hypervisor::{BaseDisk, Launch, VmState};
+use blixard_runtime::tasks;
 
 use super::Agent;
 use super::launch::{LaunchNumbers, describe, image_files, volume_of};
@@ -90,6 +92,32 @@ impl Agent {
         )
         .await;
         files.map(|files| files.disk).map_err(|_| NO_IMAGE)
+    }
+
+    /// Marks the disks of a VM as open, before its guest gets them. Fails if one of them is an old copy.
+    pub(super) async fn open_stamps(&self, vm: VmId) -> anyhow::Result<()> {
+        let raft = &self.inner.raft;
+        if !raft.read(State::has_stamps) {
+            return Ok(());
+        }
+        let disks = raft.read(|state| state.disks_of_guest(vm));
+        let stamps = self.inner.stamps.clone();
+        let opened = tasks::blocking(move || stamps.open(&disks)).await??;
+
+        // Any other guest starts without a majority too. For this one, a closed stamp proves that a failover loses nothing.
+        if !raft.read(|state| state.availability.protections.contains_key(&vm)) {
+            return Ok(());
+        }
+        for stamp in opened {
+            let is_known =
+                raft.read(|state| state.head_of(stamp.disk()).is_none_or(Stamp::is_open));
+            if !is_known && !self.inner.stamps.report(StampReport::Current(stamp)).await {
+                anyhow::bail!(
+                    "the cluster has to record the start of a protected guest, and does not answer"
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Records why a replica cannot become the disk of its VM, or that nothing prevents it. The VM's status shows that.

@@ -43,10 +43,14 @@ fn metric_label(order: Order) -> &'static str {
 
 /// Returns true if the same launch may succeed later: the host was slow, or lacked memory, space or a port.
 fn may_pass(error: &anyhow::Error) -> bool {
-    !matches!(
-        error.downcast_ref(),
-        Some(LaunchError::Spec(_) | LaunchError::Unsuitable { .. })
-    )
+    let has_old_disk = error
+        .downcast_ref::<std::io::Error>()
+        .is_some_and(|error| error.kind() == std::io::ErrorKind::InvalidData);
+    !has_old_disk
+        && !matches!(
+            error.downcast_ref(),
+            Some(LaunchError::Spec(_) | LaunchError::Unsuitable { .. })
+        )
 }
 
 impl Agent {
@@ -199,6 +203,7 @@ impl Agent {
                     },
                 )
                 .await?;
+            agent.open_stamps(vm).await?;
             tracing::info!(%vm, name = %launch.name, epoch, run, restarts, "launching a vm");
             let metrics = agent.inner.metrics.clone();
             let start = Instant::now();

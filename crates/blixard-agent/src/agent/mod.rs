@@ -46,6 +46,7 @@ use tokio::sync::Notify;
 
 use crate::lazy::LazyDisks;
 use crate::network::GuestNetwork;
+use crate::stamps::Stamps;
 use crate::transfers::{TransferStatus, Transfers};
 use crate::trash::Trash;
 use blixard_blobs::{Holder, Images};
@@ -72,6 +73,7 @@ struct Inner {
     disks: LazyDisks,
     driver: Arc<dyn VmDriver>,
     trash: Trash,
+    stamps: Stamps,
     permit: PermitFile,
     network: GuestNetwork,
     metrics: Arc<Metrics>,
@@ -156,6 +158,8 @@ pub struct AgentServices {
     pub driver: Arc<dyn VmDriver>,
     /// Trash for the disks of deleted VMs.
     pub trash: Trash,
+    /// Stamps of the disks.
+    pub stamps: Stamps,
     /// File with the lease under which protected guests run.
     pub permit: PermitFile,
     /// Router of the guests.
@@ -187,6 +191,7 @@ impl Agent {
             disks,
             driver,
             trash,
+            stamps,
             permit,
             network,
         } = agent_services;
@@ -198,6 +203,7 @@ impl Agent {
             disks,
             driver,
             trash,
+            stamps,
             permit,
             network,
             metrics,

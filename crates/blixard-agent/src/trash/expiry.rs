@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::io::ErrorKind::{InvalidData, NotFound};
 use std::path::Path;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_api::{TrashEntry, TrashReason, TrashedDisk};
+use blixard_core::copies::KeptTime;
 use blixard_core::{DiskOwner, EntryId, State};
 use blixard_runtime::{clock, tasks};
 
@@ -18,12 +20,8 @@ const SPACE_CHECK_EVERY: Duration = Duration::from_secs(2);
 const AGE_CHECK_EVERY: Duration = Duration::from_secs(60);
 /// Time for which an entry stays that a user has chosen for a restore. By then, the state has the order.
 const CHOSEN_FOR: Duration = Duration::from_secs(120);
-
-/// Returns true if only a user may delete an item.
-fn may_be_last_copy(state: &State, item: &Item) -> bool {
-    // No command has named the loss of a forgotten disk, which may have writes that no other copy has.
-    item.reason == TrashReason::Forgotten || state.needs_its_copies(item.disk)
-}
+/// Time after which the age of an item is saved. A reboot of the host loses the rest, so the item stays that much longer.
+const SAVE_AGE_EVERY_MS: u64 = 3_600_000;
 
 fn is_being_restored(state: &State, (entry, disk): Key) -> bool {
     let promotion = state.storage.promotions.get(&disk);
@@ -47,17 +45,57 @@ impl Trash {
         let mut entry = TrashEntry::new(first.entry, self.inner.me, first.reason, first.trashed_at);
         for item in items {
             let name = item.owner.as_ref().map(DiskOwner::name);
-            entry.disks.push(TrashedDisk::new(item.disk, name.as_ref()));
+            let mut disk = TrashedDisk::new(item.disk, name.as_ref());
+            disk.stamp = self.stamp_of(item).ok().flatten();
+            entry.disks.push(disk);
             entry.bytes += item.bytes;
         }
         entry.content_at = first.content_at;
 
-        let is_kept = |state: &State| items.iter().any(|item| may_be_last_copy(state, item));
-        if !self.inner.raft.read(is_kept) {
-            let keep_ms = u64::from(self.inner.config.keep_hours) * 3_600_000;
-            entry.expires_at = Some(first.trashed_at.plus_ms(keep_ms));
+        if items.iter().all(|item| self.may_expire(item)) {
+            entry.expires_at = Some(clock::now().plus_ms(self.remaining_ms(first)));
         }
         entry
+    }
+
+    /// Returns false if only a user may delete an item.
+    fn may_expire(&self, item: &Item) -> bool {
+        // No command has named the loss of a forgotten disk, which may have writes that no other copy has.
+        if item.reason == TrashReason::Forgotten {
+            return false;
+        }
+        let raft = &self.inner.raft;
+        let is_needed = raft.read(|state| state.needs_its_copies(item.disk));
+        match self.stamp_of(item) {
+            Ok(stamp) => raft.read(|state| state.may_expire(item.disk, stamp.as_ref())),
+            // No guest could use such data.
+            Err(error) if matches!(error.kind(), NotFound | InvalidData) => !is_needed,
+            Err(_) => false,
+        }
+    }
+
+    /// Returns the time for which an item has yet to stay. The time of day has no part in that.
+    fn remaining_ms(&self, item: &Item) -> u64 {
+        let keep_ms = u64::from(self.inner.config.keep_hours) * 3_600_000;
+        let kept_ms = item.kept.map_or(0, |kept| kept.at(clock::uptime()).ms);
+        keep_ms.saturating_sub(kept_ms)
+    }
+
+    /// Saves the ages of the items, so that a reboot of the host does not begin them anew.
+    fn save_ages(&self) -> io::Result<()> {
+        let _moving = self.lock();
+        for mut item in self.inner.store.items()? {
+            let now = clock::uptime();
+            let kept = match item.kept {
+                _ if item.reason == TrashReason::Forgotten => continue,
+                Some(kept) if kept.at(now).ms - kept.ms < SAVE_AGE_EVERY_MS => continue,
+                Some(kept) => kept.at(now),
+                None => KeptTime::new(now),
+            };
+            item.kept = Some(kept);
+            self.inner.store.write_record(&item)?;
+        }
+        Ok(())
     }
 
     fn chosen(&self) -> MutexGuard<'_, BTreeMap<EntryId, Instant>> {
@@ -143,7 +181,9 @@ impl Trash {
         let mut has_entries = false;
         for entry in self.entries()? {
             let is_chosen = || self.chosen().contains_key(&entry.id);
-            let is_old = entry.expires_at.is_some_and(|at| at <= clock::now());
+            let items = self.inner.store.items_of(entry.id)?;
+            let has_had_its_time = items.iter().all(|item| self.remaining_ms(item) == 0);
+            let is_old = entry.expires_at.is_some() && has_had_its_time;
             let gives_way = self.is_spare_in(&entry, pool)
                 && !is_old
                 && self.is_short_after(pool, needed_bytes)?;
@@ -179,7 +219,8 @@ impl Trash {
                 if round == 0 {
                     trash.inner.store.finish_deletions()?;
                 }
-                trash.expire(None, 0)
+                let has_entries = trash.expire(None, 0)?;
+                trash.save_ages().map(|()| has_entries)
             };
             let result = tasks::blocking(expire).await.flatten();
             let failure = result.as_ref().err().map(ToString::to_string);

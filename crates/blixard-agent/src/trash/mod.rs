@@ -21,7 +21,8 @@ use std::time::Instant;
 
 use blixard_api::TrashReason;
 use blixard_consensus::Raft;
-use blixard_core::{DiskId, DiskOwner, EntryId, NodeId, PointId, PointLogin, UnixMs, VmId};
+use blixard_core::copies::KeptTime;
+use blixard_core::{DiskId, DiskOwner, EntryId, NodeId, PointId, PointLogin, Stamp, UnixMs, VmId};
 use blixard_hypervisor::pools::{has_entry, pool_of};
 use blixard_hypervisor::{GuestError, Launch, Piece, Place, REPLACED_PREFIX, VmDriver};
 use blixard_runtime::clock;
@@ -262,9 +263,38 @@ impl Trash {
             content_at: disposal.point.map_or(written_at, |(at, _)| at),
             bytes: self.inner.store.bytes_below(folder),
             owner,
+            kept: Some(KeptTime::new(clock::uptime())),
         };
         self.inner.store.add(&item, take)?;
         tracing::info!(%disk, entry = %item.entry, reason = %item.reason, "moved a disk to the trash");
+        self.inner.added.notify_one();
+        Ok(())
+    }
+
+    /// Adds a disk that was found in the folder `source` of a pool. Disks of one `group` form one entry. `fill` creates
+    /// the item's folder, and must be repeatable.
+    pub fn add_found(
+        &self,
+        group: &str,
+        disk: DiskId,
+        owner: DiskOwner,
+        content_at: Option<UnixMs>,
+        source: &Path,
+        fill: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let item = Item {
+            entry: id_from(group.as_bytes()),
+            disk,
+            reason: TrashReason::Forgotten,
+            trashed_at: clock::now(),
+            content_at: content_at.unwrap_or_default(),
+            bytes: self.inner.store.bytes_below(source),
+            owner: Some(owner),
+            kept: None,
+        };
+        let _moving = self.lock();
+        self.inner.store.add(&item, fill)?;
+        tracing::info!(%disk, entry = %item.entry, "found a disk in a pool");
         self.inner.added.notify_one();
         Ok(())
     }
@@ -338,6 +368,30 @@ impl Trash {
     /// Turns a disk into a replica. An earlier replica is set aside, and comes to the trash with the next stray folders.
     pub fn demote(&self, disk: DiskId, is_vm: bool) -> Result<(), GuestError> {
         self.inner.driver.demote(&disk.to_string(), is_vm)
+    }
+
+    /// Returns the items with one of these disks.
+    pub fn items_with(&self, disks: &[DiskId]) -> io::Result<Vec<Item>> {
+        let mut items = self.inner.store.items()?;
+        items.retain(|item| disks.contains(&item.disk));
+        Ok(items)
+    }
+
+    /// Reads the stamp of an item. Fails while its pool is unavailable, and for data that is incomplete or gone.
+    pub fn stamp_of(&self, item: &Item) -> io::Result<Option<Stamp>> {
+        let store = &self.inner.store;
+        let folder = store.folder(item.key());
+        if !store.pools.exists(&folder.join(DISK_FILE))? {
+            return Err(io::Error::new(io::ErrorKind::NotFound, "its file is gone"));
+        }
+        let found = crate::stamps::read_in(&store.pools, &folder)?;
+        if found.beside.as_ref().is_some_and(|file| file.is_changing) {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "it is a mixture of two points",
+            ));
+        }
+        Ok(found.stamp().cloned())
     }
 
     /// Returns the disks of an entry that are still in the trash, each with its folder.

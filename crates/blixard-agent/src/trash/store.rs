@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use blixard_api::TrashReason;
+use blixard_core::copies::KeptTime;
 use blixard_core::{DiskId, DiskOwner, EntryId, UnixMs};
 use blixard_hypervisor::pools::{has_entry, pool_of};
 use blixard_runtime::clock;
@@ -46,6 +47,9 @@ pub struct Item {
     pub bytes: u64,
     /// Its VM or volume, unless the cluster did not know that.
     pub owner: Option<DiskOwner>,
+    /// Time for which the node has kept it. The entries of release 0.4.0 have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) kept: Option<KeptTime>,
 }
 
 impl Item {
@@ -150,9 +154,8 @@ impl Store {
         take: impl FnOnce(&Path) -> io::Result<()>,
     ) -> io::Result<()> {
         let folder = self.folder(item.key());
-        let record = folder.with_extension(RECORD);
         folder.parent().map_or(Ok(()), create_folder)?;
-        write_private(&record, &serde_json::to_vec(item)?).map_err(io::Error::other)?;
+        self.write_record(item)?;
         take(&folder).inspect_err(|_| self.forget(item.key()))?;
 
         // The disk is of no use without its image, which the node may evict or a user may delete.
@@ -160,6 +163,11 @@ impl Store {
             let _ = fs::hard_link(image, folder.with_extension(IMAGE));
         }
         Ok(())
+    }
+
+    pub(super) fn write_record(&self, item: &Item) -> io::Result<()> {
+        let record = self.folder(item.key()).with_extension(RECORD);
+        write_private(&record, &serde_json::to_vec(item)?).map_err(io::Error::other)
     }
 
     /// Returns all items.
@@ -195,6 +203,7 @@ impl Store {
                 content_at: written_at,
                 bytes: self.bytes_below(&folder),
                 owner: None,
+                kept: None,
             }
         })
     }

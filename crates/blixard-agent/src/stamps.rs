@@ -1,0 +1,276 @@
+//! Reads and writes the stamps of this node's disks. `blixard_core::copies` decides what they are. Calls block.
+//!
+//! A stamp never makes its copy look newer than it is: a disk is flushed before its stamp is closed, and gets the position
+//! after a point only when that point is fixed. No write of a guest waits for a stamp.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+
+use blixard_consensus::Raft;
+use blixard_core::copies::{DiskUse, FoundStamps, Occasion, StampFile, StampReport};
+use blixard_core::{Actor, BranchId, Change, Command, DiskId, NodeId, Stamp, State};
+use blixard_hypervisor::{Place, stamp_file};
+use blixard_runtime::{clock, tasks};
+
+use crate::pools::{DISK_FILE, NodePools};
+
+/// The stamps of one node. Clones share their state.
+#[derive(Clone)]
+pub struct Stamps {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    me: NodeId,
+    raft: Raft,
+    /// Root folder of the driver.
+    root: PathBuf,
+    pools: NodePools,
+    /// Own disks whose stamps a thread is changing.
+    locked: Mutex<BTreeSet<DiskId>>,
+    unlocked: Condvar,
+}
+
+/// The right to change the stamps of some own disks.
+pub struct StampLock {
+    stamps: Stamps,
+    disks: Vec<DiskId>,
+}
+
+/// Point that is about to be taken of own disks. No other point and no start comes between its stamps and its instant.
+pub struct PendingPoint {
+    /// Stamps of the point.
+    pub stamps: Vec<Stamp>,
+    /// Files that the open disks get once the point is fixed.
+    later: Vec<StampFile>,
+    lock: Option<StampLock>,
+}
+
+/// Returns the facts for a stamp that is written now.
+pub fn occasion(branch: BranchId) -> Occasion {
+    Occasion {
+        branch,
+        boot: clock::uptime().boot,
+        at: clock::now(),
+    }
+}
+
+/// Reads a file. A damaged one counts as none, so that its disk counts as unknown.
+fn decode(json: Option<Vec<u8>>) -> Option<StampFile> {
+    serde_json::from_slice(&json?).ok()
+}
+
+/// Reads the stamps of the disk in a folder. Fails while its pool is unavailable.
+pub fn read_in(pools: &NodePools, folder: &Path) -> io::Result<FoundStamps> {
+    let mut found = FoundStamps::default();
+    // The note is written last, so it is read first.
+    let note = decode(stamp_file::read_note(folder)?);
+    if pools.exists(&folder.join(DISK_FILE))? {
+        found.noted = note.map(|file| file.stamp);
+        found.beside = decode(stamp_file::read(folder)?);
+    }
+    Ok(found)
+}
+
+/// Writes the stamp of the disk in a folder.
+pub fn write_in(folder: &Path, file: &StampFile) -> io::Result<()> {
+    let written = stamp_file::write(folder, &serde_json::to_vec(file)?);
+    written.map_err(|error| {
+        let path = folder.display();
+        io::Error::new(error.kind(), format!("write the stamp in {path}: {error}"))
+    })
+}
+
+impl Stamps {
+    /// Describes the stamps in the driver's root folder.
+    pub fn new(me: NodeId, raft: Raft, root: PathBuf) -> Self {
+        let inner = Inner {
+            pools: NodePools::new(me, raft.clone(), &root),
+            me,
+            raft,
+            root,
+            locked: Mutex::default(),
+            unlocked: Condvar::new(),
+        };
+        Self {
+            inner: Arc::new(inner),
+        }
+    }
+
+    /// Returns the folder of a volume, or of the VM whose own disk this is.
+    pub fn folder_of(&self, disk: DiskId) -> PathBuf {
+        let Inner { raft, root, .. } = &*self.inner;
+        if raft.read(|state| state.storage.volumes.contains_key(&disk)) {
+            return Place::Volumes.folder(root).join(disk.to_string());
+        }
+        root.join(disk.to_string())
+    }
+
+    /// Reads the stamps of an own disk.
+    pub fn read(&self, disk: DiskId) -> io::Result<FoundStamps> {
+        read_in(&self.inner.pools, &self.folder_of(disk))
+    }
+
+    /// Waits until no other thread changes the stamps of these disks.
+    pub fn lock(&self, disks: &[DiskId]) -> StampLock {
+        let Inner {
+            locked, unlocked, ..
+        } = &*self.inner;
+        let mut locked = locked.lock().unwrap_or_else(PoisonError::into_inner);
+        while disks.iter().any(|disk| locked.contains(disk)) {
+            locked = unlocked
+                .wait(locked)
+                .unwrap_or_else(PoisonError::into_inner);
+        }
+        locked.extend(disks);
+        StampLock {
+            stamps: self.clone(),
+            disks: disks.to_vec(),
+        }
+    }
+
+    /// Gives an own disk the stamp for its present use. Returns its report, unless the disk has no file.
+    pub fn update(&self, disk: DiskId) -> io::Result<Option<StampReport>> {
+        let _lock = self.lock(&[disk]);
+        let Inner { me, raft, .. } = &*self.inner;
+        // Other work may have begun to replace the disk during the wait.
+        if !raft.read(|state| state.is_settled_on(disk, *me)) {
+            return Ok(None);
+        }
+        let usage = raft.read(|state| state.use_of(disk));
+        Ok(match self.stamp_for(disk, usage)? {
+            Some(Ok(file)) => Some(StampReport::Current(file.stamp)),
+            Some(Err(outdated)) => Some(outdated),
+            None => None,
+        })
+    }
+
+    /// Opens the stamps of the disks that a guest is about to get. Returns them.
+    ///
+    /// # Errors
+    /// When a disk is older than it has been.
+    pub fn open(&self, disks: &[DiskId]) -> io::Result<Vec<Stamp>> {
+        let _lock = self.lock(disks);
+        let mut opened = Vec::new();
+        for disk in disks {
+            let file = self.current(*disk, DiskUse::Open)?;
+            opened.extend(file.map(|file| file.stamp));
+        }
+        Ok(opened)
+    }
+
+    /// Prepares a point of own disks. `held` has the stamps of the replica that asks for it.
+    ///
+    /// # Errors
+    /// When a disk is older than it has been.
+    pub fn begin_point(&self, disks: &[DiskId], held: &[Stamp]) -> io::Result<PendingPoint> {
+        let mut pending = PendingPoint {
+            stamps: Vec::new(),
+            later: Vec::new(),
+            lock: Some(self.lock(disks)),
+        };
+        for disk in disks.iter().copied() {
+            let usage = self.inner.raft.read(|state| state.use_of(disk));
+            let Some(file) = self.current(disk, usage)? else {
+                continue;
+            };
+            if let Some(replica) = held.iter().find(|stamp| stamp.disk() == disk) {
+                State::check_source_stamp(&file.stamp, replica)
+                    .map_err(|report| self.refuse(report))?;
+            }
+
+            let (point, stamp) = file.stamp.split_at_point(clock::now());
+            pending.stamps.push(point);
+            if stamp != file.stamp {
+                pending.later.push(StampFile { stamp, ..file });
+            }
+        }
+        Ok(pending)
+    }
+
+    /// Returns the stamp that a disk has for a use, or fails if the disk is outdated. The caller holds its lock.
+    fn current(&self, disk: DiskId, usage: DiskUse) -> io::Result<Option<StampFile>> {
+        let judged = self.stamp_for(disk, usage)?;
+        judged.transpose().map_err(|report| self.refuse(report))
+    }
+
+    /// Tells the cluster that a disk is outdated, and returns the error for the work that has found it.
+    fn refuse(&self, report: StampReport) -> io::Error {
+        let disk = report.stamp().disk();
+        let stamps = self.clone();
+        // The next use of the disk repeats a report that is lost.
+        tasks::bulk().spawn(async move { stamps.report(report).await });
+
+        let text = self.inner.raft.read(|state| state.describe_outdated(disk));
+        io::Error::new(io::ErrorKind::InvalidData, text)
+    }
+
+    /// Writes the stamp that a disk needs for a use. The inner error is the report of an outdated disk.
+    fn stamp_for(
+        &self,
+        disk: DiskId,
+        usage: DiskUse,
+    ) -> io::Result<Option<Result<StampFile, StampReport>>> {
+        let Inner { raft, pools, .. } = &*self.inner;
+        let folder = self.folder_of(disk);
+        let data = folder.join(DISK_FILE);
+        if !raft.read(State::has_stamps) || !pools.exists(&data)? {
+            return Ok(None);
+        }
+
+        let found = read_in(pools, &folder)?;
+        let mut branch = BranchId([0; 8]);
+        getrandom::fill(&mut branch.0).map_err(|error| io::Error::other(error.to_string()))?;
+        let judged = raft.read(|state| state.stamp_own_disk(disk, &found, usage, occasion(branch)));
+
+        if let Ok(file) = &judged
+            && found.beside.as_ref() != Some(file)
+        {
+            // A guest that was killed has left writes in the page cache.
+            if usage == DiskUse::AtRest {
+                File::open(&data)?.sync_all()?;
+            }
+            write_in(&folder, file)?;
+        }
+        Ok(Some(judged))
+    }
+
+    /// Proposes a report once. Returns false if the cluster has not answered.
+    pub async fn report(&self, report: StampReport) -> bool {
+        let Inner { me, raft, .. } = &*self.inner;
+        let command = Command {
+            request: None,
+            at: clock::now(),
+            by: Actor::Node(*me),
+            change: Change::ReportStamp(*me, Box::new(report)),
+        };
+        raft.propose(&command).await.is_ok()
+    }
+}
+
+impl PendingPoint {
+    /// Records that the point is fixed, and lets the next one begin. Call this before any of its content leaves the node.
+    pub fn fix(&mut self) -> io::Result<()> {
+        let Some(lock) = self.lock.take() else {
+            return Ok(());
+        };
+        for file in &self.later {
+            write_in(&lock.stamps.folder_of(file.stamp.disk()), file)?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for StampLock {
+    fn drop(&mut self) {
+        let Inner {
+            locked, unlocked, ..
+        } = &*self.stamps.inner;
+        let mut locked = locked.lock().unwrap_or_else(PoisonError::into_inner);
+        locked.retain(|disk| !self.disks.contains(disk));
+        unlocked.notify_all();
+    }
+}
