@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use blixard_agent::agent::Agent;
 use blixard_agent::pools::{NodePools, SNAPSHOTS_FOLDER};
+use blixard_agent::stamps::Stamps;
 use blixard_agent::transfers::Transfers;
 use blixard_agent::trash::Trash;
 use blixard_api::MoveProgress;
@@ -28,7 +29,7 @@ use crate::failure::driver_error;
 use crate::replica_files::ReplicaFiles;
 use crate::space::Space;
 use crate::wire::client::Peers;
-use crate::wire::{Request, Status};
+use crate::wire::{Request, StampedPoint, Status};
 
 /// Space that snapshots, restores and replicas leave to the guests of this node.
 pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
@@ -74,6 +75,8 @@ pub struct StorageServices {
     pub agent: Agent,
     /// Trash for the disks that are replaced.
     pub trash: Trash,
+    /// Stamps of the node's own disks.
+    pub stamps: Stamps,
     /// Driver that reads and writes the disks.
     pub driver: Arc<dyn VmDriver>,
     /// Root folder of the driver.
@@ -91,6 +94,7 @@ pub(crate) struct Context {
     pub(crate) transfers: Transfers,
     pub(crate) agent: Agent,
     pub(crate) trash: Trash,
+    pub(crate) stamps: Stamps,
     pub(crate) driver: Arc<dyn VmDriver>,
     pub(crate) vms: PathBuf,
     pub(crate) files: ReplicaFiles,
@@ -113,6 +117,7 @@ impl Context {
             transfers,
             agent,
             trash,
+            stamps,
             driver,
             vms,
             attachments: _,
@@ -129,6 +134,7 @@ impl Context {
             transfers,
             agent,
             trash,
+            stamps,
             driver,
             vms,
         }
@@ -242,11 +248,23 @@ impl Context {
         self.snapshots_to_write(&self.vms.join(vm.to_string()), DiskId::of_vm(vm))
     }
 
-    /// Returns the point that this node's replica of a group has.
-    pub(crate) async fn own_point(self: &Arc<Self>, group: &DiskGroup) -> Option<PointInfo> {
+    /// Returns the point that this node's replica of a group has. Fails while its pool is unavailable.
+    pub(crate) async fn own_replica(
+        self: &Arc<Self>,
+        group: &DiskGroup,
+    ) -> io::Result<Option<StampedPoint>> {
         let disks = group.disk_ids();
-        let point = self.blocking(move |context| context.files.point_of(&disks));
-        point.await.ok()?
+        self.blocking(move |context| {
+            context.files.check_readable(&disks)?;
+            // A replica whose journal is damaged has no point.
+            Ok(context.files.point_of(&disks).ok().flatten())
+        })
+        .await
+    }
+
+    /// Returns that point, if it can be read now.
+    pub(crate) async fn own_point(self: &Arc<Self>, group: &DiskGroup) -> Option<PointInfo> {
+        Some(self.own_replica(group).await.ok()??.info)
     }
 
     /// Returns the snapshots that this node's replica of a group has, unless they cannot be listed.

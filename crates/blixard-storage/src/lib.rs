@@ -14,6 +14,7 @@
 //! server.rs          answers other nodes
 //! wire/              the messages between nodes, and their streams
 //! replica_files.rs   records and journals of replicas
+//! stamps.rs          reports the stamps of own disks, and describes all copies of a VM
 //! space.rs           checks the free space before and during writes
 //! context.rs         the parts of the node that all of these use
 //! ```
@@ -31,6 +32,7 @@ mod replica_files;
 mod replicas;
 mod server;
 mod space;
+mod stamps;
 mod volumes;
 mod wire;
 
@@ -40,7 +42,7 @@ use std::sync::Arc;
 
 use blixard_consensus::runner::Repeat;
 use blixard_core::steps::NodeTask;
-use blixard_core::{DiskDuty, OperationId, State, VmId};
+use blixard_core::{DiskDuty, DiskId, OperationId, State, VmId};
 use blixard_runtime::tasks;
 use blixard_transport::Handler;
 
@@ -140,6 +142,11 @@ impl Storage {
     pub async fn begin_due_job(&self) -> io::Result<Repeat> {
         let has_copy = |vm, node, id| self.receivers.has_snapshot(vm, node, id);
         self.points.begin_due_job(has_copy).await
+    }
+
+    /// Gives an own disk the stamp for its present use, and tells the cluster.
+    pub async fn update_stamp(&self, disk: DiskId) -> io::Result<Repeat> {
+        stamps::update(&self.context, disk).await
     }
 
     /// Follows the move or suspension of a VM to its end.

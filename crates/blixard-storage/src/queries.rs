@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use blixard_agent::trash::Item;
 use blixard_api::{MoveProgress, TrashEntry};
+use blixard_core::copies::FoundCopy;
 use blixard_core::steps::NodeTask;
 use blixard_core::{CopyAge, DiskId, EntryId, NodeId, RunHardware, VmId};
 use blixard_hypervisor::Place;
@@ -44,7 +45,10 @@ impl Queries {
     /// Asks a node for the point of its replica of a VM.
     pub async fn copy_age(&self, node: NodeId, vm: VmId, limit: Duration) -> Option<CopyAge> {
         let status = self.status_at(node, DiskId::of_vm(vm), limit).await?;
-        Some(CopyAge::new(status.point?.at, status.age_ms?))
+        let age_ms = status.age_ms;
+        let point = status.into_point()?;
+        let raft = &self.context.raft;
+        Some(raft.read(|state| state.copy_age(vm, &point, age_ms)))
     }
 
     /// Asks the new node of a move for its progress.
@@ -108,6 +112,22 @@ impl Queries {
         context.blocking(own_copies).await
     }
 
+    /// Asks a node to describe all its copies of some disks.
+    #[doc(hidden)]
+    pub async fn copies_of_disks_at(
+        &self,
+        node: NodeId,
+        disks: Vec<DiskId>,
+    ) -> io::Result<Vec<FoundCopy>> {
+        let context = &self.context;
+        if node != context.me {
+            let request = Request::CopiesOf { disks };
+            return context.peers.ask(node, &request, LIST_TIMEOUT).await;
+        }
+        let found = context.blocking(move |context| crate::stamps::copies_of(context, &disks));
+        tokio::time::timeout(LIST_TIMEOUT, found).await?
+    }
+
     /// Returns the disks of an entry, which its node then keeps for their restore.
     pub async fn choose_at(&self, node: NodeId, entry: EntryId) -> io::Result<Vec<Item>> {
         let context = &self.context;
@@ -140,7 +160,7 @@ fn own_copies(context: &Context) -> io::Result<BTreeSet<DiskId>> {
     let mut disks = context.trash.originals()?;
     for (place, disk) in context.files.stored_disks() {
         // A replica in an unavailable pool may be intact.
-        if place == Place::Replicas && !matches!(context.files.record(disk), Ok(None)) {
+        if place == Place::Replicas && !matches!(context.files.copy_of(disk), Ok(None)) {
             disks.insert(disk);
         }
     }

@@ -2,13 +2,15 @@
 //!
 //! ```text
 //! vms/replicas/DISK/disk.qcow2       the content; for a VM's own disk also uefi-vars.fd and snapshots/
-//! vms/replicas/DISK/replica.json     its point; a replica without one is incomplete
+//! vms/replicas/DISK/stamp.json       its stamp and its point, beside the content; a replica without a point is incomplete
+//! vms/replicas/DISK/replica.json     its point below feature level 5, and the record of its promotion
 //! vms/replicas/journals/DISK.MARK.ready   a complete point that has to be applied, named after its first disk
 //! vms/replicas/journals/ID.partial   a point that is arriving
 //! ```
 //!
 //! A disk that has a point changes only by a complete journal. So after any crash, all disks of a group have either the
-//! old point, or a journal that leads to the new one.
+//! old point, or a journal that leads to the new one. A journal names the stamps from which it leads, and is void for any
+//! other content.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -17,17 +19,19 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use blixard_api::TrashReason;
+use blixard_core::copies::{FoundStamps, ReplicaCopy, StampFile};
 use blixard_core::steps::PointInfo;
-use blixard_core::{DiskId, PointId};
+use blixard_core::{DiskId, PointId, Stamp};
 use blixard_hypervisor::pools::has_entry;
-use blixard_hypervisor::{BaseDisk, FirmwareFile, Piece, Place, StoredDisk, VmDriver};
+use blixard_hypervisor::{BaseDisk, FirmwareFile, Piece, Place, StoredDisk, VmDriver, stamp_file};
 use blixard_repository::stream;
 use blixard_runtime::private_file::write_private;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::driver_error;
-use crate::wire::{counted, read_message};
+use crate::wire::{StampedPoint, counted, read_message};
 use blixard_agent::pools::{DISK_FILE, NodePools};
+use blixard_agent::stamps;
 use blixard_agent::trash::{Disposal, Trash};
 
 const RECORD_FILE: &str = "replica.json";
@@ -46,12 +50,31 @@ pub(crate) struct Record {
     pub(crate) promotion: Option<PointId>,
 }
 
+impl Record {
+    fn new(point: PointInfo) -> Self {
+        Self {
+            point,
+            promotion: None,
+        }
+    }
+}
+
 /// First message of a journal. Frames follow, for the firmware files and for the disks that had a point before.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct JournalHead {
     pub(crate) point: PointInfo,
     /// All disks of the group, with their serial numbers.
     pub(crate) disks: Vec<(DiskId, Option<String>)>,
+    /// Stamps of the point.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) stamps: Vec<Stamp>,
+    /// Stamps of the content against which the changes were computed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) bases: Vec<Stamp>,
+}
+
+pub(crate) fn stamp_of(stamps: &[Stamp], disk: DiskId) -> Option<&Stamp> {
+    stamps.iter().find(|stamp| stamp.disk() == disk)
 }
 
 /// Journal that is being written. It is deleted unless it is committed.
@@ -111,7 +134,7 @@ pub(crate) fn record_in(folder: &Path) -> io::Result<Option<Record>> {
     Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
 }
 
-pub(crate) fn write_record_in(folder: &Path, record: Record) -> io::Result<()> {
+fn write_record_in(folder: &Path, record: Record) -> io::Result<()> {
     write_private(&folder.join(RECORD_FILE), &serde_json::to_vec(&record)?)
         .map_err(io::Error::other)
 }
@@ -151,12 +174,79 @@ impl ReplicaFiles {
             .exists(&self.folder(Place::Replicas, disk).join(DISK_FILE))
     }
 
-    /// Reads the record of a replica that has its file. Fails while its pool is unavailable.
-    pub(crate) fn record(&self, disk: DiskId) -> io::Result<Option<Record>> {
+    /// Fails if the pool of one of these replicas is unavailable. Such a replica may be intact.
+    pub(crate) fn check_readable(&self, disks: &[DiskId]) -> io::Result<()> {
+        for disk in disks {
+            self.file_exists(*disk)?;
+        }
+        Ok(())
+    }
+
+    /// Reads the stamps of a replica. Fails while its pool is unavailable.
+    pub(crate) fn stamps(&self, disk: DiskId) -> io::Result<FoundStamps> {
+        stamps::read_in(&self.pools, &self.folder(Place::Replicas, disk))
+    }
+
+    /// Returns the content that the file of a replica has, without its journals. Fails while its pool is unavailable.
+    pub(crate) fn stored_copy(&self, disk: DiskId) -> io::Result<Option<ReplicaCopy>> {
         if !self.file_exists(disk)? {
             return Ok(None);
         }
-        record_in(&self.folder(Place::Replicas, disk))
+        let recorded = record_in(&self.folder(Place::Replicas, disk))?;
+        Ok(self
+            .stamps(disk)?
+            .replica(recorded.map(|record| record.point)))
+    }
+
+    /// Returns the content that a replica has, or will have once its journal is applied.
+    pub(crate) fn copy_of(&self, disk: DiskId) -> io::Result<Option<ReplicaCopy>> {
+        for (_, head) in self.ready_journals(&[disk])? {
+            if self.has_content(disk) && self.is_applicable(&head)? {
+                return Ok(Some(ReplicaCopy {
+                    point: head.point,
+                    stamp: stamp_of(&head.stamps, disk).cloned(),
+                }));
+            }
+        }
+        self.stored_copy(disk)
+    }
+
+    /// Returns true if the disks of a journal have the content for which it was computed.
+    fn is_applicable(&self, head: &JournalHead) -> io::Result<bool> {
+        for target in &head.stamps {
+            let disk = target.disk();
+            let base = stamp_of(&head.bases, disk);
+            if self.file_exists(disk)? && !self.stamps(disk)?.takes_changes(base, target) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Marks the file of a replica as a mixture of two points, until it gets this stamp for good.
+    pub(crate) fn begin_change(&self, target: &Stamp) -> io::Result<()> {
+        let folder = self.folder(Place::Replicas, target.disk());
+        stamps::write_in(&folder, &StampFile::changing_to(target.clone()))
+    }
+
+    /// Gives the disk in a folder a point, or takes its point away. Its stamp stays.
+    pub(crate) fn set_point_in(&self, folder: &Path, point: Option<PointInfo>) -> io::Result<()> {
+        let found = stamps::read_in(&self.pools, folder)?;
+        let Some(file) = found.beside else {
+            // The data is of an earlier release, so no note of a later stamp describes it.
+            stamp_file::remove_note(folder)?;
+            return match point {
+                Some(point) => write_record_in(folder, Record::new(point)),
+                None => remove_record_in(folder),
+            };
+        };
+        remove_record_in(folder)?;
+        let file = StampFile {
+            point,
+            opened_in: None,
+            ..file
+        };
+        stamps::write_in(folder, &file)
     }
 
     /// Gives a replica to the trash whose pool has lost its file, so that a new one can take its place.
@@ -194,9 +284,9 @@ impl ReplicaFiles {
         found
     }
 
-    /// Removes the record of a disk whose file is gone. It must not describe the next file.
-    pub(crate) fn remove_record(&self, disk: DiskId) -> io::Result<()> {
-        remove_record_in(&self.folder(Place::Replicas, disk))
+    /// Takes the point from a replica whose file is gone or incomplete. That point must not describe the next content.
+    pub(crate) fn remove_point(&self, disk: DiskId) -> io::Result<()> {
+        self.set_point_in(&self.folder(Place::Replicas, disk), None)
     }
 
     /// Turns a volume, or the own disk of a VM, into a replica with this point.
@@ -212,17 +302,15 @@ impl ReplicaFiles {
             self.folder(Place::Volumes, disk)
         };
         // The record moves with the folder, so no crash leaves the disk without its point.
-        match point {
-            Some(point) if folder.exists() => {
-                write_record_in(
-                    &folder,
-                    Record {
-                        point,
-                        promotion: None,
-                    },
-                )?;
+        if folder.exists() {
+            let mut point = point;
+            if let Some(point) = &mut point
+                && stamps::read_in(&self.pools, &folder)?.has_gone_back()
+            {
+                // No node has a record of the changes since that content.
+                point.mark = crate::context::random_id()?.into();
             }
-            _ => remove_record_in(&folder)?,
+            self.set_point_in(&folder, point)?;
         }
         self.trash.demote(disk, is_vm).map_err(driver_error)
     }
@@ -269,9 +357,7 @@ impl ReplicaFiles {
                 && let Err(error) = read_to_end(&path)
             {
                 tracing::warn!(path = %path.display(), %error, "a journal is damaged; comparing its replica anew");
-                disks
-                    .iter()
-                    .try_for_each(|disk| self.remove_record(*disk))?;
+                disks.iter().try_for_each(|disk| self.remove_point(*disk))?;
                 fs::remove_file(&path).and_then(|()| sync_parent(&path))?;
             }
         }
@@ -279,19 +365,15 @@ impl ReplicaFiles {
     }
 
     /// Returns the point that all these disks have, or will have once their journals are applied. It needs no lock.
-    pub(crate) fn point_of(&self, disks: &[DiskId]) -> io::Result<Option<PointInfo>> {
-        let journals = self.ready_journals(disks)?;
+    pub(crate) fn point_of(&self, disks: &[DiskId]) -> io::Result<Option<StampedPoint>> {
         let mut points = Vec::new();
+        let mut stamps = Vec::new();
         for disk in disks {
-            let journal = journals
-                .iter()
-                .find(|(_, head)| head.disks.iter().any(|(own, _)| own == disk));
-            points.push(match journal.filter(|_| self.has_content(*disk)) {
-                Some((_, head)) => Some(head.point),
-                None => self.record(*disk)?.map(|record| record.point),
-            });
+            let copy = self.copy_of(*disk)?;
+            points.push(copy.as_ref().map(|copy| copy.point));
+            stamps.extend(copy.and_then(|copy| copy.stamp));
         }
-        Ok(PointInfo::common(&points))
+        Ok(PointInfo::common(&points).map(|info| StampedPoint { info, stamps }))
     }
 
     pub(crate) fn remove_partial_journals(&self) -> io::Result<()> {
@@ -342,6 +424,12 @@ impl ReplicaFiles {
     pub(crate) fn apply(&self, path: &Path, base_of: BaseOf<'_>) -> io::Result<()> {
         let mut file = BufReader::new(File::open(path)?);
         let head: JournalHead = read_message(&mut file)?;
+        if !self.is_applicable(&head)? {
+            fs::remove_file(path).and_then(|()| sync_parent(path))?;
+            return Err(io::Error::other(
+                "the replica has returned with other content, and is compared anew",
+            ));
+        }
         let mut existing = Vec::new();
         for (disk, volume) in head
             .disks
@@ -369,6 +457,9 @@ impl ReplicaFiles {
                 stored.base.clone_from(base);
                 // A file that is too small grows when it is used. So most points of an idle guest need no QEMU.
                 if chunks > 0 {
+                    if let Some(target) = stamp_of(&head.stamps, *disk) {
+                        self.begin_change(target)?;
+                    }
                     self.driver
                         .write_stored(&stored, &mut content)
                         .map_err(driver_error)?;
@@ -381,13 +472,15 @@ impl ReplicaFiles {
             for file in FirmwareFile::ALL.iter().filter(|_| volume.is_none()) {
                 self.write_firmware(*disk, *file, firmware.get(file).map(Vec::as_slice))?;
             }
-            self.write_record(
-                *disk,
-                Record {
-                    point: head.point,
-                    promotion: None,
-                },
-            )?;
+            let folder = self.folder(Place::Replicas, *disk);
+            match stamp_of(&head.stamps, *disk) {
+                Some(stamp) => {
+                    let file = StampFile::of_replica(stamp.clone(), Some(head.point));
+                    stamps::write_in(&folder, &file)?;
+                    remove_record_in(&folder)?;
+                }
+                None => self.set_point_in(&folder, Some(head.point))?,
+            }
         }
         // A journal that came back after a power loss would overwrite a later point.
         fs::remove_file(path).and_then(|()| sync_parent(path))
@@ -416,15 +509,30 @@ impl ReplicaFiles {
         }
     }
 
+    /// Returns the point that a replica has last got. It touches no pool.
+    fn noted_point(&self, disk: DiskId) -> io::Result<Option<PointInfo>> {
+        let folder = self.folder(Place::Replicas, disk);
+        match stamp_file::read_note(&folder)? {
+            Some(json) => {
+                let file = serde_json::from_slice::<StampFile>(&json).ok();
+                Ok(file.and_then(|file| file.point))
+            }
+            None => Ok(record_in(&folder)?.map(|record| record.point)),
+        }
+    }
+
     /// Gives the replica of a disk to the trash.
     pub(crate) fn discard(&self, disk: DiskId, reason: TrashReason) -> io::Result<()> {
         let _recovery = self.recovery.lock().unwrap_or_else(PoisonError::into_inner);
         self.give_up_damaged_journals(&[disk])?;
         // A disk with a journal may have a part of it.
         let is_at_rest = self.ready_journals(&[disk])?.is_empty();
-        // The trash keeps the replica in an unavailable pool with its point.
-        let record = record_in(&self.folder(Place::Replicas, disk))?;
-        let point = record.filter(|_| is_at_rest).map(|it| it.point);
+        let point = match self.file_exists(disk) {
+            Ok(true) => self.stored_copy(disk)?.map(|copy| copy.point),
+            // The trash keeps the replica with its last point, because the pool may return.
+            _ => self.noted_point(disk)?,
+        };
+        let point = point.filter(|_| is_at_rest);
         let disposal = Disposal {
             reason,
             occasion: point.map(|point| point.mark.into()),

@@ -131,6 +131,10 @@ impl Server {
                     .await
             }
             Request::Copies {} => streams.begin(queries.copies_at(me).await.as_ref()).await,
+            Request::CopiesOf { disks } => {
+                let copies = queries.copies_of_disks_at(me, disks).await;
+                streams.begin(copies.as_ref()).await
+            }
         }
     }
 

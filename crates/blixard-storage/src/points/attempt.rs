@@ -90,7 +90,10 @@ impl PointWorker {
             JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..) | JobTask::VerifyBackups(_) => {
                 Vec::new()
             }
-            _ => self.wait_for_disks(vm, job, &vms).await,
+            _ => match self.wait_for_disks(vm, job, &vms).await {
+                Ok(launches) => launches,
+                Err(error) => return Outcome::Ended(Err(error)),
+            },
         };
 
         // The runner drops this future when the job is superseded, which the thread would not notice otherwise.
@@ -127,13 +130,17 @@ impl PointWorker {
         }
     }
 
-    /// Describes VMs once their images are complete. Leaves out one that was deleted.
-    async fn wait_for_disks(&self, vm: VmId, job: &Job, vms: &[VmId]) -> Vec<Launch> {
+    /// Describes VMs once their images are complete. Leaves out one that was deleted. Fails if the wait has no end.
+    async fn wait_for_disks(&self, vm: VmId, job: &Job, vms: &[VmId]) -> io::Result<Vec<Launch>> {
         let Context { raft, agent, .. } = &*self.context;
         let mut launches = Vec::new();
         for id in vms {
             while raft.read(|state| state.vms.contains_key(id)) {
                 let is_restore = *id == vm && matches!(job.task, JobTask::Restore(_));
+                if is_restore {
+                    raft.read(|state| state.check_restore_can_end(vm))
+                        .map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
+                }
                 let lacks_volume =
                     is_restore && raft.read(|state| state.awaited_volume(vm).is_some());
                 match agent.describe_disks(*id).await {
@@ -149,7 +156,7 @@ impl PointWorker {
                 tokio::time::sleep(POLL).await;
             }
         }
-        launches
+        Ok(launches)
     }
 
     fn show_delay(&self, vm: VmId, job: &Job, reason: &str) {

@@ -3,6 +3,7 @@
 use std::io;
 
 use blixard_blobs::Limits;
+use blixard_core::copies::BackupAge;
 use blixard_core::steps::reason_of;
 use blixard_core::{EndpointId, FeatureLevel, JobResult, Point, Pruning, TargetName};
 use blixard_repository::{Direction, Pacing, Progress, VmStore};
@@ -57,34 +58,24 @@ impl Work<'_> {
         let Some(present_policy) = policy.filter(|policy| policy.target == *target) else {
             return Ok(());
         };
-        let mut ids = Vec::new();
         let mut backups = Vec::new();
         for manifest in store.manifests(self.progress)? {
-            // The policy of a newer release is unknown, so its backups stay.
-            if manifest.is_scheduled
-                && let Ok(policy) = manifest.vm.backup_policy()
-            {
+            let policy = match manifest.vm.backup_policy() {
                 // A user may have removed the policy while its last backup began.
-                let policy = policy.unwrap_or_else(|| present_policy.clone());
-                ids.push(manifest.point.id);
-                backups.push((manifest.point.created_at, policy));
-            }
+                Ok(policy) if manifest.is_scheduled => policy.or(Some(present_policy.clone())),
+                // The policy of a newer release is unknown, so its backups stay.
+                _ => None,
+            };
+            let point = manifest.point;
+            backups.push(BackupAge { point, policy });
         }
 
-        let (mut expired, has_failed) = self.context.raft.read(|state| {
-            let expired = state.expired_backups(self.vm, &backups, newest.created_at);
-            let has_failed = state.points_of(self.vm).retention_failure.is_some();
-            (expired, has_failed)
-        });
-        // After a clock was set back, the backup that was just made does not have the latest time.
-        expired.retain(|position| ids[*position] != newest.id);
-        // An attached backup expires with a later one.
-        self.context.raft.read(|state| {
-            expired.retain(|position| state.check_not_attached(ids[*position]).is_ok());
-        });
-        for position in &expired {
-            store.delete(&[ids[*position]])?;
-            tracing::info!(vm = %self.vm, %target, backup = %ids[*position], "deleted an expired backup");
+        let raft = &self.context.raft;
+        let expired = raft.read(|state| state.plan_retention(self.vm, &backups, newest));
+        let has_failed = raft.read(|state| state.points_of(self.vm).retention_failure.is_some());
+        for point in &expired {
+            store.delete(&[point.id])?;
+            tracing::info!(vm = %self.vm, %target, backup = %point.id, "deleted an expired backup");
             *deleted += 1;
         }
         if expired.is_empty() && !has_failed {

@@ -8,6 +8,7 @@
 //! attempt.rs   one attempt at a job, and its report
 //! turn.rs      waits for the disks, and interrupts work when a guest or a user needs them
 //! work.rs      moves the data between the driver and a repository, on a thread of its own
+//! restore.rs   replaces the disks of a VM, and begins their new branch
 //! backups.rs   deletes expired backups, and verifies the others
 //! add.rs       adds a snapshot that another node has made
 //! export.rs    streams a disk to a client
@@ -17,6 +18,7 @@ mod add;
 mod attempt;
 mod backups;
 mod export;
+mod restore;
 mod turn;
 mod work;
 

@@ -1,11 +1,10 @@
 //! One attempt at a job: moves data between the driver and a repository. It blocks, and each step can be repeated.
 
 use std::io;
-use std::sync::mpsc;
 
 use blixard_core::{
-    BackupTarget, Consistency, DiskId, Job, JobResult, JobTask, NodeId, Point, PointId,
-    RestoreSource, State, TargetName, VmId,
+    BackupTarget, Consistency, DiskId, Job, JobResult, JobTask, NodeId, Point, PointId, PointStamp,
+    RestoreSource, State, TargetName, VmId, VolumeName,
 };
 use blixard_hypervisor::{GuestActivity, GuestError, Launch, Piece, Tracking};
 use blixard_repository::{Pacing, PointManifest, Progress, Repository, Sink, Subject, VmStore};
@@ -13,13 +12,12 @@ use blixard_runtime::clock;
 
 use crate::context::{Context, random_id};
 use crate::failure::driver_error;
+use crate::replica_files::stamp_of;
 use blixard_agent::login_authority;
 
 /// Names under which the hypervisor records the changes for backups and for snapshots.
 const BACKUPS: &str = "backup";
 const SNAPSHOTS: &str = "snapshot";
-/// Pieces that wait between the disk of an original and that of its clone.
-const PIECES_WAITING_MAX: usize = 4;
 
 pub(super) struct Work<'a> {
     pub(super) context: &'a Context,
@@ -46,6 +44,19 @@ pub(crate) fn receivers_of(state: &State, group: DiskId) -> Vec<String> {
         .map(replica_receiver)
         .chain([BACKUPS, SNAPSHOTS].map(str::to_owned))
         .collect()
+}
+
+/// Returns the disks of a launch, each volume with its serial number.
+pub(super) fn disks_of(launch: &Launch) -> io::Result<Vec<(DiskId, Option<VolumeName>)>> {
+    let mut disks = Vec::new();
+    if !launch.disks.is_empty() {
+        disks.push((launch.vm.parse().map_err(io::Error::other)?, None));
+    }
+    for volume in &launch.volumes {
+        let serial = volume.serial.parse().map_err(io::Error::other)?;
+        disks.push((volume.id.parse().map_err(io::Error::other)?, Some(serial)));
+    }
+    Ok(disks)
 }
 
 fn deleted() -> io::Error {
@@ -85,15 +96,17 @@ impl Work<'_> {
             JobTask::DeleteBackup(target, point) => {
                 self.delete(&self.backups_on(target)?, &[*point])
             }
-            JobTask::Restore(RestoreSource::Vm(original)) => self.copy_from(*original),
+            JobTask::Restore(RestoreSource::Vm(original)) => self.copy_from(job.id, *original),
+            JobTask::Restore(RestoreSource::Empty) => self.restore_empty(job.id),
             JobTask::Restore(RestoreSource::Snapshot(of, point)) => {
-                self.restore(&self.context.snapshots_of(*of)?, *point)
+                self.restore(job.id, &self.context.snapshots_of(*of)?, *point)
             }
             JobTask::Restore(RestoreSource::Backup(target, point)) => {
                 // The request has just read this backup, so a target that fails now will return.
                 let repository = Repository::open_paced(&self.target(target)?, self.pacing())?;
                 let entry = repository.find(*point)?;
                 self.restore(
+                    job.id,
                     &entry
                         .ok_or_else(|| io::Error::other("the backup was deleted"))?
                         .store,
@@ -107,7 +120,7 @@ impl Work<'_> {
         }
     }
 
-    fn launch_of(&self, vm: VmId) -> io::Result<&Launch> {
+    pub(super) fn launch_of(&self, vm: VmId) -> io::Result<&Launch> {
         self.launches
             .iter()
             .find(|launch| launch.vm == vm.to_string())
@@ -181,8 +194,12 @@ impl Work<'_> {
                 .read(|state| receivers_of(state, DiskId::of_vm(self.vm)));
             tracking.since = since;
             self.progress.advance(0)?;
+            let disks = disks_of(launch)?;
+            let ids = Vec::from_iter(disks.iter().map(|(id, _)| *id));
+            let mut pending = self.context.stamps.begin_point(&ids, &[])?;
             let mut instant = None;
             let read = self.read_disks(launch, &tracking, &mut |piece| {
+                pending.fix()?;
                 instant.get_or_insert_with(clock::now);
                 sink(piece)
             });
@@ -200,11 +217,14 @@ impl Work<'_> {
                     "the guest's logins were rotated meanwhile",
                 ));
             }
-            let mut manifest = PointManifest::new(
-                Point::new(id, instant.unwrap_or_else(clock::now), consistency),
-                mark,
-                subject,
-            );
+            let mut point = Point::new(id, instant.unwrap_or_else(clock::now), consistency);
+            for (disk, serial) in disks {
+                let stamp = stamp_of(&pending.stamps, disk).cloned();
+                point
+                    .stamps
+                    .extend(stamp.map(|stamp| PointStamp::new(serial, stamp)));
+            }
+            let mut manifest = PointManifest::new(point, mark, subject);
             manifest.is_scheduled = matches!(task, Some(JobTask::ScheduledBackup(_)));
             Ok(manifest)
         })?;
@@ -255,52 +275,5 @@ impl Work<'_> {
     fn delete(&self, store: &VmStore, points: &[PointId]) -> io::Result<JobResult> {
         store.delete(points)?;
         store.free_space(self.progress).map(|()| JobResult::Deleted)
-    }
-
-    fn restore(&self, store: &VmStore, point: PointId) -> io::Result<JobResult> {
-        let manifest = store.manifest(point)?;
-        let mut pieces = store.pieces(&manifest, &|_| true, self.progress)?;
-        self.context
-            .trash
-            .restore_point(self.launch_of(self.vm)?, &mut pieces)
-            .map_err(driver_error)?;
-
-        // Another VM is a new instance for cloud-init, which installs that VM's own authority.
-        let login = manifest.vm.login.filter(|_| manifest.vm.id == self.vm);
-        Ok(JobResult::Restored(login.map(|login| {
-            self.context
-                .raft
-                .read(|state| login_authority::from_point(state, self.vm, login))
-        })))
-    }
-
-    fn copy_from(&self, original: VmId) -> io::Result<JobResult> {
-        let driver = &self.context.driver;
-        let from = self.launch_of(original)?;
-        let to = self.launch_of(self.vm)?;
-        let (send, received) = mpsc::sync_channel(PIECES_WAITING_MAX);
-        std::thread::scope(|scope| {
-            scope.spawn(move || {
-                let read = driver.read_point(from, None, &mut |piece| {
-                    self.progress.count(&piece)?;
-                    send.send(Ok(Some(piece)))
-                        .map_err(|_| io::Error::other("the clone has failed"))
-                });
-                // The restore replaces the disk at the end of the pieces, so only a valid point may have an end.
-                let _ = send.send(read.map(|_| None).map_err(driver_error));
-            });
-            let next = move || {
-                received
-                    .recv()
-                    .map_err(io::Error::other)
-                    .flatten()
-                    .transpose()
-            };
-            self.context
-                .trash
-                .restore_point(to, &mut std::iter::from_fn(next))
-                .map_err(driver_error)
-        })?;
-        Ok(JobResult::Restored(None))
     }
 }

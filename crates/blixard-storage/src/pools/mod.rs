@@ -1,11 +1,15 @@
 //! The work of a node on its pools.
 //!
 //! ```text
-//! watch.rs      reports the condition of each pool, and the pool of each disk
-//! probe.rs      asks a pool on a thread that may hang with it
-//! relocate.rs   moves a disk to another pool
+//! watch.rs         reports the condition of each pool, and the pool of each disk
+//! probe.rs         asks a pool on a thread that may hang with it
+//! relocate.rs      moves a disk to another pool
+//! description.rs   writes beside each disk whose it is
+//! adoption.rs      recognises those disks when a pool is added
 //! ```
 
+mod adoption;
+mod description;
 mod probe;
 mod relocate;
 mod watch;
@@ -78,6 +82,8 @@ fn place_of(kind: CopyKind) -> Option<Place> {
 
 /// The two large parts of a copy, each of which is in one pool.
 struct Parts {
+    /// Folder of the copy in the data directory.
+    folder: PathBuf,
     disk: PathBuf,
     snapshots: PathBuf,
 }
@@ -89,6 +95,7 @@ impl Parts {
         Self {
             disk: folder.join(DISK_FILE),
             snapshots: folder.join(SNAPSHOTS_FOLDER),
+            folder,
         }
     }
 }

@@ -21,6 +21,8 @@ const IDLE_ROUND_EVERY: Duration = Duration::from_secs(60);
 
 /// Interval at which the files of interrupted changes of pool are looked for.
 const TIDY_EVERY: Duration = Duration::from_secs(60);
+/// Interval at which the descriptions of the disks are compared with the state.
+const DESCRIBE_EVERY: Duration = Duration::from_secs(10);
 
 /// File or folder of a copy.
 enum Part {
@@ -46,6 +48,8 @@ struct Watch {
     pools: BTreeMap<PathBuf, WatchedPool>,
     tidying: Call<()>,
     tidied_at: Option<Instant>,
+    describing: Call<()>,
+    described_at: Option<Instant>,
 }
 
 impl Part {
@@ -160,7 +164,30 @@ impl PoolWorker {
             let worker = self.clone();
             watch.tidying.run(move || worker.tidy()).await;
         }
+        if is_active
+            && watch
+                .described_at
+                .is_none_or(|at| at.elapsed() > DESCRIBE_EVERY)
+        {
+            watch.described_at = Some(Instant::now());
+            let worker = self.clone();
+            watch.describing.run(move || worker.describe()).await;
+        }
         Ok(())
+    }
+
+    /// Brings the descriptions of the disks in pools up to date. It blocks.
+    fn describe(&self) {
+        let context = &self.context;
+        let copies = context
+            .raft
+            .read(|state| Vec::from_iter(state.copies_on(context.me)));
+        for (disk, kind) in copies {
+            // The next round tries again, and the probe reports a pool that fails.
+            if let Err(error) = super::description::update(context, disk, kind) {
+                tracing::debug!(%disk, %error, "cannot describe a disk in its pool");
+            }
+        }
     }
 
     /// Deletes what interrupted changes of pool have left. It blocks.

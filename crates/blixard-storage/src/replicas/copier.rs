@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use blixard_consensus::runner::Repeat;
 use blixard_core::steps::{CopyRound, CopyStep, PointInfo, ReceiveMode, ReplicaSource};
-use blixard_core::{DiskId, PointId, StorageReport, VmId};
+use blixard_core::{DiskId, PointId, State, StorageReport, VmId};
 use blixard_repository::{Object, Progress, VmStore};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::receive::{self, Received};
 use crate::context::{Context, random_id};
 use crate::wire::client::Session;
-use crate::wire::{News, Request};
+use crate::wire::{News, Request, StampedPoint};
 
 /// Replicas of one node that get a whole disk at a time, and those that get changes. More would only share the same disk
 /// and link.
@@ -169,8 +169,13 @@ impl ReplicaCopier {
     }
 
     async fn round(&self, source: &ReplicaSource, delay: &Delay) -> io::Result<Option<PointInfo>> {
-        let point = self.context.own_point(&source.group).await;
-        let round = CopyRound::new(self.context.me, source.clone(), point);
+        let context = &self.context;
+        let point = context.own_replica(&source.group).await?;
+        let lacks_stamps = |point: &StampedPoint| point.stamps.len() < source.group.disks.len();
+        let needs_stamps =
+            context.raft.read(State::has_stamps) && point.as_ref().is_some_and(lacks_stamps);
+        let round = CopyRound::new(context.me, source.clone(), point.map(|point| point.info))
+            .with_missing_stamps(needs_stamps);
         self.take_steps(round, delay).await
     }
 

@@ -23,9 +23,11 @@ pub(crate) async fn delete(
     context: &Arc<Context>,
     disk: DiskId,
 ) -> io::Result<Option<StorageReport>> {
-    // A replica whose journal is damaged has no point.
-    let has_point =
-        move |context: &Context| Ok(matches!(context.files.point_of(&[disk]), Ok(Some(_))));
+    // A replica whose journal is damaged has no point. One in an unavailable pool may have.
+    let has_point = move |context: &Context| {
+        let files = &context.files;
+        Ok(files.check_readable(&[disk]).is_err() || matches!(files.copy_of(disk), Ok(Some(_))))
+    };
     let mut facts = DeletionFacts {
         has_point: context.blocking(has_point).await?,
         ..DeletionFacts::default()

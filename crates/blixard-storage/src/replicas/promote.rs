@@ -3,9 +3,10 @@
 use std::io;
 use std::sync::Arc;
 
-use blixard_agent::login_authority;
 use blixard_agent::trash::Disposal;
+use blixard_agent::{login_authority, stamps};
 use blixard_api::TrashReason;
+use blixard_core::copies::{FoundStamps, StampFile};
 use blixard_core::steps::{PendingPromotion, PointInfo, PromotionFacts};
 use blixard_core::{DiskId, DiskOwner, PointId, PointMark, StorageReport, VmId};
 use blixard_hypervisor::{Launch, Place};
@@ -97,7 +98,8 @@ fn promote_disks(
 ) -> io::Result<PointInfo> {
     let files = &context.files;
     files.recover(&pending.disks, &|disk| context.base_of(runtime, disk))?;
-    let reason = if take_from_trash(context, pending, launch)? {
+    let is_from_trash = take_from_trash(context, pending, launch)?;
+    let reason = if is_from_trash {
         TrashReason::Replaced
     } else {
         TrashReason::Forgotten
@@ -119,12 +121,14 @@ fn promote_disks(
         facts.push(PromotionFacts {
             disk,
             promoted: promoted.map(|record| record.point),
-            replica: files.record(disk)?.map(|record| record.point),
+            replica: files.stored_copy(disk)?.map(|copy| copy.point),
         });
     }
 
     let plan = pending.plan(&facts).map_err(io::Error::other)?;
+    let _lock = context.stamps.lock(&plan.disks);
     for disk in plan.disks {
+        begin_branch(context, disk, pending.id, plan.point, is_from_trash)?;
         // The record moves with the folder, so the next attempt knows that this disk is done.
         let record = Record {
             point: plan.point,
@@ -135,6 +139,29 @@ fn promote_disks(
         promoted.map_err(driver_error)?;
     }
     Ok(plan.point)
+}
+
+/// Gives a replica the stamp with which it becomes the disk.
+fn begin_branch(
+    context: &Context,
+    disk: DiskId,
+    promotion: PointId,
+    point: PointInfo,
+    replaces_disk: bool,
+) -> io::Result<()> {
+    let found = context.files.stamps(disk)?;
+    let mut displaced = FoundStamps::default();
+    if replaces_disk {
+        // A disk that cannot be read is lost, and not replaced.
+        displaced = context.stamps.read(disk).unwrap_or_default();
+    }
+    let occasion = stamps::occasion(promotion.into());
+    let stamp = context
+        .raft
+        .read(|state| state.stamp_of_promotion(disk, found.stamp(), displaced.stamp(), occasion));
+    let Some(stamp) = stamp else { return Ok(()) };
+    let folder = context.files.folder(Place::Replicas, disk);
+    stamps::write_in(&folder, &StampFile::of_replica(stamp, Some(point)))
 }
 
 /// Turns the disks of an entry of the trash into replicas. Returns false if the trash has none of them.
@@ -156,13 +183,7 @@ fn take_from_trash(
     // The first disk goes last, so that each attempt gives all disks the same point.
     for (item, folder) in items.iter().rev() {
         context.files.discard(item.disk, TrashReason::Dropped)?;
-        replica_files::write_record_in(
-            folder,
-            Record {
-                point,
-                promotion: None,
-            },
-        )?;
+        context.files.set_point_in(folder, Some(point))?;
 
         // The folder of the placement just before has the snapshots that the VM has made since the entry.
         let mut keeps_snapshots = false;

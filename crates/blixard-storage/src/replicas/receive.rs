@@ -8,20 +8,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use blixard_api::TrashReason;
 use blixard_consensus::runner::HeldLocks;
+use blixard_core::copies::Overwrite;
 use blixard_core::steps::{PointInfo, ReplicaSource};
-use blixard_core::{DiskGroup, GroupDisk};
+use blixard_core::{DiskGroup, GroupDisk, Stamp, State};
 use blixard_hypervisor::{FirmwareFile, Piece, Place, StoredDisk};
 use blixard_repository::{Progress, stream};
 use blixard_runtime::{clock, tasks};
 
 use crate::context::{Context, RESERVE_BYTES};
 use crate::failure::driver_error;
-use crate::replica_files::{Journal, JournalHead, content_until_next_disk};
+use crate::replica_files::{Journal, JournalHead, content_until_next_disk, stamp_of};
 use crate::space::Space;
 use crate::wire::client::Session;
 use crate::wire::flow::Incoming;
-use crate::wire::{self, ChunkHash, Held, Request};
+use crate::wire::{self, ChunkHash, Held, Request, StampedPoint};
 
 /// Wait after each MiB of a whole copy while the node fetches an urgent image. A longer one could end the point.
 const YIELD_FOR: Duration = Duration::from_secs(1);
@@ -43,6 +45,8 @@ struct IncomingDisk {
     has_point: bool,
     /// True if the source has got its hashes.
     has_hashes: bool,
+    /// Stamp that it gets.
+    target: Option<Stamp>,
 }
 
 /// Gets a point. Returns none if the source has no record of the changes, so that the disks must be compared.
@@ -118,18 +122,31 @@ fn receive_point(
         held.insert(disk.id, content);
     }
 
+    let bases = Vec::from_iter(held.values().filter_map(|held| held.stamp.clone()));
     let asked_at = Some(clock::now());
+    let asked_uptime = Some(clock::uptime());
     let request = Request::Point {
         group: group.id,
         disks: ids.clone(),
         held,
     };
-    let (point, mut incoming) = session.ask(&request)?;
-    let point = PointInfo { asked_at, ..point };
+    let (StampedPoint { info, stamps }, mut incoming) = session.ask(&request)?;
+    set_aside_if_diverged(context, &bases, &stamps)?;
+    for (disk, id) in disks.iter_mut().zip(&ids) {
+        disk.target = stamp_of(&stamps, *id).cloned();
+    }
+
+    let point = PointInfo {
+        asked_at,
+        asked_uptime,
+        ..info
+    };
     let serials = disks.iter().map(|disk| disk.file.volume.clone());
     let head = JournalHead {
         point,
         disks: ids.into_iter().zip(serials).collect(),
+        stamps,
+        bases,
     };
 
     let mut journal = files.begin_journal(group.id, &head)?;
@@ -142,6 +159,30 @@ fn receive_point(
         space: context.space_of(&group.disk_ids()),
         _locks: locks,
     }))
+}
+
+/// Moves the disks to the trash that have writes which no other copy is known to have. Fails then, so that the next
+/// attempt makes new files.
+fn set_aside_if_diverged(context: &Context, held: &[Stamp], incoming: &[Stamp]) -> io::Result<()> {
+    let is_diverged = |stamp: &Stamp| {
+        let held = stamp_of(held, stamp.disk());
+        context.raft.read(|state| state.plan_overwrite(held, stamp)) == Overwrite::SetAside
+    };
+    if !incoming.iter().any(is_diverged) {
+        return Ok(());
+    }
+    // The disks are of use only together.
+    for disk in held.iter().map(Stamp::disk) {
+        let reason = match context.files.stored_copy(disk)? {
+            Some(_) => TrashReason::Dropped,
+            // The trash keeps such a folder although it has no point.
+            None => TrashReason::Forgotten,
+        };
+        context.files.discard(disk, reason)?;
+    }
+    Err(io::Error::other(
+        "it had writes that the disk lacks, and went to the trash; a new copy begins",
+    ))
 }
 
 /// Describes what the replica has of a disk.
@@ -158,10 +199,15 @@ fn describe(
     file.pool = context.pools.folder_for_copy(disk.id);
     files.discard_if_lost(disk.id)?;
 
-    let mark = files.record(disk.id)?.map(|record| record.point.mark);
-    if mark.is_none() {
-        files.remove_record(disk.id)?;
+    let copy = files.stored_copy(disk.id)?;
+    let has_point = copy.is_some();
+    if !has_point {
+        files.remove_point(disk.id)?;
     }
+    let stamp = files.stamps(disk.id)?.stamp().cloned();
+    // Nothing proves that the point of a replica without a stamp describes its data.
+    let is_trusted = stamp.is_some() || !context.raft.read(State::has_stamps);
+    let mark = copy.filter(|_| is_trusted).map(|copy| copy.point.mark);
     let mut hashes = None;
     if files.has_content(disk.id) && (compares || mark.is_none()) {
         hashes = Some(hashes_of(context, &file, &session.link.progress)?);
@@ -169,10 +215,16 @@ fn describe(
 
     let incoming = IncomingDisk {
         file,
-        has_point: mark.is_some(),
+        has_point,
         has_hashes: hashes.is_some(),
+        target: None,
     };
-    Ok((incoming, Held { mark, hashes }))
+    let held = Held {
+        mark,
+        hashes,
+        stamp,
+    };
+    Ok((incoming, held))
 }
 
 fn hashes_of(
@@ -199,6 +251,26 @@ fn other_disks() -> io::Error {
         io::ErrorKind::InvalidData,
         "the point has other disks than its group",
     )
+}
+
+/// Writes content to a disk without a point. Its stamp shows it as incomplete until the journal is applied.
+fn write_directly(
+    context: &Context,
+    disk: &IncomingDisk,
+    content: &mut dyn Iterator<Item = io::Result<Piece>>,
+) -> io::Result<()> {
+    let files = &context.files;
+    let target = disk.target.as_ref();
+    let has_file = target.is_some_and(|target| files.has_content(target.disk()));
+    if let Some(target) = target.filter(|_| has_file) {
+        files.begin_change(target)?;
+    }
+    let written = context.driver.write_stored(&disk.file, content);
+    written.map_err(driver_error)?;
+    match target {
+        Some(target) if !has_file => files.begin_change(target),
+        _ => Ok(()),
+    }
 }
 
 /// Writes the frames of a point. Returns the bytes by which the journal may let the files grow, or none if the source
@@ -259,8 +331,7 @@ fn write_frames(
         });
         if !disk.has_point {
             disk.file.bytes = bytes;
-            let written = context.driver.write_stored(&disk.file, &mut content);
-            written.map_err(driver_error)?;
+            write_directly(context, &disk, &mut content)?;
             continue;
         }
 

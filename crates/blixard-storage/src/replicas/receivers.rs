@@ -145,6 +145,11 @@ impl Receivers {
             if !news.has_failed {
                 receiver.heard_at = clock::now();
             }
+            // The pool of the replica may have returned with older content.
+            let mark_of = |news: &News| news.point.map(|point| point.mark);
+            if mark_of(&news) != mark_of(&receiver.news) {
+                receiver.current_at = None;
+            }
             receiver.news = news;
         });
         Ok(())
@@ -195,10 +200,15 @@ impl Receivers {
                     .push(self.view(&listed, *node, *replica).await);
             }
         } else {
-            status.point = context.own_point(&for_failover).await;
-            status.age_ms = status
-                .point
-                .map(|it| clock::now().since_ms(it.asked_at.unwrap_or(it.at)));
+            match context.own_replica(&for_failover).await {
+                Ok(Some(point)) => {
+                    status.age_ms = point.info.age_ms(clock::uptime());
+                    status.point = Some(point.info);
+                    status.stamps = point.stamps;
+                }
+                Ok(None) => {}
+                Err(error) => status.failure = Some(error.to_string()),
+            }
             status.snapshots = context.own_snapshots(id).await;
         }
         status

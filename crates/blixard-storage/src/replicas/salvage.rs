@@ -3,20 +3,25 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use blixard_agent::login_authority;
+use blixard_agent::{login_authority, stamps};
 use blixard_api::TrashReason;
-use blixard_core::steps::{Demotion, NodeTask, SalvageFacts, SalvageStep};
+use blixard_core::steps::{Demotion, NodeTask, OldGuest, SalvageFacts, SalvageStep};
 use blixard_core::{
-    Change, Consistency, DiskDuty, DiskId, MoveChange, Point, PointId, Salvage, State,
-    StorageReport, UnixMs, VmId,
+    Change, Consistency, DiskDuty, DiskId, MoveChange, Point, PointId, PointStamp, Salvage, State,
+    StorageReport, UnixMs,
 };
-use blixard_hypervisor::{Disk, Launch, MEMORY_MIB_MIN, Volume};
+use blixard_hypervisor::{Disk, Launch, MEMORY_MIB_MIN, Place, Volume};
 use blixard_repository::{PointManifest, Progress, Subject};
 use blixard_runtime::clock;
 
 use crate::context::{Context, random_id};
 use crate::failure::driver_error;
+
+/// Time for which the old node waits for the stamps of the new one, which may show that no snapshot is needed.
+const STAMPS_WAIT_MAX: Duration = Duration::from_secs(10);
+const STAMPS_POLL: Duration = Duration::from_millis(100);
 
 /// Deals with the files that a failover has left, after this number of failed attempts.
 pub(crate) async fn salvage(
@@ -30,17 +35,21 @@ pub(crate) async fn salvage(
     let Some(salvage) = salvage else {
         return Ok(None);
     };
-    let vm = salvage.vm;
-    let is_saved = salvage.saved.is_some();
-    let mut facts = context
-        .blocking(move |context| facts_of(context, id, vm, is_saved))
-        .await?;
+    let known = salvage.clone();
+    let facts = context.blocking(move |context| facts_of(context, id, &known));
+    let mut facts = facts.await?;
+    let started = Instant::now();
+    let has_ended = matches!(facts.folder, Some(folder) if folder.guest != OldGuest::Running);
 
     loop {
         match context
             .raft
             .read(|state| state.plan_salvage(id, context.me, &facts))
         {
+            SalvageStep::Wait if has_ended && !facts.has_waited => {
+                tokio::time::sleep(STAMPS_POLL).await;
+                facts.has_waited = started.elapsed() >= STAMPS_WAIT_MAX;
+            }
             SalvageStep::Wait => return Ok(None),
             SalvageStep::GiveUp(report) => return Ok(Some(report)),
             SalvageStep::Save(at) => match save(context, id, &salvage, at).await {
@@ -68,7 +77,33 @@ pub(crate) async fn salvage(
     }
 }
 
-fn facts_of(context: &Context, id: PointId, vm: VmId, is_saved: bool) -> io::Result<SalvageFacts> {
+/// Returns the stamps of the old disks, if all have one.
+fn stamps_of(context: &Context, salvage: &Salvage) -> io::Result<Option<Vec<PointStamp>>> {
+    let disks = context
+        .raft
+        .read(|state| state.disks_left_by(salvage, context.me));
+    let mut all = Vec::new();
+    for disk in disks {
+        let serial = salvage
+            .volumes
+            .get(&disk)
+            .map(|volume| volume.serial.clone());
+        let folder = match serial {
+            Some(_) => context.files.folder(Place::Volumes, disk),
+            None => context.vms.join(disk.to_string()),
+        };
+        let Some(stamp) = stamps::read_in(&context.pools, &folder)?.stamp().cloned() else {
+            return Ok(None);
+        };
+        all.push(PointStamp::new(serial, stamp));
+    }
+    Ok(Some(all))
+}
+
+fn facts_of(context: &Context, id: PointId, salvage: &Salvage) -> io::Result<SalvageFacts> {
+    let vm = salvage.vm;
+    let is_saved = salvage.saved.is_some();
+    let stamps = stamps_of(context, salvage)?;
     let disk = DiskId::of_vm(vm);
     // The snapshot moves with the VM's folder, which may move in either direction between two looks.
     let own = context.snapshots_of(vm)?;
@@ -85,6 +120,8 @@ fn facts_of(context: &Context, id: PointId, vm: VmId, is_saved: bool) -> io::Res
             context.folder_of(vm)?
         },
         has_replica: context.files.has_content(disk),
+        stamps: stamps.map(|all| all.into_iter().map(|disk| disk.stamp).collect()),
+        has_waited: false,
     })
 }
 
@@ -164,8 +201,10 @@ async fn save(
     }
 
     let (progress, _cancel_on_drop) = context.guarded_progress(&disks);
-    let point = Point::new(id, at.min(clock::now()), Consistency::Crash);
+    let mut point = Point::new(id, at.min(clock::now()), Consistency::Crash);
+    let salvage = salvage.clone();
     let write = move |context: &Context| {
+        point.stamps = stamps_of(context, &salvage)?.unwrap_or_default();
         let store = context.own_snapshots_to_write(vm)?;
         let written = store.write(&[], &progress, |_, sink| {
             context

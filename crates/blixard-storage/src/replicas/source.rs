@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use blixard_agent::login_authority;
+use blixard_agent::stamps::PendingPoint;
 use blixard_consensus::runner::DiskLock;
 use blixard_core::steps::PointInfo;
 use blixard_core::{DiskGroup, DiskId, NodeId, PointLogin, State, VmId};
@@ -18,7 +19,7 @@ use crate::context::{Context, SCRATCH_RESERVE_BYTES, random_id};
 use crate::failure::driver_error;
 use crate::points::{receivers_of, replica_receiver};
 use crate::wire::flow::{AnswerStreams, Outgoing};
-use crate::wire::{self, Asker, ChunkHash, Held};
+use crate::wire::{self, Asker, ChunkHash, Held, StampedPoint};
 
 /// Point that a replica asks for.
 pub(crate) struct WantedPoint {
@@ -32,6 +33,7 @@ struct Planned {
     group: DiskGroup,
     launch: Option<Launch>,
     info: PointInfo,
+    pending: PendingPoint,
     tracking: Tracking,
     /// Hashes of the chunks that the replica has, by the serial number of the disk.
     hashes: BTreeMap<Option<String>, BTreeMap<u64, ChunkHash>>,
@@ -111,10 +113,12 @@ pub(crate) async fn send_point(
     }
     let turn = receivers.turn(group, node).await;
     let planned = plan_point(context, wanted, node).await;
-    streams
-        .begin(planned.as_ref().map(|planned| planned.info))
-        .await?;
-    let planned = planned?;
+    let head = planned.as_ref().map(|planned| StampedPoint {
+        info: planned.info,
+        stamps: planned.pending.stamps.clone(),
+    });
+    streams.begin(head).await?;
+    let mut planned = planned?;
 
     let progress = interruptible_progress(context, &planned);
     receivers.set_progress(group, node, Some(progress.clone()));
@@ -123,7 +127,7 @@ pub(crate) async fn send_point(
     let send = move |context: &Context| {
         let _turn = turn;
         let mut is_cut = false;
-        let read = read_point(context, &planned, &progress, &mut outgoing, &mut is_cut);
+        let read = read_point(context, &mut planned, &progress, &mut outgoing, &mut is_cut);
         receivers.set_progress(group, node, None);
 
         // After a frame that was sent in part, the last frame could be taken for content.
@@ -137,7 +141,7 @@ pub(crate) async fn send_point(
 }
 
 async fn plan_point(
-    context: &Context,
+    context: &Arc<Context>,
     mut wanted: WantedPoint,
     node: NodeId,
 ) -> io::Result<Planned> {
@@ -167,6 +171,11 @@ async fn plan_point(
         launch.volumes.retain(|volume| ids.contains(&volume.id));
     }
 
+    let disks = wanted.disks.clone();
+    let held = Vec::from_iter(wanted.held.values().filter_map(|held| held.stamp.clone()));
+    let pending = context.blocking(move |context| context.stamps.begin_point(&disks, &held));
+    let pending = pending.await?;
+
     let mut hashes = BTreeMap::new();
     for disk in &group.disks {
         let serial = disk.serial.as_ref().map(ToString::to_string);
@@ -184,6 +193,7 @@ async fn plan_point(
         group,
         launch,
         info,
+        pending,
         tracking,
         hashes,
     })
@@ -216,13 +226,14 @@ fn interruptible_progress(context: &Arc<Context>, planned: &Planned) -> Progress
 /// Sends the frames of a point. Sets `is_cut` if an error has cut a frame off.
 fn read_point(
     context: &Context,
-    planned: &Planned,
+    planned: &mut Planned,
     progress: &Progress,
     outgoing: &mut Outgoing,
     is_cut: &mut bool,
 ) -> io::Result<()> {
     let mut known: Option<&BTreeMap<u64, ChunkHash>> = None;
     let mut sink = |piece: Piece| {
+        planned.pending.fix()?;
         progress.count(&piece)?;
         let is_known = |chunk: &u64, content: &[u8]| {
             let hash = known.and_then(|known| known.get(chunk));
@@ -242,7 +253,15 @@ fn read_point(
         *is_cut |= written.is_err();
         written
     };
-    read_disks(context, planned, &mut sink).map_err(driver_error)?;
+    let launch = planned.launch.as_ref();
+    read_disks(
+        context,
+        &planned.group,
+        launch,
+        &planned.tracking,
+        &mut sink,
+    )
+    .map_err(driver_error)?;
 
     // A rotation changes the state before it removes an authority from the guest.
     let present = context.raft.read(|state| login_of(state, &planned.group));
@@ -256,14 +275,16 @@ fn read_point(
 
 fn read_disks(
     context: &Context,
-    planned: &Planned,
+    group: &DiskGroup,
+    launch: Option<&Launch>,
+    tracking: &Tracking,
     sink: &mut dyn FnMut(Piece) -> io::Result<()>,
 ) -> Result<(), GuestError> {
-    let tracking = Some(&planned.tracking);
-    if let Some(launch) = &planned.launch {
+    let tracking = Some(tracking);
+    if let Some(launch) = launch {
         return context.driver.read_point(launch, tracking, sink).map(drop);
     }
-    for disk in &planned.group.disks {
+    for disk in &group.disks {
         let serial = disk.serial.as_ref().map(ToString::to_string);
         let stored = StoredDisk::new(
             Place::Volumes,

@@ -10,7 +10,7 @@ use blixard_api::ReplicaView;
 use blixard_core::steps::PointInfo;
 use blixard_core::{
     DiskId, EndpointId, EntryId, NodeId, OperationId, PointId, PointMark, ReplicaAnswer,
-    ReplicaPoint, VmId,
+    ReplicaPoint, Stamp, VmId,
 };
 use blixard_repository::Object;
 use blixard_transport::{Connection, RecvStream, SendStream};
@@ -23,7 +23,7 @@ const MESSAGE_BYTES_MAX: u64 = 192 << 20;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
-    /// Asks for a new point. The answer is a [`PointInfo`], and then frames.
+    /// Asks for a new point. The answer is a [`StampedPoint`], and then frames.
     Point {
         group: DiskId,
         disks: Vec<DiskId>,
@@ -63,6 +63,8 @@ pub(crate) enum Request {
     EmptyTrash { items: Vec<(EntryId, DiskId)> },
     /// Asks a node for the disks of which it has an intact copy in any folder.
     Copies {},
+    /// Asks a node to describe all its copies of some disks. From feature level 5 on.
+    CopiesOf { disks: Vec<DiskId> },
     /// Asks the node of a VM for a part of a snapshot that a guest has attached. The answer is `null`, and then the part
     /// with its length.
     SnapshotPart {
@@ -95,6 +97,18 @@ pub(crate) struct Held {
     pub(crate) mark: Option<PointMark>,
     /// Hashes of all chunks that differ from the image, by their numbers, if the mark may be of no use.
     pub(crate) hashes: Option<Vec<(u64, ChunkHash)>>,
+    /// Stamp of that content.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) stamp: Option<Stamp>,
+}
+
+/// A point, with the stamps of its disks. Below feature level 5, it has none.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct StampedPoint {
+    #[serde(flatten)]
+    pub(crate) info: PointInfo,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) stamps: Vec<Stamp>,
 }
 
 /// First half of the BLAKE3 hash of a chunk, as two numbers. A chunk of zeros has the hash of no bytes.
@@ -109,12 +123,17 @@ pub(crate) fn hash_of(content: &[u8]) -> ChunkHash {
 impl Status {
     /// Returns what the node has said about its own replica.
     pub fn into_answer(self) -> ReplicaAnswer {
-        match self.point {
-            Some(it) => {
-                ReplicaAnswer::Complete(ReplicaPoint::new(it.at, it.version, self.snapshots))
-            }
+        match self.into_point() {
+            Some(point) => ReplicaAnswer::Complete(point),
             None => ReplicaAnswer::Incomplete,
         }
+    }
+
+    pub(crate) fn into_point(self) -> Option<ReplicaPoint> {
+        let info = self.point?;
+        let mut point = ReplicaPoint::new(info.at, info.version, self.snapshots);
+        point.stamps = self.stamps;
+        Some(point)
     }
 }
 
@@ -135,7 +154,7 @@ pub(crate) struct News {
 pub struct Status {
     /// The point of the node's own replica.
     pub point: Option<PointInfo>,
-    /// Its age. No difference between clocks changes it.
+    /// Its age, which no clock of day affects. After a reboot of its host, the age is unknown.
     #[serde(default)]
     pub(crate) age_ms: Option<u64>,
     /// The replicas, if the node has the group itself.
@@ -143,6 +162,13 @@ pub struct Status {
     /// The snapshots of the node's own replica.
     #[serde(default)]
     pub snapshots: Option<Vec<PointId>>,
+    /// The stamps of its disks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) stamps: Vec<Stamp>,
+    /// Reason why the node cannot read its replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub failure: Option<String>,
 }
 
 /// Encodes bytes with their length.
@@ -237,5 +263,5 @@ pub fn reread_answer(bytes: &[u8]) -> io::Result<Vec<u8>> {
         let answer: Result<T, String> = read_message(&mut bytes)?;
         Ok(counted(&serde_json::to_vec(&answer)?))
     }
-    reread::<Status>(bytes).or_else(|_| reread::<PointInfo>(bytes))
+    reread::<Status>(bytes).or_else(|_| reread::<StampedPoint>(bytes))
 }
