@@ -1,10 +1,11 @@
 //! Moves the protected VMs of fenced nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_core::{
-    Actor, AvailabilityChange, Change, Command, CopyAge, HEALTHY_WITHIN_MS, NodeId, State, VmId,
+    Actor, AvailabilityChange, Change, Command, CopyAge, DiskId, HEALTHY_WITHIN_MS, NodeId, State,
+    VmId,
 };
 use futures::StreamExt;
 
@@ -20,6 +21,32 @@ const FIRST_ANSWERS: Duration = Duration::from_secs(1);
 /// Questions to replicas, and writes, that are under way at once.
 const AT_ONCE_MAX: usize = 100;
 
+/// For each fenced node: the epoch of its lease, and the instant at which this process has learned of the fence. A wall
+/// clock that jumps would let an old replica seem fresh.
+#[derive(Default)]
+struct Fences(BTreeMap<NodeId, (u64, Instant)>);
+
+impl Fences {
+    fn update(&mut self, state: &State, now: Instant) {
+        let leases = &state.availability.leases;
+        let fenced = state.fenced_nodes();
+        self.0
+            .retain(|node, (epoch, _)| fenced.contains(node) && leases[node].epoch == *epoch);
+        for node in fenced {
+            self.0.entry(node).or_insert((leases[&node].epoch, now));
+        }
+    }
+
+    /// Returns the time for which the node of a VM has certainly been fenced at an instant.
+    fn fenced_ms(&self, state: &State, vm: VmId, at: Instant) -> u64 {
+        let node = state.node_of_disk(DiskId::of_vm(vm));
+        match node.and_then(|node| self.0.get(&node)) {
+            Some((_, since)) => at.saturating_duration_since(*since).as_millis() as u64,
+            None => 0,
+        }
+    }
+}
+
 /// Moves VMs whenever this node leads. `ask` gets the point of a VM's replica from its node, within a time limit. Never
 /// returns.
 pub async fn move_vms<E: Environment, Point>(raft: Raft<E>, ask: impl Fn(NodeId, VmId) -> Point)
@@ -27,14 +54,16 @@ where
     Point: Future<Output = Option<CopyAge>>,
 {
     let mut applied = raft.watch();
+    let mut fences = Fences::default();
     loop {
         applied.notice();
+        raft.read(|state| fences.update(state, E::now()));
         if raft.read(|state| {
             state.fenced_nodes().is_empty() || state.movable_vms(&state.fenced_nodes()).is_empty()
         }) {
             E::sleep(ROUND_WAIT_MIN).await;
             applied.changed().await;
-        } else if run_round(&raft, &ask).await {
+        } else if run_round(&raft, &fences, &ask).await {
             E::sleep(ROUND_WAIT_MIN).await;
         } else {
             E::sleep(STRANDED_WAIT).await;
@@ -46,6 +75,7 @@ where
 /// Returns true if a VM has moved.
 async fn run_round<E: Environment, Point>(
     raft: &Raft<E>,
+    fences: &Fences,
     ask: &impl Fn(NodeId, VmId) -> Point,
 ) -> bool
 where
@@ -68,6 +98,7 @@ where
         let questions = replicas_to_ask(state, &open);
         (open, questions)
     });
+    let asked_at = E::now();
     let answers = futures::stream::iter(questions).map(|(vm, node)| {
         let point = ask(node, vm);
         async move { ((vm, node), point.await) }
@@ -77,7 +108,9 @@ where
     let now = E::wall_clock();
     let changes: Vec<AvailabilityChange> = raft.read(|state| {
         let mut moves = state.plan_moves(&state.fenced_nodes(), &open, now, |vm, node| {
-            *points.get(&(vm, node))?
+            let mut copy = (*points.get(&(vm, node))?)?;
+            copy.fenced_ms = Some(fences.fenced_ms(state, vm, asked_at));
+            Some(copy)
         });
         let obstacle = |vm: VmId| state.availability.protections.get(&vm)?.obstacle.as_ref();
         moves.retain(|planned| {
