@@ -33,7 +33,7 @@ impl Disks {
             Finding::failure(
                 "disks",
                 format!("the disk of VM {name} is missing from vms/{id} in the data directory"),
-                format!("restore its file disk.qcow2 there, look into `blixard trash list`, or give it up with `blixard vm delete {name}`"),
+                format!("restore its file disk.qcow2 there, or look for other copies with `blixard vm recover {name} --dry-run`"),
             )
         });
         let duties = self.failed_duties.iter().map(|reason| {

@@ -22,7 +22,7 @@ pub(crate) fn pool_findings(state: &State, me: NodeId) -> Vec<Finding> {
             Some(problem) => Finding::failure(
                 "pools",
                 format!("pool {name} is unavailable: {problem}"),
-                "mount or repair its file system, and its VMs start again; `blixard vm failover` uses a replica",
+                "mount or repair its file system, and its VMs start again; `blixard vm recover` uses another copy",
             ),
             None if status.free_mib < status.size_mib / FREE_SHARE_MIN => Finding::warning(
                 "pools",

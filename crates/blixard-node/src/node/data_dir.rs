@@ -91,6 +91,13 @@ pub(crate) struct DataDir {
 impl DataDir {
     /// Opens the directory, and creates it if needed.
     pub(crate) fn open(path: &Path) -> anyhow::Result<Self> {
+        // A node in an empty mount point would create a second cluster.
+        if !path.join(MEMBERSHIP_FILE).exists() {
+            let real = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+            blixard_hypervisor::pools::check_is_mounted(&real)
+                .with_context(|| format!("open the data directory {}", path.display()))?;
+        }
+
         // Other users have no access, because the state contains the user data for cloud-init.
         let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
         made.with_context(|| format!("create the data directory {}", path.display()))?;

@@ -37,6 +37,7 @@ use crate::http;
 use blixard_agent::agent::{Agent, AgentServices};
 use blixard_agent::lazy::LazyDisks;
 use blixard_agent::network::{GuestNetwork, NetworkServices};
+use blixard_agent::stamps::Stamps;
 use blixard_agent::transfers::Transfers;
 use blixard_agent::trash::Trash;
 use blixard_blobs::Direction;
@@ -144,7 +145,9 @@ impl Services {
             data.join(VMS_DIR),
             config.trash,
         );
+        let stamps = Stamps::new(config.id, raft.clone(), data.join(VMS_DIR));
         let agent_services = AgentServices {
+            stamps: stamps.clone(),
             trash: trash.clone(),
             network: network.clone(),
             images: images.clone(),
@@ -156,6 +159,7 @@ impl Services {
         let agent = Agent::new(config.id, raft.clone(), agent_services, metrics.clone());
         let runner = Runner::new(raft.clone());
         let storage = Storage::new(StorageServices {
+            stamps,
             raft: raft.clone(),
             runner: runner.clone(),
             transport: transport.clone(),

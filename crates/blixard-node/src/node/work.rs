@@ -44,6 +44,7 @@ async fn attempt(
         NodeTask::Moves(vm) => storage.follow_move(vm).boxed().await,
         NodeTask::Attachments(vm) => storage.attachments.update(vm).boxed().await,
         NodeTask::Relocate(disk) => storage.pools.relocate(disk).boxed().await,
+        NodeTask::Stamp(disk) => storage.update_stamp(disk).boxed().await,
         NodeTask::Import(id) => imports::attempt(&server, id).boxed().await,
     }
 }

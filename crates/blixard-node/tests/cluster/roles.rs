@@ -205,6 +205,7 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("GET", "/v1/vms/{name}/replicas", Viewer),
     ("GET", "/v1/volumes/{volume}/replicas", Viewer),
     ("POST", "/v1/vms/{name}/failover", Operator),
+    ("POST", "/v1/vms/{name}/recover", Operator),
     ("POST", "/v1/volumes/{volume}/failover", Operator),
     ("GET", "/v1/cluster/what-if", Viewer),
     ("POST", "/v1/vms/{name}/move", Operator),

@@ -11,6 +11,7 @@ pub(super) mod clients;
 pub(super) mod cluster;
 pub(super) mod compare;
 pub(super) mod console;
+pub(super) mod copies;
 pub(super) mod defaults;
 pub(super) mod definitions;
 pub(super) mod devices;

@@ -1,10 +1,12 @@
 //! Requests about pools.
 
+use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use axum::extract::State;
-use blixard_api::{Fault, FaultKind, PoolView, PutPool};
-use blixard_core::{Change, NodeId, Pool, PoolChange, PoolDefinition, PoolId, PoolName};
+use blixard_api::{Fault, FaultKind, FoundDisks, PoolView, PutPool};
+use blixard_core::{Change, NodeId, Pool, PoolChange, PoolDefinition, PoolId, PoolName, Rejection};
 use blixard_hypervisor::pools::{self, FileSystemSpace};
 use blixard_runtime::tasks;
 use schemars::JsonSchema;
@@ -43,39 +45,97 @@ pub(crate) async fn put(
     let definition = PoolDefinition::new(name.clone(), me, &request.path);
     let mut pool = Pool::new(PoolId(new_id(context)?), definition);
     let change = |pool: &Pool| Change::Pool(PoolChange::Add(Box::new(pool.clone())));
-    let exists = server.inner.raft.read(|state| {
-        state.check_level(&change(&pool))?;
-        state
-            .check_pool(&pool.definition)
-            .map(|known| known.is_some())
-    })?;
+    let raft = &server.inner.raft;
+    raft.read(|state| state.check_level(&change(&pool)))?;
+    if !request.dry_run {
+        leave_old_mount_point(&server, &pool.definition).await?;
+    }
+    let known =
+        raft.read(|state| Ok::<_, Rejection>(state.check_pool(&pool.definition)?.cloned()))?;
+    let view = || raft.read(|state| PoolView::of(state, me, &name));
+    if request.dry_run {
+        return Ok(Json(view()));
+    }
 
     // The folder of an existing pool is not created again, because its file system may only be unmounted.
-    if !exists && !request.dry_run {
+    if let Some(known) = known {
+        pool = known;
+    } else {
+        let own = reattach(&server, &pool.definition, None).await?;
+        pool.id = own.unwrap_or(pool.id);
         let space = create_folder(&server, &pool).await?;
         pool.status.size_mib = space.total_bytes >> 20;
         pool.status.free_mib = space.free_bytes >> 20;
         server.change(context, change(&pool)).await?;
     }
-    Ok(Json(
-        server
-            .inner
-            .raft
-            .read(|state| PoolView::of(state, me, &name)),
-    ))
+
+    let mut view = view();
+    if let Some(view) = view.as_mut().filter(|view| view.problem.is_none()) {
+        let worker = server.inner.storage.pools.clone();
+        let folder = PathBuf::from(pool.folder());
+        let adopt = move || worker.adopt(&folder, request.adopt);
+        let found = in_folder(&server, &pool.definition, adopt).await?;
+        view.found = (found != FoundDisks::default()).then_some(found);
+    }
+    Ok(Json(view))
+}
+
+/// Removes the record of a failed pool whose folder is now at the path of a request. The request then adds it anew.
+async fn leave_old_mount_point(server: &Server, wanted: &PoolDefinition) -> Result<(), Fault> {
+    let node = wanted.node;
+    let raft = &server.inner.raft;
+    let Some(old) = raft.read(|state| state.pools.get(node, &wanted.name).cloned()) else {
+        return Ok(());
+    };
+    if old.definition.path == wanted.path || old.status.problem.is_none() {
+        return Ok(());
+    }
+    // Any other refusal must come before the removal.
+    let mut renamed = wanted.clone();
+    renamed.name = old.id.to_string().parse().map_err(Fault::bad_request)?;
+    raft.read(|state| state.check_pool(&renamed).map(drop))?;
+
+    if reattach(server, wanted, Some(old.id)).await?.is_some() {
+        let name = wanted.name.clone();
+        let force = true;
+        let removal = Change::Pool(PoolChange::Remove { node, name, force });
+        server.inner.runner.propose(removal).await;
+        server.read_barrier(Freshness::default()).await?;
+    }
+    Ok(())
+}
+
+/// Returns the id of a pool at the path of a definition in which this node has files, and lets its links lead there.
+async fn reattach(
+    server: &Server,
+    definition: &PoolDefinition,
+    present: Option<PoolId>,
+) -> Result<Option<PoolId>, Fault> {
+    let worker = server.inner.storage.pools.clone();
+    let path = PathBuf::from(&definition.path);
+    in_folder(server, definition, move || worker.reattach(&path, present)).await
 }
 
 async fn create_folder(server: &Server, pool: &Pool) -> Result<FileSystemSpace, Fault> {
-    let folder = std::path::PathBuf::from(pool.folder());
+    let folder = PathBuf::from(pool.folder());
     let data_dir = server.inner.host_checks.data_dir.clone();
     let create =
         move || pools::create_pool(&folder, &data_dir).and_then(|()| pools::space_of(&folder));
-    let failure = match tokio::time::timeout(CREATE_TIMEOUT, tasks::blocking(create)).await {
-        Ok(created) => match created.flatten() {
-            Ok(space) => return Ok(space),
+    in_folder(server, &pool.definition, create).await
+}
+
+/// Runs blocking work in the folder of a pool, which may hang.
+async fn in_folder<T: Send + 'static>(
+    server: &Server,
+    definition: &PoolDefinition,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Fault> {
+    let failure = match tokio::time::timeout(CREATE_TIMEOUT, tasks::blocking(work)).await {
+        Ok(done) => match done.flatten() {
+            Ok(result) => return Ok(result),
             Err(error) => error.to_string(),
         },
-        Err(_) => format!("{} does not answer: check its mount", pool.definition.path),
+        Err(_) => format!("{} does not answer: check its mount", definition.path),
     };
     let text = format!("node {} cannot add the pool: {failure}", server.inner.me);
     Err(Fault::new(FaultKind::Conflict, text))

@@ -89,6 +89,7 @@ pub(crate) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
             .raft
             .read(|state| state.snapshots_lacked(&group, snapshots));
         view.lacking_snapshots = lacked.len();
+        view.delay = status.as_ref().and_then(|status| status.failure.clone());
         match status.map(|status| status.point) {
             Some(Some(point)) if point.is_current(version) => {
                 view.age_ms = Some(0);

@@ -4,9 +4,10 @@
 use axum::extract::State;
 use axum::response::Response;
 use blixard_api::{AddImage, Fault, FaultKind, ImageSource, JobView, RestoreBackup};
+use blixard_core::copies::CopyPlace;
 use blixard_core::{
     BackupRestore, Change, ErrorCode, Image, ImageName, Manifest, OperationChange, OperationId,
-    PointId, ProjectName, TargetName, Vm, VmDefinition, VmName,
+    Point, PointId, ProjectName, TargetName, Vm, VmDefinition, VmName,
 };
 use blixard_repository::{ImageFile, PointManifest, Progress, Subject, VmStore};
 use bytes::Bytes;
@@ -309,13 +310,16 @@ async fn restore_vm(
 ) -> Result<JobView, Fault> {
     let raft = &server.inner.raft;
     let subject = manifest.vm;
-    let volumes = manifest.point.volumes;
+    let volumes = manifest.point.volumes.clone();
     let present = raft.read(|state| state.vms.get(&subject.id).cloned());
     if let Some(vm) = &present
         && request.name.is_none()
     {
         raft.read(|state| check_image(state, vm, &subject))?;
         raft.read(|state| state.check_volumes_of_point(vm, &volumes))?;
+        if request.recovers || raft.read(|state| has_lost_disks(state, vm)) {
+            return recover_from(server, context, id, vm, request, &manifest.point).await;
+        }
         let restored = server.restore(context, id, vm.id, request.source(), request.restart);
         return restored.await;
     }
@@ -332,6 +336,53 @@ async fn restore_vm(
         takes_over: request.take_over.then_some(subject.id),
     };
     server.create_vm_from(context, id, vm).await
+}
+
+/// Returns true if a VM cannot get its disks back by the return of a node.
+fn has_lost_disks(state: &blixard_core::State, vm: &Vm) -> bool {
+    let all_nodes = state.nodes.keys().copied().collect();
+    state.has_stamps() && state.problem_of_disks(vm, &all_nodes).is_some()
+}
+
+/// Begins to write a backup to a VM that has lost disks, on a node that has room for them.
+async fn recover_from(
+    server: &Server,
+    context: RequestContext,
+    id: OperationId,
+    vm: &Vm,
+    request: &BackupRestore,
+    point: &Point,
+) -> Result<JobView, Fault> {
+    let raft = &server.inner.raft;
+    let name = &vm.name;
+    let place = CopyPlace::Backup(request.target.clone(), Some(request.backup));
+    let mut survey = server.survey_nodes(vm).await;
+    let backup = raft.read(|state| state.copy_of_point(vm, place.clone(), point));
+    survey.found.push(backup);
+    let options = raft.read(|state| survey.options(state, vm.id))?;
+
+    // The import of an image may have taken hours.
+    if options.problem.is_none() {
+        return Err(conflict(format!(
+            "VM {name} has its disks again, and none was replaced"
+        )));
+    }
+    let own = vm.placement.map(|at| at.node);
+    if !request.recovers && own.is_some_and(|node| !survey.reachable.contains(&node)) {
+        return Err(conflict(format!(
+            "the node of VM {name} does not answer: start that node, or run `blixard vm recover {name}`"
+        )));
+    }
+
+    let mut candidates = options.candidates.into_iter();
+    let candidate = candidates.find(|candidate| candidate.place == place);
+    let candidate = candidate.ok_or_else(|| conflict(format!("VM {name} has no disk")))?;
+    let mut recovery = candidate.recovery.map_err(conflict)?;
+    recovery.starts = request.restart && (request.recovers || vm.should_run());
+    server
+        .recover(context, id, recovery, &survey.reachable)
+        .await?;
+    server.job_view(id.into(), vm.id)
 }
 
 fn check_name(state: &blixard_core::State, name: &VmName) -> Result<(), Fault> {

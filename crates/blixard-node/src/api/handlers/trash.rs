@@ -10,8 +10,8 @@ use blixard_api::{
 };
 use blixard_core::{
     Change, DiskId, DiskOwner, EntryId, EventKind, FeatureLevel, NodeId, Original, OwningVm,
-    ProjectName, Promotion, Replica, Restoration, StorageEvent, StorageEventKind, TrashChange,
-    VmDefinition, VmName, VolumeName,
+    ProjectName, Promotion, Replica, Restoration, Stamp, StorageEvent, StorageEventKind,
+    TrashChange, VmDefinition, VmName, VolumeName,
 };
 use futures::StreamExt;
 
@@ -275,7 +275,8 @@ pub(crate) async fn restore(
 
         let is_lost = silent_node.is_some() || restoration.from.is_none();
         if is_lost && request.entry != entry.id.to_string() {
-            check_replicas(&server, &restoration).await?;
+            let stamps = Vec::from_iter(entry.disks.iter().filter_map(|disk| disk.stamp.clone()));
+            check_replicas(&server, &restoration, &stamps).await?;
         }
     } else {
         let owner = item.owner.clone().ok_or_else(|| {
@@ -328,8 +329,10 @@ fn choose<'a>(
     matching()
         .filter(|(_, own)| *own == disk)
         .max_by_key(|(entry, _)| {
+            let own = entry.disks.iter().find(|own| own.id == disk);
             (
                 is_deleted && entry.reason == TrashReason::Deleted,
+                own.and_then(|own| own.stamp.as_ref()).map(Stamp::order),
                 entry.content_at,
             )
         })
@@ -355,14 +358,18 @@ async fn check_present_node(
 }
 
 /// Checks that the restore of a lost disk does not pass over a newer replica.
-async fn check_replicas(server: &Server, restoration: &Restoration) -> Result<(), Fault> {
+async fn check_replicas(
+    server: &Server,
+    restoration: &Restoration,
+    stamps: &[Stamp],
+) -> Result<(), Fault> {
     let raft = &server.inner.raft;
     let Some(group) = raft.read(|state| state.group_for_failover(restoration.disk)) else {
         return Ok(());
     };
     let nodes = raft.read(|state| state.replicas_of(&group).into_keys().collect());
     let answers = replicas::ask_for_points(server, &group, nodes).await;
-    raft.read(|state| state.check_entry_is_newest(&group, restoration, &answers))
+    raft.read(|state| state.check_stamped_entry_is_newest(&group, restoration, stamps, &answers))
         .map_err(conflict)
 }
 

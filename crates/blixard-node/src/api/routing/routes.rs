@@ -19,10 +19,10 @@ use super::route::Scope::{Listed, Named, Open};
 use super::route::{Route, route};
 use crate::api::handlers::{
     attachments, audit, backups, batches, cache, catalogs, changes, clients, cluster, compare,
-    console, defaults, definitions, devices, doctor, documents, events, guests, images, labels,
-    leadership, logins, logs, monitoring, moves, network, notifications, operations, peers, points,
-    policies, pools, projects, queue, rate_limits, reach, recovery, relays, replicas, restores,
-    shares, sign_on, tokens, trash, vms, volumes, what_if,
+    console, copies, defaults, definitions, devices, doctor, documents, events, guests, images,
+    labels, leadership, logins, logs, monitoring, moves, network, notifications, operations, peers,
+    points, policies, pools, projects, queue, rate_limits, reach, recovery, relays, replicas,
+    restores, shares, sign_on, tokens, trash, vms, volumes, what_if,
 };
 use crate::api::messages::openapi::{bytes, json, lines, stream};
 use crate::api::services::forward::Subject::{Image, Leader, Node, Transfer, Vm};
@@ -37,7 +37,8 @@ use blixard_api::{
     NodeTransfersView, OperationView, PathsView, PeerView, PingView, PointsView, PolicyView,
     PoolView, ProbeView, ProgressView, ProjectView, PullView, RecipientView, RecoveryView,
     RelayedView, ReplicaView, RestoredView, RotationView, RuleView, SignOnView, TargetKeyView,
-    TargetView, TokenView, TrashView, VerificationView, VmView, VolumeView, WhatIfView,
+    TargetView, TokenView, TrashView, VerificationView, VmRecoveryView, VmView, VolumeView,
+    WhatIfView,
 };
 
 pub(crate) fn table() -> Vec<Route> {
@@ -1091,6 +1092,15 @@ pub(crate) fn table() -> Vec<Route> {
             replicas::fail_over_vm,
             "Continue a VM from one of its replicas.",
             json::<FailoverView>,
+        )
+        .scoped(Named),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vms/{name}/recover",
+            copies::recover,
+            "List the copies of a VM whose disks are lost, and continue from one of them.",
+            json::<VmRecoveryView>,
         )
         .scoped(Named),
         route(

@@ -98,7 +98,7 @@ impl Server {
                     FaultKind::Conflict,
                     format!(
                         "node {node} does not answer, and has the disk of VM {name}: start that node, run `blixard vm \
-                         failover {name}`, or restore a backup as a new VM, with --name"
+                         recover {name}`, or restore a backup as a new VM, with --name"
                     ),
                 ))
             }
@@ -165,7 +165,7 @@ impl Server {
         }
     }
 
-    fn job_view(&self, job: PointId, id: VmId) -> Result<JobView, Fault> {
+    pub(crate) fn job_view(&self, job: PointId, id: VmId) -> Result<JobView, Fault> {
         self.inner
             .raft
             .read(|state| {

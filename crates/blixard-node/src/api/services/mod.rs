@@ -1,6 +1,7 @@
 //! Work that several handlers share: views of the state, single sign-on, and requests to other members.
 
 pub(super) mod clocks;
+mod copies;
 pub(super) mod forward;
 pub(super) mod jobs;
 pub(super) mod operation_view;

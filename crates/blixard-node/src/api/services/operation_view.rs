@@ -93,6 +93,14 @@ fn describe(state: &State, operation: &Operation) -> (OperationKind, String) {
                 OperationKind::Restore,
                 format!("restore of backup {backup} from {target} to {vm}"),
             ),
+            RestoreSource::Empty => (
+                OperationKind::Restore,
+                format!("start of {vm} with an empty disk"),
+            ),
+            RestoreSource::CopyOn(node) => (
+                OperationKind::Restore,
+                format!("recovery of {vm} from its copy on node {node}"),
+            ),
             _ => (OperationKind::Unknown, format!("restore of {vm}")),
         }
     };
