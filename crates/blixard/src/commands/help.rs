@@ -38,7 +38,7 @@ pub(super) const COMMAND_GROUPS: &[(&str, Groups)] = &[
             ),
             ("Reach the guest", "exec cp console logs screen forward"),
             ("Disks", "snapshot clone cd import export-disk cancel"),
-            ("Hosts", "migrate failover explain"),
+            ("Hosts", "migrate recover failover explain"),
             ("More", "suspend resume rename"),
         ],
     ),

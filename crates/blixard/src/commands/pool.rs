@@ -24,6 +24,9 @@ pub(super) enum Verb {
         /// The folder on the host. Its file system must be mounted.
         #[arg(value_name = "FOLDER")]
         path: String,
+        /// Take the disks that another cluster has left in the folder. That cluster must no longer use them.
+        #[arg(long)]
+        adopt: bool,
         /// The host that has the folder.
         #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
         host: NodeId,
@@ -86,9 +89,14 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Add {
             name,
             path,
+            adopt,
             host,
             output,
-        } => add(client, &name, path, host, output).await,
+        } => {
+            let mut request = PutPool::new(path, false);
+            request.adopt = adopt;
+            add(client, &name, &request, host, output).await
+        }
         Verb::List { host, output } => {
             let mut pools = client.pools().await?;
             pools.retain(|it| host.is_none_or(|host| it.node == host));
@@ -131,19 +139,44 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
 async fn add(
     client: &Client,
     name: &PoolName,
-    path: String,
+    request: &PutPool,
     host: NodeId,
     output: Output,
 ) -> anyhow::Result<()> {
-    let view = client
-        .put_pool(host, name, &PutPool::new(path, false))
-        .await?;
+    let view = client.put_pool(host, name, request).await?;
     let view = view.ok_or_else(|| POOLS.missing(name.as_str()))?;
     let text = |view: &PoolView| {
         let size = output::mebibytes(view.size_mib);
-        format!("node {host} has pool {name} with {size}. Put a disk into it: `--pool {name}`\n")
+        let found = view.found.as_ref().map(describe_found).unwrap_or_default();
+        format!(
+            "node {host} has pool {name} with {size}. Put a disk into it: `--pool {name}`\n{found}"
+        )
     };
     output.show(&view, text, |_| vec![name])
+}
+
+fn describe_found(found: &blixard_api::FoundDisks) -> String {
+    let mut text = String::new();
+    if !found.taken.is_empty() {
+        text += &format!(
+            "The pool has found {}. `blixard vm recover NAME` brings a VM back. For a VM or volume that this cluster does \
+             not know, run `blixard trash restore NAME`.\n",
+            output::list(&found.taken)
+        );
+    }
+    if !found.foreign.is_empty() {
+        text += &format!(
+            "The folder has {} of another cluster. If that cluster is gone, run this command again with --adopt.\n",
+            output::list(&found.foreign)
+        );
+    }
+    for node in &found.hosts {
+        text += &format!(
+            "Note: node {node} has a pool in this folder. If that host is gone for good, remove it, and \
+             run this command again.\n"
+        );
+    }
+    text
 }
 
 fn table(views: &[PoolView]) -> Table {

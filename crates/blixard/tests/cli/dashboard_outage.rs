@@ -29,11 +29,16 @@ fn the_overview_tells_the_truth_in_an_outage() {
     browser.sees(".outage.bad", "rack does not answer");
     browser.sees(".outage", "1 VM came back, 3 are down");
     browser.sees(".outage", "Its writes after");
-    browser.sees(".outage", "scratch Its only copy is on this host");
+    browser.sees(".outage", "scratch Its disk is on rack");
+    browser.sees(".outage", "vm recover db` continues from the replica on");
     assert!(!browser.text("main").contains("cannot"));
 
-    browser.click("Bring back 2 VMs");
+    browser.click("Bring back");
     browser.sees("dialog", "cache");
+    browser.sees("dialog table", "Would lose");
+    browser.sees("dialog table", "replica on");
+    browser.sees("dialog", "If rack is still on, db runs twice");
+    browser.sees("dialog", "No copy of scratch can be used now");
     browser.click("Bring back 2 VMs");
     browser.sees("dialog [role=alert]", "ake sure that rack is off");
     browser.type_into("[name=off]", " ");
@@ -63,6 +68,7 @@ fn without_a_majority(browser: &Browser) {
     for advice in [
         "Bring back",
         "vm failover",
+        "vm recover",
         "host remove",
         "voters reachable",
     ] {

@@ -80,7 +80,7 @@ fn every_command_shows_examples() {
                     transfer limit|transfer list|transfer pause|transfer resume|transfer stats|transfer watch|\
                     trash delete|trash empty|trash list|trash restore|trash show|ui|version|vm cancel|\
                     vm cd eject|vm cd insert|vm clone|vm console|vm cp|vm create|vm delete|vm exec|vm explain|\
-                    vm export-disk|vm failover|vm forward|vm import|vm list|vm logs|vm migrate|vm rename|\
+                    vm export-disk|vm failover|vm forward|vm import|vm list|vm logs|vm migrate|vm recover|vm rename|\
                     vm restart|vm resume|vm screen|vm set|vm show|vm snapshot create|vm snapshot delete|\
                     vm snapshot list|vm snapshot restore|vm snapshot show|vm ssh|vm start|vm stop|vm suspend|\
                     volume attach|volume create|volume delete|volume detach|volume failover|volume list|\
@@ -127,6 +127,7 @@ fn the_examples_are_valid_commands() {
         "vm clone",
         "vm export-disk",
         "vm failover",
+        "vm recover",
         "pool add",
         "device add",
         "volume move",

@@ -199,28 +199,30 @@ fn a_vm_of_a_lost_host_comes_back_from_its_backup() {
     let dashboard = Dashboard::start(&mut cluster.env.command(&words));
     let browser = Browser::open(&dashboard.link);
 
+    let before = cluster.line("vm show wiki -o json").ends_with(0).json();
     cluster.kill(&[2]);
     kill_guests(&cluster.data_dir(2));
-    browser.sees(".outage", "wiki It has a backup from");
-    browser.click("Bring back 1 VM");
-    browser.sees("dialog", "the new VM wiki-restored");
+    browser.sees(".outage", "vm recover wiki` continues from a backup on nas");
+    browser.click("Bring back");
+    browser.sees("dialog table", "backup on nas");
+    browser.sees("dialog", "is still on, wiki runs twice");
     browser.type_into("[name=off]", " ");
     browser.click("Bring back 1 VM");
     browser.sees("dialog", "1 VM of 1 will run again");
     browser.cancel();
-    browser.sees(".outage", "wiki as wiki-restored running");
+    browser.sees(".outage", "1 VM came back");
+    browser.sees(".outage .badge", "running");
     assert_eq!(browser.errors(), [""; 0]);
 
-    // The original does not run beside its copy when its host returns.
+    // The VM stays on its new host when the old one returns, and gets its last writes as a snapshot.
     cluster.spawn(2);
-    eventually("the original is stopped", || {
-        let original = cluster.line("vm show wiki -o json").ends_with(0).json();
-        (original["phase"] == "stopped").then_some(())
+    eventually("the snapshot of the old disk", || {
+        let snapshots = cluster.line("vm snapshot list wiki").stdout;
+        snapshots.contains("before-failover-1").then_some(())
     });
-    let copy = cluster
-        .line("vm show wiki-restored -o json")
-        .ends_with(0)
-        .json();
-    assert_eq!(copy["phase"], "running");
-    assert!(copy["options"]["next_backup_at"].is_u64(), "{copy}");
+    let after = cluster.line("vm show wiki -o json").ends_with(0).json();
+    assert_eq!(after["id"], before["id"]);
+    assert_eq!(after["node"], 1);
+    assert_eq!(after["phase"], "running");
+    assert!(after["options"]["next_backup_at"].is_u64(), "{after}");
 }

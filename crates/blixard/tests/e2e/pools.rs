@@ -359,7 +359,7 @@ fn the_advice_for_a_volume_in_a_failed_pool_brings_its_vm_back() {
 
     // The replica has the only copy of the volume within reach, so it stays although nobody wants it.
     mounts[1].detach();
-    guest.await_status("`blixard vm failover db` continues from the copy on node 2");
+    guest.await_status("`blixard vm recover db` continues from the replica on node 2");
     guest.run("vm set db --replicas 0").ends_with(0);
     assert_eq!(guest.json("vm failover db --yes")["node"], 2);
     let mut volume = vec![0; 8 * MIB];
@@ -367,7 +367,7 @@ fn the_advice_for_a_volume_in_a_failed_pool_brings_its_vm_back() {
     guest.check_export("db --volume data", &volume);
 
     mounts[0].detach();
-    guest.await_status("go on without it after `blixard volume detach data`");
+    guest.await_status("its volume data is on node 2, where pool");
     guest.run("volume detach data").ends_with(0);
     guest.boots = 0;
     guest.boot();

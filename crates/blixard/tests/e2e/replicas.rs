@@ -48,7 +48,8 @@ impl Guest {
     fn has_snapshot(&self, node: usize) -> bool {
         let copied = files(&self.cluster.data_dir(node).join("vms/replicas"));
         copied.iter().any(|file| {
-            file.extension().is_some_and(|it| it == "json") && !file.ends_with("replica.json")
+            let is_record = file.ends_with("replica.json") || file.ends_with("stamp.json");
+            file.extension().is_some_and(|it| it == "json") && !is_record
         })
     }
 

@@ -1,8 +1,10 @@
 //! Lists the backups on the targets of a cluster, and describes them.
 
+use std::collections::BTreeMap;
+
 use anyhow::bail;
 use blixard_api::{BackupFilter, Client, ClientError};
-use blixard_core::{Backup, TargetName};
+use blixard_core::{Backup, Point, TargetName};
 use serde::Serialize;
 
 use crate::failure::{Exit, Failure};
@@ -10,7 +12,7 @@ use crate::support::output::{self, Table};
 use crate::support::progress::NodeBar;
 
 /// A backup, and the target of the cluster that has it.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 pub(super) struct Listed {
     pub(super) target: Option<TargetName>,
     #[serde(flatten)]
@@ -43,6 +45,20 @@ impl Listing {
         }));
         let time_of = |listed: &Listed| Some(listed.backup.point.as_ref()?.created_at);
         self.found.sort_by_key(time_of);
+
+        // A clock may have been wrong, so stamps order the backups of each VM among the places that they have.
+        let mut series: BTreeMap<_, Vec<usize>> = BTreeMap::new();
+        for (place, Listed { backup, .. }) in self.found.iter().enumerate() {
+            let key = (backup.vm_id, backup.cluster.clone());
+            series.entry(key).or_default().push(place);
+        }
+        for places in series.into_values() {
+            let mut sorted = Vec::from_iter(places.iter().map(|place| self.found[*place].clone()));
+            sorted.sort_by_key(|listed| listed.backup.point.as_ref().map(Point::order));
+            for (place, listed) in places.into_iter().zip(sorted) {
+                self.found[place] = listed;
+            }
+        }
     }
 
     /// Lists backups on one target or on all. Fails only if no target can be read.

@@ -165,6 +165,8 @@ Ctrl-C cancels the move, and the guest runs on where it is."
         #[command(flatten)]
         output: Output,
     },
+    /// Bring back a VM whose disks are lost, from its best replica, snapshot or backup.
+    Recover(super::recover::Arguments),
     /// Continue a VM from a replica, after the loss of its host.
     #[command(after_help = "Examples:
   blixard vm failover db

@@ -18,6 +18,7 @@ mod logs;
 mod migrate;
 pub(super) mod policy_flags;
 mod properties;
+mod recover;
 mod released;
 pub(super) mod retry;
 pub(super) mod run;
@@ -115,6 +116,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             })
             .await
         }
+        Verb::Recover(arguments) => node.ask(async |client| arguments.run(client).await).await,
         Verb::Migrate(arguments) => node.ask(async |client| arguments.run(client).await).await,
         Verb::Suspend {
             vms,

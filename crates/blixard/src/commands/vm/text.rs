@@ -238,7 +238,7 @@ pub(super) fn status(
         table.row([
             &"next",
             &format!(
-                "if its host is lost, `blixard vm failover {}` continues it from a replica",
+                "if its host is lost, `blixard vm recover {}` continues it from a replica",
                 view.name
             ),
         ]);

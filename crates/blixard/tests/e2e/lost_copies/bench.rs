@@ -63,6 +63,10 @@ impl Bench {
 
     pub(super) fn start_hosts(&mut self) {
         self.start_host(1);
+        self.start_other_hosts();
+    }
+
+    pub(super) fn start_other_hosts(&mut self) {
         self.cluster.spawn(2);
         self.cluster.spawn_with(WITNESS, &["--witness"], &[]);
         self.cluster.wait_complete();
@@ -155,7 +159,7 @@ impl Bench {
         }
         for line in commands.lines() {
             let line = line.strip_prefix("blixard ").unwrap();
-            let asks = line.starts_with("vm failover") || line.starts_with("trash restore");
+            let asks = line.starts_with("vm recover");
             let result = self.run(&format!("{line} {}", if asks { "--yes" } else { "" }));
             // `doctor` has exit codes for warnings and failures.
             let code_max = if line == "doctor" { 2 } else { 0 };

@@ -1,8 +1,10 @@
 //! Sequences of commands and lost hosts after which no copy of a disk may be gone. The guests are boot sectors that count.
 
 mod bench;
+mod old_pools;
 mod operations;
 mod policies;
+mod recovery;
 mod sequence;
 mod series;
 mod trash;
@@ -40,9 +42,9 @@ fn a_vm_returns_to_its_first_host_when_the_second_is_lost_too() {
 
     bench.await_output(
         "vm status db",
-        "`blixard vm failover db` continues from the copy on node 1",
+        "`blixard vm recover db` continues from the replica on node 1",
     );
-    bench.await_output("doctor", "`blixard vm failover db`");
+    bench.await_output("doctor", "`blixard vm recover db` continues");
     bench.follow_manual("See what is left");
     assert!(
         bench
@@ -78,7 +80,7 @@ fn the_last_replica_outlasts_all_commands_during_an_outage() {
     // The leader does not know of the loss yet, and may order the deletion.
     bench.kill_host(1);
     bench.ok("vm set db --replicas 0");
-    bench.await_output("vm status db", "`blixard vm failover db`");
+    bench.await_output("vm status db", "`blixard vm recover db` continues");
     bench.ok("vm set other --replicas 0");
     let refusal = bench.refusal("vm suspend db --no-wait");
     assert!(refusal.contains("node 1 does not answer"), "{refusal}");
@@ -123,7 +125,7 @@ fn a_replica_becomes_whole_without_the_host_of_its_vm() {
     }
     fs::rename(&elsewhere, &folder).unwrap();
     bench.start_host(2);
-    bench.await_output("vm status db", "`blixard vm failover db`");
+    bench.await_output("vm status db", "`blixard vm recover db` continues");
     bench.ok("vm failover db --yes");
     assert!(bench.count("db") >= FIRST_COUNT);
 }
@@ -140,7 +142,7 @@ fn a_volume_that_is_being_detached_outlasts_its_host() {
     bench.ok(&format!("apply -f {file}"));
     bench.await_output("volume status data", "detaching");
     bench.kill_host(1);
-    bench.await_output("vm status db", "`blixard vm failover db`");
+    bench.await_output("vm status db", "`blixard vm recover db` continues");
     bench.ok("vm failover db --yes");
     bench.await_output("doctor", "`blixard volume failover data`");
 

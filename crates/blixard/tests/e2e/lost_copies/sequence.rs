@@ -25,7 +25,7 @@ const COMMANDS: &[&str] = &[
     "vm suspend VM --no-wait",
     "vm migrate VM --no-wait",
     "vm failover VM --yes",
-    "vm failover VM --yes",
+    "vm recover VM --yes --no-wait",
     "vm snapshot restore VM s0 --no-wait",
     "vm snapshot restore VM s0 --restart --no-wait",
     "volume attach VM-data VM --no-wait",
@@ -118,7 +118,8 @@ impl Sequence {
             .flatten();
         let has_journal = journals.any(|it| it.file_name().to_string_lossy().starts_with(&id));
         let folder = replicas.join(id);
-        if has_journal || !folder.join("replica.json").exists() {
+        let stamp = fs::read_to_string(folder.join("stamp.json")).unwrap_or_default();
+        if has_journal || !stamp.contains("\"point\"") {
             return None;
         }
         bench.count_in(&folder.join("disk.qcow2"), &self.name)
@@ -163,7 +164,9 @@ impl Sequence {
 
     /// Runs the command that a status names, and those that its refusal names.
     fn follow(&mut self, bench: &Bench, advice: &str) {
-        let line = if advice.contains("blixard vm failover") {
+        let line = if advice.contains("blixard vm recover") {
+            "vm recover VM --yes --no-wait"
+        } else if advice.contains("blixard vm failover") {
             "vm failover VM --yes"
         } else if advice.contains("blixard trash restore") {
             "trash restore VM --yes"

@@ -10,14 +10,14 @@ use crate::full_disk::SmallDisk;
 use crate::program::eventually;
 
 impl Bench {
-    fn trash(&self) -> Vec<Value> {
+    pub(super) fn trash(&self) -> Vec<Value> {
         let view = self.run("trash list -o json").ends_with(0).json();
         view["entries"].as_array().unwrap().clone()
     }
 
     /// Waits until the trash has entries with these reasons, in any order.
     #[track_caller]
-    fn await_trash(&self, reasons: &[&str]) -> Vec<Value> {
+    pub(super) fn await_trash(&self, reasons: &[&str]) -> Vec<Value> {
         eventually(&format!("{reasons:?} in the trash"), || {
             let mut entries = self.trash();
             entries.sort_by_key(|entry| entry["reason"].to_string());
@@ -86,7 +86,7 @@ fn a_replaced_disk_a_deleted_vm_and_a_dropped_replica_come_back() {
     eventually("a last copy", || {
         bench.trash()[0]["expires_at"].is_null().then_some(())
     });
-    bench.await_output("vm status db", "`blixard trash restore db`");
+    bench.await_output("vm status db", "`blixard vm recover db --dry-run`");
     assert!(
         bench
             .refusal("cluster remove 2")
@@ -249,7 +249,7 @@ fn the_disk_of_a_full_first_host_comes_back_after_the_second_is_removed() {
     let left = return_to_a_full_first_host(&mut bench, &disk);
     bench.await_output("cluster remove 2 --force", "removed");
     bench.await_vm("db", "on node 1", |vm| vm["node"] == 1);
-    bench.await_output("vm status db", "`blixard trash restore db`");
+    bench.await_output("vm status db", "`blixard vm recover db --dry-run`");
     bench.await_trash(&["forgotten"]);
     bench.ok("trash restore db --yes");
     assert_eq!(bench.count_on(1, "db"), left);
@@ -267,7 +267,7 @@ fn a_dropped_replica_with_an_unapplied_journal_goes_to_the_trash() {
     bench.kill_host(2);
 
     // The node has died after it had received a point, and before it had applied that.
-    let record = fs::read(vms.join(format!("replicas/{id}/replica.json"))).unwrap();
+    let record = fs::read(vms.join(format!("replicas/{id}/stamp.json"))).unwrap();
     let record: Value = serde_json::from_slice(&record).unwrap();
     let head = json!({ "point": record["point"], "disks": [[id, null]] }).to_string();
     let counted = |content: &[u8]| [&(content.len() as u32).to_be_bytes(), content].concat();
