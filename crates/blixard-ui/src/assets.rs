@@ -70,6 +70,7 @@ const FILES: &[(&str, &str)] = embed![
     "table.js",
     "vm/actions.js",
     "vm/attachments.js",
+    "vm/copies.js",
     "vm/details.js",
     "vm/disks.js",
     "vm/form.js",

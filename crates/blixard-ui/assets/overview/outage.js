@@ -1,30 +1,25 @@
 // The story of a lost host: what happened, what came back, what was lost, and the step for the rest.
 
-import { button, checkbox, command, openForm } from "../actions.js";
-import { failureOf, request } from "../api.js";
+import { button } from "../actions.js";
 import { h } from "../dom.js";
 import { count, duration, time } from "../format.js";
-import { runOperation } from "../operations.js";
 import { hasMajority, hostName, isOffline, nodes, redraw, state, vms, vmsOn } from "../state.js";
-import { failoverText } from "../vm/actions.js";
-import { hasReplica, phase, vmState } from "../vm/state.js";
-import { ago, badge, hint, joined, nodeLink, told, vmLink } from "../widgets.js";
+import { openRecovery } from "../vm/copies.js";
+import { phase, vmState } from "../vm/state.js";
+import { badge, hint, joined, nodeLink, told, vmLink } from "../widgets.js";
 
 /** Most outages that the page tells, and most VMs in each of their lists. */
 const OUTAGES_MAX = 5;
 const LISTED_MAX = 10;
 /** Time for which the page tells of an outage that is over. */
 const TOLD_FOR_MS = 24 * 3_600_000;
-/** Longest name of a VM. */
-const NAME_CHARS_MAX = 63;
-const RESTORED = "-restored";
 
 /**
  * @typedef {object} Outage
  * @property {number} node
  * @property {Api["EventView"]} [lost] The event of the loss, if the cluster still has it.
  * @property {Api["EventView"]} [ended] The event with which the host came back or was removed.
- * @property {Api["EventView"][]} failovers
+ * @property {Api["EventView"][]} failovers Events with which its VMs have continued on other hosts.
  */
 
 /** Returns the last outage of each host, the newest first. @returns {Outage[]} */
@@ -46,100 +41,31 @@ function outages() {
       const from = event.failover?.from ?? hostOfVm.get(vm);
       if (from != null) of(from)?.failovers.push(event);
     }
-    if (vm && ["vm placed", "vm started", "failed over"].includes(kind)) hostOfVm.set(vm, node);
+    // A recovery from a backup has only the event of its restore, on the new host.
+    if (kind === "disk restored" && vm) {
+      const from = hostOfVm.get(vm);
+      const outage = from == null || from === node ? undefined : found.get(from);
+      if (outage && (!outage.ended || outage.ended.kind === "node removed")) outage.failovers.push(event);
+    }
+    if (vm && ["vm placed", "vm started", "failed over", "disk restored"].includes(kind)) hostOfVm.set(vm, node);
   }
   for (const { id } of nodes().filter((node) => node.state === "unreachable")) delete of(id)?.ended;
   return [...found.values()].reverse();
 }
 
 const isAway = (/** @type {Outage} */ { node }) => nodes().some((it) => it.id === node && it.state === "unreachable");
-const restoredName = (/** @type {Vm} */ { name }) =>
-  name.replace(/^[^.]+/, (base) => base.slice(0, NAME_CHARS_MAX - RESTORED.length) + RESTORED);
-const restoredCopy = (/** @type {Vm} */ vm) => vms().find(({ name }) => name === restoredName(vm));
+/** @param {Vm} vm */
+const restartsByItself = (vm) => Boolean(vm.options?.protection?.is_protected);
 
-/** Returns the restored copy of a VM, once that runs in its place. @param {Vm} vm */
-function successorOf(vm) {
-  const copy = restoredCopy(vm);
-  return copy?.desired.power === "on" || vm.desired.power !== "on" ? copy : undefined;
-}
-
-/** Returns the way in which a VM of a lost host comes back. @param {Vm} vm */
-function remedyOf(vm) {
-  if (vm.options?.protection?.is_protected) return "itself";
-  if (hasReplica(vm)) return "replica";
-  if (restoredCopy(vm)) return "copy";
-  return vm.options?.last_backup ? "backup" : "none";
-}
-
-/** Describes the way in which a VM comes back. @param {Vm} vm */
+/** Describes the way in which a VM comes back, as the cluster advises it. @param {Vm} vm */
 function remedyText(vm) {
-  const backup = vm.options?.last_backup;
+  if (restartsByItself(vm)) return "HA restarts it in a moment.";
+  const advice = vm.options?.recovery;
   const gap = vm.options?.protection?.gap;
-  const text = {
-    itself: "HA restarts it in a moment.",
-    replica: "It has a replica.",
-    copy: `${restoredName(vm)} has not taken over yet. If its restore has failed, delete that VM, and try again.`,
-    backup: `It has a backup from ${backup && ago(backup.point.created_at)}.`,
-    none: "Its only copy is on this host. It comes back with the host.",
-  }[remedyOf(vm)];
-  return [text, gap && hint(`HA has not restarted it: ${told(gap.reason)}`)];
-}
-
-/** Returns the action that brings one VM back. @type {(vm: Vm) => Action} */
-function comeback(vm) {
-  const { name } = vm;
-  const last = vm.options?.last_backup;
-  if (remedyOf(vm) === "replica" || !last) {
-    return {
-      command: command("vm", "failover", name),
-      check: async () => failoverText(await request("POST /v1/vms/{name}/failover", { name }, {})),
-      run: () => request("POST /v1/vms/{name}/failover", { name }, { is_confirmed: true }),
-    };
-  }
-  const copy = restoredName(vm);
-  const restore = { target: last.target, backup: last.point.id, name: copy, take_over: true };
-  const loss = `Writes after ${time(last.point.created_at)} (${ago(last.point.created_at)}) are missing in it.`;
-  const change = `Its backup becomes the new VM ${copy}, with a new address and no published ports.`;
-  return {
-    command: command("backup", "restore", restore.backup, "--target", restore.target, "--name", copy, "--take-over"),
-    check: async () => h("p.banner.warn", `${change} ${loss} ${name} stays off when its host returns.`),
-    run: (say) => runOperation({ restore_backup: restore }, say),
-  };
-}
-
-/** @type {(node: number, down: Vm[]) => Promise<void>} */
-async function openComebackForm(node, down) {
-  const host = hostName(node);
-  const steps = down.map((vm) => ({ name: vm.name, action: comeback(vm) }));
-  const refusal = (/** @type {Failure} */ error) => h("p.banner.bad", told(error.message));
-  const plans = await Promise.all(steps.slice(0, LISTED_MAX).map(({ action }) => action.check?.().catch(refusal)));
-  const items = plans.map((plan, index) => h("li", h("strong", steps[index].name), plan));
-  openForm({
-    title: `Bring back the VMs of ${host}`,
-    text: "Nothing is deleted: the disks on the lost host stay as they are.",
-    fields: [
-      h("ul.changes.wide", items, steps.length > LISTED_MAX && h("li", `and ${steps.length - LISTED_MAX} more`)),
-      h("div.wide", checkbox(`I have made sure that ${host} is off, so that no VM runs twice`, "off")),
-    ],
-    submit: `Bring back ${count(steps.length, "VM")}`,
-    plan: ({ off }) => ({
-      command: steps.map(({ action }) => action.command).join("\n"),
-      async run(say) {
-        if (!off) throw new Error(`make sure that ${host} is off, and confirm that`);
-        /** @type {string[]} */
-        const failures = [];
-        // Failovers take seconds, so they do not wait for restores.
-        const failed = (/** @type {string} */ name) => (/** @type {unknown} */ error) =>
-          void failures.push(`${name}: ${failureOf(error).message}`);
-        await Promise.all(steps.map(({ name, action }) => action.run(say).catch(failed(name))));
-        return failures;
-      },
-      result: (failures) => [
-        h("p", `${count(steps.length - failures.length, "VM")} of ${steps.length} will run again.`),
-        failures.map((message) => h("p.banner.bad", told(message))),
-      ],
-    }),
-  });
+  return [
+    advice ? `${told(advice)}.` : "It comes back with the host.",
+    gap && hint(`HA has not restarted it: ${told(gap.reason)}`),
+  ];
 }
 
 /** @type {(title: string, items: Content[]) => Content} */
@@ -150,33 +76,30 @@ function part(title, items) {
   );
 }
 
-/** Describes a VM that runs on from a replica. @type {(event: Api["EventView"], lostAt: number) => Content} */
-function cameBack({ vm: name, node, failover }, lostAt) {
+/** Describes a VM that runs on from another copy. @type {(event: Api["EventView"], lostAt: number) => Content} */
+function cameBack({ kind, vm: name, node, failover }, lostAt) {
   const vm = vms().find((it) => it.name === name);
   const pointAt = failover?.point_at;
   const loss =
     pointAt == null
       ? failover && "It has no disk, so no data is lost."
       : `Its writes after ${time(pointAt)} are lost: at most ${duration(Math.max(1000, lostAt - pointAt))}.`;
-  return h("li", vmLink(name ?? ""), " on ", nodeLink(node), " ", vm && badge(vmState(vm)), hint(loss));
+  const note = kind === "disk restored" ? "Its disk was restored." : loss;
+  return h("li", vmLink(name ?? ""), " on ", nodeLink(node), " ", vm && badge(vmState(vm)), hint(note));
 }
 
 /** @param {Outage} outage */
 function story(outage) {
   const { node, lost, ended, failovers } = outage;
   const own = isAway(outage) ? vmsOn(node).filter((vm) => phase(vm) !== "deleting") : [];
-  const down = own.filter((vm) => vm.desired.power === "on" && !successorOf(vm));
-  const restored = own.flatMap((vm) => {
-    const copy = successorOf(vm);
-    return copy ? h("li", vm.name, " as ", vmLink(copy.name), " ", badge(vmState(copy)), hint("From its backup.")) : [];
-  });
+  const down = own.filter((vm) => vm.desired.power === "on");
   const back = failovers.map((event) => cameBack(event, Math.min(event.at, lost?.at ?? Infinity)));
-  const recoverable = down.filter((vm) => ["replica", "backup"].includes(remedyOf(vm)));
+  const waiting = down.filter((vm) => !restartsByItself(vm)).map((vm) => vm.name);
 
   const end = ended?.kind === "node removed" ? "is removed now" : "is back";
   const since = lost ?? failovers[0];
   const summary = [
-    back.length + restored.length > 0 && `${count(back.length + restored.length, "VM")} came back`,
+    back.length > 0 && `${count(back.length, "VM")} came back`,
     down.length > 0 && `${down.length} ${down.length === 1 ? "is" : "are"} down`,
   ].filter(Boolean);
   function dismiss() {
@@ -195,8 +118,8 @@ function story(outage) {
         ". ",
         summary.length ? [joined(summary), "."] : "No VM ran on it.",
       ),
-      recoverable.length > 0 &&
-        button(`Bring back ${count(recoverable.length, "VM")}`, () => openComebackForm(node, recoverable), {
+      waiting.length > 0 &&
+        button("Bring back", () => openRecovery(`Bring back the VMs of ${hostName(node)}`, waiting), {
           kind: "primary",
         }),
       !isAway(outage) && button("Dismiss", dismiss, { role: "viewer" }),
@@ -205,7 +128,7 @@ function story(outage) {
       h("p", "If it is only cut off, its guests without HA still run. Check its power, network and service."),
     h(
       "div.columns",
-      part("Came back", [...back, ...restored]),
+      part("Came back", back),
       part(
         "Down",
         down.map((vm) => h("li", vmLink(vm.name), " ", remedyText(vm))),

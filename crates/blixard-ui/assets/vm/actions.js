@@ -20,6 +20,7 @@ import { announce } from "../operations.js";
 import { NAME, inProject } from "../projects.js";
 import { hostWord, hostName, may, projectOf } from "../state.js";
 import { ago, hostChoices, meter } from "../widgets.js";
+import { openRecovery } from "./copies.js";
 import { openEditForm } from "./form.js";
 import { hasReplica, isOff } from "./state.js";
 
@@ -184,6 +185,8 @@ export function vmButtons(vm) {
   };
   return [
     powerButton(vm),
+    Boolean(vm.options?.recovery) &&
+      button("Bring back", () => openRecovery(`Bring back ${name}`, [name]), { subject: name }),
     button("Edit", () => openEditForm(name), { subject: name, picture: "edit" }),
     button("Move", () => openMoveForm(vm), { subject: name, picture: "transfer" }),
     menu(
