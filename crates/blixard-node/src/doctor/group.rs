@@ -36,7 +36,13 @@ impl Group {
         let majority = self.voters / 2 + 1;
         let advice = "start the missing voters: `blixard cluster status --stale` names them";
         let quorum = match self.reachable {
-            None => Finding::failure("quorum", &self.margin, advice),
+            None => Finding::failure(
+                "quorum",
+                &self.margin,
+                format!(
+                    "{advice}; if they run at new addresses, restart this node with `--peers HOST:PORT` of one"
+                ),
+            ),
             Some(reachable) if reachable < majority => {
                 Finding::failure("quorum", &self.margin, advice)
             }

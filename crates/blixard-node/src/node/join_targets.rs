@@ -1,14 +1,20 @@
 //! Finds the nodes that a joining node asks for admission, in order: first the nodes of its ticket, then those behind
 //! each entry of `peers`.
 
+use std::time::Duration;
+
 use anyhow::Context;
 use blixard_core::ClusterId;
+use blixard_core::limits::ADDRESSES_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::config::NodeConfig;
 use blixard_api::Target;
 use blixard_api::user::UserState;
 use blixard_transport::{PeerAddress, Ticket, TicketSecret, Transport};
+
+/// Time in which an entry of `peers` has to name its addresses for a hello.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Node that can be asked for admission.
 #[derive(Debug, Clone)]
@@ -45,6 +51,31 @@ pub(super) async fn resolve(peer: &str) -> anyhow::Result<(ClusterId, Vec<PeerAd
         cluster.context("the answer does not name the cluster")?,
         nodes,
     ))
+}
+
+/// Adds the addresses that the entries of `peers` name now to those of some members. An answer over plain HTTP removes
+/// no address, and adds no member.
+pub(super) async fn add_present_addresses(
+    peers: &[String],
+    cluster: ClusterId,
+    members: &mut [PeerAddress],
+) {
+    let asked = peers
+        .iter()
+        .map(|peer| tokio::time::timeout(ADDRESS_TIMEOUT, resolve(peer)));
+    let answers = futures::future::join_all(asked).await;
+    let answers = answers.into_iter().flatten().flatten();
+    for (_, nodes) in answers.filter(|(theirs, _)| *theirs == cluster) {
+        for node in nodes {
+            let Some(member) = members.iter_mut().find(|it| it.endpoint == node.endpoint) else {
+                continue;
+            };
+            let recorded = std::mem::replace(&mut member.addresses, node.addresses);
+            member.addresses.retain(|it| !recorded.contains(it));
+            member.addresses.truncate(ADDRESSES_MAX / 2);
+            member.addresses.extend(recorded);
+        }
+    }
 }
 
 /// Returns the results of all sources, in order. Entries of `peers` that answer update `known`; for the others, `known`

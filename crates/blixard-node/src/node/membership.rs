@@ -15,6 +15,7 @@ use super::data_dir::DataDir;
 use super::enter::{self, HelloError, RemovalReason};
 use super::guests;
 use super::hellos::Hellos;
+use super::join_targets;
 use super::leave::leave;
 use super::signals::Signals;
 use super::upkeep::{BATCH_TIME, ThisNode};
@@ -34,8 +35,10 @@ pub(super) async fn keep_membership(
     agent: Agent,
     driver: Arc<dyn VmDriver>,
     signals: Signals,
+    peers: Vec<String>,
 ) {
     let mut task = MembershipTask {
+        peers,
         was_member: false,
         hellos: Hellos::default(),
         hello_round: 0,
@@ -81,6 +84,8 @@ struct MembershipTask {
     written_registry: Option<Registry>,
     /// Members that the last run has saved. Empty from the first contact with a leader on.
     saved_members: Vec<Member>,
+    /// The setting `peers`.
+    peers: Vec<String>,
 }
 
 impl MembershipTask {
@@ -210,9 +215,13 @@ impl MembershipTask {
             self.announced_addresses = addresses;
         }
 
-        let targets = self
+        let mut targets = self
             .me
             .hello_targets(self.hello_round, &self.saved_members, &silent);
+        if is_lost {
+            // All members may have new addresses, which only a leader could record.
+            join_targets::add_present_addresses(&self.peers, self.me.cluster, &mut targets).await;
+        }
         self.hello_round += 1;
         Some(targets)
     }
@@ -370,7 +379,14 @@ mod tests {
             transport,
             raft,
         };
-        let keeping = tokio::spawn(keep_membership(me, data, agent, driver, signals.clone()));
+        let keeping = tokio::spawn(keep_membership(
+            me,
+            data,
+            agent,
+            driver,
+            signals.clone(),
+            Vec::new(),
+        ));
         // The hello at the start is accepted.
         signals
             .begin
@@ -416,7 +432,14 @@ mod tests {
         let signals = Signals::new();
         signals.contact.send_replace(true);
         let agent = agent(&node, raft.clone());
-        let keeping = tokio::spawn(keep_membership(me, data, agent, driver, signals.clone()));
+        let keeping = tokio::spawn(keep_membership(
+            me,
+            data,
+            agent,
+            driver,
+            signals.clone(),
+            Vec::new(),
+        ));
 
         is_over.store(true, Ordering::Relaxed);
         let change = Change::RemoveNode {

@@ -317,7 +317,8 @@ impl Services {
             end_when_documents_fail(s.core.documents, s.signals.end)
         });
         tasks.keep("upkeep", &(me.clone(), self.clone()), |(me, s)| {
-            keep_membership(me, s.data, s.agent, s.driver, s.signals)
+            let peers = s.config.peers.clone();
+            keep_membership(me, s.data, s.agent, s.driver, s.signals, peers)
         });
         tasks.keep("commit", self, |s| s.core.raft.keep_commit_mark());
         tasks.keep("erasure", self, |s| s.core.raft.erase_removed_secrets());
