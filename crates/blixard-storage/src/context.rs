@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use blixard_agent::agent::Agent;
@@ -99,6 +100,8 @@ pub(crate) struct Context {
     pub(crate) vms: PathBuf,
     pub(crate) files: ReplicaFiles,
     pub(crate) pools: NodePools,
+    /// True while the host shuts down, and guests with HA or their replicas are not done.
+    pub(crate) is_handing_over: AtomicBool,
 }
 
 pub(crate) fn random_id() -> io::Result<PointId> {
@@ -137,6 +140,7 @@ impl Context {
             stamps,
             driver,
             vms,
+            is_handing_over: AtomicBool::new(false),
         }
     }
 

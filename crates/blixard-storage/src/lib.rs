@@ -184,6 +184,13 @@ impl Storage {
         discard::discard_strays(self.context).await;
     }
 
+    /// Sets what this node answers when another asks whether it is handing its VMs over.
+    #[doc(hidden)]
+    pub fn set_handing_over(&self, is_handing_over: bool) {
+        let flag = &self.context.is_handing_over;
+        flag.store(is_handing_over, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// Waits until the whole replicas of a VM on nodes that answer have a point from after this call.
     pub async fn refresh_replicas(&self, vm: VmId) {
         self.receivers.refresh(vm).await;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use blixard_agent::trash::Item;
@@ -20,6 +21,8 @@ use crate::wire::{Request, Status};
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
 const HARDWARE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time in which a node has to say whether it is handing its VMs over.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Asks nodes about their disks. Clones share their state.
 #[derive(Clone)]
@@ -49,6 +52,19 @@ impl Queries {
         let point = status.into_point()?;
         let raft = &self.context.raft;
         Some(raft.read(|state| state.copy_age(vm, &point, age_ms)))
+    }
+
+    /// Returns true if a node says that it is handing its VMs with HA over.
+    #[doc(hidden)]
+    pub async fn is_handing_over(&self, node: NodeId) -> bool {
+        let context = &self.context;
+        if node == context.me {
+            return context.is_handing_over.load(Ordering::Relaxed);
+        }
+        let answer = context
+            .peers
+            .ask(node, &Request::Handover {}, HANDOVER_TIMEOUT);
+        answer.await.unwrap_or(false)
     }
 
     /// Asks the new node of a move for its progress.

@@ -135,6 +135,7 @@ impl Server {
                 let copies = queries.copies_of_disks_at(me, disks).await;
                 streams.begin(copies.as_ref()).await
             }
+            Request::Handover {} => streams.begin(Ok(queries.is_handing_over(me).await)).await,
         }
     }
 

@@ -1,11 +1,13 @@
 //! Prepares the end of the node's process, so that its protected VMs neither pause nor lose writes.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use blixard_core::VmId;
+use blixard_core::{NodeId, VmId};
 use blixard_hypervisor::{VmState, is_shutting_down};
 use blixard_runtime::tasks;
+use futures::StreamExt;
 use futures::future::join_all;
 
 use super::{Availability, AvailabilityServices};
@@ -18,41 +20,34 @@ const LEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const GUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(50);
+/// Time by which the hosts of one UPS may differ when they begin to shut down.
+const COMMON_SHUTDOWN_SPREAD: Duration = Duration::from_secs(3);
+/// Interval at which other nodes are asked for their handovers, and the number that is asked at once.
+const ASK_EVERY: Duration = Duration::from_millis(500);
+const ASKED_AT_ONCE_MAX: usize = 64;
 
 impl Availability {
     /// Gets a lease that outlasts a restart of the node. If the host shuts down, it hands the VMs over instead.
     pub(crate) async fn prepare_stop(&self) {
-        let AvailabilityServices {
-            me, raft, agent, ..
-        } = &self.inner.services;
-        let vms: Vec<VmId> = raft.read(|state| {
+        let AvailabilityServices { me, raft, .. } = &self.inner.services;
+        let mut vms: Vec<VmId> = raft.read(|state| {
             state
                 .protected_vms()
                 .filter(|(vm, at, _)| at.node == *me && vm.should_run())
                 .map(|it| it.0.id)
                 .collect()
         });
-        if vms.is_empty() || self.left_ms() == 0 {
+        if self.left_ms() == 0 {
+            vms.clear();
+        }
+        let dependents = self.dependent_nodes();
+        if vms.is_empty() && dependents.is_empty() {
             return;
         }
-
         if tasks::blocking(is_shutting_down).await.unwrap_or(false) {
-            tracing::info!(
-                vms = vms.len(),
-                "the host shuts down; handing its VMs with HA over"
-            );
-            let handover = async {
-                agent.stop_launches().await;
-                join_all(vms.into_iter().map(|vm| self.hand_over(vm))).await
-            };
-            if tokio::time::timeout(HANDOVER_TIMEOUT, handover)
-                .await
-                .is_err()
-            {
-                tracing::warn!(
-                    "a replica lacks the last writes of its VM; they become a snapshot when this node is back"
-                );
-            }
+            return self.prepare_shutdown(vms, &dependents).await;
+        }
+        if vms.is_empty() {
             return;
         }
 
@@ -66,6 +61,69 @@ impl Availability {
             tracing::warn!(
                 "the leader has granted no longer lease: guests with HA pause until this node is back"
             );
+        }
+    }
+
+    /// Returns the other nodes whose protected VMs need this node: its vote for their lease, or its replica.
+    fn dependent_nodes(&self) -> BTreeSet<NodeId> {
+        let AvailabilityServices { me, raft, .. } = &self.inner.services;
+        let is_voter = raft.view().voters.contains(me);
+        raft.read(|state| {
+            let mut nodes = BTreeSet::new();
+            for (vm, at, _) in state.protected_vms() {
+                let needs_this_node = is_voter || state.whole_replicas(vm).contains(me);
+                let is_away = state.is_fenced(at.node);
+                if at.node != *me && vm.should_run() && needs_this_node && !is_away {
+                    nodes.insert(at.node);
+                }
+            }
+            nodes
+        })
+    }
+
+    /// Hands some VMs over. Then the node stays for the `dependents` whose hosts shut down at the same time, because
+    /// their guests would be paused without a majority.
+    async fn prepare_shutdown(&self, vms: Vec<VmId>, dependents: &BTreeSet<NodeId>) {
+        let AvailabilityServices { agent, storage, .. } = &self.inner.services;
+        let begun = tokio::time::Instant::now();
+        let deadline = begun + HANDOVER_TIMEOUT;
+        tracing::info!(
+            vms = vms.len(),
+            "the host shuts down; handing its VMs with HA over"
+        );
+
+        storage.set_handing_over(!vms.is_empty());
+        let handover = async {
+            agent.stop_launches().await;
+            join_all(vms.into_iter().map(|vm| self.hand_over(vm))).await
+        };
+        if tokio::time::timeout_at(deadline, handover).await.is_err() {
+            tracing::warn!(
+                "a replica lacks the last writes of its VM; they become a snapshot when this node is back"
+            );
+        }
+        storage.set_handing_over(false);
+
+        if !dependents.is_empty() {
+            tokio::time::sleep_until(begun + COMMON_SHUTDOWN_SPREAD).await;
+            let _ = tokio::time::timeout_at(deadline, self.await_handovers(dependents)).await;
+        }
+    }
+
+    /// Waits until none of these nodes is handing its VMs over.
+    async fn await_handovers(&self, nodes: &BTreeSet<NodeId>) {
+        let queries = &self.inner.services.storage.queries;
+        loop {
+            let questions = Vec::from_iter(nodes.iter().map(|node| queries.is_handing_over(*node)));
+            let mut answers = futures::stream::iter(questions).buffer_unordered(ASKED_AT_ONCE_MAX);
+            let mut is_needed = false;
+            while !is_needed && let Some(is_handing_over) = answers.next().await {
+                is_needed = is_handing_over;
+            }
+            if !is_needed {
+                return;
+            }
+            tokio::time::sleep(ASK_EVERY).await;
         }
     }
 

@@ -65,6 +65,8 @@ pub(crate) enum Request {
     Copies {},
     /// Asks a node to describe all its copies of some disks. From feature level 5 on.
     CopiesOf { disks: Vec<DiskId> },
+    /// Asks a node whether it is handing its VMs with HA over, because its host shuts down.
+    Handover {},
     /// Asks the node of a VM for a part of a snapshot that a guest has attached. The answer is `null`, and then the part
     /// with its length.
     SnapshotPart {
