@@ -55,6 +55,9 @@ pub struct LocalView {
     pub disks: BTreeSet<DiskId>,
     /// Holder of the lease in the last permit of this host.
     pub holder: Option<HolderId>,
+    /// VMs whose state has not changed since the agent's first look at the host, with the time since that look.
+    /// [`Ages`] computes it.
+    pub unchanged_ms: BTreeMap<VmId, u64>,
 }
 
 /// Condition of a guest that does not execute.

@@ -167,6 +167,7 @@ resource "blixard_vm" "full" {
   ha               = true
   priority         = -3
   max_loss         = "300s"
+  start_delay      = "90s"
   cpu              = "cluster"
   on_host_shutdown = "shutdown"
   hardware = {

@@ -23,6 +23,8 @@ struct Age {
     was: LocalVm,
     /// Time when this state was first seen, by the monotonic clock.
     first_seen_ms: u64,
+    /// True if the first look at the host has found this state.
+    is_initial: bool,
 }
 
 impl Ages {
@@ -70,20 +72,23 @@ impl Ages {
             let age = self.vms.entry(*id).or_insert_with(|| Age {
                 was: vm.clone(),
                 first_seen_ms: steady_ms,
+                is_initial: self.looked_ms.is_none(),
             });
             let at_first = LocalVm {
                 for_ms: age.was.for_ms,
                 ..vm.clone()
             };
             if at_first == age.was {
-                vm.for_ms = age
-                    .was
-                    .for_ms
-                    .saturating_add(steady_ms.saturating_sub(age.first_seen_ms));
+                let seen_ms = steady_ms.saturating_sub(age.first_seen_ms);
+                vm.for_ms = age.was.for_ms.saturating_add(seen_ms);
+                if age.is_initial {
+                    local.unchanged_ms.insert(*id, seen_ms);
+                }
             } else {
                 *age = Age {
                     was: vm.clone(),
                     first_seen_ms: steady_ms,
+                    is_initial: false,
                 };
             }
         }

@@ -139,6 +139,7 @@ pub(super) fn reconcile_each(
                 let awaited_cd = cds
                     .map(|cd| (&cd.name, local.images.get(&cd.id)))
                     .find(|(_, here)| *here != Some(&LocalImage::Complete));
+                let is_same_run = found.is_some_and(|found| found.run == vm.desired.run);
                 let mut context = VmContext {
                     awaited_cd,
                     me,
@@ -153,6 +154,7 @@ pub(super) fn reconcile_each(
                     state,
                     has_lost_guard: local.lost_guards.contains(&id),
                     host_failures: local.host_failures.get(&id).copied(),
+                    unchanged_ms: local.unchanged_ms.get(&id).copied().filter(|_| is_same_run),
                     boot_slots: &mut *boot_slots,
                     now,
                     plan,
@@ -253,6 +255,8 @@ struct VmContext<'a> {
     has_lost_guard: bool,
     /// Launches in a row that have failed for a reason of the host, if the last one did.
     host_failures: Option<u32>,
+    /// Time since the agent's first look at the host, if neither the guest nor a user has done anything since.
+    unchanged_ms: Option<u64>,
     /// Number of guests that this plan may still resume.
     boot_slots: &'a mut usize,
     now: UnixMs,
@@ -340,6 +344,12 @@ impl VmContext<'_> {
                 }
             },
         }
+    }
+
+    /// Returns the time until which a guest waits that has ended with its host.
+    fn delayed_start(&self) -> Option<UnixMs> {
+        let delay = self.definition.start_delay?;
+        due(self.unchanged_ms?, delay.ms(), self.now)
     }
 
     fn may_be_killed_by_lease(&self) -> bool {
@@ -456,6 +466,10 @@ impl VmContext<'_> {
         if self.vm.is_run_over() {
             return self.report(run, restarts, Phase::Preparing, None);
         }
+        if let Some(start) = self.delayed_start() {
+            self.plan.look_again(start);
+            return self.report(run, restarts, Phase::Preparing, None);
+        }
         if let Some(phase) = self.obstacle_of_disks() {
             return self.report(run, restarts, phase, None);
         }
@@ -560,6 +574,7 @@ impl VmContext<'_> {
     fn is_ready(&self) -> bool {
         match self.image {
             _ if self.awaited_volume.is_some() || self.awaited_cd.is_some() => false,
+            _ if self.delayed_start().is_some() => false,
             Some(LocalImage::Complete) => true,
             Some(LocalImage::Fetching { .. }) => self.is_bootable,
             Some(LocalImage::Importing | LocalImage::Evicting | LocalImage::Prefetching) | None => {

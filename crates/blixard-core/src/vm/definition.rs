@@ -172,6 +172,10 @@ pub struct VmDefinition {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(!skip_serializing_if)]
     pub container: ContainerSettings,
+    /// Time for which the guest waits after a boot of its host, from `1s` to `24h`. Other guests can start first.
+    #[serde(default, skip_serializing_if = "is_default", with = "text::optional")]
+    #[schemars(with = "Option<String>", regex(pattern = rpo::PATTERN))]
+    pub start_delay: Option<Rpo>,
 }
 
 /// Definition of a volume: a disk for data that outlives the VMs which use it.
@@ -322,6 +326,7 @@ impl VmDefinition {
             ha: false,
             priority: 0,
             max_loss: None,
+            start_delay: None,
             cpu: None,
             on_host_shutdown: OnHostShutdown::default(),
             hardware: Hardware::default(),
@@ -370,6 +375,9 @@ impl VmDefinition {
 
     /// Returns the lowest feature level whose releases can read the definition, apart from its names.
     pub(crate) fn level(&self) -> FeatureLevel {
+        if self.start_delay.is_some() {
+            return FeatureLevel::FIFTH;
+        }
         let is_newer = self.hardware.nested.is_some()
             || self.hardware.watchdog
             || !self.hardware.devices.is_empty()

@@ -87,7 +87,7 @@ pub(super) const FLAG_GROUPS: Groups = &[
     ),
     (
         "Placement",
-        "host* require anti-affinity strategy lazy no-lazy on-host-shutdown",
+        "host* require anti-affinity strategy lazy no-lazy on-host-shutdown start-delay",
     ),
     (
         "General",

@@ -104,6 +104,7 @@ impl VmDefinition {
             ignore_policies,
             pool,
             container,
+            start_delay,
         } = self;
         let models = network_cards
             .iter()
@@ -192,6 +193,7 @@ impl VmDefinition {
             Property::new("max_loss", Now, [self.max_loss()]),
             Property::new("cpu", NextStart, cpu),
             Property::new("on_host_shutdown", NextStart, [on_host_shutdown]),
+            Property::new("start_delay", Now, start_delay),
         ];
         properties.extend(hardware.properties());
         properties.extend(container.properties());

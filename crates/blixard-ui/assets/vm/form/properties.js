@@ -139,6 +139,7 @@ export const SECTIONS = {
     { path: "rpo", label: "RPO: their highest age", flag: "rpo", hint: "30s" },
     { path: "max_loss", label: "Most writes that this may lose", flag: "max-loss", hint: "5m" },
     { path: "priority", label: "Priority of such restarts", flag: "priority", kind: "number", hint: "0" },
+    { path: "start_delay", label: "Delay after a boot of its host", flag: "start-delay", hint: "none, or 90s" },
     { path: "backup.target", label: "Scheduled backups to", flag: "backup", kind: "choice", choices: "targets" },
     { path: "backup.every", label: "Schedule", flag: "every", hint: "daily, 6h, sun@02:30 Europe/Berlin" },
     { path: "backup.keep", label: "Keep", flag: "keep", hint: "7d,4w,6mo" },

@@ -139,6 +139,9 @@ pub(super) struct Properties {
     /// Select what the guest does when its host shuts down: shutdown, or suspend to keep its memory. Default: shutdown.
     #[arg(long, value_name = "ACTION")]
     on_host_shutdown: Option<blixard_core::OnHostShutdown>,
+    /// After a boot of its host, start the guest this much later than others, from 1s to 24h.
+    #[arg(long, value_name = "TIME")]
+    start_delay: Option<Rpo>,
     #[command(flatten)]
     cards: Cards,
     /// Refuse connections from other VMs, except those of --allow, until --isolate=off.
@@ -267,6 +270,7 @@ impl Edits<'_> {
         }
         definition.priority = flags.priority.unwrap_or(definition.priority);
         definition.max_loss = flags.max_loss.or(definition.max_loss);
+        definition.start_delay = flags.start_delay.or(definition.start_delay);
         definition.cpu = flags.cpu.clone().or(definition.cpu.take());
         definition.on_host_shutdown = flags
             .on_host_shutdown
