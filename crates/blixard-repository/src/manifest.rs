@@ -1,10 +1,11 @@
 //! The manifest of a point: what it is, and all that a cluster needs to create its VM again.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use blixard_core::{
     Architecture, BackupPolicy, BlobHash, BootMode, ConfigFile, DiskFormat, Manifest, Part, Point,
-    PointId, PointLogin, State, UnixMs, Vm, VmDefinition, VmId, VmName,
+    PointId, PointLogin, PoolName, State, UnixMs, Vm, VmDefinition, VmId, VmName, VolumeName,
 };
 use serde::{Deserialize, Serialize};
 
@@ -55,6 +56,10 @@ pub struct Subject {
     /// Scheduled backups that it has from a policy. A newer release may have written them too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     inherited_backup: Option<serde_json::Value>,
+    /// Pools of its volumes by their serial numbers, where they differ from that of its own disk.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[doc(hidden)]
+    pub volume_pools: BTreeMap<VolumeName, PoolName>,
 }
 
 /// A file of an image.
@@ -97,6 +102,7 @@ impl Subject {
             boot_mode: state.boot_mode(vm),
             architecture: state.architecture_of_image(vm.image()),
             login: None,
+            volume_pools: state.pools_of_volumes(vm),
             inherited_backup: inherited.map(serde_json::to_value).transpose().ok()?,
         })
     }

@@ -194,6 +194,9 @@ pub struct OperationView {
     pub finished_parts: Vec<String>,
     /// Reason why it has failed, or was cancelled.
     pub failure: Option<OperationFailureView>,
+    /// Sentences on the pools and devices that a restored VM has to do without. Only the first answer has them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 /// Progress of an operation.
@@ -263,6 +266,7 @@ impl OperationView {
             progress: None,
             finished_parts: Vec::new(),
             failure: None,
+            notes: Vec::new(),
         }
     }
 

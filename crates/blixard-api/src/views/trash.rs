@@ -98,6 +98,9 @@ pub struct RestoredView {
     pub replaces: bool,
     /// Its present node, if that does not answer. A guest may still run there.
     pub silent_node: Option<NodeId>,
+    /// Sentences on the pools and devices that it has to do without.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 /// Request to delete entries of the trash.
@@ -148,6 +151,7 @@ impl RestoredView {
             content_at,
             replaces: false,
             silent_node: None,
+            notes: Vec::new(),
         }
     }
 }

@@ -337,7 +337,8 @@ impl State {
             self.volumes_of(vm.id)
                 .any(|(_, volume)| fits(volume) && !self.is_detaching(volume))
         };
-        let Some(PointVolume { serial, size }) = volumes.iter().find(|wanted| !has(wanted)) else {
+        let Some(PointVolume { serial, size, .. }) = volumes.iter().find(|wanted| !has(wanted))
+        else {
             return Ok(());
         };
         impossible(format!(
@@ -356,7 +357,7 @@ impl State {
     ) -> Result<Vec<VolumeName>, Rejection> {
         at_most("volumes", volumes.len(), VOLUMES_PER_VM_MAX)?;
         let mut names = Vec::new();
-        for PointVolume { serial, size } in volumes {
+        for PointVolume { serial, size, pool } in volumes {
             let mut id = DiskId([0; 16]);
             blake3::Hasher::new()
                 .update(&job.0)
@@ -379,7 +380,7 @@ impl State {
                 .expect("hexadecimal digits are a name");
 
             let mut definition = VolumeDefinition::new(name.clone(), *size);
-            definition.pool = vm.pool.clone();
+            definition.pool = pool.as_ref().unwrap_or(&vm.pool).clone();
             let is_new = !self.storage.volumes.contains_key(&id);
             let checked = if is_new {
                 self.check_volume(id, &definition)

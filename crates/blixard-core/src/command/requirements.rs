@@ -12,6 +12,10 @@ impl Change {
             Self::ReportStamp(..) | Self::Operation(_, OperationChange::Recover(_)) => {
                 FeatureLevel::FIFTH
             }
+            Self::Availability(
+                AvailabilityChange::Evict { .. } | AvailabilityChange::ReportWatchdog { .. },
+            ) => FeatureLevel::FIFTH,
+            _ if self.has_fifth_level_vm() => FeatureLevel::FIFTH,
             Self::Operation(_, OperationChange::Import(_, request)) if request.recovers => {
                 FeatureLevel::FIFTH
             }
@@ -130,6 +134,21 @@ impl Change {
             | Self::Move(_)
             | Self::ReportLogin { .. } => FeatureLevel::THIRD,
         }
+    }
+
+    /// Returns true if a change defines a VM with properties that release 0.4.0 does not know.
+    fn has_fifth_level_vm(&self) -> bool {
+        let (vm, volumes) = match self {
+            Self::DefineVm(vm) => (vm, &[][..]),
+            Self::DefineVmFrom { vm, volumes, .. } => (vm, &volumes[..]),
+            Self::Operation(_, OperationChange::TakeOver(takeover)) => {
+                return takeover.vm.definition.level() == FeatureLevel::FIFTH
+                    || takeover.volumes.iter().any(|volume| volume.pool.is_some());
+            }
+            _ => return false,
+        };
+        vm.definition.level() == FeatureLevel::FIFTH
+            || volumes.iter().any(|volume| volume.pool.is_some())
     }
 
     /// Returns true if a change of a released kind has a name that those releases cannot decode.

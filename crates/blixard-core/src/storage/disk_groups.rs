@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    DiskId, FeatureLevel, GroupName, Mebibytes, NodeId, PointId, Promotion, Rejection, Replica,
-    Rpo, Salvage, State, Vm, VmId, Volume, VolumeName,
+    DiskId, FeatureLevel, GroupName, Mebibytes, NodeId, PointId, PoolName, Promotion, Rejection,
+    Replica, Rpo, Salvage, State, Vm, VmId, Volume, VolumeName,
 };
 
 /// Disks of which points are made together.
@@ -173,6 +173,17 @@ impl State {
     /// Returns true if a node has a whole replica of a VM's disk, or old files that will become one.
     pub(crate) fn has_copy_for_failover(&self, vm: VmId) -> bool {
         self.has_whole_replica(DiskId::of_vm(vm)) || self.nodes_with_old_disks(vm).next().is_some()
+    }
+
+    /// Returns the pools of a VM's volumes by their serial numbers, where they differ from that of its own disk.
+    #[doc(hidden)]
+    pub fn pools_of_volumes(&self, vm: &Vm) -> BTreeMap<VolumeName, PoolName> {
+        let own = &self.definition(vm).pool;
+        let volumes = self.volumes_of(vm.id).map(|(_, volume)| volume);
+        volumes
+            .filter(|volume| volume.definition.pool != *own)
+            .map(|volume| (volume.serial.clone(), volume.definition.pool.clone()))
+            .collect()
     }
 
     /// Returns the nodes that still have the disks from which a VM has failed over.

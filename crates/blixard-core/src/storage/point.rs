@@ -144,12 +144,21 @@ pub struct PointVolume {
     pub serial: VolumeName,
     /// Its size.
     pub size: Mebibytes,
+    /// Pool in which a new VM gets the volume; without a value, that of the VM. Only a command has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(skip)]
+    #[doc(hidden)]
+    pub pool: Option<crate::PoolName>,
 }
 
 impl PointVolume {
     /// Describes a volume.
     pub fn new(serial: VolumeName, size: Mebibytes) -> Self {
-        Self { serial, size }
+        Self {
+            serial,
+            size,
+            pool: None,
+        }
     }
 }
 

@@ -155,6 +155,9 @@ async fn restore(
         );
         confirmation.require(&question).await?;
     }
+    for note in &plan.notes {
+        output::note(&output::clean(note));
+    }
     request.is_confirmed = true;
     Ok(client.restore_from_trash(&request).await?)
 }

@@ -69,6 +69,7 @@ pub(crate) async fn begin(
 ) -> Result<Json<OperationView>, Fault> {
     read_barrier(&server).await?;
     let id = OperationId(new_id(context)?);
+    let mut notes = Vec::new();
     match (server.earlier_answer(context), request) {
         (Some(answer), _) => drop(answer?),
         (None, BeginOperation::RestoreSnapshot(mut request)) => {
@@ -76,7 +77,7 @@ pub(crate) async fn begin(
             points::begin_restore(&server, context, id, &request).await?;
         }
         (None, BeginOperation::RestoreBackup(request)) => {
-            restores::begin(&server, context, &access, id, request).await?;
+            notes = restores::begin(&server, context, &access, id, request).await?;
         }
         (None, BeginOperation::Rebalance(request)) => {
             let client = context.caller.0;
@@ -96,7 +97,9 @@ pub(crate) async fn begin(
         }
         (None, _) => return Err(Fault::bad_request("this node cannot begin the operation")),
     }
-    Ok(Json(find(&server, &access, id)?.1))
+    let (_, mut view) = find(&server, &access, id)?;
+    view.notes = notes;
+    Ok(Json(view))
 }
 
 pub(crate) async fn list(

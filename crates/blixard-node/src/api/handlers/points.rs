@@ -151,6 +151,7 @@ pub(crate) async fn clone(
         files: vm.config_files().to_vec(),
         source,
         volumes,
+        volume_pools: server.inner.raft.read(|state| state.pools_of_volumes(&vm)),
         takes_over: None,
     };
     let id = OperationId(new_id(context)?);

@@ -85,14 +85,14 @@ fn new_name(backup: &OpenBackup, name: Option<VmName>) -> Result<Option<VmName>,
     Ok(Some(name))
 }
 
-/// Begins the operation that restores a backup.
+/// Begins the operation that restores a backup. Returns a sentence for each thing that its new VM has to do without.
 pub(crate) async fn begin(
     server: &Server,
     context: RequestContext,
     access: &Access,
     id: OperationId,
     mut request: BackupRestore,
-) -> Result<(), Fault> {
+) -> Result<Vec<String>, Fault> {
     if request.take_over && request.name.is_none() {
         return Err(Fault::bad_request(
             "a restore that takes over creates a new VM: choose its name with --name",
@@ -101,9 +101,13 @@ pub(crate) async fn begin(
     let (backup, owner) = open_for(server, access, &request.target, request.backup).await?;
     request.name = new_name(&backup, request.name)?;
     request.project = owner;
+    let notes = server
+        .inner
+        .raft
+        .read(|state| notes_on(state, &backup.manifest.vm, &request));
     if missing_image(server, &backup)?.is_none() {
         let restored = restore_vm(server, context, id, &request, backup.manifest);
-        return restored.await.map(drop);
+        return restored.await.map(|_| notes);
     }
 
     // The import may take hours, so a name that is taken is reported now.
@@ -115,7 +119,28 @@ pub(crate) async fn begin(
     })?;
     let import = OperationChange::Import(server.inner.me, request);
     let change = Change::Operation(id, import);
-    server.change(context, change).await.map(drop)
+    server.change(context, change).await.map(|_| notes)
+}
+
+/// Describes the pools and devices of a backup that this cluster lacks, if the restore creates a VM.
+fn notes_on(
+    state: &blixard_core::State,
+    subject: &Subject,
+    request: &BackupRestore,
+) -> Vec<String> {
+    if request.name.is_none() && state.vms.contains_key(&subject.id) {
+        return Vec::new();
+    }
+    let mut notes = match original_or_copy(state, subject, subject.name.clone(), request) {
+        Ok(mut definition) => state.leave_out_missing(&mut definition, None),
+        // The restore reports this fault.
+        Err(_) => Vec::new(),
+    };
+    for (serial, mut pool) in subject.volume_pools.clone() {
+        let note = state.replace_missing_pool(&mut pool, None);
+        notes.extend(note.map(|note| format!("{note} of volume {serial}")));
+    }
+    notes
 }
 
 /// Carries out the import of a restore, and begins its next step.
@@ -326,6 +351,10 @@ async fn restore_vm(
 
     let name = request.name.as_ref().unwrap_or(&subject.name).clone();
     let definition = raft.read(|state| definition_for(state, &subject, name, request))?;
+    let mut volume_pools = subject.volume_pools;
+    for pool in volume_pools.values_mut() {
+        raft.read(|state| state.replace_missing_pool(pool, None));
+    }
     let vm = VmFromPoint {
         // A missing VM keeps its id, and so its MAC address and its identity for cloud-init.
         id: present.is_none().then_some(subject.id),
@@ -333,6 +362,7 @@ async fn restore_vm(
         files: subject.files,
         source: request.source(),
         volumes,
+        volume_pools,
         takes_over: request.take_over.then_some(subject.id),
     };
     server.create_vm_from(context, id, vm).await
@@ -411,16 +441,13 @@ fn check_image(state: &blixard_core::State, vm: &Vm, subject: &Subject) -> Resul
     )))
 }
 
-/// Returns the definition with which this cluster creates the VM of a backup, or a copy of it.
-fn definition_for(
+/// Returns the definition of a backup's VM under a name, or that of a copy if the VM still exists.
+fn original_or_copy(
     state: &blixard_core::State,
     subject: &Subject,
     name: VmName,
     request: &BackupRestore,
 ) -> Result<VmDefinition, Fault> {
-    check_name(state, &name)?;
-    let image = image_for(state, subject)
-        .ok_or_else(|| conflict("the cluster lacks the image of the backup: import it first"))?;
     let mut definition = subject.definition().map_err(conflict)?;
     if state.vms.contains_key(&subject.id) {
         let policy = definition.backup.take();
@@ -433,6 +460,21 @@ fn definition_for(
         }
     }
     definition.name = name;
+    Ok(definition)
+}
+
+/// Returns the definition with which this cluster creates the VM of a backup, or a copy of it.
+fn definition_for(
+    state: &blixard_core::State,
+    subject: &Subject,
+    name: VmName,
+    request: &BackupRestore,
+) -> Result<VmDefinition, Fault> {
+    check_name(state, &name)?;
+    let image = image_for(state, subject)
+        .ok_or_else(|| conflict("the cluster lacks the image of the backup: import it first"))?;
+    let mut definition = original_or_copy(state, subject, name, request)?;
+    state.leave_out_missing(&mut definition, None);
     definition.image = image.name.clone();
 
     let known = state.architecture_of_image(image.id);

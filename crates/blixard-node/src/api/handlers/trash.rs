@@ -259,6 +259,7 @@ pub(crate) async fn restore(
         item.content_at,
     );
     let mut silent_node = None;
+    let mut notes = Vec::new();
     if exists(disk) {
         if request.name.is_some() {
             return Err(conflict(
@@ -286,7 +287,15 @@ pub(crate) async fn restore(
             ))
         })?;
         let name = request.name.as_deref();
-        restoration.owner = Some(raft.read(|state| new_owner(state, owner, name, entry, disk))?);
+        let mut owner = raft.read(|state| new_owner(state, owner, name, entry, disk))?;
+        let node = Some(entry.node);
+        notes = raft.read(|state| match &mut owner {
+            DiskOwner::Vm(vm) => state.leave_out_missing(&mut vm.definition, node),
+            DiskOwner::Volume(volume, _) => {
+                Vec::from_iter(state.replace_missing_pool(&mut volume.pool, node))
+            }
+        });
+        restoration.owner = Some(owner);
     }
 
     let owner = restoration
@@ -300,6 +309,7 @@ pub(crate) async fn restore(
     );
     answer.replaces = restoration.owner.is_none();
     answer.silent_node = silent_node;
+    answer.notes = notes;
     if request.is_confirmed {
         let change = Change::Trash(TrashChange::Restore(Box::new(restoration)));
         server.change(context, change).await?;

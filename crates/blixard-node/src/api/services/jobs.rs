@@ -1,10 +1,12 @@
 //! Proposes the jobs that clients request for VMs.
 
+use std::collections::BTreeMap;
+
 use blixard_api::{Fault, FaultKind, JobView};
 use blixard_core::{
     Answer, Change, ConfigFile, DefineVm, DiskId, FeatureLevel, Job, JobTask, OperationChange,
-    OperationId, PointId, PointVolume, Rejection, RestoreSource, State, Takeover, Vm, VmDefinition,
-    VmId, VmName,
+    OperationId, PointId, PointVolume, PoolName, Rejection, RestoreSource, State, Takeover, Vm,
+    VmDefinition, VmId, VmName, VolumeName,
 };
 
 use super::vm_lookup::deleted;
@@ -20,6 +22,8 @@ pub(crate) struct VmFromPoint {
     pub(crate) files: Vec<ConfigFile>,
     pub(crate) source: RestoreSource,
     pub(crate) volumes: Vec<PointVolume>,
+    /// Pools of the volumes by their serial numbers. Any other volume is in the pool of the VM.
+    pub(crate) volume_pools: BTreeMap<VolumeName, PoolName>,
     /// VM that is stopped, so that the new one runs in its place.
     pub(crate) takes_over: Option<VmId>,
 }
@@ -125,9 +129,19 @@ impl Server {
             mut definition,
             files,
             source,
-            volumes,
+            mut volumes,
+            mut volume_pools,
             takes_over,
         } = vm;
+        if self
+            .inner
+            .raft
+            .read(|state| state.level >= FeatureLevel::FIFTH)
+        {
+            for volume in &mut volumes {
+                volume.pool = volume_pools.remove(&volume.serial);
+            }
+        }
         definition.volumes.clear();
         // The files keep the values that the original has, so none is read from a document.
         let known = definition.first_boot.clone();

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::follow::{Followed, Follower};
 use super::released::{self, ReleasedWork};
-use crate::support::output::Output;
+use crate::support::output::{self, Output};
 
 /// Arguments of a command that begins a job.
 #[derive(Debug, Clone, Copy, Args)]
@@ -85,6 +85,9 @@ pub(in crate::commands) async fn begin_restore(
         }
         begun => begun?,
     };
+    for note in &view.notes {
+        output::note(&output::clean(note));
+    }
     if view.vm_id.is_none() {
         let mut follower = Follower::start(client).await?;
         let followed = view.id.into();

@@ -1,0 +1,40 @@
+//! Fits the definition of a restored VM or volume to a cluster that has lost some of its pools or devices.
+
+use crate::{NodeId, PoolName, State, VmDefinition};
+
+impl State {
+    /// Replaces a pool that no host has, or that the only possible `node` lacks, by the default pool. Returns a sentence
+    /// that says so.
+    #[doc(hidden)]
+    pub fn replace_missing_pool(
+        &self,
+        pool: &mut PoolName,
+        node: Option<NodeId>,
+    ) -> Option<String> {
+        let mut pools = self.pools.all().map(|pool| &pool.definition);
+        let exists = pools.any(|it| it.name == *pool && node.is_none_or(|node| it.node == node));
+        if exists || pool.is_default() {
+            return None;
+        }
+        let missing = std::mem::take(pool);
+        Some(format!(
+            "pool {missing} is gone, so pool {pool} gets the disk"
+        ))
+    }
+
+    /// Leaves out of a definition the pool and the devices that no host has, or that the only possible `node` lacks.
+    /// Returns a sentence for each.
+    #[doc(hidden)]
+    pub fn leave_out_missing(&self, vm: &mut VmDefinition, node: Option<NodeId>) -> Vec<String> {
+        let mut notes = Vec::from_iter(self.replace_missing_pool(&mut vm.pool, node));
+        vm.hardware.devices.retain(|name| {
+            let mut devices = self.devices.named(name);
+            let exists = devices.any(|it| node.is_none_or(|node| it.definition.node == node));
+            if !exists {
+                notes.push(format!("device {name} is gone, so the VM no longer has it"));
+            }
+            exists
+        });
+        notes
+    }
+}
