@@ -305,7 +305,7 @@ impl State {
             .map(|owner| owner.name())
     }
 
-    /// Returns the events of a change that is about to be applied. They are of the kinds that released clients know.
+    /// Returns the events of a change that is about to be applied.
     pub(super) fn trash_events(&self, change: &TrashChange) -> Vec<EventKind> {
         let restoration = match change {
             TrashChange::PurgeVm(id, _) => return self.order_events(*id, VmOrder::Delete),
@@ -315,11 +315,17 @@ impl State {
             TrashChange::Empty(_) => return Vec::new(),
             TrashChange::Restore(restoration) => restoration,
         };
+        // Nodes of release 0.4.0 record each restore as a failover.
+        let what = if self.level >= FeatureLevel::FIFTH {
+            StorageEventKind::LeftTrash(restoration.point_at)
+        } else {
+            StorageEventKind::FailedOver(restoration.point_at)
+        };
         let continues = |of| {
             EventKind::Storage(StorageEvent {
                 of,
                 node: Some(restoration.entry.node),
-                what: StorageEventKind::FailedOver(restoration.point_at),
+                what,
             })
         };
         Vec::from_iter(self.restored_name(restoration).map(continues))

@@ -255,6 +255,12 @@ pub enum StorageEventKind {
     ReplicaCaughtUp,
     /// An operator has failed over to a replica, whose point has this instant.
     FailedOver(UnixMs),
+    /// An entry of the trash, whose content has this instant, was restored.
+    LeftTrash(UnixMs),
+    /// The pool of a disk has become unavailable.
+    PoolFailed,
+    /// That pool works again.
+    PoolReturned,
 }
 
 impl Replica {
@@ -339,6 +345,9 @@ impl StorageEvent {
             StorageEventKind::ReplicaBehind => "replica behind",
             StorageEventKind::ReplicaCaughtUp => "replica caught up",
             StorageEventKind::FailedOver(_) => "failed over",
+            StorageEventKind::LeftTrash(_) => "trash restored",
+            StorageEventKind::PoolFailed => "pool failed",
+            StorageEventKind::PoolReturned => "pool back",
         }
     }
 }
@@ -380,6 +389,17 @@ impl fmt::Display for StorageEvent {
             }
             StorageEventKind::ReplicaCaughtUp => {
                 write!(f, "the replica of {of} on node {node} has caught up")
+            }
+            StorageEventKind::LeftTrash(at) => write!(
+                f,
+                "{of} is back from the trash of node {node}, with its content of {}",
+                at.time_of_day()
+            ),
+            StorageEventKind::PoolFailed => {
+                write!(f, "the pool of {of} on node {node} is unavailable")
+            }
+            StorageEventKind::PoolReturned => {
+                write!(f, "the pool of {of} on node {node} works again")
             }
             StorageEventKind::FailedOver(at) => {
                 write!(

@@ -511,7 +511,7 @@ fn last_restore(
         EventKind::Storage(StorageEvent {
             of,
             node,
-            what: StorageEventKind::FailedOver(at),
+            what: StorageEventKind::LeftTrash(at) | StorageEventKind::FailedOver(at),
             ..
         }) if access.may_use(ProjectName::of_name(of.as_str())) => Some((of, (*node)?, *at)),
         _ => None,
