@@ -63,7 +63,7 @@ pub(crate) fn adapt(change: &mut AvailabilityChange, state: &State) {
 }
 
 impl World {
-    fn decide(&mut self, change: AvailabilityChange) -> Outcome {
+    pub(crate) fn decide(&mut self, change: AvailabilityChange) -> Outcome {
         self.apply(&by_node(1, Change::Availability(change)))
     }
 
@@ -79,7 +79,7 @@ impl World {
     }
 
     /// Returns a cluster whose VM is protected on node 1, with a replica on node 2.
-    fn protected() -> Self {
+    pub(crate) fn protected() -> Self {
         Self::with_replica().protect()
     }
 
@@ -484,4 +484,32 @@ fn a_slow_election_gives_a_minute_to_all_nodes_but_the_lost_leader() {
     };
     assert_eq!(fence_after_leader(HOST), 4_000 + 4_575);
     assert_eq!(fence_after_leader(NodeId(3)), 4_000 + 60_000);
+}
+
+#[test]
+fn seven_seconds_without_a_majority_are_an_outage_also_between_distant_voters() {
+    let mut world = World::protected();
+    let length_ms = blixard_core::lease_ms(2_000);
+    let epoch = world.state.availability.leases[&HOST].epoch;
+    let node = HOST;
+    world
+        .decide(AvailabilityChange::SetLength {
+            node,
+            epoch,
+            length_ms,
+        })
+        .unwrap();
+    let fence_after_gap = |gap_ms: u64| {
+        let mut grantor = Grantor::default();
+        grantor.confirm(
+            &world.state,
+            6,
+            100_000,
+            heard(100_000 - gap_ms, None),
+            length_ms,
+        );
+        grantor.decide(&world.state, 100_000).1.unwrap() - 100_000
+    };
+    assert_eq!(fence_after_gap(7_000), 60_000);
+    assert_eq!(fence_after_gap(4_000), 13_325, "an election explains it");
 }

@@ -13,7 +13,7 @@ const BASE_MS: u64 = 2_500;
 const STEP_MS: u64 = 500;
 /// Time between two confirmations of a leader beyond which it had no majority. It asks for one twice a second.
 const STALL_MS: u64 = 1_000;
-/// Time by which a lease outlasts the loss of a leader and an election. A longer time without a leader is an outage.
+/// Time without a leader, beyond two election timeouts, after which an election no longer explains it.
 const ELECTION_MARGIN_MS: u64 = 1_500;
 /// Time for which no node is fenced after the majority was lost. Hosts return one by one after a common outage.
 const GRACE_MS: u64 = 60_000;
@@ -179,7 +179,7 @@ impl Grantor {
             let gap_ms_max = if last_leader == Some(*node) {
                 lease_ms
             } else {
-                lease_ms.saturating_sub(ELECTION_MARGIN_MS)
+                ELECTION_MARGIN_MS + lease_ms.saturating_sub(BASE_MS) / 2
             };
             let last_ms = self
                 .confirmed_ms
