@@ -284,8 +284,10 @@ impl State {
                 self.report_storage(*node, report)
             }
             Change::Availability(change) => {
-                if let AvailabilityChange::Enforced { at, .. } = change {
-                    check_reporter(by, at.node)?;
+                match change {
+                    AvailabilityChange::Enforced { at, .. } => check_reporter(by, at.node)?,
+                    AvailabilityChange::ReportWatchdog { node, .. } => check_reporter(by, *node)?,
+                    _ => {}
                 }
                 self.change_availability(change, at)
             }

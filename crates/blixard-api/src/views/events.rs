@@ -34,7 +34,7 @@ pub struct EventView {
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FailoverEventView {
-    /// The lost node; `null` if a user asked for the failover.
+    /// The lost node; `null` if a user asked for the failover, or a pool has failed.
     pub from: Option<NodeId>,
     /// Instant of the replica's point. Later writes are lost. It is `null` for a VM without disks.
     pub point_at: Option<UnixMs>,
@@ -47,6 +47,10 @@ impl FailoverEventView {
             EventKind::Availability(event) => match event.what {
                 AvailabilityEventKind::Restarted { from, point_at } => Some(Self {
                     from: Some(from),
+                    point_at,
+                }),
+                AvailabilityEventKind::LeftPool { point_at, .. } => Some(Self {
+                    from: None,
                     point_at,
                 }),
                 _ => None,

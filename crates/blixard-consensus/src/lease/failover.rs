@@ -1,11 +1,11 @@
-//! Moves the protected VMs of fenced nodes.
+//! Moves the protected VMs of fenced nodes, and those whose pool has failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use blixard_core::{
     Actor, AvailabilityChange, Change, Command, CopyAge, DiskId, HEALTHY_WITHIN_MS, NodeId, State,
-    VmId,
+    Vm, VmId,
 };
 use futures::StreamExt;
 
@@ -20,6 +20,8 @@ const STRANDED_WAIT: Duration = Duration::from_millis(500);
 const FIRST_ANSWERS: Duration = Duration::from_secs(1);
 /// Questions to replicas, and writes, that are under way at once.
 const AT_ONCE_MAX: usize = 100;
+/// Time for which a failed pool may return before its VMs leave.
+const POOL_WAIT: Duration = Duration::from_secs(15);
 
 /// For each fenced node: the epoch of its lease, and the instant at which this process has learned of the fence. A wall
 /// clock that jumps would let an old replica seem fresh.
@@ -40,11 +42,51 @@ impl Fences {
     /// Returns the time for which the node of a VM has certainly been fenced at an instant.
     fn fenced_ms(&self, state: &State, vm: VmId, at: Instant) -> u64 {
         let node = state.node_of_disk(DiskId::of_vm(vm));
-        match node.and_then(|node| self.0.get(&node)) {
-            Some((_, since)) => at.saturating_duration_since(*since).as_millis() as u64,
-            None => 0,
+        let fence = node.and_then(|node| self.0.get(&node));
+        fence.map_or(0, |(_, since)| ms_between(*since, at))
+    }
+}
+
+/// Instants at which this process has learned that the pool of a VM has failed, and that its guest has ended.
+#[derive(Default)]
+struct PoolFailures {
+    failed_at: BTreeMap<VmId, Instant>,
+    /// Each with the run of its eviction.
+    ended_at: BTreeMap<(VmId, u64), Instant>,
+}
+
+impl PoolFailures {
+    fn update(&mut self, state: &State, now: Instant) {
+        let known = std::mem::take(self);
+        for vm in state.vms_in_failed_pools() {
+            let failed_at = known.failed_at.get(&vm.id).unwrap_or(&now);
+            self.failed_at.insert(vm.id, *failed_at);
+            if state.has_ended_eviction(vm) {
+                let run = (vm.id, vm.desired.run);
+                let ended_at = known.ended_at.get(&run).unwrap_or(&now);
+                self.ended_at.insert(run, *ended_at);
+            }
         }
     }
+
+    /// Returns the VMs that have waited long enough for their pools.
+    fn due(&self, now: Instant) -> BTreeSet<VmId> {
+        let mut due = self.failed_at.clone();
+        due.retain(|_, failed_at| now >= *failed_at + POOL_WAIT);
+        due.into_keys().collect()
+    }
+
+    /// Returns the time for which a VM has certainly had no guest at an instant.
+    fn ended_ms(&self, state: &State, vm: VmId, at: Instant) -> u64 {
+        let run = state.vms.get(&vm).map(|vm| (vm.id, vm.desired.run));
+        let ended_at = run.and_then(|run| self.ended_at.get(&run));
+        ended_at.map_or(0, |since| ms_between(*since, at))
+    }
+}
+
+fn ms_between(earlier: Instant, later: Instant) -> u64 {
+    let time = later.saturating_duration_since(earlier);
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Moves VMs whenever this node leads. `ask` gets the point of a VM's replica from its node, within a time limit. Never
@@ -55,15 +97,24 @@ where
 {
     let mut applied = raft.watch();
     let mut fences = Fences::default();
+    let mut pools = PoolFailures::default();
     loop {
         applied.notice();
-        raft.read(|state| fences.update(state, E::now()));
-        if raft.read(|state| {
-            state.fenced_nodes().is_empty() || state.movable_vms(&state.fenced_nodes()).is_empty()
-        }) {
+        let is_leader = raft.view().is_leader();
+        let is_idle = raft.read(|state| {
+            fences.update(state, E::now());
+            // The look at all protected VMs takes time, and only the leader needs it.
+            if is_leader {
+                pools.update(state, E::now());
+            } else {
+                pools = PoolFailures::default();
+            }
+            pools.failed_at.is_empty() && state.movable_vms(&state.fenced_nodes()).is_empty()
+        });
+        if is_idle {
             E::sleep(ROUND_WAIT_MIN).await;
             applied.changed().await;
-        } else if run_round(&raft, &fences, &ask).await {
+        } else if run_round(&raft, &fences, &pools, &ask).await {
             E::sleep(ROUND_WAIT_MIN).await;
         } else {
             E::sleep(STRANDED_WAIT).await;
@@ -76,6 +127,7 @@ where
 async fn run_round<E: Environment, Point>(
     raft: &Raft<E>,
     fences: &Fences,
+    pools: &PoolFailures,
     ask: &impl Fn(NodeId, VmId) -> Point,
 ) -> bool
 where
@@ -89,13 +141,14 @@ where
     {
         return false;
     }
+    let due = pools.due(E::now());
     let (open, questions) = raft.read(|state| {
         let open = view.heard_from(
             &state.nodes.keys().copied().collect(),
             u64::MAX,
             HEALTHY_WITHIN_MS,
         );
-        let questions = replicas_to_ask(state, &open);
+        let questions = replicas_to_ask(state, &due, &open);
         (open, questions)
     });
     let asked_at = E::now();
@@ -107,19 +160,21 @@ where
 
     let now = E::wall_clock();
     let changes: Vec<AvailabilityChange> = raft.read(|state| {
-        let mut moves = state.plan_moves(&state.fenced_nodes(), &open, now, |vm, node| {
+        let copy = |vm, node, idle_ms| {
             let mut copy = (*points.get(&(vm, node))?)?;
-            copy.fenced_ms = Some(fences.fenced_ms(state, vm, asked_at));
+            copy.fenced_ms = Some(idle_ms);
             Some(copy)
+        };
+        let moves = state.plan_moves(&state.fenced_nodes(), &open, now, |vm, node| {
+            copy(vm, node, fences.fenced_ms(state, vm, asked_at))
         });
-        let obstacle = |vm: VmId| state.availability.protections.get(&vm)?.obstacle.as_ref();
-        moves.retain(|planned| {
-            planned.to.is_ok() || planned.to.as_ref().err() != obstacle(planned.vm)
+        let evictions = state.plan_evictions(&due, &open, now, |vm, node| {
+            copy(vm, node, pools.ended_ms(state, vm, asked_at))
         });
-        moves
+        let moves = moves
             .into_iter()
-            .map(|planned| AvailabilityChange::of_move(planned, now))
-            .collect()
+            .filter_map(|it| state.step_of_move(it, now));
+        moves.chain(evictions).collect()
     });
     let writes = futures::stream::iter(changes).map(|change| write(raft, change));
     writes
@@ -129,9 +184,14 @@ where
         .contains(&true)
 }
 
-fn replicas_to_ask(state: &State, open: &BTreeSet<NodeId>) -> Vec<(VmId, NodeId)> {
-    let vms = state.movable_vms(&state.fenced_nodes()).into_iter();
-    let pairs = vms.flat_map(|vm| {
+fn replicas_to_ask(
+    state: &State,
+    due: &BTreeSet<VmId>,
+    open: &BTreeSet<NodeId>,
+) -> Vec<(VmId, NodeId)> {
+    let mut vms: Vec<&Vm> = state.movable_vms(&state.fenced_nodes());
+    vms.extend(due.iter().filter_map(|vm| state.vms.get(vm)));
+    let pairs = vms.into_iter().flat_map(|vm| {
         state
             .whole_replicas(vm)
             .into_iter()

@@ -94,7 +94,8 @@ impl State {
 
                 let deletion = crate::JobTask::DeleteBackup(target.clone(), attachment.id);
                 let mut jobs = self.points.vms.values().flat_map(|points| &points.jobs);
-                if self.level >= crate::FeatureLevel::FIFTH && jobs.any(|job| job.task == deletion) {
+                if self.level >= crate::FeatureLevel::FIFTH && jobs.any(|job| job.task == deletion)
+                {
                     return Err(Rejection::Impossible(format!(
                         "{attachment} is being deleted: choose another backup"
                     )));

@@ -1,4 +1,4 @@
-//! Leases, protections, and the moves of VMs from fenced nodes.
+//! Leases, protections, and the moves of VMs from fenced nodes and failed pools.
 
 use crate::limits::{self, Checked, EVENT_REASON_BYTES_MAX, LEASE_MS_MAX, listed};
 use crate::{
@@ -93,6 +93,7 @@ impl State {
                         number,
                         is_enforced: false,
                         obstacle: None,
+                        is_evicted: false,
                     },
                 );
             }
@@ -116,11 +117,58 @@ impl State {
             } => return self.move_vm(vm, epoch, to, point_at),
             AvailabilityChange::Strand { vm, ref reason } => {
                 limits::at_most("bytes in a reason", reason.len(), EVENT_REASON_BYTES_MAX)?;
-                self.vm_on_fenced_node(vm)?;
-                self.protection_mut(vm)?.obstacle = Some(reason.clone());
+                if !self.has_to_leave_pool(vm) {
+                    self.vm_without_guest(vm)?;
+                }
+                let protection = self.protection_mut(vm)?;
+                protection.obstacle = Some(reason.clone());
+            }
+            AvailabilityChange::Evict { vm, epoch } => self.evict(vm, epoch)?,
+            AvailabilityChange::ReportWatchdog { node, ref failure } => {
+                self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
+                failure.as_deref().map_or(Ok(()), limits::reason)?;
+                let failures = &mut self.availability.watchdog_failures;
+                match failure {
+                    Some(failure) => failures.insert(node, failure.clone()),
+                    None => failures.remove(&node),
+                };
             }
         }
         Ok(Answer::Done)
+    }
+
+    fn evict(&mut self, id: VmId, epoch: u64) -> Checked {
+        let is_same_placement = self.vms.get(&id).is_some_and(|vm| vm.epoch == epoch);
+        if !is_same_placement || !self.has_to_leave_pool(id) || self.is_evicted(id) {
+            return Err(outdated());
+        }
+        let protection = self.protection_mut(id)?;
+        protection.is_evicted = true;
+        protection.obstacle = None;
+
+        // A guest without its disk cannot shut down in order.
+        if let Some(vm) = self.vms.get_mut(&id) {
+            vm.desired.stop_timeout_ms = 0;
+            vm.begin_run();
+        }
+        Ok(())
+    }
+
+    /// Lets the VMs start where they are whose pools have returned before they have moved.
+    pub(super) fn end_needless_evictions(&mut self) {
+        let mut staying = Vec::new();
+        for (vm, at, protection) in self.protected_vms() {
+            let has_obstacle = protection.obstacle.is_some() && !self.is_fenced(at.node);
+            if (protection.is_evicted || has_obstacle) && self.obstacle_of_pools(vm).is_none() {
+                staying.push(vm.id);
+            }
+        }
+        for vm in staying {
+            if let Ok(protection) = self.protection_mut(vm) {
+                protection.is_evicted = false;
+                protection.obstacle = None;
+            }
+        }
     }
 
     fn next_number(&mut self) -> u64 {
@@ -155,8 +203,9 @@ impl State {
         }
     }
 
-    /// Returns a VM whose guest certainly does not execute, because its guard enforces a lease that has ended.
-    fn vm_on_fenced_node(&self, id: VmId) -> Result<(&Vm, Placement), Rejection> {
+    /// Returns a VM whose guest certainly does not execute: its guard enforces a lease that has ended, or its node has
+    /// completed its eviction.
+    fn vm_without_guest(&self, id: VmId) -> Result<(&Vm, Placement), Rejection> {
         let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
         let is_enforced = self
             .availability
@@ -166,7 +215,9 @@ impl State {
         Ok((
             vm,
             vm.placement
-                .filter(|at| is_enforced && self.is_fenced(at.node))
+                .filter(|at| {
+                    is_enforced && (self.is_fenced(at.node) || self.has_ended_eviction(vm))
+                })
                 .ok_or_else(outdated)?,
         ))
     }
@@ -178,7 +229,7 @@ impl State {
         to: Promotion,
         point_at: Option<UnixMs>,
     ) -> Outcome {
-        let (vm, from) = self.vm_on_fenced_node(id)?;
+        let (vm, from) = self.vm_without_guest(id)?;
         if from.epoch != epoch || !vm.should_run() || !self.has_ha(vm) || self.is_fenced(to.node) {
             return Err(outdated());
         }
@@ -208,6 +259,7 @@ impl State {
     pub(super) fn move_protection(&mut self, vm: VmId, to: NodeId) {
         if let Some(protection) = self.availability.protections.get_mut(&vm) {
             protection.obstacle = None;
+            protection.is_evicted = false;
             self.add_lease(to);
         }
     }
@@ -219,8 +271,9 @@ impl State {
             .protections
             .get(&vm.id)
             .is_some_and(|protection| protection.is_enforced);
-        let has_no_guest =
-            vm.is_run_over() || self.storage.promotions.contains_key(&DiskId::of_vm(vm.id));
+        let has_no_guest = vm.is_run_over()
+            || self.has_ended_eviction(vm)
+            || self.storage.promotions.contains_key(&DiskId::of_vm(vm.id));
         is_enforced && !has_no_guest && vm.placement.is_some_and(|at| !self.is_fenced(at.node))
     }
 
@@ -284,9 +337,12 @@ impl State {
             AvailabilityChange::MoveVm {
                 vm, to, point_at, ..
             } => {
-                let what = Restarted {
-                    from: self.vms.get(vm)?.placement?.node,
-                    point_at: *point_at,
+                let from = self.vms.get(vm)?.placement?.node;
+                let point_at = *point_at;
+                let what = if self.is_fenced(from) {
+                    Restarted { from, point_at }
+                } else {
+                    LeftPool { from, point_at }
                 };
                 return self.vm_event(*vm, to.node, what);
             }

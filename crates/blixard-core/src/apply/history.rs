@@ -66,9 +66,9 @@ impl State {
             | Change::AddImageFor { image, .. } => self.import_events(image),
             Change::DeleteImage(id) => self.image_removal_events(*id),
             Change::Team(change) => self.team_events(change),
+            Change::Pool(change) => self.pool_events(change),
             Change::Policy(_)
             | Change::Attachment(..)
-            | Change::Pool(_)
             | Change::Device(_)
             | Change::ReportStamp(..) => Vec::new(),
             Change::WantCopy { image, node } => self.copy_events(*image, *node, CopyChange::Wanted),

@@ -148,6 +148,7 @@ impl State {
         }
         self.nodes.remove(&id);
         self.availability.leases.remove(&id);
+        self.availability.watchdog_failures.remove(&id);
         self.lans.offered.remove(&id);
         while self.removed.len() >= REMOVED_MAX {
             self.removed.pop_front();

@@ -1,7 +1,7 @@
 //! Commands about notifications, and the notifications that follow from other commands.
 
-use crate::AvailabilityEventKind::{Restarted, Stranded};
-use crate::StorageEventKind::{ReplicaBehind, ReplicaCaughtUp};
+use crate::AvailabilityEventKind::{LeftPool, Restarted, Stranded};
+use crate::StorageEventKind::{PoolFailed, PoolReturned, ReplicaBehind, ReplicaCaughtUp};
 use crate::cluster::notification::awaits;
 use crate::limits::{
     self, NOTIFICATIONS_MAX, RECIPIENT_URL_BYTES_MAX, RECIPIENTS_MAX, at_most, check_limit,
@@ -137,17 +137,17 @@ impl State {
                 EventKind::Storage(StorageEvent {
                     of,
                     node,
-                    what: what @ (ReplicaBehind | ReplicaCaughtUp),
+                    what: what @ (ReplicaBehind | ReplicaCaughtUp | PoolFailed | PoolReturned),
                 }) => (
                     Topic::VmFailed,
-                    *what == ReplicaCaughtUp,
+                    matches!(what, ReplicaCaughtUp | PoolReturned),
                     *node,
                     of.vm().cloned(),
                 ),
                 EventKind::Availability(AvailabilityEvent {
                     node,
                     vm,
-                    what: Restarted { .. } | Stranded(_),
+                    what: Restarted { .. } | LeftPool { .. } | Stranded(_),
                 }) => (Topic::VmFailed, false, Some(*node), vm.clone()),
                 _ => continue,
             };

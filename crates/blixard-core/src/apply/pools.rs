@@ -1,14 +1,16 @@
 //! Adds and removes pools, records their condition, and checks the pools that definitions name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::check_reporter;
 use crate::limits::{
-    self, Checked, LOCATIONS_PER_REPORT_MAX, POOL_PATH_BYTES_MAX, POOLS_PER_NODE_MAX, impossible,
+    self, Checked, EVENTS_MAX, LOCATIONS_PER_REPORT_MAX, POOL_PATH_BYTES_MAX, POOLS_PER_NODE_MAX,
+    impossible,
 };
 use crate::{
-    Actor, Answer, DiskId, DiskLocation, NodeId, Outcome, Pool, PoolChange, PoolDefinition,
-    PoolName, PoolStatus, Rejection, State,
+    Actor, Answer, DiskId, DiskLocation, EventKind, FeatureLevel, NodeId, Outcome, Pool,
+    PoolChange, PoolDefinition, PoolName, PoolStatus, Rejection, State, StorageEvent,
+    StorageEventKind,
 };
 
 fn check_status(status: &PoolStatus) -> Checked {
@@ -88,7 +90,40 @@ impl State {
                 self.locate(*node, disks)?;
             }
         }
+        self.end_needless_evictions();
         Ok(Answer::Done)
+    }
+
+    /// Returns the events of a change that is about to be applied: one for each VM or volume whose pool fails or returns.
+    pub(super) fn pool_events(&self, change: &PoolChange) -> Vec<EventKind> {
+        let PoolChange::Report(node, id, status) = change else {
+            return Vec::new();
+        };
+        let Some(pool) = self.pools.of(*node).find(|pool| pool.id == *id) else {
+            return Vec::new();
+        };
+        let what = match (&pool.status.problem, &status.problem) {
+            _ if self.level < FeatureLevel::FIFTH => return Vec::new(),
+            (None, Some(_)) => StorageEventKind::PoolFailed,
+            (Some(_), None) => StorageEventKind::PoolReturned,
+            _ => return Vec::new(),
+        };
+
+        let mut groups = BTreeSet::new();
+        for disk in self.disks_in_pool(*node, &pool.definition.name) {
+            if self.node_of_disk(disk) == Some(*node) {
+                groups.insert(self.group_id_of(disk));
+            }
+        }
+        let owners = groups.into_iter().filter_map(|group| self.owner_of(group));
+        let events = owners.map(|owner| {
+            EventKind::Storage(StorageEvent {
+                of: owner.name(),
+                node: Some(*node),
+                what,
+            })
+        });
+        events.take(EVENTS_MAX / 2).collect()
     }
 
     /// Has a node read the stamps of its unavailable disks again, because a pool may return with other content.

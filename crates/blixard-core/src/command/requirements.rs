@@ -1,8 +1,8 @@
 //! Feature level and role that each kind of change needs.
 
 use crate::{
-    Allow, Change, ClientRole, DeviceChange, FeatureLevel, Job, JobResult, JobTask, MoveChange,
-    MoveStep, OperationChange, PoolChange, StorageReport, VmName, VolumeName,
+    Allow, AvailabilityChange, Change, ClientRole, DeviceChange, FeatureLevel, Job, JobResult,
+    JobTask, MoveChange, MoveStep, OperationChange, PoolChange, StorageReport, VmName, VolumeName,
 };
 
 impl Change {

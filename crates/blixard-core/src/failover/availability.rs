@@ -8,6 +8,9 @@
 //! lease:       vacant --SetHolder--> held <--SetHolder--> fenced        each step takes a new lease epoch
 //! protection:  (none) --Protect--> pending --Enforced--> enforced --Unprotect--> (none)
 //! ```
+//!
+//! A VM whose pool has failed leaves a node that still has its lease. The leader evicts the VM, which begins a run that
+//! the node never launches. Once the node has reported that run, the earlier guest has ended, and the VM moves.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,6 +30,10 @@ pub struct Availability {
     pub protections: BTreeMap<VmId, Protection>,
     /// Last number that a lease epoch or a protection has got. No number is used twice.
     pub last_number: u64,
+    /// Nodes whose hardware watchdog is configured and does not run, each with the cause.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[doc(hidden)]
+    pub watchdog_failures: BTreeMap<NodeId, String>,
 }
 
 /// Lease of a node.
@@ -51,8 +58,11 @@ pub struct Protection {
     pub number: u64,
     /// True once the guard has confirmed it. All later guards enforce the lease from their start.
     pub is_enforced: bool,
-    /// Reason why the VM is still on its fenced node.
+    /// Reason why the VM is still on its fenced node, or in its failed pool.
     pub obstacle: Option<String>,
+    /// True while its node launches no guest, because the VM is about to leave a failed pool.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_evicted: bool,
 }
 
 /// Decision of the leader, or report of a node, about leases and protection.
@@ -94,7 +104,7 @@ pub enum AvailabilityChange {
         /// Number of the protection.
         number: u64,
     },
-    /// Moves a protected VM away from its fenced node.
+    /// Moves a protected VM away from its fenced node, or after its eviction.
     MoveVm {
         /// The VM.
         vm: VmId,
@@ -105,12 +115,26 @@ pub enum AvailabilityChange {
         /// Instant of that replica's point. A VM without disks has none.
         point_at: Option<UnixMs>,
     },
-    /// Records why a VM cannot leave its fenced node.
+    /// Records why a VM cannot leave its fenced node, or its failed pool.
     Strand {
         /// The VM.
         vm: VmId,
         /// The reason.
         reason: String,
+    },
+    /// Ends the guest of a protected VM whose pool has failed, so that the VM can move.
+    Evict {
+        /// The VM.
+        vm: VmId,
+        /// Epoch of its present placement.
+        epoch: u64,
+    },
+    /// Reports whether the hardware watchdog of a node fails.
+    ReportWatchdog {
+        /// The node.
+        node: NodeId,
+        /// The cause; none if the watchdog runs, or is not needed.
+        failure: Option<String>,
     },
 }
 
@@ -170,12 +194,19 @@ pub enum AvailabilityEventKind {
         /// Instant of the point from which it continues. A VM without disks has none.
         point_at: Option<UnixMs>,
     },
-    /// A VM cannot leave its fenced node, for this reason.
+    /// A VM cannot leave its fenced node or its failed pool, for this reason.
     Stranded(String),
     /// The last writes of a VM on its old node are in this snapshot.
     Salvaged(SnapshotName),
     /// The old node of a VM keeps its files as they are, for this reason.
     NotSalvaged(String),
+    /// A VM has left a node on which its pool has failed.
+    LeftPool {
+        /// That node.
+        from: NodeId,
+        /// Instant of the point from which it continues.
+        point_at: Option<UnixMs>,
+    },
 }
 
 impl LeaseRequest {
@@ -212,7 +243,9 @@ impl AvailabilityEvent {
             AvailabilityEventKind::Unfenced => "node unfenced",
             AvailabilityEventKind::Protected => "vm protected",
             AvailabilityEventKind::Unprotected => "vm unprotected",
-            AvailabilityEventKind::Restarted { .. } => "failed over",
+            AvailabilityEventKind::Restarted { .. } | AvailabilityEventKind::LeftPool { .. } => {
+                "failed over"
+            }
             AvailabilityEventKind::Stranded(_) => "failover blocked",
             AvailabilityEventKind::Salvaged(_) => "last writes saved",
             AvailabilityEventKind::NotSalvaged(_) => "last writes left",
@@ -250,7 +283,14 @@ impl fmt::Display for AvailabilityEvent {
                     "VM {vm} restarts on node {node} from its point of {time}, after the loss of node {from}"
                 )
             }
-            Stranded(reason) => write!(f, "VM {vm} cannot leave the lost node {node}: {reason}"),
+            LeftPool { from, point_at } => {
+                write!(f, "VM {vm} restarts on node {node}")?;
+                if let Some(at) = point_at {
+                    write!(f, " from its point of {}", at.time_of_day())?;
+                }
+                write!(f, ", after the failure of its pool on node {from}")
+            }
+            Stranded(reason) => write!(f, "VM {vm} cannot fail over from node {node}: {reason}"),
             Salvaged(name) => write!(
                 f,
                 "snapshot {name} of VM {vm} has its last writes on node {node}"

@@ -3,10 +3,12 @@
 //! ```text
 //! grantor.rs    the leader's decisions: grants, fences, lengths
 //! enforcer.rs   a guard's decisions: pause, resume, the kernel timer
+//! eviction.rs   which VMs leave a pool that has failed
 //! plan.rs       which VMs get protection, and where those of a fenced node go
 //! ```
 
 mod enforcer;
+mod eviction;
 mod grantor;
 mod plan;
 
@@ -100,6 +102,7 @@ impl State {
             leases,
             protections,
             last_number,
+            ..
         } = &self.availability;
         let order = |vm: &Vm| match protections.get(&vm.id) {
             Some(protection) if protection.is_enforced => None,
@@ -117,8 +120,8 @@ impl State {
 
     /// Returns the VMs that a grant under this lease epoch covers, or none if this state has another lease epoch.
     ///
-    /// A running VM leaves a node only after a fence, which ends the lease epoch, or in a move, which has stopped its
-    /// guest. A grant also covers the next placement of a VM that moves here, so that its guest need not wait for one.
+    /// A running VM leaves a node only after a fence, which ends the lease epoch. A move and an eviction stop the
+    /// guest first. A grant also covers the next placement of a VM that moves here, so that its guest need not wait for one.
     /// The guard holds that guest until the move is committed.
     pub fn covered_vms(&self, node: NodeId, epoch: u64) -> Option<BTreeMap<VmId, u64>> {
         self.availability

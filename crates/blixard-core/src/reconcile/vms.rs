@@ -521,9 +521,11 @@ impl VmContext<'_> {
 
     /// Returns the phase of a VM whose pool is unavailable. The guest starts when the pool returns, however late.
     fn obstacle_of_disks(&self) -> Option<Phase> {
-        let pools = &self.state.pools;
-        let mut disks = self.state.disks_of_guest(self.vm.id).into_iter();
-        let obstacle = disks.find_map(|disk| pools.obstacle_of_copy(self.me, disk))?;
+        let obstacle = match self.state.obstacle_of_pools(self.vm) {
+            Some(obstacle) => obstacle,
+            None if self.state.is_evicted(self.vm.id) => "its pool has failed".to_owned(),
+            None => return None,
+        };
         Some(Phase::Failed {
             reason: cut(&format!("a disk cannot be used: {obstacle}")),
             retrying: true,

@@ -21,6 +21,7 @@ mod definitions;
 mod devices;
 mod disks;
 mod documents;
+mod evictions;
 mod generator;
 mod golden;
 mod handover;

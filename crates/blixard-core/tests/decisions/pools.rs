@@ -44,7 +44,7 @@ pub(crate) fn report(node: NodeId, status: PoolStatus) -> Change {
     Change::Pool(PoolChange::Report(node, pool_id(node), status))
 }
 
-fn locate(node: NodeId, disk: DiskId, pool: PoolName) -> Change {
+pub(crate) fn locate(node: NodeId, disk: DiskId, pool: PoolName) -> Change {
     let disks = [(disk, Some(DiskLocation::new(Some(pool))))];
     Change::Pool(PoolChange::Locate(node, disks.into()))
 }

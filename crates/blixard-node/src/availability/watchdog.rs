@@ -4,8 +4,10 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use blixard_core::steps::reason_of;
+use blixard_core::{Actor, AvailabilityChange, Change, Command};
 use blixard_hypervisor::{VmState, Watchdog};
-use blixard_runtime::tasks;
+use blixard_runtime::{clock, tasks};
 
 use super::{Availability, AvailabilityServices, Work};
 use blixard_agent::agent::list_with_halts;
@@ -13,6 +15,8 @@ use blixard_agent::agent::list_with_halts;
 const FEED_EVERY: Duration = Duration::from_millis(500);
 /// Wait before a device that has failed is opened again.
 const RETRY_WAIT: Duration = Duration::from_secs(5);
+/// Interval at which its condition is compared with the state.
+const REPORT_EVERY: Duration = Duration::from_secs(1);
 
 /// A watchdog that is stopped with its task. After a crash of the node it keeps running.
 struct Running(Option<Watchdog>);
@@ -26,12 +30,49 @@ impl Drop for Running {
 }
 
 impl Availability {
-    /// Runs the watchdog while this node needs a lease. Returns if none is configured.
+    /// Runs the watchdog while this node needs a lease, and tells the cluster if that fails. Returns if none is configured.
     pub(crate) async fn run_watchdog(self) {
-        let AvailabilityServices {
-            me, raft, watchdog, ..
-        } = &self.inner.services;
-        let Some(path) = watchdog else { return };
+        let AvailabilityServices { raft, watchdog, .. } = &self.inner.services;
+        let Some(path) = watchdog else {
+            // An earlier process may have had one.
+            while raft.barrier().await.is_err() || !self.report_watchdog().await {
+                tokio::time::sleep(RETRY_WAIT).await;
+            }
+            return;
+        };
+        // A report may wait long for a leader, and must not delay the feeding.
+        let report = async {
+            loop {
+                self.report_watchdog().await;
+                tokio::time::sleep(REPORT_EVERY).await;
+            }
+        };
+        tokio::join!(self.feed_whenever_needed(path), report);
+    }
+
+    /// Returns true if the cluster knows the condition of the watchdog.
+    async fn report_watchdog(&self) -> bool {
+        let AvailabilityServices { me, raft, .. } = &self.inner.services;
+        let failure = self.failures_by_work().get(&Work::Watchdog).cloned();
+        let failure = failure.map(|text| reason_of(std::io::Error::other(text)));
+        let is_known =
+            raft.read(|state| state.availability.watchdog_failures.get(me) == failure.as_ref());
+        let change =
+            Change::Availability(AvailabilityChange::ReportWatchdog { node: *me, failure });
+        if is_known || raft.read(|state| state.check_level(&change).is_err()) {
+            return true;
+        }
+        let command = Command {
+            request: None,
+            at: clock::now(),
+            by: Actor::Node(*me),
+            change,
+        };
+        matches!(raft.propose(&command).await, Ok(Ok(_)))
+    }
+
+    async fn feed_whenever_needed(&self, path: &Path) {
+        let AvailabilityServices { me, raft, .. } = &self.inner.services;
         // A watchdog that an earlier process has left running must be fed or stopped.
         let mut is_due = self.inner.end_ms.load(Ordering::Relaxed) > 0;
         loop {

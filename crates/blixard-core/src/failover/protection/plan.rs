@@ -280,17 +280,27 @@ impl State {
     ) -> Vec<Move> {
         self.moves(
             &self.loads(None),
-            lost,
-            open,
+            self.movable_vms(lost),
+            &(open - lost),
             (now, &self.nodes_set_aside(now)),
             &copy,
         )
     }
 
-    fn moves<'a>(
+    /// Returns the command for a planned move, unless the state already has the reason why there is none.
+    #[doc(hidden)]
+    pub fn step_of_move(&self, planned: Move, now: UnixMs) -> Option<AvailabilityChange> {
+        let known = self.availability.protections.get(&planned.vm)?;
+        if planned.to.is_err() && planned.to.as_ref().err() == known.obstacle.as_ref() {
+            return None;
+        }
+        Some(AvailabilityChange::of_move(planned, now))
+    }
+
+    pub(super) fn moves<'a>(
         &'a self,
         loads: &BTreeMap<NodeId, Load<'a>>,
-        lost: &BTreeSet<NodeId>,
+        vms: Vec<&'a Vm>,
         open: &BTreeSet<NodeId>,
         (now, set_aside): (UnixMs, &BTreeSet<NodeId>),
         copy: &dyn Fn(VmId, NodeId) -> Option<CopyAge>,
@@ -299,15 +309,10 @@ impl State {
             before: loads,
             changed: BTreeMap::new(),
         };
-        let is_open =
-            |node: &NodeId| open.contains(node) && !lost.contains(node) && !self.is_fenced(*node);
+        let is_open = |node: &NodeId| open.contains(node) && !self.is_fenced(*node);
 
         let mut moves = Vec::new();
-        for (vm, from) in self
-            .movable_vms(lost)
-            .into_iter()
-            .filter_map(|vm| Some((vm, vm.placement?)))
-        {
+        for (vm, from) in vms.into_iter().filter_map(|vm| Some((vm, vm.placement?))) {
             let is_stateless = self.is_stateless(vm);
             let definition = self.definition(vm);
             let nodes = if is_stateless {
@@ -328,6 +333,10 @@ impl State {
                     .get(&node)
                     .filter(|_| is_open(&node))
                     .ok_or("it is lost")?;
+                let mut disks = self.disks_of_guest(vm.id).into_iter();
+                if let Some(obstacle) = disks.find_map(|it| self.pools.obstacle_of_copy(node, it)) {
+                    return Err(obstacle);
+                }
                 let fit = self
                     .can_restart(member, vm, room.load(node), is_open)
                     .map_err(|why| why.to_string())?;
@@ -420,7 +429,7 @@ impl State {
         } else {
             self.loads(None)
         };
-        let open = self
+        let open: BTreeSet<NodeId> = self
             .nodes
             .keys()
             .copied()
@@ -430,10 +439,11 @@ impl State {
         // The state does not know the ages of replicas. It knows those that have fallen behind.
         let fresh = |_, _| Some(CopyAge::new(UnixMs(0), 0));
         let moves_of = |node| {
+            let lost = BTreeSet::from([node]);
             self.moves(
                 &loads,
-                &[node].into(),
-                &open,
+                self.movable_vms(&lost),
+                &(&open - &lost),
                 (UnixMs(0), &BTreeSet::new()),
                 &fresh,
             )
@@ -472,6 +482,9 @@ impl State {
         let is_voter = |at: Placement| {
             self.history.voters.contains(&at.node) && !self.history.lost.contains(&at.node)
         };
+        let watchdog_failure = vm
+            .placement
+            .and_then(|at| self.availability.watchdog_failures.get(&at.node));
         let is_behind = !self
             .replicas_for_failover(vm)
             .values()
@@ -490,7 +503,12 @@ impl State {
                     "wait a moment; if this lasts, `blixard doctor` on its node says why",
                 ),
                 (Some(Some(obstacle)), _) => {
-                    ProtectionGap::new(format!("it cannot leave its lost node ({obstacle})"), ROOM)
+                    let place = if self.has_to_leave_pool(vm.id) {
+                        "failed pool"
+                    } else {
+                        "lost node"
+                    };
+                    ProtectionGap::new(format!("it cannot leave its {place} ({obstacle})"), ROOM)
                 }
                 (_, Some(Err(reason))) => {
                     ProtectionGap::new(format!("no other node could take it ({reason})"), ROOM)
@@ -501,6 +519,10 @@ impl State {
                         "bring back the lost voters",
                     )
                 }
+                _ if let Some(failure) = watchdog_failure => ProtectionGap::new(
+                    format!("nothing fences its host if the kernel hangs ({failure})"),
+                    "repair the device, or remove the setting `watchdog` of its node",
+                ),
                 _ if self.is_stateless(vm) => return None,
                 _ if is_behind => ProtectionGap::new(
                     "its replica has fallen behind",
