@@ -1,13 +1,14 @@
 //! Attached snapshots and backups: who may get one, what it keeps from being deleted, and when it ends.
 
 use blixard_core::{
-    Attachment, AttachmentChange, AttachmentSource, Change, Consistency, DiskBus, Job, JobTask,
-    Mebibytes, MoveChange, NodeId, Observed, OnHostShutdown, Phase, Point, PointId, PointVolume,
-    Rejection, UnixMs,
+    Attachment, AttachmentChange, AttachmentSource, Change, Consistency, DiskBus, FeatureLevel,
+    Job, JobTask, Mebibytes, MoveChange, NodeId, Observed, OnHostShutdown, Phase, Point, PointId,
+    PointVolume, Rejection, UnixMs,
 };
 use proptest::prelude::*;
 use serde_json::json;
 
+use crate::disks::raise_to;
 use crate::generator::vm_id;
 use crate::points::nas;
 use crate::policies::Bench;
@@ -171,6 +172,7 @@ fn each_disk_has_its_own_serial_number_of_at_most_36_characters() {
 #[test]
 fn a_backup_that_is_being_deleted_is_not_attached() {
     let mut bench = running();
+    raise_to(&mut bench.state, FeatureLevel::FIFTH);
     let deletion = JobTask::DeleteBackup(nas(), PointId([7; 8]));
     let job = Job::new(PointId([9; 8]), deletion);
     bench.ask(Change::AddJob { id: vm_id(1), job }).unwrap();

@@ -215,6 +215,24 @@ fn an_operator_cannot_shorten_the_life_of_backups() {
 }
 
 #[test]
+fn a_schedule_that_begins_after_a_pause_does_not_reach_back() {
+    let mut bench = Bench::new(FeatureLevel::FIFTH);
+    bench
+        .set(ClientRole::Admin, policy("daily", "all"))
+        .unwrap();
+    bench.back_up(5);
+
+    let mut paused = bench.state.definition(bench.vm()).into_owned();
+    paused.backup = None;
+    let pause = Change::DefineVm(Box::new(DefineVm::change(vm_id(1), paused)));
+    bench.apply(by_user(0, pause)).unwrap();
+    bench.set(ClientRole::Admin, policy("daily", "2")).unwrap();
+    bench.back_up(3);
+
+    assert_eq!(bench.backups.len(), 5 + 2);
+}
+
+#[test]
 fn a_vm_that_has_never_run_gets_backups_or_a_reason() {
     let mut earlier = Bench::new(FeatureLevel::THIRD);
     let refusal = earlier.set(ClientRole::Admin, policy("monthly", "1"));

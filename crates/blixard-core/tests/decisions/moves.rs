@@ -596,6 +596,18 @@ fn other_hardware_is_refused_with_the_way_out() {
 }
 
 #[test]
+fn a_guest_that_has_yet_to_release_a_volume_is_not_suspended() {
+    let mut world = World::with_replica();
+    crate::disks::raise_to(&mut world.state, blixard_core::FeatureLevel::FIFTH);
+    world.edit(1, |vm| vm.volumes.clear()).unwrap();
+
+    let refusal = world.ask(Change::Move(MoveChange::Suspend(vm_id(1))));
+
+    let refusal = refusal.unwrap_err().to_string();
+    assert!(refusal.contains("has yet to release volume"), "{refusal}");
+}
+
+#[test]
 fn a_suspended_vm_keeps_its_hardware_until_it_is_stopped() {
     let mut world = World::of("1: 512\n2:");
     world

@@ -14,7 +14,7 @@ use crate::support::output::{self, Output, Table};
 use crate::support::{hosts, listing};
 
 /// Snapshots, and backups of one target, that the table shows. `-o json` has all.
-const ROWS_OF_A_KIND_MAX: usize = 3;
+const ROWS_PER_KIND_MAX: usize = 3;
 
 /// Arguments of `blixard vm recover`.
 #[derive(Debug, Args)]
@@ -138,7 +138,7 @@ fn rows(view: &VmRecoveryView) -> Vec<(Option<usize>, &DiskCopyView)> {
         let is_alike = |other: &DiskCopyView| {
             other.kind == copy.kind && other.node == copy.node && other.target == copy.target
         };
-        if rows.iter().filter(|(_, other)| is_alike(other)).count() == ROWS_OF_A_KIND_MAX {
+        if rows.iter().filter(|(_, other)| is_alike(other)).count() == ROWS_PER_KIND_MAX {
             continue;
         }
         let mut number = None;

@@ -1,9 +1,11 @@
 //! Sequences of commands and lost hosts after which no copy of a disk may be gone. The guests are boot sectors that count.
 
 mod bench;
+mod missing_pools;
 mod old_pools;
 mod operations;
 mod policies;
+mod power_cuts;
 mod recovery;
 mod sequence;
 mod series;

@@ -8,16 +8,16 @@ use super::bench::{Bench, FIRST_COUNT};
 use crate::program::{as_text, eventually};
 
 impl Bench {
-    fn pool_path(&self, host: usize) -> PathBuf {
+    pub(super) fn pool_path(&self, host: usize) -> PathBuf {
         self.cluster.env.path(&format!("tank{host}"))
     }
 
-    fn add_pool(&self, host: usize, path: &Path) -> String {
+    pub(super) fn add_pool(&self, host: usize, path: &Path) -> String {
         self.ok(&format!("pool add tank {} --host {host}", as_text(path)))
     }
 
     /// Starts hosts with the pool `tank`, and a VM `db` whose copies are all in that pool.
-    fn with_pools(flags: &str) -> Self {
+    pub(super) fn with_pools(flags: &str) -> Self {
         let bench = Self::start();
         for host in [1, 2] {
             bench.add_pool(host, &bench.pool_path(host));
@@ -39,7 +39,7 @@ impl Bench {
     }
 
     /// Lets the stopped guest write on. Returns its new count.
-    fn write_past(&self, count: u32) -> u32 {
+    pub(super) fn write_past(&self, count: u32) -> u32 {
         self.ok("vm start db");
         eventually("later writes", || (self.count("db") > count).then_some(()));
         self.count("db")

@@ -5,7 +5,7 @@ use crate::clocks::Clock;
 use crate::program::{as_text, eventually};
 
 impl Bench {
-    fn add_target(&self) {
+    pub(super) fn add_target(&self) {
         let folder = self.cluster.env.path("nas");
         std::fs::create_dir(&folder).unwrap();
         self.ok(&format!(
@@ -33,7 +33,8 @@ fn a_vm_with_a_volume_comes_back_from_its_backup_as_the_same_vm() {
     bench.create("db", "--volume data");
     bench.ok("vm stop db --force");
     bench.ok("backup create db");
-    let (count, id) = (bench.count("db"), bench.id("db"));
+    let count = bench.count("db");
+    let id = bench.id("db");
     let listing = bench.ok("vm recover db");
     assert!(listing.contains("nothing to recover"), "{listing}");
 
