@@ -41,7 +41,9 @@ impl VmPoints {
                 .partition(|it| it.schedule == Some(schedule));
             let times = Vec::from_iter(group.iter().map(|it| it.point.created_at));
             let positions = schedule.keep.expired_of(schedule.every, &times, now);
-            expired.extend(positions.into_iter().rev().map(|it| group[it].point.id));
+            // Earlier schedules come first, while the snapshot that vouches for the time is still there.
+            let oldest_first = positions.into_iter().rev();
+            expired.splice(0..0, oldest_first.map(|position| group[position].point.id));
             scheduled = others;
         }
         expired
