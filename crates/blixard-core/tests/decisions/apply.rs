@@ -944,6 +944,7 @@ fn each_change_requires_its_role() {
             "ReportHostName",
             "ReportHalt",
             "ReportRun",
+            "ReportStamp",
             "RecordAccess",
         ],
     ]

@@ -194,7 +194,7 @@ proptest! {
                 | Change::ReportDisk { .. } | Change::ReportVmDisk { .. } | Change::EndJob { .. }
                 | Change::SetReplicas { .. } | Change::ReportStorage { .. } | Change::Availability(_)
                 | Change::ReportHostName { .. } | Change::ReportNetworks { .. } | Change::ReportHalt { .. }
-                | Change::ReportRun { .. } | Change::Team(blixard_core::TeamChange::Expire) => false,
+                | Change::ReportRun { .. } | Change::ReportStamp(..) | Change::Team(blixard_core::TeamChange::Expire) => false,
                 Change::Pool(blixard_core::PoolChange::Report(..) | blixard_core::PoolChange::Locate(..))
                 | Change::Device(blixard_core::DeviceChange::Report(..)) => false,
                 Change::Move(change) => matches!(command.by, Actor::Client(_)) && crate::moves::least_role(change).is_some(),

@@ -4,6 +4,7 @@
 //! difference means that a node could no longer read what it wrote before. `BLIXARD_BLESS=1` creates the file of a new
 //! kind of change, and never changes an existing one.
 
+mod fifth_level;
 mod fourth_level;
 
 use std::collections::BTreeSet;
@@ -356,6 +357,8 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
         crate::attachments::example(),
         crate::pools::add(member, 1024),
         crate::devices::define_usb("zigbee", member),
+        crate::copies::report_stamp(id, member),
+        crate::copies::recover(id, member),
     ];
     all.into_iter()
         .map(|change| (file_of(&change), change))
@@ -439,6 +442,7 @@ fn file_of(change: &Change) -> &'static str {
         Change::ReportRun { .. } => "report_run",
         Change::RecordAccess { .. } => "record_access",
         Change::SetSubnet(_) => "set_subnet",
+        Change::Operation(_, blixard_core::OperationChange::Recover(_)) => "recover_vm",
         Change::Operation(..) => "operation",
         Change::LabelNode(..) => "label_node",
         Change::AddImageFor { .. } => "add_image_for",
@@ -447,6 +451,7 @@ fn file_of(change: &Change) -> &'static str {
         Change::Attachment(..) => "attachment",
         Change::Pool(_) => "pool",
         Change::Device(_) => "device",
+        Change::ReportStamp(..) => "report_stamp",
     }
 }
 

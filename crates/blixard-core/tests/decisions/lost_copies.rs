@@ -66,7 +66,7 @@ struct World {
 impl World {
     fn new() -> Self {
         let mut state = cluster(NODES);
-        raise_to(&mut state, FeatureLevel::LATEST);
+        raise_to(&mut state, FeatureLevel::FOURTH);
         state.apply(&by_user(0, add_nas())).unwrap();
         for change in [1, 2].map(container).map(Change::AddImage) {
             state.apply(&by_node(1, change)).unwrap();

@@ -17,6 +17,7 @@ mod boot;
 mod cache;
 mod chunks;
 mod containers;
+mod copies;
 mod definitions;
 mod devices;
 mod disks;

@@ -82,6 +82,9 @@ pub(crate) fn adapt(
     if let OperationChange::Restore(vm, ..) = change {
         *vm = state.vms.keys().copied().next().unwrap_or(*vm);
     }
+    if let OperationChange::Recover(recovery) = change {
+        crate::copies::adapt_recovery(recovery, state);
+    }
     if least_role(change).is_none() {
         *by = Actor::Node(NodeId(1));
     }

@@ -53,6 +53,8 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         3 => crate::devices::any_change(),
         14 => crate::points::any_change(),
         8 => crate::operations::any_change(any_vm(), node_id()),
+        4 => crate::copies::any_report(any_vm(), node_id()),
+        4 => crate::copies::any_recovery(any_vm(), node_id()),
         16 => storage::change(),
         10 => crate::moves::any_change(any_vm(), node_id()),
         6 => crate::availability::any_change(any_vm(), node_id()),
@@ -136,6 +138,7 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             *by = Actor::Node(first);
         }
         Change::Operation(id, change) => crate::operations::adapt(id, change, by, state),
+        Change::ReportStamp(node, report) => crate::copies::adapt_report(node, report, by, state),
         Change::Move(change) => crate::moves::adapt(change, by, state),
         _ => crate::points::adapt(change, by, state),
     }
