@@ -378,8 +378,9 @@ impl Planner<'_> {
     /// Returns a key that sorts the best copy first.
     fn rank(&self, first: DiskId, place: &CopyPlace, content: &CopyContent) -> impl Ord + use<> {
         let stamp = content.disks[&first].as_ref();
-        // The copies of earlier releases have only the time of day.
-        let unstamped_at = content.at.filter(|_| stamp.is_none());
+        // The copies of earlier releases have only the time of day. A disk has no time but that of its own stamp.
+        let has_only_time = stamp.is_none() && !matches!(place, CopyPlace::Disk(_));
+        let unstamped_at = content.at.filter(|_| has_only_time);
         let lacking = self.lacking_disks(content).count();
         // A VM continues without a volume only if no copy with that volume is as new.
         (
