@@ -280,13 +280,23 @@ impl State {
         let found = self.recorded_copies(vm, reachable);
         let options = self.plan_recovery_of(vm, &found, reachable, UnixMs(0));
         let name = &vm.name;
-        Some(match options.best() {
-            Some(best) => {
-                let place = &best.place;
-                format!("{problem}: `blixard vm recover {name}` continues from {place}")
-            }
-            None => format!("{problem}: `blixard vm recover {name} --dry-run` looks for copies"),
-        })
+        if let Some(best) = options.best() {
+            let place = &best.place;
+            return Some(format!(
+                "{problem}: `blixard vm recover {name}` continues from {place}"
+            ));
+        }
+
+        let mut advice =
+            format!("{problem}: `blixard vm recover {name} --dry-run` looks for copies");
+        // A recovery leaves a volume behind only with a copy of the VM's own disk, or with an empty one in its place.
+        if !self.is_disk_made(vm.id) {
+            let mut disks = self.needed_disks(vm).into_iter();
+            let lost = disks.find(|disk| self.problem_of_disk(*disk, reachable).is_some())?;
+            let detach = self.name_of_disk(lost)?.command("detach");
+            advice += &format!(", and {detach} goes on without the volume");
+        }
+        Some(advice)
     }
 
     /// Describes a disk that its node has just found to be outdated, with the next step.
