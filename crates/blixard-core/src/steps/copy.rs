@@ -87,6 +87,11 @@ impl ReplicaSource {
         self.group.rpo.ms() / 2
     }
 
+    /// Returns true if a replica with these snapshots may go to the trash. Otherwise it waits for their collection.
+    pub fn may_set_aside(&self, snapshots: &[PointId]) -> bool {
+        !snapshots.iter().any(|id| self.uncollected.contains(id))
+    }
+
     /// Returns true if a round that began with another source may go on.
     pub fn continues(&self, earlier: &Self) -> bool {
         self.node == earlier.node && self.group.disk_ids() == earlier.group.disk_ids()
