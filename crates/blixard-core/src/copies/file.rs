@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::Stamp;
-use crate::BootId;
 use crate::steps::PointInfo;
+use crate::{BootId, PointMark};
 
 /// Content of the file. Readers ignore fields that they do not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,6 +81,19 @@ impl FoundStamps {
             return false;
         };
         self.stamp().is_none_or(|stamp| stamp.is_behind(noted))
+    }
+
+    /// Returns the point with which an own disk becomes a replica. `unused` is a mark that no hypervisor knows.
+    pub fn point_of_demoted(&self, planned: PointInfo, unused: PointMark) -> PointInfo {
+        if !self.has_gone_back() {
+            return planned;
+        }
+        // No node has a record of the changes since this content, and the planned instant is later than the content.
+        PointInfo {
+            mark: unused,
+            at: self.stamp().map(Stamp::at).unwrap_or_default(),
+            ..planned
+        }
     }
 
     /// Returns the content of a replica. `recorded` is the point in the data directory, as earlier releases keep it.
