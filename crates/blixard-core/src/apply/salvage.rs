@@ -113,6 +113,19 @@ impl State {
         }
     }
 
+    /// Has the node of a VM look for each snapshot again, after its pool has lost files. Replicas may have the others.
+    pub(crate) fn seek_snapshots_again(&mut self, vm: VmId) {
+        let Some(at) = self.vms.get(&vm).and_then(|vm| vm.placement) else {
+            return;
+        };
+        for snapshot in self.points_of(vm).snapshots.clone() {
+            let (id, point_at) = (snapshot.point.id, snapshot.point.created_at);
+            let entry = self.storage.salvages.entry(id);
+            entry.or_insert(Salvage::of_snapshot(vm, at, point_at, snapshot));
+        }
+        self.keep_snapshots(vm, &[]);
+    }
+
     /// Keeps the records of snapshots that a VM loses, for a later restore from the trash.
     pub(super) fn add_lost_snapshots(
         &mut self,

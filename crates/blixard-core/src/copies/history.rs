@@ -316,6 +316,11 @@ impl State {
             StampReport::Outdated(_) if history.own == OwnCopy::Accepted => OwnCopy::Accepted,
             StampReport::Outdated(_) => OwnCopy::Outdated,
         };
+
+        // The snapshots of a VM lie beside its disk, and have gone back with it.
+        if history.own == OwnCopy::Outdated {
+            self.seek_snapshots_again(disk.owning_vm());
+        }
         Ok(Answer::Done)
     }
 

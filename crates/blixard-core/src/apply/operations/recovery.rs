@@ -192,6 +192,8 @@ impl State {
                 self.add_salvage(&group, failover);
             }
             self.keep_snapshots(vm, &[]);
+        } else if self.pools.obstacle_of_copy(node, own).is_some() {
+            self.seek_snapshots_again(vm);
         }
         for disk in disks {
             self.storage.promotions.remove(&disk);
