@@ -486,10 +486,7 @@ impl Planner<'_> {
         let mut replicas = Vec::new();
         for (place, content) in copies {
             if let (CopyPlace::Replica(node), Some(stamp)) = (place, content.disks.get(&disk))
-                && state
-                    .replica(disk, *node)
-                    .is_some_and(|copy| copy.is_whole())
-                && state.pools.obstacle_of_copy(*node, disk).is_none()
+                && state.check_replica_is_usable(disk, *node).is_ok()
             {
                 replicas.push((state.rank_of_copy(disk, stamp.as_ref()), content.at, *node));
             }

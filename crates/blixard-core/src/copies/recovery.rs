@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::{Checked, impossible};
 use crate::storage::space::Space;
-use crate::{DiskId, EntryId, NodeId, Original, Rejection, RestoreSource, State, UnixMs, Vm, VmId};
+use crate::{
+    DiskId, EntryId, NodeId, Original, Rejection, Replica, RestoreSource, State, UnixMs, Vm, VmId,
+};
 
 /// Request to continue a VM from one copy. The VM keeps its name, addresses, ports and backups.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -160,7 +162,10 @@ impl State {
                     let source = recovery.volumes.get(&disk.id);
                     source.is_none_or(|source| *source == VolumeSource::SameCopy)
                 });
-                self.check_replica_can_take_over(&group, node)
+                for disk in &group.disks {
+                    self.check_replica_is_usable(disk.id, node)?;
+                }
+                self.check_can_run(vm, &self.definition(vm), node)
             }
             RecoverySource::Trash(entry) => {
                 self.check_promotion_id((*entry).into())?;
@@ -173,18 +178,26 @@ impl State {
 
     fn check_volume_source(&self, vm: &Vm, disk: DiskId, source: VolumeSource) -> Checked {
         let mut volumes = self.volumes_of(vm.id);
-        let Some((_, volume)) = volumes.find(|(id, _)| *id == disk) else {
+        if !volumes.any(|(id, _)| id == disk) {
             return impossible(format!("the volumes of VM {} have changed", vm.name));
-        };
-        let VolumeSource::Replica(node) = source else {
-            return Ok(());
-        };
-        let is_whole = self.replica(disk, node).is_some_and(|copy| copy.is_whole());
-        if !is_whole || self.pools.obstacle_of_copy(node, disk).is_some() {
-            let name = &volume.definition.name;
-            return impossible(format!("node {node} has no whole replica of volume {name}"));
         }
-        Ok(())
+        match source {
+            VolumeSource::Replica(node) => self.check_replica_is_usable(disk, node),
+            VolumeSource::SameCopy | VolumeSource::Detached => Ok(()),
+        }
+    }
+
+    /// Checks that a node keeps a replica of a disk, and can read it. The state need not count that replica as whole:
+    /// after a pool has gone back, each disk of a group is complete, although they are not from one instant.
+    pub(super) fn check_replica_is_usable(&self, disk: DiskId, node: NodeId) -> Checked {
+        let name = self.name_of_disk(disk).ok_or(Rejection::UnknownVm)?;
+        if !self.replica(disk, node).is_some_and(Replica::is_wanted) {
+            return impossible(format!("node {node} has no replica of {name}"));
+        }
+        match self.pools.obstacle_of_copy(node, disk) {
+            Some(obstacle) => impossible(format!("node {node} cannot use its replica: {obstacle}")),
+            None => Ok(()),
+        }
     }
 
     /// Checks that a node can write a snapshot, a backup or an empty disk for a VM.

@@ -60,6 +60,7 @@ impl State {
         // Each step has checks of its own, and a rejected command must change nothing. Recoveries are rare.
         let mut next = self.clone();
         next.end_earlier_restores(id, recovery.vm, at);
+        next.count_replicas_as_whole(recovery);
         next.replace_volumes(id, recovery, at)?;
         next.replace_own_disk(id, recovery, at)?;
         if !recovery.starts {
@@ -101,6 +102,23 @@ impl State {
         for id in earlier {
             let failure = OperationFailure::new(ErrorCode::Cancelled, "a recovery has replaced it");
             self.end_operation(id, Some(failure), at);
+        }
+    }
+
+    /// Records that the chosen replicas are complete. Their nodes have just told, whatever they have reported before.
+    fn count_replicas_as_whole(&mut self, recovery: &Recovery) {
+        let own = (DiskId::of_vm(recovery.vm), VolumeSource::SameCopy);
+        for (disk, source) in recovery.volumes.clone().into_iter().chain([own]) {
+            let node = match source {
+                VolumeSource::Replica(node) => node,
+                VolumeSource::SameCopy if recovery.source == RecoverySource::Replica => {
+                    recovery.node
+                }
+                VolumeSource::SameCopy | VolumeSource::Detached => continue,
+            };
+            if self.replica(disk, node) == Some(Replica::Copying) {
+                self.set_replica(disk, node, Replica::Whole);
+            }
         }
     }
 
