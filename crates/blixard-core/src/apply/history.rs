@@ -300,9 +300,14 @@ impl State {
                 self.history.lost.insert(node);
             }
             Note::Back(node) => {
-                self.history.lost.remove(node);
+                if self.history.lost.remove(node) {
+                    self.reread_stamps_in_pools(*node);
+                }
             }
-            Note::Started { adopted } => at_most("adopted vms", adopted.len(), ADOPTED_MAX)?,
+            Note::Started { adopted } => {
+                at_most("adopted vms", adopted.len(), ADOPTED_MAX)?;
+                self.reread_stamps_in_pools(me);
+            }
             Note::ImageFailing { image, reason, .. } => {
                 limits::reason(reason)?;
                 self.images.get(image).ok_or(Rejection::UnknownImage)?;

@@ -136,6 +136,15 @@ impl State {
         }
     }
 
+    /// Has a node read the stamps in all its pools again. No node has watched those pools while this one was away.
+    pub(super) fn reread_stamps_in_pools(&mut self, node: NodeId) {
+        for disk in Vec::from_iter(self.pools.located_on(node)) {
+            if self.node_of_disk(disk) == Some(node) {
+                self.reread_stamp(disk);
+            }
+        }
+    }
+
     /// Returns the disks of a node that are in a pool, or that are to be there.
     pub fn disks_in_pool(&self, node: NodeId, name: &PoolName) -> impl Iterator<Item = DiskId> {
         let is_in_pool = move |disk: &DiskId| {
