@@ -132,6 +132,7 @@ impl State {
             let is_own = self.node_of_disk(disk) == Some(node);
             if is_own && self.pools.obstacle_of_copy(node, disk).is_some() {
                 self.reread_stamp(disk);
+                self.set_promotion_interrupted(disk, true);
             }
         }
     }
@@ -141,6 +142,7 @@ impl State {
         for disk in Vec::from_iter(self.pools.located_on(node)) {
             if self.node_of_disk(disk) == Some(node) {
                 self.reread_stamp(disk);
+                self.set_promotion_interrupted(disk, true);
             }
         }
     }

@@ -380,6 +380,7 @@ impl State {
     pub(super) fn begin_promotion(&mut self, disk: DiskId, promotion: Promotion) {
         self.storage.promotions.insert(disk, promotion);
         self.set_own_copy(disk, OwnCopy::Unread);
+        self.set_promotion_interrupted(disk, false);
         self.storage
             .volumes
             .entry(disk)

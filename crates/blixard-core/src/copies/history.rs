@@ -19,6 +19,9 @@ pub struct DiskHistory {
     /// Condition of the disk itself.
     #[serde(default, skip_serializing_if = "OwnCopy::is_current")]
     pub(crate) own: OwnCopy,
+    /// True if a pool was away between the choice of a copy and its promotion.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_promotion_interrupted: bool,
 }
 
 /// Condition of a disk on its own node, as opposed to its replicas.
@@ -274,6 +277,21 @@ impl State {
         Some(self.begin_branch(disk, origin, displaced, occasion))
     }
 
+    /// Returns false if the copy of a promotion has gone back since it was chosen. Its node then promotes the copy with
+    /// the stamp and the note that it has, so that the disk counts as outdated until a user has chosen again.
+    pub fn is_as_chosen(&self, disk: DiskId, found: &FoundStamps) -> bool {
+        let history = self.histories.get(&disk);
+        !(history.is_some_and(|history| history.is_promotion_interrupted) && found.has_gone_back())
+    }
+
+    /// Records whether the pool of a copy was away since the copy was chosen for a promotion.
+    pub(crate) fn set_promotion_interrupted(&mut self, disk: DiskId, is_interrupted: bool) {
+        let is_pending = self.storage.promotions.contains_key(&disk);
+        if let Some(history) = self.histories.get_mut(&disk) {
+            history.is_promotion_interrupted = is_pending && is_interrupted;
+        }
+    }
+
     /// Returns the content that a restore replaces in the folder of one of this node's disks.
     pub fn replaced_by_restore(&self, disk: DiskId, found: &FoundStamps) -> Option<Stamp> {
         match found.stamp() {
@@ -305,6 +323,7 @@ impl State {
         let history = self.histories.entry(disk).or_insert(DiskHistory {
             head: stamp.clone(),
             own: OwnCopy::Unread,
+            is_promotion_interrupted: false,
         });
         // Reports may overtake each other.
         if stamp.is_behind(&history.head) {
