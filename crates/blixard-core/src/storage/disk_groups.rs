@@ -441,7 +441,9 @@ impl State {
 
     /// Returns the node that has to get the snapshot of a VM's old node now.
     pub(crate) fn collector_of(&self, salvage: &Salvage) -> Option<NodeId> {
+        // An old pool may yet give way to the right one, which would lack the snapshot.
         let is_ready = salvage.saved.is_some()
+            && !self.is_outdated(DiskId::of_vm(salvage.vm))
             && !self
                 .storage
                 .promotions
