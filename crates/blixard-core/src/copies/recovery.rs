@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{Checked, impossible};
 use crate::storage::space::Space;
 use crate::{
-    DiskId, EntryId, NodeId, Original, Rejection, Replica, RestoreSource, State, UnixMs, Vm, VmId,
+    DiskGroup, DiskId, EntryId, NodeId, Original, Rejection, Replica, RestoreSource, State, UnixMs,
+    Vm, VmId,
 };
 
 /// Request to continue a VM from one copy. The VM keeps its name, addresses, ports and backups.
@@ -157,11 +158,7 @@ impl State {
                 impossible(format!("node {node} does not have the disk of VM {name}"))
             }
             RecoverySource::Replica => {
-                let mut group = self.group_for_failover(own).ok_or(Rejection::UnknownVm)?;
-                group.disks.retain(|disk| {
-                    let source = recovery.volumes.get(&disk.id);
-                    source.is_none_or(|source| *source == VolumeSource::SameCopy)
-                });
+                let group = self.group_of_recovery(recovery)?;
                 for disk in &group.disks {
                     self.check_replica_is_usable(disk.id, node)?;
                 }
@@ -174,6 +171,18 @@ impl State {
             }
             RecoverySource::Point(source) => self.check_point_fits(vm, source, recovery),
         }
+    }
+
+    /// Returns the disks of a VM's group that continue from the chosen copy. Its other volumes follow the VM later.
+    pub(crate) fn group_of_recovery(&self, recovery: &Recovery) -> Result<DiskGroup, Rejection> {
+        let own = DiskId::of_vm(recovery.vm);
+        let mut group = self.group_for_failover(own).ok_or(Rejection::UnknownVm)?;
+        let of_copy = Vec::from_iter(recovery.volumes_of_copy().chain([own]));
+        group.disks.retain(|disk| of_copy.contains(&disk.id));
+        if group.disks.is_empty() {
+            return impossible(format!("that copy has no disk of {}", group.name));
+        }
+        Ok(group)
     }
 
     fn check_volume_source(&self, vm: &Vm, disk: DiskId, source: VolumeSource) -> Checked {

@@ -163,7 +163,14 @@ impl State {
                 }
             }
             RecoverySource::Replica => {
-                self.fail_over(&failover)?;
+                let group = self.group_of_recovery(recovery)?;
+                self.check_promotion_id(promotion.id)?;
+                self.add_salvage(&group, &failover);
+                for disk in &group.disks {
+                    self.replace_by_copy(disk.id, promotion);
+                }
+                self.place_anew(recovery.vm, recovery.node);
+
                 // A volume that was on another node than its VM is a group of its own.
                 for disk in recovery.volumes_of_copy() {
                     let replica = self.replica(disk, recovery.node);
