@@ -152,6 +152,9 @@ impl State {
         let is_here = vm.placement.is_some_and(|at| at.node == node);
         match &recovery.source {
             RecoverySource::Disk if is_here && !self.has_lost_disk(vm) => {
+                if let Some(obstacle) = self.pools.obstacle_of_copy(node, own) {
+                    return impossible(format!("on node {node}, {obstacle}"));
+                }
                 self.check_not_restoring(vm.id)
             }
             RecoverySource::Disk => {
@@ -238,6 +241,14 @@ impl State {
                 return impossible(format!("on node {node}, {obstacle}"));
             }
             if self.node_of_disk(disk) == Some(node) {
+                // The present file has to go to the trash, even if the disk is to get another pool.
+                let is_lost = self
+                    .pools
+                    .location(node, disk)
+                    .is_some_and(|place| place.is_lost);
+                if !is_lost && let Some(obstacle) = self.pools.obstacle_of_copy(node, disk) {
+                    return impossible(format!("on node {node}, {obstacle}"));
+                }
                 continue;
             }
             self.check_no_work_on(disk, node)?;
