@@ -82,6 +82,14 @@ impl State {
         disks.find(|disk| self.is_outdated(*disk))
     }
 
+    /// Returns true if a recovery has to wait for the end of a VM's guest. A VM whose failover waits for its promotion
+    /// has no guest, and its node reports no end of one.
+    pub fn has_guest_to_stop(&self, vm: &Vm) -> bool {
+        let awaits_promotion = self.storage.promotions.contains_key(&DiskId::of_vm(vm.id))
+            && !self.moves.active.contains_key(&vm.id);
+        vm.may_have_guest() && !awaits_promotion
+    }
+
     /// Refuses the start of a VM that would run on an old or empty disk.
     pub(crate) fn check_has_its_data(&self, id: VmId) -> Checked {
         let Some(vm) = self.vms.get(&id).filter(|_| self.has_stamps()) else {

@@ -79,7 +79,7 @@ impl State {
             ));
         }
         let stays = vm.placement.is_some_and(|at| at.node == recovery.node);
-        if stays && vm.may_have_guest() {
+        if stays && self.has_guest_to_stop(vm) {
             return impossible(format!(
                 "VM {name} is not stopped: run `blixard vm stop {name}` first"
             ));
