@@ -467,7 +467,7 @@ pub enum Change {
     Device(crate::DeviceChange),
     /// Reports the stamp of one of a node's disks.
     #[doc(hidden)]
-    ReportStamp(NodeId, Box<crate::copies::StampReport>),
+    ReportStamp(NodeId, Box<crate::copies::record::StampReport>),
 }
 
 impl Change {
@@ -480,8 +480,8 @@ impl Change {
             Self::ReportVmDisk { disk, .. } => Some(disk.owning_vm()),
             // An outdated volume concerns the VM that has it, which only the state knows.
             Self::ReportStamp(_, report) => match &**report {
-                crate::copies::StampReport::Current(stamp) => Some(stamp.disk.owning_vm()),
-                crate::copies::StampReport::Outdated(_) => None,
+                crate::copies::record::StampReport::Current(stamp) => Some(stamp.disk.owning_vm()),
+                crate::copies::record::StampReport::Outdated(_) => None,
             },
             Self::StartVm(id)
             | Self::StopVm { id, .. }

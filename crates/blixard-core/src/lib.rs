@@ -66,7 +66,7 @@ pub use cluster::notification::{
 pub use cluster::recovery::{LogStatus, RecoveryPlan, RecoveryRefusal};
 pub use cluster::zones::Zone;
 pub use command::{Answer, Change, Command, Outcome, RequestKey};
-pub use copies::{PointStamp, Stamp};
+pub use copies::stamp::{PointStamp, Stamp};
 pub use encoding::decode_text;
 pub use error_code::ErrorCode;
 pub use failover::availability::{

@@ -130,7 +130,7 @@ pub struct State {
     /// The newest stamp of each disk, from feature level 5 on.
     #[serde(skip)]
     #[doc(hidden)]
-    pub histories: BTreeMap<DiskId, crate::copies::DiskHistory>,
+    pub histories: BTreeMap<DiskId, crate::copies::record::DiskHistory>,
     /// See [`State::build_index`]. No snapshot has it.
     #[serde(skip)]
     #[doc(hidden)]

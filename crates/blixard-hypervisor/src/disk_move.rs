@@ -24,14 +24,11 @@ use serde::{Deserialize, Serialize};
 use crate::folder::DISK_FILE;
 use crate::point::Place;
 use crate::pools::copy::copy_file;
+use crate::pools::staging::{ABANDONED_FILE, PREVIOUS_FILE, STAGED_FILE, has_leftovers};
 use crate::pools::{
-    MoveProgress, PoolFiles, PoolFolder, has_entry, parent_of, pool_of, sync_folder, unless_missing,
+    MoveProgress, PoolFiles, PoolFolder, parent_of, pool_of, sync_folder, unless_missing,
 };
 use crate::spec::BaseDisk;
-
-pub(crate) const STAGED_FILE: &str = "moved.qcow2";
-const ABANDONED_FILE: &str = "abandoned.qcow2";
-const PREVIOUS_FILE: &str = "previous.qcow2";
 
 /// Order to move a disk to another pool.
 #[derive(Debug, Clone)]
@@ -71,12 +68,6 @@ pub(crate) fn withdraw(folder: &Path) -> io::Result<()> {
         folder.join(ABANDONED_FILE),
     ))
     .map(drop)
-}
-
-/// Returns true if a change of pool has left files in a folder.
-pub(crate) fn has_leftovers(folder: &Path) -> bool {
-    let has = |name: &&str| has_entry(&folder.join(name)).unwrap_or(false);
-    [STAGED_FILE, ABANDONED_FILE, PREVIOUS_FILE].iter().any(has)
 }
 
 impl PoolFiles {

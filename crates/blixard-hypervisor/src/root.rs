@@ -7,13 +7,14 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::disk_move::{DiskMove, DiskUses, has_leftovers};
+use crate::disk_move::{DiskMove, DiskUses};
 use crate::exit::ExitRecord;
 use crate::folder::{Folder, now_ms};
 use crate::launch::Launch;
 use crate::observed::ExitReason;
 use crate::point::Place;
 use crate::pools::PoolFiles;
+use crate::pools::staging::has_leftovers;
 use crate::spec::is_vm_id;
 
 /// Prefix of folders that are being deleted. A folder is renamed first, so that no half-deleted vm is ever visible.

@@ -13,8 +13,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::disk_move::{STAGED_FILE, has_leftovers};
 use crate::folder::{DISK_FILE, replace_file};
+use crate::pools::staging::{STAGED_FILE, has_leftovers};
 use crate::pools::{has_entry, parent_of, pool_of, sync_folder, unless_missing};
 
 /// Name of the file.

@@ -104,12 +104,6 @@ pub(crate) struct Context {
     pub(crate) is_handing_over: AtomicBool,
 }
 
-pub(crate) fn random_id() -> io::Result<PointId> {
-    let mut id = PointId([0; 8]);
-    getrandom::fill(&mut id.0).map_err(|error| io::Error::other(error.to_string()))?;
-    Ok(id)
-}
-
 impl Context {
     pub(crate) fn new(services: StorageServices) -> Self {
         let StorageServices {

@@ -24,6 +24,7 @@
 mod attachments;
 mod context;
 mod failure;
+mod ids;
 mod moves;
 mod points;
 mod pools;

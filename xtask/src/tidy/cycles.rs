@@ -40,6 +40,7 @@ const TOPICS: (&str, &[&str]) = (
     &[
         "cluster",
         "compat",
+        "copies",
         "failover",
         "image",
         "migration",

@@ -12,14 +12,15 @@ const MODULES: &[(&str, &[&str])] = &[
     ("shares", &[]),
     (
         "testing",
-        &["agent", "lazy", "network", "transfers", "trash"],
+        &["agent", "lazy", "network", "stamps", "transfers", "trash"],
     ),
     ("lazy", &["nbd"]),
     ("nbd", &[]),
     ("login_authority", &[]),
     ("network", &[]),
     ("pools", &[]),
-    ("trash", &["login_authority", "pools"]),
+    ("stamps", &["pools"]),
+    ("trash", &["login_authority", "pools", "stamps"]),
     (
         "agent",
         &[
@@ -28,6 +29,7 @@ const MODULES: &[(&str, &[&str])] = &[
             "login_authority",
             "network",
             "pools",
+            "stamps",
             "testing",
             "trash",
         ],

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::copies::OwnCopy;
+use crate::copies::record::OwnCopy;
 use crate::limits::{
     self, Checked, ENDED_JOBS_MAX, JOBS_PER_VM_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VM_MAX,
     TARGETS_MAX, check_limit, impossible, listed,

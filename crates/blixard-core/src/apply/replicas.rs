@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::copies::OwnCopy;
+use crate::copies::record::OwnCopy;
 use crate::limits::{self, Checked};
 use crate::{
     Answer, Change, DiskGroup, DiskId, EventKind, Failover, FeatureLevel, GroupName, NodeId,

@@ -119,8 +119,8 @@ impl State {
             return;
         };
         for snapshot in self.points_of(vm).snapshots.clone() {
-            let (id, point_at) = (snapshot.point.id, snapshot.point.created_at);
-            let entry = self.storage.salvages.entry(id);
+            let point_at = snapshot.point.created_at;
+            let entry = self.storage.salvages.entry(snapshot.point.id);
             entry.or_insert(Salvage::of_snapshot(vm, at, point_at, snapshot));
         }
         self.keep_snapshots(vm, &[]);

@@ -3,60 +3,13 @@
 //! A node writes a stamp first, and reports it afterwards. It reports when a guest begins or ends, and when a branch
 //! begins. Points come too often for the log, so the data directory notes them.
 
-use serde::{Deserialize, Serialize};
-
-use super::{FoundStamps, Stamp, StampFile};
+use super::file::{FoundStamps, StampFile};
+use super::record::{DiskHistory, DiskUse, OwnCopy, StampReport};
+use super::stamp::Stamp;
 use crate::limits::impossible;
 use crate::{
     Answer, BootId, BranchId, DiskId, FeatureLevel, NodeId, Outcome, Phase, State, UnixMs, VmId,
 };
-
-/// Record of a disk's history.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskHistory {
-    /// The newest stamp that the disk is known to have had.
-    pub(crate) head: Stamp,
-    /// Condition of the disk itself.
-    #[serde(default, skip_serializing_if = "OwnCopy::is_current")]
-    pub(crate) own: OwnCopy,
-    /// True if a pool was away between the choice of a copy and its promotion.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    is_promotion_interrupted: bool,
-}
-
-/// Condition of a disk on its own node, as opposed to its replicas.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum OwnCopy {
-    /// Its node has found it at the head.
-    #[default]
-    Current,
-    /// It may have changed, and its node has yet to read its stamp again.
-    Unread,
-    /// It is older than the head, or its content is unknown.
-    Outdated,
-    /// It is outdated, and a user has chosen to continue from it.
-    Accepted,
-}
-
-/// Report of a node about one of its own disks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum StampReport {
-    /// The disk has this stamp.
-    Current(Stamp),
-    /// The disk has had this stamp, and no longer has that content.
-    Outdated(Stamp),
-}
-
-/// Use of a disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiskUse {
-    /// A guest may write to it.
-    Open,
-    /// Nothing writes to it.
-    AtRest,
-}
 
 /// Facts of a node at the moment at which it writes a stamp.
 #[derive(Debug, Clone, Copy)]
@@ -67,21 +20,6 @@ pub struct Occasion {
     pub boot: BootId,
     /// Time of day.
     pub at: UnixMs,
-}
-
-impl OwnCopy {
-    fn is_current(&self) -> bool {
-        *self == Self::Current
-    }
-}
-
-impl StampReport {
-    /// Returns its stamp.
-    pub fn stamp(&self) -> &Stamp {
-        match self {
-            Self::Current(stamp) | Self::Outdated(stamp) => stamp,
-        }
-    }
 }
 
 #[doc(hidden)]

@@ -9,11 +9,12 @@
 //!
 //! ```text
 //! stamp.rs       stamps, and their order
+//! record.rs      what the state and the log have
 //! file.rs        the file beside the data of a disk
 //! history.rs     the newest stamp that the cluster has heard of
 //! rules.rs       the decisions about overwrites and expiry
 //! uptime.rs      ages that no change of a clock affects
-//! recovery.rs    the command that brings a VM back, and its checks
+//! recovery.rs    the checks of the command that brings a VM back
 //! planner.rs     ranks the copies of a VM for that command
 //! ```
 //!
@@ -21,16 +22,19 @@
 
 mod file;
 mod history;
-mod planner;
+pub(crate) mod planner;
+pub(crate) mod record;
 mod recovery;
 mod rules;
-mod stamp;
-mod uptime;
+pub(crate) mod stamp;
+pub(crate) mod uptime;
 
 pub use file::{FoundStamps, ReplicaCopy, StampFile};
-pub use history::{DiskHistory, DiskUse, Occasion, OwnCopy, StampReport};
+pub use history::Occasion;
 pub use planner::{Candidate, CopyContent, CopyPlace, CopyRank, FoundCopy, Loss, RecoveryOptions};
-pub use recovery::{Recovery, RecoverySource, VolumeSource};
+pub use record::{
+    DiskHistory, DiskUse, OwnCopy, Recovery, RecoverySource, StampReport, VolumeSource,
+};
 pub use rules::{BackupAge, Overwrite};
 pub use stamp::{PointStamp, Stamp};
 pub use uptime::{KeptTime, Uptime};

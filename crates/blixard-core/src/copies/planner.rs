@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Recovery, RecoverySource, Stamp, VolumeSource};
+use super::record::{Recovery, RecoverySource, VolumeSource};
+use super::stamp::Stamp;
 use crate::{
     BlobHash, DiskId, EntryId, EventKind, NodeId, Original, Point, PointId, RestoreSource, State,
     TargetName, UnixMs, Vm,

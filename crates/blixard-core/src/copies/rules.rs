@@ -1,6 +1,8 @@
 //! The first rule: a copy is overwritten or expires only in favour of a descendant, or by a command that names it.
 
-use super::{OwnCopy, Stamp, Uptime};
+use super::record::OwnCopy;
+use super::stamp::Stamp;
+use super::uptime::Uptime;
 use crate::steps::PointInfo;
 use crate::{BackupPolicy, DiskId, Point, State, UnixMs, VmId};
 

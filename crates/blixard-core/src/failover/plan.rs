@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use crate::copies::CopyRank;
+use crate::copies::planner::CopyRank;
 use crate::limits::listed;
 use crate::storage::last_copies::advice_on_trash;
 use crate::{

@@ -276,7 +276,7 @@ pub enum OperationChange {
     TakeOver(Box<Takeover>),
     /// Begins to bring a VM back from one of its copies.
     #[doc(hidden)]
-    Recover(Box<crate::copies::Recovery>),
+    Recover(Box<crate::copies::record::Recovery>),
 }
 
 impl OperationChange {

@@ -14,7 +14,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{PlantedBug, StepError};
-use crate::copies::Uptime;
+use crate::copies::uptime::Uptime;
 use crate::{
     BlobHash, DiskGroup, DiskId, NodeId, PointId, PointLogin, PointMark, State, StorageReport,
     UnixMs,

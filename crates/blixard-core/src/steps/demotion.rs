@@ -4,7 +4,7 @@
 //! has, so the old node first saves them as a snapshot.
 
 use super::{PointInfo, reason_of};
-use crate::copies::OwnCopy;
+use crate::copies::record::OwnCopy;
 use crate::{
     DiskId, FeatureLevel, NodeId, Point, PointId, PointLogin, Salvage, Stamp, State, StorageReport,
     UnixMs, VmId,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::ReplicaSource;
-use crate::copies::{DiskHistory, DiskUse};
+use crate::copies::record::{DiskHistory, DiskUse};
 use crate::{
     DiskDuty, DiskId, GuestAttachments, NodeId, OperationId, Relocation, Replica, State, VmId,
 };

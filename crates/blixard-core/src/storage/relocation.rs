@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::copies::OwnCopy;
+use crate::copies::record::OwnCopy;
 use crate::{DiskId, DiskLocation, NodeId, PoolName, Replica, State, VmId};
 
 /// Kind of the folder in which a node keeps a disk.

@@ -15,6 +15,7 @@
 pub(crate) mod copy;
 mod links;
 mod mounts;
+pub(crate) mod staging;
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};

@@ -33,7 +33,8 @@ use blixard_core::{Change, Job, NodeId, OperationId, PointId, State, VmId};
 use blixard_runtime::{clock, tasks};
 use tokio::sync::Semaphore;
 
-use crate::context::{Activity, Context, random_id};
+use crate::context::{Activity, Context};
+use crate::ids::random_id;
 pub use backups::pacing;
 pub(crate) use work::{receivers_of, replica_receiver};
 

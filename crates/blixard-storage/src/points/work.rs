@@ -10,8 +10,9 @@ use blixard_hypervisor::{GuestActivity, GuestError, Launch, Piece, Tracking};
 use blixard_repository::{Pacing, PointManifest, Progress, Repository, Sink, Subject, VmStore};
 use blixard_runtime::clock;
 
-use crate::context::{Context, random_id};
+use crate::context::Context;
 use crate::failure::driver_error;
+use crate::ids::random_id;
 use crate::replica_files::stamp_of;
 use blixard_agent::login_authority;
 

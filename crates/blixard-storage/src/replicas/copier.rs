@@ -13,7 +13,8 @@ use blixard_repository::{Object, Progress, VmStore};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::receive::{self, Received};
-use crate::context::{Context, random_id};
+use crate::context::Context;
+use crate::ids::random_id;
 use crate::wire::client::Session;
 use crate::wire::{News, Request, StampedPoint};
 

@@ -16,8 +16,9 @@ use blixard_hypervisor::{Disk, Launch, MEMORY_MIB_MIN, Place, Volume};
 use blixard_repository::{PointManifest, Progress, Subject};
 use blixard_runtime::clock;
 
-use crate::context::{Context, random_id};
+use crate::context::Context;
 use crate::failure::driver_error;
+use crate::ids::random_id;
 
 /// Time for which the old node waits for the stamps of the new one, which may show that no snapshot is needed.
 const STAMPS_WAIT_MAX: Duration = Duration::from_secs(10);

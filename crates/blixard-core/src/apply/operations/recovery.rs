@@ -3,7 +3,7 @@
 //! Its record is that of a restore. A snapshot, a backup and the empty disk need a job, and the other copies a promotion.
 
 use super::records::{Progress, failed};
-use crate::copies::{OwnCopy, Recovery, RecoverySource, VolumeSource};
+use crate::copies::record::{OwnCopy, Recovery, RecoverySource, VolumeSource};
 use crate::limits::{Checked, STOP_TIMEOUT_MS_DEFAULT, impossible};
 use crate::{
     DefineVm, Disk, DiskId, ErrorCode, EventKind, Failover, GroupName, Job, JobTask, NodeId,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::copies::CopyRank;
+use crate::copies::planner::CopyRank;
 use crate::index_tables::VmSet;
 use crate::limits::EVENT_REASON_BYTES_MAX;
 use crate::vm::fit::Load;
