@@ -29,6 +29,7 @@ use blixard_runtime::private_file::write_private;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::driver_error;
+use crate::ids::random_id;
 use crate::wire::{StampedPoint, counted, read_message};
 use blixard_agent::pools::{DISK_FILE, NodePools};
 use blixard_agent::stamps;
@@ -304,11 +305,9 @@ impl ReplicaFiles {
         // The record moves with the folder, so no crash leaves the disk without its point.
         if folder.exists() {
             let mut point = point;
-            if let Some(point) = &mut point
-                && stamps::read_in(&self.pools, &folder)?.has_gone_back()
-            {
-                // No node has a record of the changes since that content.
-                point.mark = crate::context::random_id()?.into();
+            if let Some(planned) = point {
+                let found = stamps::read_in(&self.pools, &folder)?;
+                point = Some(found.point_of_demoted(planned, random_id()?.into()));
             }
             self.set_point_in(&folder, point)?;
         }

@@ -150,6 +150,9 @@ fn begin_branch(
     replaces_disk: bool,
 ) -> io::Result<()> {
     let found = context.files.stamps(disk)?;
+    if !context.raft.read(|state| state.is_as_chosen(disk, &found)) {
+        return Ok(());
+    }
     let mut displaced = FoundStamps::default();
     if replaces_disk {
         // A disk that cannot be read is lost, and not replaced.

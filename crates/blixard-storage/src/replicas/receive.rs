@@ -12,7 +12,7 @@ use blixard_api::TrashReason;
 use blixard_consensus::runner::HeldLocks;
 use blixard_core::copies::Overwrite;
 use blixard_core::steps::{PointInfo, ReplicaSource};
-use blixard_core::{DiskGroup, GroupDisk, Stamp, State};
+use blixard_core::{DiskGroup, DiskId, GroupDisk, Stamp, State};
 use blixard_hypervisor::{FirmwareFile, Piece, Place, StoredDisk};
 use blixard_repository::{Progress, stream};
 use blixard_runtime::{clock, tasks};
@@ -131,7 +131,7 @@ fn receive_point(
         held,
     };
     let (StampedPoint { info, stamps }, mut incoming) = session.ask(&request)?;
-    set_aside_if_diverged(context, &bases, &stamps)?;
+    set_aside_if_diverged(context, group.id, &bases, &stamps)?;
     for (disk, id) in disks.iter_mut().zip(&ids) {
         disk.target = stamp_of(&stamps, *id).cloned();
     }
@@ -163,7 +163,12 @@ fn receive_point(
 
 /// Moves the disks to the trash that have writes which no other copy is known to have. Fails then, so that the next
 /// attempt makes new files.
-fn set_aside_if_diverged(context: &Context, held: &[Stamp], incoming: &[Stamp]) -> io::Result<()> {
+fn set_aside_if_diverged(
+    context: &Context,
+    group: DiskId,
+    held: &[Stamp],
+    incoming: &[Stamp],
+) -> io::Result<()> {
     let is_diverged = |stamp: &Stamp| {
         let held = stamp_of(held, stamp.disk());
         context.raft.read(|state| state.plan_overwrite(held, stamp)) == Overwrite::SetAside
@@ -171,6 +176,16 @@ fn set_aside_if_diverged(context: &Context, held: &[Stamp], incoming: &[Stamp]) 
     if !incoming.iter().any(is_diverged) {
         return Ok(());
     }
+    let snapshots = context.snapshots_in_replica(group)?.points()?;
+    let source = context
+        .raft
+        .read(|state| state.replica_source(group, context.me));
+    if !source.is_some_and(|source| source.may_set_aside(&snapshots)) {
+        return Err(io::Error::other(
+            "it has writes that the disk lacks, and waits until the VM has its snapshots back",
+        ));
+    }
+
     // The disks are of use only together.
     for disk in held.iter().map(Stamp::disk) {
         let reason = match context.files.stored_copy(disk)? {
