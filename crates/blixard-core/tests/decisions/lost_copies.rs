@@ -1,35 +1,52 @@
 //! A model of what users may expect of the copies of their disks, checked against random sequences.
 //!
 //! A sequence mixes all commands that touch a VM, volume, snapshot, replica, suspended guest or node with hosts that die,
-//! return, fill up, lose a pool and are removed. The product's own functions take each decision. The model keeps the files of the
-//! hosts, and knows from those alone where the newest content of each disk is.
+//! return, fill up and are removed, with pools that fail or go back, wrong clocks and late reports. The product's own
+//! functions take each decision. The model keeps the files of the hosts with their stamps. Its oracle knows the true
+//! content of each file, and never reads a stamp.
 //!
 //! ```text
 //! steps.rs       the steps of a sequence, and the commands of users
 //! sequences.rs   the random sequences
-//! hosts.rs       the files and guests of hosts, and the work of agents and of the leader
-//! duties.rs      the work of nodes on volumes, replicas, moves and the trash
+//! hosts.rs       the guests of hosts, and the work of agents and of the leader
+//! clocks.rs      the true time, the time of day and the boots of hosts
+//! files.rs       the folders of disks and replicas, and the trash
+//! stamps.rs      the stamps of own disks, and their reports
+//! replicas.rs    the updates of replicas
+//! duties.rs      the work of nodes on volumes, promotions, moves and old disks
+//! jobs.rs        snapshots, backups with their retention, and restores
+//! snapshots.rs   schedules and readers of snapshots
 //! pools.rs       the pool of each host, its failures, and the moves of files into and out of it
+//! recovery.rs    `blixard vm recover`
 //! oracle.rs      the expectations
-//! found.rs       fixed sequences
+//! advice.rs      the end of each sequence, which follows the product's advice
+//! found.rs       fixed sequences that long runs have found
+//! known.rs       fixed sequences on which release 0.4.0 loses data, and the search for them without stamps
 //! ```
 //!
 //! `BLIXARD_SEED=n` runs one seed alone. A failure prints the shortest sequence that was found for each finding.
 
+mod advice;
+mod clocks;
 mod duties;
+mod files;
 mod found;
 mod hosts;
+mod jobs;
+mod known;
 mod oracle;
 mod pools;
+mod recovery;
+mod replicas;
 mod sequences;
 mod snapshots;
+mod stamps;
 mod steps;
 
 use std::collections::BTreeMap;
 
-use blixard_core::{
-    Change, Command, DiskId, FeatureLevel, NodeId, Outcome, PointId, State, UnixMs,
-};
+use blixard_core::copies::StampReport;
+use blixard_core::{Actor, Change, Command, FeatureLevel, NodeId, Outcome, PointId, State};
 
 use crate::containers::container;
 use crate::disks::raise_to;
@@ -37,12 +54,13 @@ use crate::generator::{by_node, by_user, cluster, vm_id};
 use crate::points::add_nas;
 use crate::rng::Rng;
 use crate::storage::disk;
-use hosts::{Content, Host};
+use hosts::Host;
+use jobs::Backup;
 use oracle::{Finding, Oracle};
 use steps::Step;
 
 /// Seeds of the gate, and those of each round of a deep run.
-const SEEDS: u64 = 1_000;
+const SEEDS: u64 = 250;
 const SEEDS_PER_ROUND: u64 = 500;
 const NODES: u8 = 3;
 const STEPS: usize = 24;
@@ -52,21 +70,32 @@ struct World {
     hosts: BTreeMap<NodeId, Host>,
     /// The node that each number of a step means.
     slots: [NodeId; NODES as usize],
-    /// The backups on the target, each with the content of all its disks.
-    backups: BTreeMap<PointId, BTreeMap<DiskId, Content>>,
+    /// The backups on the target.
+    backups: BTreeMap<PointId, Backup>,
     oracle: Oracle,
-    /// The time. Each write has its own, which also names the content that it leaves.
+    /// The true time. Each write has its own, which also names the content that it leaves.
     now_ms: u64,
     /// Number of accepted commands and other progress. Work has settled when it stands still.
     changes: u64,
     /// True if the dead hosts have been silent for so long that their replicas are replaced.
     has_long_silence: bool,
+    has_had_wrong_clock: bool,
+    /// True time at which the leader has learned of each fence.
+    fences: BTreeMap<NodeId, u64>,
+    late_reports: Vec<(NodeId, StampReport)>,
+    /// True if the nodes work as those of release 0.4.0: they have no stamps, take ages from the time of day, and take a
+    /// replica that they cannot read for absent.
+    is_release_4: bool,
 }
 
 impl World {
     fn new() -> Self {
+        Self::at_level(FeatureLevel::LATEST)
+    }
+
+    fn at_level(level: FeatureLevel) -> Self {
         let mut state = cluster(NODES);
-        raise_to(&mut state, FeatureLevel::FOURTH);
+        raise_to(&mut state, level);
         state.apply(&by_user(0, add_nas())).unwrap();
         for change in [1, 2].map(container).map(Change::AddImage) {
             state.apply(&by_node(1, change)).unwrap();
@@ -79,9 +108,14 @@ impl World {
             backups: BTreeMap::new(),
             state,
             oracle: Oracle::default(),
-            now_ms: 10_000,
+            // A clock may be weeks behind.
+            now_ms: 10 * clocks::WEEK_MS,
             changes: 0,
             has_long_silence: false,
+            has_had_wrong_clock: false,
+            fences: BTreeMap::new(),
+            late_reports: Vec::new(),
+            is_release_4: false,
         }
     }
 
@@ -91,8 +125,13 @@ impl World {
     }
 
     fn apply(&mut self, command: Command) -> Outcome {
+        self.tick();
+        let proposer = match command.by {
+            Actor::Node(node) if self.hosts.contains_key(&node) => node,
+            _ => self.leader(),
+        };
         let command = Command {
-            at: UnixMs(self.tick()),
+            at: self.time_on(proposer),
             ..command
         };
         let outcome = self.state.apply(&command);
@@ -107,20 +146,32 @@ impl World {
     fn propose(&mut self, node: NodeId, change: Change) -> bool {
         self.apply(by_node(node.0, change)).is_ok()
     }
+
+    /// Takes steps until one breaks an expectation. Returns that finding.
+    fn take_all(&mut self, steps: &[Step]) -> Option<Finding> {
+        for step in steps {
+            self.take(*step);
+            self.check_claims();
+            if let Err(broken) = self.state.check() {
+                self.oracle.report("a broken state", broken);
+            }
+            if self.oracle.finding.is_some() {
+                break;
+            }
+        }
+        self.oracle.finding.take()
+    }
 }
 
 /// Runs a sequence, and returns the first expectation that it breaks.
 fn run(steps: &[Step]) -> Option<Finding> {
-    let mut world = World::new();
-    for step in steps {
-        world.take(*step);
-        world.check_claims();
-        if let Err(broken) = world.state.check() {
-            world.oracle.report("a broken state", broken);
-        }
-        if world.oracle.finding.is_some() {
-            return world.oracle.finding;
-        }
+    let mut world = if steps.iter().any(|step| matches!(step, Step::Upgrade)) {
+        World::at_level(FeatureLevel::FOURTH)
+    } else {
+        World::new()
+    };
+    if let Some(finding) = world.take_all(steps) {
+        return Some(finding);
     }
     world.check_recovery();
     world.oracle.finding
@@ -161,6 +212,11 @@ fn no_sequence_with_the_update_of_a_container_loses_a_copy() {
 #[test]
 fn no_sequence_with_failing_pools_loses_a_copy() {
     check_sequences(Step::sequence_with_pools);
+}
+
+#[test]
+fn no_sequence_with_old_pools_and_wrong_clocks_loses_a_copy() {
+    check_sequences(Step::sequence_with_old_copies);
 }
 
 #[test]

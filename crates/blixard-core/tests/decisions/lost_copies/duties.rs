@@ -1,14 +1,18 @@
-//! The work of nodes on volumes, replicas, moves and the trash, as the product orders it.
+//! The work of nodes on volumes, promotions, moves and old disks, as the product orders it.
 
-use blixard_core::steps::{DeletionFacts, DeletionStep};
+use blixard_core::copies::StampFile;
+use blixard_core::steps::{
+    DeletionFacts, DeletionStep, Demotion, OldFolder, OldGuest, PointInfo, PromotionFacts,
+    SalvageFacts, SalvageStep,
+};
 use blixard_core::{
-    BlobHash, Change, DiskDuty, DiskGroup, DiskId, Migration, MoveChange, MoveStage, MoveStep,
-    NodeId, Placement, PointId, Replica, StorageReport, UnixMs, VmId,
+    Change, Consistency, DiskDuty, DiskId, LocalVmState, Migration, MoveChange, MoveStage,
+    MoveStep, NodeId, Point, PointId, PointStamp, Replica, Salvage, StorageReport, UnixMs, VmId,
 };
 
 use super::World;
-use super::hosts::{File, Trashed, ids_of, is_running};
-use super::pools::Place;
+use super::files::Trashed;
+use super::hosts::{ids_of, is_running};
 
 impl World {
     /// Takes the next step of a move to a node.
@@ -41,15 +45,20 @@ impl World {
             _ => {
                 let duties = self.state.disk_duties(to);
                 let is_blocked = |duty: &DiskDuty| matches!(duty, DiskDuty::Vacate(_));
-                if duties.iter().any(is_blocked)
-                    || disks.is_some() && !(self.pull(to, own) && self.copy_snapshots(to, own))
-                {
+                if duties.iter().any(is_blocked) {
                     return;
                 }
-                let now_ms = self.tick();
-                self.host(from).end_guest(vm, true, now_ms);
+                let mut point = None;
+                if disks.is_some() {
+                    point = self.update_replica(to, own);
+                    if point.is_none() || !self.copy_snapshots(to, own) {
+                        return;
+                    }
+                }
+                let now = self.time_on(from);
+                self.host(from).end_guest(vm, true, now);
                 MoveStep::Commit {
-                    point: disks.as_ref().map(|_| (migration.id, UnixMs(now_ms))),
+                    point: point.map(|point| (point.mark.into(), point.at)),
                     disks: disks.unwrap_or_default(),
                 }
             }
@@ -57,7 +66,7 @@ impl World {
         self.propose(to, Change::Move(MoveChange::Step(vm, migration.id, step)));
     }
 
-    fn report(&mut self, node: NodeId, report: StorageReport) {
+    pub(super) fn report(&mut self, node: NodeId, report: StorageReport) {
         self.propose(node, Change::ReportStorage { node, report });
     }
 
@@ -79,119 +88,21 @@ impl World {
                     self.report(node, StorageReport::VolumeReleased(volume, vm));
                 }
             }
-            DiskDuty::Replicate(group) => {
-                // The snapshots come later than the point.
-                let changes = self.changes;
-                if self.pull(node, group) && self.changes == changes {
-                    self.copy_snapshots(node, group);
-                }
-            }
+            DiskDuty::Replicate(group) => _ = self.update_replica(node, group),
             DiskDuty::Watch(group) => self.watch(node, group),
             DiskDuty::Promote(group) => self.promote(node, group),
             DiskDuty::Delete(disk) => self.delete(node, disk),
             DiskDuty::Salvage(id) => self.salvage(node, id),
             DiskDuty::Collect(id) => self.collect(node, id),
             DiskDuty::Vacate(id) => {
-                let departure = self.state.moves.departures[&id].clone();
-                let point = departure.point.map(|(_, at)| (at, None));
-                self.demote(node, departure.vm, &departure.disks, point);
-                self.propose(node, Change::Move(MoveChange::Vacated(id)));
+                let folder = self.old_folder(node, self.state.moves.departures[&id].vm);
+                if let Some(demotion) = self.state.plan_vacating(id, folder) {
+                    self.demote(node, &demotion);
+                    self.propose(node, Change::Move(MoveChange::Vacated(id)));
+                }
             }
             other => panic!("{other:?} is not modelled"),
         }
-    }
-
-    /// Returns the group of a replica and its node, if that can serve the replica.
-    fn source_of(&self, node: NodeId, id: DiskId) -> Option<(DiskGroup, NodeId)> {
-        let group = self.state.disk_group(id)?;
-        let source = group.node.filter(|source| self.is_up(*source))?;
-        let is_ready = |disk: &DiskId| {
-            self.state
-                .replica(*disk, node)
-                .is_some_and(Replica::is_wanted)
-                && self.hosts[&source].can_read_disk(*disk)
-                && self.can_write_replica(node, *disk)
-        };
-        let can_serve = source != node
-            && self.state.check_source(&group).is_ok()
-            && !self.hosts[&node].is_full
-            && ids_of(&group).iter().all(is_ready);
-        can_serve.then_some((group, source))
-    }
-
-    fn can_write_replica(&self, node: NodeId, disk: DiskId) -> bool {
-        let host = &self.hosts[&node];
-        match host.replicas.get(&disk) {
-            Some(file) if file.place != Place::Gone => host.can_read(file),
-            _ => self.place_for(node, disk).is_some(),
-        }
-    }
-
-    /// Gets a point, unless the replica's version says that it has one. Returns true if the replica is up to date.
-    fn pull(&mut self, node: NodeId, id: DiskId) -> bool {
-        let Some((group, source)) = self.source_of(node, id) else {
-            return false;
-        };
-        let version = self.state.version_at_rest(&group);
-        let held = self.point_on(node, &group);
-        if version.is_none() || held.is_none_or(|(_, held)| held != version) {
-            self.changes += u64::from(version.is_some());
-            let point = Some((UnixMs(self.tick()), version));
-            for disk in ids_of(&group) {
-                let content = self.hosts[&source].disks[&disk].content;
-                let place = self.place_for(node, disk);
-                let file = self.host(node).replicas.entry(disk).or_default();
-                if file.content == 0 {
-                    file.place = place.unwrap_or(file.place);
-                }
-                let before = std::mem::replace(&mut file.content, content);
-                file.point = point;
-                self.expect_overwrite(node, disk, before);
-            }
-        }
-
-        if !self.state.replicas_of(&group)[&node].is_whole() {
-            let disks = ids_of(&group);
-            let is_whole = true;
-            self.report(node, StorageReport::Copied { disks, is_whole });
-        }
-        if group.destination == Some(node) && group.vm().is_none() {
-            let report = StorageReport::VolumeArrived {
-                volume: id,
-                releases: self.state.storage.volumes[&id].releases,
-                promotion: self.new_id(),
-            };
-            self.report(node, report);
-        }
-        true
-    }
-
-    /// Gives a replica the snapshots of its VM. Returns true if it has all.
-    fn copy_snapshots(&mut self, node: NodeId, id: DiskId) -> bool {
-        let vm = id.owning_vm();
-        let Some((group, source)) = self.source_of(node, id) else {
-            return false;
-        };
-        // Until its node reports a new disk, the group of a VM has only its volumes.
-        if !ids_of(&group).contains(&id) {
-            return true;
-        }
-        let listed = self.listed_snapshots(vm);
-        let uncollected = self.state.uncollected_snapshots(vm, node);
-        let Some(originals) = self.hosts[&source].disks.get(&id).cloned() else {
-            return true;
-        };
-
-        let snapshots = &mut self.host(node).replicas.get_mut(&id).unwrap().snapshots;
-        snapshots.retain(|id, _| listed.contains(id) || uncollected.contains(id));
-        let originals = originals.snapshots.into_iter();
-        snapshots.extend(originals.filter(|(id, _)| listed.contains(id)));
-        listed.iter().all(|id| snapshots.contains_key(id))
-    }
-
-    pub(super) fn listed_snapshots(&self, vm: VmId) -> Vec<PointId> {
-        let snapshots = self.state.points_of(vm).snapshots.iter();
-        snapshots.map(|snapshot| snapshot.point.id).collect()
     }
 
     fn watch(&mut self, node: NodeId, id: DiskId) {
@@ -219,30 +130,60 @@ impl World {
         let Some(promotion) = self.state.pending_promotion(id, node) else {
             return;
         };
-        let disks = promotion.disks;
         let vm = id.owning_vm();
-        let is_restored = self.take_from_trash(node, promotion.id);
-        let host = &self.hosts[&node];
-        let is_usable = |file: &File| file.point.is_some() && host.can_read(file);
-        let has_point = |disk: &DiskId| host.replicas.get(disk).is_some_and(is_usable);
-        let has_earlier_guest = disks.contains(&id) && host.vms.get(&vm).is_some_and(is_running);
-        if !disks.iter().all(has_point) || has_earlier_guest {
+        let has_earlier_guest = self.hosts[&node].vms.get(&vm).is_some_and(is_running);
+        if promotion.vm.is_some() && has_earlier_guest {
             return;
         }
-
-        for disk in &disks {
-            let file = self.host(node).replicas.remove(disk).unwrap();
-            let in_the_way = self.host(node).disks.insert(*disk, file);
-            self.discard(node, *disk, in_the_way, !is_restored);
+        let is_restored = self.take_from_trash(node, promotion.id);
+        let mut facts = Vec::new();
+        for disk in promotion.disks.iter().copied() {
+            facts.push(PromotionFacts {
+                disk,
+                promoted: None,
+                replica: self.readable_replica(node, disk).map(|copy| copy.point),
+            });
         }
+        let Ok(plan) = promotion.plan(&facts) else {
+            return;
+        };
+
+        for disk in plan.disks {
+            let occasion = self.occasion(node, promotion.id.into());
+            let is_replacing = is_restored && self.hosts[&node].can_read_disk(disk);
+            let mut file = self.host(node).replicas.remove(&disk).unwrap();
+            let in_the_way = self.host(node).disks.remove(&disk);
+            let mut displaced = None;
+            if is_replacing && let Some(earlier) = &in_the_way {
+                displaced = earlier.stamps.stamp();
+                self.oracle.expect_replacement(earlier.content);
+            }
+            let own = file.stamps.stamp();
+            if self.state.is_as_chosen(disk, &file.stamps)
+                && let Some(stamp) = self
+                    .state
+                    .stamp_of_promotion(disk, own, displaced, occasion)
+            {
+                file.write_stamp(StampFile::of_replica(stamp, Some(plan.point)));
+            }
+
+            // After a move, the old node gets the changes since the last point.
+            file.marks.clear();
+            if self.state.moves.active.contains_key(&vm) {
+                file.marks.insert(plan.point.mark, file.content);
+            }
+            self.host(node).disks.insert(disk, file);
+            self.discard(node, disk, in_the_way, !is_restored);
+        }
+
         let mut snapshots = Vec::new();
-        if self.state.vms.contains_key(&vm) && disks.contains(&id) {
+        if promotion.vm.is_some() {
             self.record_as_stopped(node, vm);
-            let listed = self.listed_snapshots(vm);
-            let uncollected = self.state.uncollected_snapshots(vm, node);
-            let own = &mut self.host(node).disks.get_mut(&id).unwrap().snapshots;
-            own.retain(|id, _| listed.contains(id) || uncollected.contains(id));
-            snapshots.extend(own.keys().filter(|id| listed.contains(id)));
+            let present = self.own_file(node, id).snapshots.keys().copied().collect();
+            let fates = self.state.snapshot_fates(vm, node, present);
+            let own = &mut self.own_file(node, id).snapshots;
+            own.retain(|id, _| !fates.deleted.contains(id));
+            snapshots = fates.listed;
         }
         let report = StorageReport::Promoted {
             id: promotion.id,
@@ -253,6 +194,14 @@ impl World {
     }
 
     fn take_from_trash(&mut self, node: NodeId, entry: PointId) -> bool {
+        let host = &self.hosts[&node];
+        if !host
+            .trash
+            .get(&entry)
+            .is_some_and(|entry| host.can_read(&entry.file))
+        {
+            return false;
+        }
         let Some(Trashed { disk, mut file, .. }) = self.host(node).trash.remove(&entry) else {
             return false;
         };
@@ -267,15 +216,19 @@ impl World {
         {
             file.snapshots = std::mem::take(&mut present.snapshots);
         }
-        file.point = Some((UnixMs(file.content), None));
+        file.set_point(Some(PointInfo::new(entry.into(), file.content_at())));
         let in_the_way = host.replicas.insert(disk, file);
         self.discard(node, disk, in_the_way, false);
         true
     }
 
     fn delete(&mut self, node: NodeId, disk: DiskId) {
-        let replica = self.hosts[&node].replicas.get(&disk);
-        let has_point = replica.is_some_and(|it| it.point.is_some());
+        let host = &self.hosts[&node];
+        // A replica in a failed pool may have a point. Release 0.4.0 takes that replica for absent.
+        let has_point = match host.replicas.get(&disk) {
+            Some(file) if host.is_in_failed_pool(file) => !self.is_release_4,
+            _ => self.readable_replica(node, disk).is_some(),
+        };
         let mut facts = DeletionFacts {
             has_point,
             ..DeletionFacts::default()
@@ -293,6 +246,7 @@ impl World {
         if is_dropped && facts.has_point && self.state.may_use_replica(disk) {
             self.expect_drop(node, disk);
         }
+        self.check_unreadable_replica(node, disk);
         let replica = self.host(node).replicas.remove(&disk);
         self.discard(node, disk, replica, false);
         if volume.is_some() {
@@ -302,125 +256,134 @@ impl World {
         self.report(node, report);
     }
 
-    /// Moves a file to the trash.
-    pub(super) fn discard(
-        &mut self,
-        node: NodeId,
-        disk: DiskId,
-        file: Option<File>,
-        is_forgotten: bool,
-    ) {
-        let is_kept = |file: &File| file.place != Place::Gone && !self.state.is_purged(disk);
-        let Some(file) = file.filter(is_kept) else {
-            return;
+    /// Describes the folder that a VM has on a node.
+    fn old_folder(&self, node: NodeId, vm: VmId) -> Option<OldFolder> {
+        let host = &self.hosts[&node];
+        let found = host.vms.get(&vm)?;
+        let guest = match found.state {
+            LocalVmState::Running { .. } => OldGuest::Running,
+            LocalVmState::Exited { at, .. } => OldGuest::Ended {
+                at,
+                is_clean: !host.crashed.contains(&vm),
+            },
+            _ => OldGuest::Ended {
+                at: self.time_on(node),
+                is_clean: false,
+            },
         };
-        let entry = Trashed {
-            disk,
-            file,
-            owner: self.state.owner_of(disk),
-            is_forgotten,
-        };
-        let id = self.new_id();
-        self.host(node).trash.insert(id, entry);
-    }
-
-    pub(super) fn discard_strays(&mut self, node: NodeId) {
-        for disk in Vec::from_iter(self.hosts[&node].disks.keys().copied()) {
-            let vm = disk.owning_vm();
-            let is_known = match self.hosts[&node].vms.get(&vm) {
-                Some(found) => {
-                    let epoch = found.epoch;
-                    is_running(found) || self.state.knows_vm_folder(vm, Placement { node, epoch })
-                }
-                None => self.state.knows_folder(disk, node),
-            };
-            if !is_known {
-                self.host(node).vms.remove(&vm);
-                let file = self.host(node).disks.remove(&disk);
-                self.discard(node, disk, file, true);
-            }
-        }
-        for disk in Vec::from_iter(self.hosts[&node].replicas.keys().copied()) {
-            if !self.state.knows_replica(disk, node) {
-                let file = self.host(node).replicas.remove(&disk);
-                self.discard(node, disk, file, true);
-            }
-        }
-    }
-
-    /// Lets a day pass for the trash of all hosts that are up.
-    pub(super) fn expire_trash(&mut self) {
-        self.lead();
-        for node in self.up_nodes() {
-            for (id, entry) in self.hosts[&node].trash.clone() {
-                if !entry.is_forgotten && !self.state.needs_its_copies(entry.disk) {
-                    self.host(node).trash.remove(&id);
-                    self.expect_deletion(node, entry.disk, &entry.file);
-                }
-            }
-        }
+        let epoch = found.epoch;
+        Some(OldFolder { epoch, guest })
     }
 
     /// Turns the disks of a VM that has left a node into a replica.
-    fn demote(
-        &mut self,
-        node: NodeId,
-        vm: VmId,
-        disks: &[DiskId],
-        point: Option<(UnixMs, Option<BlobHash>)>,
-    ) {
-        for disk in disks {
-            if let Some(file) = self.host(node).disks.remove(disk) {
-                let file = File { point, ..file };
-                let in_the_way = self.host(node).replicas.insert(*disk, file);
-                self.discard(node, *disk, in_the_way, true);
-            }
+    fn demote(&mut self, node: NodeId, demotion: &Demotion) {
+        for disk in &demotion.disks {
+            let Some(mut file) = self.host(node).disks.remove(disk) else {
+                continue;
+            };
+            let unused = self.new_id().into();
+            let planned = demotion.point;
+            let point = planned.map(|point| file.stamps.point_of_demoted(point, unused));
+            file.set_point(point);
+            file.has_lost_its_point = false;
+            let in_the_way = self.host(node).replicas.insert(*disk, file);
+            self.discard(node, *disk, in_the_way, true);
         }
-        self.host(node).vms.remove(&vm);
-        self.host(node).memories.remove(&vm);
+
+        let own = DiskId::of_vm(demotion.vm);
+        if demotion.discards_folder {
+            let file = self.host(node).disks.remove(&own);
+            self.discard(node, own, file, true);
+        }
+        if demotion.discards_folder || demotion.disks.contains(&own) {
+            self.host(node).vms.remove(&demotion.vm);
+            self.host(node).memories.remove(&demotion.vm);
+        }
+    }
+
+    /// Returns the stamps of the old disks, if all have one.
+    fn stamps_of_old_disks(&self, node: NodeId, salvage: &Salvage) -> Option<Vec<PointStamp>> {
+        let mut stamps = Vec::new();
+        for disk in self.state.disks_left_by(salvage, node) {
+            let stamp = self.hosts[&node].disks.get(&disk)?.stamps.stamp()?;
+            let serial = salvage
+                .volumes
+                .get(&disk)
+                .map(|volume| volume.serial.clone());
+            stamps.push(PointStamp::new(serial, stamp.clone()));
+        }
+        Some(stamps)
     }
 
     fn salvage(&mut self, node: NodeId, id: PointId) {
         let salvage = self.state.storage.salvages[&id].clone();
         let own = DiskId::of_vm(salvage.vm);
         let host = &self.hosts[&node];
-        let failed = |reason: &str| StorageReport::NotSalvaged(id, reason.to_owned());
-        if salvage.saved.is_some() {
-            let mut folders = host
-                .disks
-                .get(&own)
-                .into_iter()
-                .chain(host.replicas.get(&own));
-            if !folders.any(|file| file.snapshots.contains_key(&id)) {
-                self.report(node, failed("the snapshot was deleted"));
-            }
-            return;
-        }
-        match host.vms.get(&salvage.vm) {
-            Some(found) if is_running(found) => return,
-            Some(found) if found.epoch == salvage.at.epoch && host.disks.contains_key(&own) => {}
-            _ => return self.report(node, failed("it has no files of that placement")),
-        }
-        if host.is_full {
-            return self.report(node, failed("no space"));
-        }
-        let files = || salvage.disks().filter_map(|disk| host.disks.get(&disk));
-        if files().any(|it| it.place == Place::Gone) {
-            return self.report(node, failed("a file is missing"));
-        }
-        if !files().all(|it| host.can_read(it)) {
+        let disks = self.state.disks_left_by(&salvage, node);
+        let folders = [host.disks.get(&own), host.replicas.get(&own)];
+        let saved = folders
+            .into_iter()
+            .flatten()
+            .find_map(|file| file.snapshots.get(&id));
+        let mut files = disks.iter().filter_map(|disk| host.disks.get(disk));
+        if files.any(|file| host.is_in_failed_pool(file)) {
             return;
         }
 
-        let is_back = |disk: &DiskId| {
-            let volume = self.state.storage.volumes.get(disk);
-            volume.is_some_and(|it| it.node == Some(node))
+        let stamps = self.stamps_of_old_disks(node, &salvage);
+        let mut facts = SalvageFacts {
+            snapshot: saved.map(|saved| saved.point.clone()),
+            folder: self.old_folder(node, salvage.vm),
+            has_replica: host.replicas.contains_key(&own),
+            stamps: stamps.map(|all| all.into_iter().map(|disk| disk.stamp).collect()),
+            has_waited: host.begun_salvages.contains(&id),
         };
-        let disks = Vec::from_iter(salvage.disks().filter(|disk| !is_back(disk)));
-        let snapshot = self.save_snapshot(node, salvage.vm, id, &disks);
-        self.oracle.expect_snapshot(id, salvage.vm);
-        self.demote(node, salvage.vm, &disks, Some((salvage.point_at, None)));
-        self.report(node, StorageReport::Salvaged(id, Some(snapshot)));
+        loop {
+            match self.state.plan_salvage(id, node, &facts) {
+                SalvageStep::Wait => {
+                    // The wait for the stamps of the new node lasts one round.
+                    let is_first_wait = self.host(node).begun_salvages.insert(id);
+                    self.changes += u64::from(is_first_wait);
+                    return;
+                }
+                SalvageStep::GiveUp(report) => return self.report(node, report),
+                SalvageStep::Save(at) => match self.save_old_disks(node, id, at) {
+                    Ok(snapshot) => facts.snapshot = Some(snapshot),
+                    Err(reason) => return self.report(node, SalvageStep::failure(id, reason)),
+                },
+                SalvageStep::Demote(demotion, report) => {
+                    self.demote(node, &demotion);
+                    return self.report(node, report);
+                }
+            }
+        }
+    }
+
+    fn save_old_disks(
+        &mut self,
+        node: NodeId,
+        id: PointId,
+        at: UnixMs,
+    ) -> Result<Point, &'static str> {
+        let salvage = self.state.storage.salvages[&id].clone();
+        let disks = self.state.disks_left_by(&salvage, node);
+        let host = &self.hosts[&node];
+        if host.is_full {
+            return Err("no space");
+        }
+        if !disks.iter().all(|disk| host.can_read_disk(*disk)) {
+            return Err("a file is missing");
+        }
+
+        let mut point = Point::new(id, at.min(self.time_on(node)), Consistency::Crash);
+        point.stamps = self.stamps_of_old_disks(node, &salvage).unwrap_or_default();
+        for (disk, volume) in &salvage.volumes {
+            if disks.contains(disk) {
+                point.volumes.push(volume.clone());
+            }
+        }
+        self.save_snapshot(node, salvage.vm, &point, &disks);
+        Ok(point)
     }
 
     fn collect(&mut self, node: NodeId, id: PointId) {

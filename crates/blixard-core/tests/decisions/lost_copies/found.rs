@@ -532,3 +532,173 @@ fn a_vm_names_its_own_failed_pool_to_which_a_volume_has_to_move() {
         PoolFails(3),
     ]);
 }
+
+#[test]
+fn no_trash_expires_for_a_disk_whose_pool_went_back_while_its_host_was_off() {
+    check_in_pool(&[
+        SetReplicas(1, 1),
+        Settle,
+        PoolsAreSaved,
+        Settle,
+        Stop(1),
+        Settle,
+        SetReplicas(1, 0),
+        Settle,
+        Dies(1),
+        PoolReturnsOld(1),
+        Returns(1),
+        Settle,
+        TrashExpires,
+    ]);
+}
+
+#[test]
+fn a_running_guest_does_not_get_an_old_volume() {
+    check_with_volume_in_pool(&[
+        Settle,
+        PoolsAreSaved,
+        Snapshot(1),
+        Settle,
+        Snapshot(1),
+        Settle,
+        ForceDetach(1),
+        Settle,
+        PoolReturnsOld(1),
+        Attach(1),
+        Settle,
+    ]);
+}
+
+#[test]
+fn a_replica_that_goes_back_before_its_promotion_is_not_started() {
+    check_in_pool(&[
+        SetHa(1, true),
+        Settle,
+        PoolsAreSaved,
+        Settle,
+        Dies(1),
+        Lead,
+        PoolReturnsOld(2),
+        Settle,
+    ]);
+}
+
+#[test]
+fn no_snapshot_is_collected_into_an_old_pool() {
+    check_in_pool(&[
+        SetHa(1, true),
+        Settle,
+        PoolsAreSaved,
+        Settle,
+        PoolFails(1),
+        Settle,
+        FailOver(1),
+        PoolReturnsOld(2),
+        Dies(2),
+    ]);
+}
+
+#[test]
+fn no_snapshot_of_an_old_pool_is_offered() {
+    check_in_pool(&[
+        SetHa(1, true),
+        Settle,
+        PoolsAreSaved,
+        HostOfDies(1),
+        Settle,
+        HourPasses(1),
+        PoolReturnsOld(2),
+    ]);
+}
+
+#[test]
+fn old_disks_in_an_old_pool_do_not_claim_the_instant_of_the_failover() {
+    check_in_pool(&[
+        SetHa(1, true),
+        Settle,
+        PoolsAreSaved,
+        Settle,
+        Dies(1),
+        PoolReturnsOld(1),
+    ]);
+}
+
+#[test]
+fn a_vm_continues_from_replicas_that_are_not_from_one_instant() {
+    check_in_pool(&[
+        Attach(1),
+        SetHa(1, true),
+        Settle,
+        PoolsAreSaved,
+        Settle,
+        PoolFails(1),
+        PoolReturnsOld(2),
+    ]);
+}
+
+#[test]
+fn a_disk_from_before_the_upgrade_ranks_behind_a_later_backup() {
+    check(&[
+        AddPool(1),
+        SetPool(1, true),
+        Attach(1),
+        Settle,
+        PoolsAreSaved,
+        BackupIsDue(1, 1),
+        Upgrade,
+        PoolReturnsOld(1),
+    ]);
+}
+
+#[test]
+fn a_vm_that_has_never_run_goes_on_without_its_lost_volume() {
+    check(&[Attach(1), Stop(1), Settle, ForceRemove(1)]);
+}
+
+#[test]
+fn a_vm_continues_from_a_replica_that_lacks_its_new_volume() {
+    check_in_pool(&[SetHa(1, true), Settle, PoolReturnsEmpty(1), Attach(1)]);
+}
+
+#[test]
+fn an_old_disk_in_a_failed_pool_is_not_offered() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetHa(1, true),
+        Settle,
+        PoolsAreSaved,
+        Upgrade,
+        PoolReturnsOld(1),
+        Settle,
+        PoolFails(1),
+        PoolReturnsOld(2),
+    ]);
+}
+
+#[test]
+fn a_backup_goes_to_another_node_while_the_disk_is_in_a_failed_pool() {
+    check(&[
+        AddPool(1),
+        SetPool(1, true),
+        Settle,
+        BackupIsDue(1, 1),
+        PoolFails(1),
+    ]);
+}
+
+#[test]
+fn a_backup_takes_the_place_of_a_promotion_that_waits_for_its_pool() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetReplicas(1, 1),
+        Settle,
+        BackupIsDue(1, 2),
+        HostOfDies(1),
+        FailOver(1),
+        PoolFails(2),
+    ]);
+}

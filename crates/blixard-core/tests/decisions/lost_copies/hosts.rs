@@ -2,39 +2,35 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_core::steps::NodeTask;
 use blixard_core::{
-    Action, AvailabilityChange, BlobHash, Change, Consistency, CopyAge, DiskGroup, DiskId,
-    DiskOwner, GuardOrder, Halted, HolderId, JobResult, JobTask, LocalImage, LocalView, LocalVm,
-    LocalVmState, MoveChange, MoveStep, NodeId, Note, Point, PointId, ReplicaAnswer, ReplicaPoint,
-    RestoreSource, UnixMs, VmId, reconcile,
+    Action, AvailabilityChange, Change, CopyAge, DiskGroup, DiskId, GuardOrder, Halted, HolderId,
+    LocalImage, LocalView, LocalVm, LocalVmState, MoveChange, MoveStep, NodeId, Note, PointId,
+    ReplicaAnswer, UnixMs, VmId, reconcile,
 };
 
 use super::World;
-use super::pools::Place;
+use super::clocks::Clock;
+use super::files::{File, Trashed};
+use super::pools::PoolImage;
+use super::stamps::OldDisk;
 
 const HOLDER: HolderId = HolderId([1; 16]);
 /// Rounds after which the cluster has finished any work.
 const ROUNDS_MAX: usize = 40;
-
-/// Content of a disk: the time of its last write.
-pub(super) type Content = u64;
-
-/// The folder of a disk or replica.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct File {
-    pub(super) content: Content,
-    /// Snapshots, each with the content of all its disks.
-    pub(super) snapshots: BTreeMap<PointId, BTreeMap<DiskId, Content>>,
-    /// Instant and version of the point of a replica.
-    pub(super) point: Option<(UnixMs, Option<BlobHash>)>,
-    pub(super) place: Place,
-}
 
 #[derive(Debug, Default, Clone, PartialEq)]
 pub(super) struct Host {
     pub(super) is_dead: bool,
     pub(super) is_full: bool,
     pub(super) has_failed_pool: bool,
+    /// True while its reports of stamps are on their way.
+    pub(super) has_late_reports: bool,
+    pub(super) clock: Clock,
+    pub(super) pool_image: PoolImage,
+    /// VMs whose last guest has not ended in order.
+    pub(super) crashed: BTreeSet<VmId>,
+    pub(super) begun_salvages: BTreeSet<PointId>,
     pub(super) vms: BTreeMap<VmId, LocalVm>,
     halted: BTreeMap<VmId, Halted>,
     /// Volumes that each running guest has open.
@@ -46,25 +42,16 @@ pub(super) struct Host {
     pub(super) trash: BTreeMap<PointId, Trashed>,
 }
 
-/// An entry of the trash.
-#[derive(Debug, Clone, PartialEq)]
-pub(super) struct Trashed {
-    pub(super) disk: DiskId,
-    pub(super) file: File,
-    pub(super) owner: Option<DiskOwner>,
-    pub(super) is_forgotten: bool,
-}
-
 pub(super) fn is_running(vm: &LocalVm) -> bool {
     matches!(vm.state, LocalVmState::Running { .. })
 }
 
-fn exited(is_requested: bool, at_ms: u64) -> LocalVmState {
+fn exited(is_requested: bool, at: UnixMs) -> LocalVmState {
     LocalVmState::Exited {
         clean: true,
         requested: is_requested,
         reason: "it has ended".to_owned(),
-        at: UnixMs(at_ms),
+        at,
         ran_ms: 0,
     }
 }
@@ -74,25 +61,35 @@ pub(super) fn ids_of(group: &DiskGroup) -> Vec<DiskId> {
 }
 
 impl Host {
-    fn contents_of(&self, disks: &[DiskId]) -> BTreeMap<DiskId, Content> {
-        let content_of = |disk: &DiskId| Some((*disk, self.disks.get(disk)?.content));
-        disks.iter().filter_map(content_of).collect()
-    }
-
     /// Returns the answer of its node to the question for its copies.
     pub(super) fn intact_copies(&self) -> BTreeSet<DiskId> {
-        let replicas = self.replicas.iter().filter(|(_, it)| it.point.is_some());
+        let replicas = self
+            .replicas
+            .iter()
+            .filter(|(_, file)| self.is_in_failed_pool(file) || file.replica().is_some());
         let in_use = self.disks.keys().chain(replicas.map(|(disk, _)| disk));
         let trashed = self.trash.values().map(|entry| entry.disk);
         in_use.copied().chain(trashed).collect()
     }
 
-    pub(super) fn end_guest(&mut self, vm: VmId, is_requested: bool, at_ms: u64) {
+    pub(super) fn end_guest(&mut self, vm: VmId, is_requested: bool, at: UnixMs) {
         if let Some(found) = self.vms.get_mut(&vm).filter(|found| is_running(found)) {
-            found.state = exited(is_requested, at_ms);
+            found.state = exited(is_requested, at);
         }
         self.halted.remove(&vm);
         self.plugged.remove(&vm);
+    }
+
+    /// Ends a guest that cannot shut down. The hypervisor loses its records of changes.
+    pub(super) fn crash_guest(&mut self, vm: VmId, is_requested: bool, at: UnixMs) {
+        if self.vms.get(&vm).is_some_and(is_running) {
+            self.crashed.insert(vm);
+            let volumes = self.plugged.remove(&vm).into_iter().flatten();
+            for disk in volumes.chain([DiskId::of_vm(vm)]) {
+                self.disks.entry(disk).and_modify(|file| file.marks.clear());
+            }
+        }
+        self.end_guest(vm, is_requested, at);
     }
 }
 
@@ -110,6 +107,15 @@ impl World {
         self.hosts.get_mut(&node).unwrap()
     }
 
+    pub(super) fn own_file(&mut self, node: NodeId, disk: DiskId) -> &mut File {
+        self.host(node).disks.get_mut(&disk).unwrap()
+    }
+
+    pub(super) fn leader(&self) -> NodeId {
+        let mut nodes = self.hosts.keys().copied();
+        nodes.find(|node| self.is_up(*node)).unwrap()
+    }
+
     pub(super) fn change_host(&mut self, node: NodeId, change: impl FnOnce(&mut Host)) {
         self.hosts.get_mut(&node).map(change);
     }
@@ -119,20 +125,25 @@ impl World {
         if self.up_nodes().iter().all(|other| *other == node) {
             return;
         }
-        let now_ms = self.tick();
         self.has_long_silence = false;
-        self.change_host(node, |host| {
-            host.is_dead = true;
-            for vm in Vec::from_iter(host.vms.keys().copied()) {
-                host.end_guest(vm, true, now_ms);
-            }
-        });
+        if !self.is_up(node) {
+            return;
+        }
+        let died_ms = self.tick();
+        let now = self.time_on(node);
+        let host = self.host(node);
+        host.is_dead = true;
+        host.clock.died_ms = died_ms;
+        for vm in Vec::from_iter(host.vms.keys().copied()) {
+            host.crash_guest(vm, true, now);
+        }
     }
 
     pub(super) fn end_guest(&mut self, vm: VmId) {
-        let now_ms = self.tick();
-        for host in self.hosts.values_mut() {
-            host.end_guest(vm, false, now_ms);
+        self.tick();
+        for node in self.up_nodes() {
+            let now = self.time_on(node);
+            self.host(node).end_guest(vm, false, now);
         }
     }
 
@@ -175,7 +186,7 @@ impl World {
         let up = self.up_nodes();
         let leader = *up.first().unwrap();
         let members: BTreeSet<NodeId> = self.hosts.keys().copied().collect();
-        let now = UnixMs(self.tick());
+        let now = self.time_on(leader);
 
         let mut changes = Vec::new();
         if self.state.history.voters.is_empty() {
@@ -220,52 +231,45 @@ impl World {
         self.move_protected_vms(leader, &up);
     }
 
-    fn move_protected_vms(&mut self, leader: NodeId, up: &BTreeSet<NodeId>) {
-        let now = UnixMs(self.tick());
-        let copy = |vm, node| {
-            let group = self.state.group_for_failover(DiskId::of_vm(vm))?;
-            let (at, _) = self.point_on(node, &group)?;
-            Some(CopyAge::new(at, now.since_ms(at)))
+    /// Describes the replica of a VM, as the leader learns from its node.
+    fn copy_age(&self, vm: VmId, node: NodeId) -> Option<CopyAge> {
+        let group = self.state.group_for_failover(DiskId::of_vm(vm))?;
+        let info = self.point_on(node, &group)?;
+        if self.is_release_4 {
+            let age_ms = self
+                .time_on(node)
+                .since_ms(info.asked_at.unwrap_or(info.at));
+            return Some(CopyAge::new(info.at, age_ms));
+        }
+
+        let ReplicaAnswer::Complete(point) = self.replica_answer(node, &group) else {
+            return None;
         };
+        let age_ms = info.age_ms(self.uptime_of(node));
+        let mut age = self.state.copy_age(vm, &point, age_ms);
+        age.fenced_ms = Some(self.now_ms - self.fences[&group.node?]);
+        Some(age)
+    }
+
+    fn move_protected_vms(&mut self, leader: NodeId, up: &BTreeSet<NodeId>) {
         let fenced = self.state.fenced_nodes();
+        self.fences.retain(|node, _| fenced.contains(node));
+        for node in &fenced {
+            self.fences.entry(*node).or_insert(self.now_ms);
+        }
+
+        let now = self.time_on(leader);
+        let copy = |vm, node| self.copy_age(vm, node);
         for planned in self.state.plan_moves(&fenced, up, now, copy) {
             let Ok(to) = planned.to else { continue };
             let group = self.state.group_for_failover(DiskId::of_vm(planned.vm));
             let change = AvailabilityChange::of_move(planned, now);
             if self.propose(leader, Change::Availability(change)) {
-                self.expect_failover(&group.unwrap(), to);
+                let group = group.unwrap();
+                self.check_max_loss(&group, to);
+                self.expect_failover(&group, to);
             }
         }
-    }
-
-    /// Returns the point that a host has of all disks of a group.
-    pub(super) fn point_on(
-        &self,
-        node: NodeId,
-        group: &DiskGroup,
-    ) -> Option<(UnixMs, Option<BlobHash>)> {
-        let host = &self.hosts[&node];
-        let point_of = |disk| {
-            host.replicas
-                .get(&disk)
-                .filter(|it| host.can_read(it))?
-                .point
-        };
-        let first = point_of(group.disks[0].id)?;
-        let is_common = group.disks.iter().all(|it| point_of(it.id) == Some(first));
-        is_common.then_some(first)
-    }
-
-    pub(super) fn replica_answer(&self, node: NodeId, group: &DiskGroup) -> ReplicaAnswer {
-        if !self.is_up(node) {
-            return ReplicaAnswer::Silent;
-        }
-        let Some((at, version)) = self.point_on(node, group) else {
-            return ReplicaAnswer::Incomplete;
-        };
-        let own = self.hosts[&node].replicas.get(&group.id);
-        let snapshots = own.iter().flat_map(|file| file.snapshots.keys().copied());
-        ReplicaAnswer::Complete(ReplicaPoint::new(at, version, Some(snapshots.collect())))
     }
 
     /// Takes one round of a node's work.
@@ -289,27 +293,45 @@ impl World {
                 );
             }
         }
-        for duty in self.state.disk_duties(node) {
-            if self.state.disk_duties(node).contains(&duty) {
-                self.carry_out(node, duty);
+        for task in self.state.tasks_of(node) {
+            match task {
+                // An earlier task may have ended this one.
+                NodeTask::Disk(duty) if self.state.disk_duties(node).contains(&duty) => {
+                    self.carry_out(node, duty);
+                }
+                NodeTask::Stamp(disk) if self.state.is_stamp_due(disk, node) => {
+                    self.update_stamp(node, disk);
+                }
+                _ => {}
             }
         }
         self.report_pools(node);
     }
 
-    fn run_agent(&mut self, node: NodeId) {
+    pub(super) fn run_agent(&mut self, node: NodeId) {
         let host = &self.hosts[&node];
+        let mut vms = host.vms.clone();
+        for (vm, found) in &mut vms {
+            // A restart policy would repeat the launch on an old disk without an end.
+            let mut disks = self.state.disks_of_guest(*vm).into_iter();
+            if matches!(found.state, LocalVmState::LaunchFailed { .. })
+                && disks.any(|disk| self.state.is_outdated(disk))
+            {
+                found.for_ms = 0;
+            }
+        }
         let images = self.state.images.keys();
         let view = LocalView {
-            vms: host.vms.clone(),
+            vms,
             images: images.map(|id| (*id, LocalImage::Complete)).collect(),
             halted: host.halted.clone(),
             disks: host.disks.keys().copied().collect(),
             holder: Some(HOLDER),
             ..LocalView::default()
         };
-        let now_ms = self.tick();
-        for action in reconcile(node, &self.state, &view, UnixMs(now_ms)).actions {
+        self.tick();
+        let now = self.time_on(node);
+        for action in reconcile(node, &self.state, &view, now).actions {
             // The agent refuses such a launch, and repeats it without an end.
             if matches!(action, Action::Launch { vm, .. } if self.needs_failed_pool(node, vm)) {
                 continue;
@@ -329,15 +351,20 @@ impl World {
                         self.host(node).memories.insert(vm);
                         self.oracle.memories.insert(vm, node);
                     }
-                    self.host(node).end_guest(vm, true, now_ms);
+                    self.host(node).end_guest(vm, true, now);
                 }
-                Action::Kill { vm } => self.host(node).end_guest(vm, true, now_ms),
+                Action::Kill { vm } => self.host(node).end_guest(vm, true, now),
                 Action::Remove { vm } => {
                     self.host(node).vms.remove(&vm);
                     let file = self.host(node).disks.remove(&DiskId::of_vm(vm));
                     self.discard(node, DiskId::of_vm(vm), file, false);
                 }
-                Action::Propose(change) => drop(self.propose(node, change)),
+                Action::Propose(change) => {
+                    if let Change::ReportVmDisk { disk, .. } = change {
+                        self.oracle.shown_disks.insert(disk);
+                    }
+                    self.propose(node, change);
+                }
                 other => panic!("{other:?} is not modelled"),
             }
         }
@@ -354,18 +381,28 @@ impl World {
 
     fn launch(&mut self, node: NodeId, vm: VmId, (epoch, run, restarts): (u64, u64, u32)) {
         let disk = DiskId::of_vm(vm);
-        let now_ms = self.tick();
+        let now = self.time_on(node);
         let has_disk = self.hosts[&node].disks.contains_key(&disk);
         let host = &self.hosts[&node];
         let can_create = !self.state.is_disk_made(vm) && self.place_for(node, disk).is_some();
         let mut volumes = self.state.ready_volumes(vm);
-        let has_volumes =
-            volumes.all(|(id, _)| host.disks.get(&id).is_none_or(|it| host.can_read(it)));
+        let has_volumes = volumes.all(|(id, _)| host.can_read_disk(id));
         drop(volumes);
         let state = if has_volumes && (host.can_read_disk(disk) || !has_disk && can_create) {
-            LocalVmState::Running {
-                stopping: false,
-                since: UnixMs(now_ms),
+            match self.open_stamps(node, vm, &self.state.disks_of_guest(vm)) {
+                Ok(true) => LocalVmState::Running {
+                    stopping: false,
+                    since: now,
+                },
+                Ok(false) => {
+                    // The agent repeats the launch until the report has arrived, which is no progress.
+                    self.changes -= 1;
+                    return;
+                }
+                Err(OldDisk) => LocalVmState::LaunchFailed {
+                    reason: "its disk is an old copy".to_owned(),
+                    at: now,
+                },
             }
         } else {
             // A driver reports a failed launch, which a restart policy would repeat without an end.
@@ -383,6 +420,7 @@ impl World {
         };
 
         if is_running(&found) {
+            self.host(node).crashed.remove(&vm);
             if !has_disk {
                 self.create_disk(node, disk);
             }
@@ -396,10 +434,7 @@ impl World {
 
     pub(super) fn create_disk(&mut self, node: NodeId, disk: DiskId) {
         self.expect_empty_disk(disk);
-        let file = File {
-            place: self.place_for(node, disk).unwrap(),
-            ..File::default()
-        };
+        let file = self.new_file(node, disk);
         self.host(node).disks.insert(disk, file);
         self.write(node, disk);
     }
@@ -414,7 +449,7 @@ impl World {
         self.oracle.record_write(disk, before, content);
     }
 
-    fn run_guests(&mut self, node: NodeId) {
+    pub(super) fn run_guests(&mut self, node: NodeId) {
         for (vm, found) in self.hosts[&node].vms.clone() {
             let is_placed = self.state.vms.get(&vm).is_some_and(|it| {
                 it.placement
@@ -426,143 +461,23 @@ impl World {
             let attached = self.state.ready_volumes(vm);
             let attached = attached.filter(|(_, volume)| !self.state.is_detaching(volume));
             let mut attached: Vec<DiskId> = attached.map(|(id, _)| id).collect();
-            let host = &self.hosts[&node];
-            attached.retain(|id| host.disks.get(id).is_none_or(|it| host.can_read(it)));
-            let plugged = self.host(node).plugged.entry(vm).or_default();
-            plugged.extend(attached);
+            let mut plugged = self.hosts[&node]
+                .plugged
+                .get(&vm)
+                .cloned()
+                .unwrap_or_default();
+            attached.retain(|id| !plugged.contains(id) && self.hosts[&node].can_read_disk(*id));
+            for disk in attached {
+                if let Ok(true) = self.open_stamps(node, vm, &[disk]) {
+                    plugged.insert(disk);
+                }
+            }
+            self.host(node).plugged.insert(vm, plugged.clone());
 
-            for disk in plugged.clone().into_iter().chain([DiskId::of_vm(vm)]) {
+            for disk in plugged.into_iter().chain([DiskId::of_vm(vm)]) {
                 self.write(node, disk);
             }
         }
-    }
-
-    fn run_jobs(&mut self, node: NodeId) {
-        let vms = self.state.vms_on(node).filter(|vm| !vm.desired.deleting);
-        let jobs = vms.filter_map(|vm| Some((vm.id, self.state.points_of(vm.id).next_job()?)));
-        for (id, job) in Vec::from_iter(jobs.map(|(id, job)| (id, job.clone()))) {
-            let result = self.run_job(node, id, job.id, &job.task);
-            let job = job.id;
-            self.propose(
-                node,
-                Change::EndJob {
-                    id,
-                    node,
-                    job,
-                    result,
-                },
-            );
-        }
-    }
-
-    fn run_job(&mut self, node: NodeId, vm: VmId, id: PointId, task: &JobTask) -> JobResult {
-        let own = DiskId::of_vm(vm);
-        let host = &self.hosts[&node];
-        let failed = || JobResult::Failed("no space, or no disk".to_owned());
-        let volumes = self.state.ready_volumes(vm).map(|(disk, _)| disk);
-        let disks = Vec::from_iter(volumes.chain([own]));
-        let is_out_of_reach = |disk: &DiskId| match host.disks.get(disk) {
-            Some(file) if file.place != Place::Gone => !host.can_read(file),
-            _ => {
-                !matches!(task, JobTask::Restore(_) | JobTask::DeleteSnapshot(_))
-                    || self.place_for(node, *disk).is_none()
-            }
-        };
-        match task {
-            _ if disks.iter().any(is_out_of_reach) => failed(),
-            JobTask::DeleteSnapshot(point) => {
-                if let Some(file) = self.host(node).disks.get_mut(&own) {
-                    file.snapshots.remove(point);
-                }
-                JobResult::Deleted
-            }
-            _ if host.is_full => failed(),
-            JobTask::Snapshot(_) => {
-                self.oracle.expect_snapshot(id, vm);
-                JobResult::Made(self.save_snapshot(node, vm, id, &disks))
-            }
-            JobTask::Backup(_) => {
-                let contents = host.contents_of(&disks);
-                self.backups.insert(id, contents);
-                JobResult::Made(Point::new(id, UnixMs(self.now_ms), Consistency::Crash))
-            }
-            JobTask::Restore(source) => {
-                let contents = match source {
-                    RestoreSource::Snapshot(_, point) => host
-                        .disks
-                        .get(&own)
-                        .and_then(|file| file.snapshots.get(point).cloned()),
-                    RestoreSource::Backup(_, point) => self.contents_of_backup(*point, own),
-                    RestoreSource::Vm(original) => host
-                        .disks
-                        .get(&DiskId::of_vm(*original))
-                        .filter(|file| host.can_read(file))
-                        .map(|file| [(own, file.content)].into()),
-                    other => panic!("{other:?} is not modelled"),
-                };
-                match contents {
-                    Some(contents) => self.restore(node, vm, &contents),
-                    None => failed(),
-                }
-            }
-            _ => failed(),
-        }
-    }
-
-    /// Returns the contents that the restore of a backup writes. The backup of another VM gives only that VM's own disk.
-    fn contents_of_backup(&self, id: PointId, own: DiskId) -> Option<BTreeMap<DiskId, Content>> {
-        let contents = self.backups.get(&id)?;
-        if contents.contains_key(&own) {
-            return Some(contents.clone());
-        }
-        let original = DiskId::of_vm(crate::generator::vm_id(1));
-        Some([(own, *contents.get(&original)?)].into())
-    }
-
-    pub(super) fn save_snapshot(
-        &mut self,
-        node: NodeId,
-        vm: VmId,
-        id: PointId,
-        disks: &[DiskId],
-    ) -> Point {
-        let host = self.host(node);
-        let contents = host.contents_of(disks);
-        let own = host.disks.get_mut(&DiskId::of_vm(vm)).unwrap();
-        own.snapshots.insert(id, contents);
-        Point::new(id, UnixMs(self.now_ms), Consistency::Crash)
-    }
-
-    fn restore(
-        &mut self,
-        node: NodeId,
-        vm: VmId,
-        contents: &BTreeMap<DiskId, Content>,
-    ) -> JobResult {
-        let own = DiskId::of_vm(vm);
-        let attached = Vec::from_iter(self.state.ready_volumes(vm).map(|(disk, _)| disk));
-        for disk in contents.keys() {
-            if *disk == own || attached.contains(disk) {
-                let replaced = self.hosts[&node].disks.get(disk).map(|it| File {
-                    content: it.content,
-                    place: it.place,
-                    ..File::default()
-                });
-                self.discard(node, *disk, replaced, false);
-                // The user has asked for this content, so it counts as the newest write.
-                let content = self.oracle.newest(*disk).unwrap_or(0);
-                let place = self.place_for(node, *disk);
-                let file = self.host(node).disks.entry(*disk).or_default();
-                file.content = content;
-                file.place = place.unwrap_or(file.place);
-                self.write(node, *disk);
-            }
-        }
-        let found = self.hosts[&node].vms.get(&vm);
-        if found.is_none_or(|found| matches!(found.state, LocalVmState::Damaged { .. })) {
-            self.record_as_stopped(node, vm);
-        }
-        JobResult::Restored(None)
     }
 
     pub(super) fn record_as_stopped(&mut self, node: NodeId, id: VmId) {
@@ -571,7 +486,7 @@ impl World {
             epoch: vm.epoch,
             run: vm.desired.run,
             restarts: 0,
-            state: exited(true, self.now_ms),
+            state: exited(true, self.time_on(node)),
             for_ms: u64::MAX,
         };
         self.host(node).vms.insert(id, found);

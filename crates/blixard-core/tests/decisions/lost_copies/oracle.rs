@@ -1,13 +1,14 @@
 //! What users may expect. The expectations come from the files of the hosts and from what users have asked for, and never
-//! from the state, which is only compared with them.
+//! from the state or the stamps, which are only compared with them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::{Change, DiskGroup, DiskId, NodeId, PointId, Power, UnixMs, VmId};
+use blixard_core::{DiskGroup, DiskId, NodeId, PointId, Power, UnixMs, VmId};
 
 use super::World;
-use super::hosts::{Content, File, Host, Trashed, is_running};
+use super::files::{Content, File, Trashed};
+use super::hosts::{Host, is_running};
 use super::pools::Place;
 
 /// A broken expectation.
@@ -22,10 +23,16 @@ pub(super) struct Oracle {
     /// The first broken expectation.
     pub(super) finding: Option<Finding>,
     /// For each disk that must not be lost: all contents that have led to its newest, which comes last.
-    branches: BTreeMap<DiskId, Vec<Content>>,
+    pub(super) branches: BTreeMap<DiskId, Vec<Content>>,
     /// Content before each write.
     parents: BTreeMap<Content, Content>,
-    /// Time at which each disk last got back content that it had given up, by a restore from the trash or a failover. That
+    /// Contents that changes have left on a replica for which they were not computed.
+    pub(super) mixtures: BTreeSet<Content>,
+    /// Contents that a user's command has replaced, with all that has led to them.
+    replaced: BTreeSet<Content>,
+    /// Own disks of VMs that the status has shown as made.
+    pub(super) shown_disks: BTreeSet<DiskId>,
+    /// Time at which each disk last got back content that it had given up, by a restore or a failover. That
     /// counts as a write.
     restored_ms: BTreeMap<DiskId, u64>,
     /// Files of detached volumes that a user has left behind in a failover. They count as part of the trash.
@@ -74,10 +81,24 @@ impl Oracle {
         branch.is_some_and(|branch| branch.contains(&content))
     }
 
+    /// Returns a content, and then all that have led to it.
+    fn lineage(&self, content: Content) -> impl Iterator<Item = Content> {
+        std::iter::successors(Some(content), |later| self.parents.get(later).copied())
+    }
+
+    fn descends_from(&self, content: Content, earlier: Content) -> bool {
+        // Each write is later than the content that it changes.
+        self.lineage(content).find(|own| *own <= earlier) == Some(earlier)
+    }
+
+    pub(super) fn expect_replacement(&mut self, content: Content) {
+        self.replaced.extend(Vec::from_iter(self.lineage(content)));
+    }
+
     /// Returns the last write that has led both to a content and to the newest one.
-    fn last_common_write(&self, disk: DiskId, content: Content) -> Option<Content> {
-        std::iter::successors(Some(content), |it| self.parents.get(it).copied())
-            .find(|it| self.is_on_present_branch(disk, *it))
+    pub(super) fn last_common_write(&self, disk: DiskId, content: Content) -> Option<Content> {
+        self.lineage(content)
+            .find(|write| self.is_on_present_branch(disk, *write))
     }
 
     pub(super) fn record_write(&mut self, disk: DiskId, before: Content, after: Content) {
@@ -88,26 +109,27 @@ impl Oracle {
             let detail = format!("disk {disk} has {before} in place of {newest}");
             self.report("a guest with another content", detail);
         }
-        self.parents.insert(after, before);
+        if self.mixtures.contains(&before) {
+            self.report("a guest on a mixture", format!("disk {disk}"));
+        }
+        // All empty disks have the content 0, which must not make them relatives.
+        if before != 0 {
+            self.parents.insert(after, before);
+        }
         self.branches.entry(disk).or_default().push(after);
     }
 
     /// Makes an earlier content of a disk its newest.
     fn continue_from(&mut self, disk: DiskId, content: Content) {
-        let ancestors = std::iter::successors(Some(content), |it| self.parents.get(it).copied());
-        let mut branch: Vec<Content> = ancestors.collect();
+        let mut branch = Vec::from_iter(self.lineage(content));
         branch.reverse();
         self.branches.insert(disk, branch);
     }
 }
 
-fn asks_for_stop(refusal: &str) -> bool {
-    refusal.contains("stop it first") || refusal.contains("discard the memory")
-}
-
 impl Host {
     /// Returns the contents of the intact copies of a disk, also those in the trash.
-    fn copies(&self, disk: DiskId) -> impl Iterator<Item = Content> {
+    pub(super) fn copies(&self, disk: DiskId) -> impl Iterator<Item = Content> {
         let trashed = self.trash.values().filter(move |it| it.disk == disk);
         self.copies_in_use(disk)
             .chain(trashed.map(|it| it.file.content))
@@ -139,18 +161,149 @@ impl World {
         hosts.map(Host::within_reach)
     }
 
-    fn any_live_host(&self, has: impl Fn(&Host) -> bool) -> bool {
+    pub(super) fn any_live_host(&self, has: impl Fn(&Host) -> bool) -> bool {
         self.live_hosts().any(|host| has(&host))
     }
 
-    /// Notes that an admin has given up a failed pool, with all that only this pool had.
+    /// Returns the contents that the backups have of a disk.
+    pub(super) fn backed_up(&self, disk: DiskId) -> impl Iterator<Item = Content> {
+        let backups = self.backups.values();
+        backups.filter_map(move |backup| backup.saved.contents.get(&disk).copied())
+    }
+
+    /// Returns the contents of all copies of a disk, in reach or not, apart from one snapshot.
+    fn all_contents(&self, disk: DiskId, apart_from: Option<PointId>) -> Vec<Content> {
+        let mut contents = Vec::from_iter(self.backed_up(disk));
+        for host in self.hosts.values() {
+            contents.extend(host.copies(disk));
+            let trashed = host.trash.values().map(|entry| &entry.file);
+            let files = host
+                .disks
+                .values()
+                .chain(host.replicas.values())
+                .chain(trashed);
+            for (id, snapshot) in files.flat_map(|file| &file.snapshots) {
+                if Some(*id) != apart_from {
+                    contents.extend(snapshot.contents.get(&disk));
+                }
+            }
+        }
+        contents
+    }
+
+    fn has_no_copy(&self, disk: DiskId) -> bool {
+        let mut on_hosts = self.hosts.values().flat_map(|host| host.copies(disk));
+        on_hosts.next().is_none() && self.backed_up(disk).next().is_none()
+    }
+
+    /// Checks that a copy which has just gone without a command has left a descendant.
+    pub(super) fn expect_descendant(&mut self, disk: DiskId, content: Content, kind: &'static str) {
+        self.expect_descendant_apart_from(None, disk, content, kind);
+    }
+
+    fn expect_descendant_apart_from(
+        &mut self,
+        snapshot: Option<PointId>,
+        disk: DiskId,
+        content: Content,
+        kind: &'static str,
+    ) {
+        let oracle = &self.oracle;
+        let is_named = oracle.is_given_up(disk) || oracle.replaced.contains(&content);
+        if content == 0 || is_named || oracle.mixtures.contains(&content) {
+            return;
+        }
+        let mut others = self.all_contents(disk, snapshot).into_iter();
+        if !others.any(|other| oracle.descends_from(other, content)) {
+            self.oracle
+                .report(kind, format!("content {content} of disk {disk}"));
+        }
+    }
+
+    /// Notes that a schedule is about to delete a snapshot.
+    pub(super) fn expect_expiry_of_snapshot(&mut self, vm: VmId, id: PointId) {
+        let own = DiskId::of_vm(vm);
+        let mut files = self.hosts.values().filter_map(|host| host.disks.get(&own));
+        let Some(snapshot) = files.find_map(|file| file.snapshots.get(&id)) else {
+            return;
+        };
+        for (disk, content) in snapshot.contents.clone() {
+            self.expect_descendant_apart_from(Some(id), disk, content, "a last snapshot expires");
+        }
+    }
+
+    /// Notes that the pool of a disk has gone back to an instant at which a guest had the disk open. No write changes a
+    /// stamp. So unless a copy has one of the later writes, nothing can show that they were made.
+    pub(super) fn expect_loss_without_trace(&mut self, node: NodeId, disk: DiskId) {
+        let Some(file) = self.hosts[&node].disks.get(&disk) else {
+            return;
+        };
+        let content = file.content;
+        let oracle = &self.oracle;
+        let is_later = |other: Content| other != content && oracle.descends_from(other, content);
+        if oracle.is_on_present_branch(disk, content)
+            && self.state.node_of_disk(disk) == Some(node)
+            && !self.all_contents(disk, None).into_iter().any(is_later)
+        {
+            self.oracle.continue_from(disk, content);
+        }
+    }
+
+    /// Notes that a command has chosen the content from which a disk continues.
+    pub(super) fn expect_choice(&mut self, disk: DiskId, content: Content) {
+        if !self.oracle.is_given_up(disk) {
+            self.oracle.restored_ms.insert(disk, self.now_ms);
+            self.oracle.continue_from(disk, content);
+        }
+    }
+
+    /// Returns true if the disk has changed since a command has last chosen its content. Until a copy has such a change,
+    /// a later loss undoes that command, and the best copy is the one with the most writes from before.
+    pub(super) fn knows_last_choice(&self, disk: DiskId) -> bool {
+        let Some(chosen_ms) = self.oracle.restored_ms.get(&disk) else {
+            return true;
+        };
+        let mut contents = self
+            .live_hosts()
+            .flat_map(|host| Vec::from_iter(host.copies(disk)));
+        contents.any(|content| content > *chosen_ms)
+    }
+
+    /// Notes that a user has accepted the loss of the snapshots of a VM whose node was removed.
+    pub(super) fn expect_loss_of_snapshots(&mut self, vm: VmId) {
+        self.oracle.snapshots.retain(|_, own| *own != vm);
+    }
+
+    /// Checks that an automatic failover gives up no more writes than the VM allows.
+    pub(super) fn check_max_loss(&mut self, group: &DiskGroup, to: NodeId) {
+        let vm = &self.state.vms[&group.vm().unwrap()];
+        let limit_ms = self.state.definition(vm).max_loss().ms();
+        for disk in group.disk_ids() {
+            let Some(branch) = self.oracle.branches.get(&disk) else {
+                continue;
+            };
+            let content = self.hosts[&to].replicas[&disk].content;
+            let common = self.oracle.last_common_write(disk, content);
+            let Some(first_lost) = branch.iter().find(|write| Some(**write) > common) else {
+                continue;
+            };
+            // The restore of an old backup is a recent change, however old its writes are.
+            let restored_ms = self.oracle.restored_ms.get(&disk).unwrap_or(first_lost);
+            let lost_ms = branch
+                .last()
+                .unwrap()
+                .saturating_sub(*first_lost.max(restored_ms));
+            if lost_ms > limit_ms {
+                let detail = format!("disk {disk} loses {lost_ms} ms on node {to}");
+                self.oracle.report("a failover beyond --max-loss", detail);
+            }
+        }
+    }
+
+    /// Notes that a pool has lost files, with all that only those files had.
     pub(super) fn expect_loss_of_pool(&mut self) {
         for disk in Vec::from_iter(self.oracle.branches.keys().copied()) {
-            if self
-                .hosts
-                .values()
-                .all(|it| it.copies(disk).next().is_none())
-            {
+            if self.has_no_copy(disk) {
                 self.oracle.forget(disk);
             }
         }
@@ -185,11 +338,7 @@ impl World {
                     self.oracle.snapshots.remove(id);
                 }
             }
-            if self
-                .hosts
-                .values()
-                .all(|host| host.copies(*disk).next().is_none())
-            {
+            if self.has_no_copy(*disk) {
                 self.oracle.forget(*disk);
             }
         }
@@ -199,6 +348,10 @@ impl World {
     pub(super) fn expect_drop(&mut self, node: NodeId, disk: DiskId) {
         let newest = self.oracle.newest(disk);
         let has_newest = |host: &Host| host.copies(disk).any(|it| Some(it) == newest);
+        // A user has chosen another copy for this node. The trash keeps the replica.
+        if self.state.node_of_disk(disk) == Some(node) {
+            return;
+        }
         // A forced removal has given the original up. The trash then keeps the replica.
         if !self.has_newest_in_reach(disk) && self.hosts.values().any(has_newest) {
             let detail = format!("node {node} drops disk {disk}");
@@ -207,20 +360,40 @@ impl World {
         }
     }
 
+    /// Checks that a replica which is about to be deleted in a failed pool is not the best copy that is left.
+    pub(super) fn check_unreadable_replica(&mut self, node: NodeId, disk: DiskId) {
+        let host = &self.hosts[&node];
+        let Some(file) = host
+            .replicas
+            .get(&disk)
+            .filter(|file| host.is_in_failed_pool(file))
+        else {
+            return;
+        };
+        let mut others = self.hosts.iter().filter(|(other, _)| **other != node);
+        let is_only = others.all(|(_, other)| other.copies_in_use(disk).next().is_none());
+        if is_only && self.oracle.is_on_present_branch(disk, file.content) {
+            let detail = format!("disk {disk} on node {node}");
+            self.oracle
+                .report("a replica in a failed pool is given up", detail);
+        }
+    }
+
     /// Notes that a user has got a disk back from the trash.
     pub(super) fn expect_restore(&mut self, disk: DiskId, content: Content) {
         self.oracle.given_up.remove(&disk);
-        self.oracle.restored_ms.insert(disk, self.now_ms);
-        self.oracle.continue_from(disk, content);
+        self.expect_choice(disk, content);
     }
 
     /// Checks that no replica has more writes than the entry of the trash that is about to replace a lost group.
     pub(super) fn check_entry(&mut self, group: &DiskGroup, content: Content) {
         let disk = group.disks[0].id;
         for node in self.state.replicas_of(group).into_keys() {
+            let common_with = |content| self.oracle.last_common_write(disk, content);
             if self.is_up(node)
                 && self.point_on(node, group).is_some()
-                && self.hosts[&node].replicas[&disk].content > content
+                && common_with(self.hosts[&node].replicas[&disk].content) > common_with(content)
+                && self.knows_last_choice(disk)
             {
                 let detail = format!("disk {disk} on node {node}");
                 self.oracle.report("a restore hides a newer copy", detail);
@@ -231,19 +404,13 @@ impl World {
     /// Notes that a node has deleted a file for good.
     pub(super) fn expect_deletion(&mut self, node: NodeId, disk: DiskId, file: &File) {
         let is_as_new = |host: &Host| host.copies(disk).any(|content| content >= file.content);
-        if !self.has_newest_in_reach(disk) && !self.any_live_host(is_as_new) {
+        let is_replaced = self.oracle.replaced.contains(&file.content);
+        if !is_replaced && !self.has_newest_in_reach(disk) && !self.any_live_host(is_as_new) {
             let detail = format!("node {node} has deleted disk {disk}");
             self.oracle
                 .report("the best living copy is deleted", detail);
         }
-    }
-
-    /// Notes that a new point has replaced a content of a replica.
-    pub(super) fn expect_overwrite(&mut self, node: NodeId, disk: DiskId, before: Content) {
-        if before != 0 && !self.has_newest_in_reach(disk) {
-            let detail = format!("node {node} has overwritten disk {disk}");
-            self.oracle.report("a copy is overwritten", detail);
-        }
+        self.expect_descendant(disk, file.content, "a last copy expires");
     }
 
     /// Notes that a node is about to create a disk.
@@ -252,6 +419,13 @@ impl World {
         if self.oracle.newest(disk).is_some() && self.hosts.values().any(has_copy) {
             let detail = format!("a host has a copy of disk {disk}");
             self.oracle.report("a start on an empty disk", detail);
+        }
+        if self.oracle.shown_disks.contains(&disk) {
+            let kind = match self.backed_up(disk).next() {
+                Some(_) => "an empty disk in place of a backup",
+                None => "an empty disk in place of a lost one",
+            };
+            self.oracle.report(kind, format!("disk {disk}"));
         }
         self.oracle.forget(disk);
     }
@@ -283,10 +457,8 @@ impl World {
         let mut others = self.state.replicas_of(group);
         others
             .retain(|node, it| it.is_whole() && self.is_up(*node) && !self.state.is_fenced(*node));
-        // A failover undoes a restore that has not reached the replica. The latest point before the restore is right then.
-        let instant_on = |node: NodeId| self.point_on(node, group).map(|(at, _)| at.0);
-        if instant_on(chosen) < self.oracle.restored_ms.get(&disk).copied() {
-            others.retain(|node, _| instant_on(*node) >= instant_on(chosen));
+        if !self.knows_last_choice(disk) {
+            return;
         }
         if let Some(better) = others
             .keys()
@@ -314,7 +486,7 @@ impl World {
                 self.oracle
                     .report("the best living copy is removed", detail);
             }
-            if !self.hosts.values().any(has_copy) {
+            if self.has_no_copy(disk) {
                 self.oracle.forget(disk);
             }
         }
@@ -365,8 +537,10 @@ impl World {
 
     /// Compares the age of a replica, and its claim to have all data, with its content.
     fn false_claim(&self, group: &DiskGroup, node: NodeId) -> Option<(&'static str, String)> {
-        let (at, version) = self.point_on(node, group)?;
-        let has_all_data = version.is_some() && version == self.state.version_at_rest(group);
+        let point = self.point_on(node, group)?;
+        let stamps = self.replica_stamps(node, group);
+        let has_all_data = point.is_current(self.state.version_at_rest(group))
+            || !stamps.is_empty() && stamps.iter().all(|stamp| self.state.has_all_writes(stamp));
         for disk in &group.disks {
             let content = self.hosts[&node].replicas[&disk.id].content;
             let detail = || format!("disk {} on node {node}", disk.id);
@@ -375,6 +549,10 @@ impl World {
             }
         }
 
+        // The time of day is for people, and is only as good as the clocks.
+        if self.has_had_wrong_clock {
+            return None;
+        }
         // A copy from another branch has its own writes, of which the age says nothing.
         let own = group.disks[0].id;
         let content = self.hosts[&node].replicas[&own].content;
@@ -386,11 +564,11 @@ impl World {
             .get(&own)
             .unwrap_or(lacked)
             .max(lacked);
-        (*lacked_ms < at.0 && branch.contains(&content))
+        (*lacked_ms < point.at.0 && branch.contains(&content))
             .then(|| ("a false age", format!("disk {own} on node {node}")))
     }
 
-    fn runs(&self, vm: VmId) -> bool {
+    pub(super) fn runs(&self, vm: VmId) -> bool {
         let host = self.node_of(vm).map(|node| &self.hosts[&node]);
         host.is_some_and(|host| host.vms.get(&vm).is_some_and(is_running))
     }
@@ -398,192 +576,5 @@ impl World {
     fn would_fail_over(&self, vm: VmId) -> bool {
         let lost = self.node_of(vm).into_iter().collect();
         self.state.movable_vms(&lost).iter().any(|it| it.id == vm)
-    }
-
-    /// Ends the faults, and checks that each VM and volume with a living copy can be used again. The hosts and pools that
-    /// have failed stay so at first. Then they return, and must bring back their snapshots.
-    pub(super) fn check_recovery(&mut self) {
-        for host in self.hosts.values_mut() {
-            host.is_full = false;
-        }
-        self.settle();
-        // Volumes come first, because a VM waits for them.
-        for disk in Vec::from_iter(self.oracle.branches.keys().rev().copied()) {
-            self.recover(disk);
-        }
-
-        for host in self.hosts.values_mut() {
-            host.is_dead = false;
-            host.has_failed_pool = false;
-        }
-        self.settle();
-        for disk in Vec::from_iter(self.oracle.branches.keys().rev().copied()) {
-            self.recover(disk);
-        }
-        for (id, vm) in self.oracle.snapshots.clone() {
-            let is_kept = |host: &Host| {
-                let mut forgotten = host.trash.values().filter(|it| it.is_forgotten);
-                forgotten.any(|it| it.file.snapshots.contains_key(&id))
-            };
-            if !self.listed_snapshots(vm).contains(&id) && !self.hosts.values().any(is_kept) {
-                let detail = format!("snapshot {id} of VM {vm}");
-                self.oracle.report("a snapshot is not listed", detail);
-            }
-        }
-    }
-
-    /// Runs the commands that the status, `doctor` and the refusals name for a disk that is out of reach.
-    fn follow_advice(&mut self, disk: DiskId) -> Result<(), String> {
-        let up = self.up_nodes();
-        let vm = disk.owning_vm();
-        self.cancel_move(vm);
-        let advice = self.state.way_to_recover(disk, &up);
-        if !advice.is_some_and(|advice| advice.contains("continues from")) {
-            // `doctor` names the entries of the trash that may be last copies.
-            self.state
-                .needs_its_copies(disk)
-                .then_some(())
-                .ok_or("nothing names a copy")?;
-            return self.follow_advice_on_trash(disk);
-        }
-        let mut result = self.fail_over(disk);
-        // A node whose pool has failed still answers.
-        if result.as_ref().is_err_and(|it| asks_for_stop(it)) {
-            self.stop(vm);
-            self.settle();
-            result = self.fail_over(disk);
-        }
-        let result = match result {
-            Err(refusal) if refusal.contains("volume detach") => {
-                if refusal.contains("vm stop") {
-                    self.stop(vm);
-                }
-                self.detach_from(vm);
-                self.fail_over(disk)
-            }
-            result => result,
-        };
-        match result {
-            Err(refusal) if refusal.contains("trash restore") => self.follow_advice_on_trash(disk),
-            result => result,
-        }
-    }
-
-    fn follow_advice_on_trash(&mut self, disk: DiskId) -> Result<(), String> {
-        self.detach_everywhere(disk);
-        let mut result = self.restore_from_trash(disk);
-        if result.as_ref().is_err_and(|it| it.contains("by its id")) {
-            result = self
-                .fail_over(disk)
-                .or_else(|_| self.restore_entry(disk, true));
-        }
-        match result {
-            Err(refusal) if asks_for_stop(&refusal) => {
-                self.stop(disk.owning_vm());
-                self.settle();
-                self.restore_from_trash(disk)
-            }
-            Err(ref refusal) if let Some((_, rest)) = refusal.split_once("cluster remove ") => {
-                let node = rest.split(' ').next().unwrap().parse().unwrap();
-                self.remove(NodeId(node), true);
-                self.settle();
-                self.restore_entry(disk, true)
-            }
-            result => result,
-        }
-    }
-
-    /// Returns a volume of a VM that is on the VM's node, and that this node cannot read.
-    fn unreadable_volume(&self, vm: VmId) -> Option<DiskId> {
-        let node = self.node_of(vm)?;
-        let host = &self.hosts[&node];
-        let mut volumes = self.state.volumes_of(vm);
-        let (id, _) = volumes.find(|(id, volume)| {
-            let is_listed = volume.node == Some(node) && !self.state.is_detaching(volume);
-            // A volume is a replica until its promotion.
-            let file = host.disks.get(id).or(host.replicas.get(id));
-            is_listed && file.is_some_and(|it| !host.can_read(it))
-        })?;
-        Some(id)
-    }
-
-    /// Follows the advice for a VM whose volume is in a failed pool. If the VM has to go on without the volume, a living
-    /// copy of that must still be of use.
-    fn recover_from_failed_volume(&mut self, vm: VmId) {
-        let Some(volume) = self.unreadable_volume(vm) else {
-            return;
-        };
-        let own = DiskId::of_vm(vm);
-        let advice = self.state.way_to_recover(own, &self.up_nodes());
-        let advice = advice.unwrap_or_default();
-        if advice.contains("continues from") {
-            let refusal = self.follow_advice_with_pools(own).err();
-            if self.unreadable_volume(vm).is_some() {
-                let detail = format!("disk {volume}: {refusal:?}");
-                self.oracle.report("no command uses a living copy", detail);
-            }
-        } else if advice.contains("volume detach") {
-            self.stop(vm);
-            self.detach_from(vm);
-            self.settle();
-        }
-        self.recover(volume);
-    }
-
-    /// Follows the advice for a disk, and gives up its pool if a refusal names that. Then lets the cluster work.
-    fn follow_advice_with_pools(&mut self, disk: DiskId) -> Result<(), String> {
-        let mut result = self.follow_advice(disk);
-        if result.as_ref().is_err_and(|it| it.contains("pool fast")) {
-            self.leave_pool(disk.owning_vm());
-            result = self.follow_advice(disk);
-        }
-        self.settle();
-        result
-    }
-
-    /// Brings a disk to a node that is up, if such a node has a copy.
-    fn recover(&mut self, disk: DiskId) {
-        let is_usable = |world: &Self| {
-            let group = world.state.disk_group(world.state.group_id_of(disk));
-            let node = group.and_then(|group| group.node);
-            node.is_some_and(|it| world.is_up(it) && world.hosts[&it].can_read_disk(disk))
-        };
-        let has_copy = |host: &Host| host.copies(disk).next().is_some();
-        // A volume is of no use without the VM that has it.
-        let group = self.state.group_id_of(disk);
-        // A host can take over no VM that needs its failed pool.
-        if group != disk || !self.any_live_host(|it| has_copy(it) && !it.has_failed_pool) {
-            return;
-        }
-
-        if !is_usable(self) {
-            let refusal = self.follow_advice_with_pools(disk).err();
-            if !is_usable(self) {
-                let detail = format!("disk {disk}: {refusal:?}");
-                return self.oracle.report("no command uses a living copy", detail);
-            }
-        }
-
-        let vm = disk.owning_vm();
-        self.recover_from_failed_volume(vm);
-        if let Some(volume) = self.state.awaited_volume(vm) {
-            // The failure of a start names the commands for a volume whose node was removed.
-            let advice = self.state.way_to_recover(disk, &self.up_nodes());
-            if volume.node.is_some() && !advice.is_some_and(|it| it.contains("volume detach")) {
-                return self
-                    .oracle
-                    .report("a wait without a reason", format!("{volume:?}"));
-            }
-            self.stop(vm);
-            self.detach_from(vm);
-        }
-        if self.state.vms.contains_key(&vm) {
-            self.ask(Change::StartVm(vm));
-            self.settle();
-            if !self.runs(vm) {
-                let detail = format!("{:?}", self.state.vms[&vm].observed);
-                self.oracle.report("a VM does not start", detail);
-            }
-        }
     }
 }

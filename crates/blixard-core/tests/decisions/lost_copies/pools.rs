@@ -1,12 +1,15 @@
 //! Each host may have the pool `fast`. A file in a failed pool is intact, but out of reach until the pool returns.
+//! A pool may also return with the files of an earlier day, or with none. The data directory never goes back.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_core::copies::DiskUse;
 use blixard_core::{Change, CopyKind, DiskId, DiskLocation, NodeId, PoolChange, PoolName, VmId};
 
 use super::World;
-use super::hosts::{File, Host};
+use super::files::File;
+use super::hosts::Host;
 use super::steps::Step;
 use crate::pools::{self, fast};
 use crate::storage::disk;
@@ -19,11 +22,51 @@ pub(super) enum Place {
     #[default]
     DataDirectory,
     Pool,
-    /// A failed pool that an admin has given up.
+    /// A failed pool that an admin has given up, or a pool that has returned without the file.
     Gone,
 }
 
+/// The copy that an admin has made of a pool.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct PoolImage {
+    files: BTreeMap<u64, File>,
+    /// Disks that a guest had open.
+    open: BTreeSet<DiskId>,
+}
+
 impl Host {
+    pub(super) fn is_in_failed_pool(&self, file: &File) -> bool {
+        file.place == Place::Pool && self.has_failed_pool
+    }
+
+    fn files_in_pool(&mut self) -> impl Iterator<Item = &mut File> {
+        let trashed = self.trash.values_mut().map(|entry| &mut entry.file);
+        let in_use = self.disks.values_mut().chain(self.replicas.values_mut());
+        in_use
+            .chain(trashed)
+            .filter(|file| file.place == Place::Pool)
+    }
+
+    /// Replaces the content of the pool. The notes and records in the data directory stay.
+    fn replace_pool(&mut self, image: &PoolImage) {
+        for file in self.files_in_pool() {
+            let Some(old) = image.files.get(&file.inode) else {
+                *file = File {
+                    place: Place::Gone,
+                    ..File::default()
+                };
+                continue;
+            };
+            file.content = old.content;
+            file.snapshots = old.snapshots.clone();
+            file.marks = old.marks.clone();
+            file.stamps.beside = old.stamps.beside.clone();
+            file.has_lost_its_point = file.stamps.beside.is_none() && file.stamps.noted.is_some();
+        }
+        self.trash
+            .retain(|_, entry| entry.file.place != Place::Gone);
+    }
+
     pub(super) fn can_read(&self, file: &File) -> bool {
         match file.place {
             Place::DataDirectory => true,
@@ -122,16 +165,46 @@ impl World {
         }
         let host = self.host(node);
         host.has_failed_pool = false;
-        host.trash.retain(|_, it| it.file.place != Place::Pool);
-        for file in host.disks.values_mut().chain(host.replicas.values_mut()) {
-            if file.place == Place::Pool {
-                *file = File {
-                    place: Place::Gone,
-                    ..File::default()
-                };
-            }
-        }
+        host.replace_pool(&PoolImage::default());
         self.expect_loss_of_pool();
+    }
+
+    pub(super) fn save_pool(&mut self, node: NodeId) {
+        let Some(host) = self.hosts.get(&node).filter(|host| !host.has_failed_pool) else {
+            return;
+        };
+        let disks = host.disks.keys().copied();
+        let open = disks
+            .filter(|disk| self.state.use_of(*disk) == DiskUse::Open)
+            .collect();
+        let host = self.host(node);
+        let files = host
+            .files_in_pool()
+            .map(|file| (file.inode, file.clone()))
+            .collect();
+        host.pool_image = PoolImage { files, open };
+    }
+
+    /// Lets a pool fail, and return with its saved content or with none. Its host may be dead meanwhile.
+    pub(super) fn replace_pool(&mut self, node: NodeId, is_empty: bool) {
+        if !self.has_pool(node) {
+            return;
+        }
+        // The repair takes longer than any report, and than the leader needs to notice a dead host.
+        self.deliver_late_reports();
+        self.set_failure_of_pool(node, true);
+        self.lead();
+
+        let mut image = PoolImage::default();
+        if !is_empty {
+            image = self.hosts[&node].pool_image.clone();
+        }
+        self.host(node).replace_pool(&image);
+        self.expect_loss_of_pool();
+        for disk in image.open {
+            self.expect_loss_without_trace(node, disk);
+        }
+        self.set_failure_of_pool(node, false);
     }
 
     /// Lets a pool fail or return. The guests that use a failed pool end.
@@ -139,7 +212,8 @@ impl World {
         if !self.has_pool(node) {
             return;
         }
-        let now_ms = self.tick();
+        self.tick();
+        let now = self.time_on(node);
         let host = self.host(node);
         host.has_failed_pool = has_failed;
         for vm in Vec::from_iter(host.vms.keys().copied()) {
@@ -148,7 +222,7 @@ impl World {
                 .chain([DiskId::of_vm(vm)])
                 .all(|it| host.can_read_disk(it))
             {
-                host.end_guest(vm, false, now_ms);
+                host.crash_guest(vm, false, now);
             }
         }
         self.report_pools(node);
@@ -161,10 +235,21 @@ impl World {
             let Some(place) = order.and_then(|_| self.place_for(node, disk)) else {
                 continue;
             };
+            let inode = self.tick();
             let host = self.host(node);
-            let file = host.copy(disk, kind).cloned();
-            if file.is_some_and(|it| host.can_read(&it)) {
-                host.copy(disk, kind).unwrap().place = place;
+            let has_failed_pool = host.has_failed_pool;
+            let Some(file) = host.copy(disk, kind) else {
+                continue;
+            };
+            let is_unreadable = file.place == Place::Pool && has_failed_pool;
+            if file.place == place || file.place == Place::Gone || is_unreadable {
+                continue;
+            }
+            file.place = place;
+            file.inode = inode;
+            // In the data directory, the stamp takes the place of its note.
+            if let Some(beside) = file.stamps.beside.clone() {
+                file.write_stamp(beside);
             }
         }
         self.report_pools(node);

@@ -3,11 +3,13 @@
 use blixard_core::RestartPolicy;
 
 use super::NODES;
+use super::clocks::Skew;
+use super::recovery::Choice;
 use super::steps::{Step, VMS};
 use crate::rng::Rng;
 
 /// Number of kinds of random steps. Frequent steps have several.
-const KINDS: u64 = 83;
+const KINDS: u64 = 98;
 
 impl Step {
     /// Returns a random sequence in which a container with a volume and a replica gets faults, an update and more faults.
@@ -66,6 +68,89 @@ impl Step {
             steps.extend(rng.one_in(2).then_some(Self::Settle));
         }
         steps
+    }
+
+    /// Returns a random sequence in which the files of a VM and the clocks part from the records of the cluster.
+    pub(super) fn sequence_with_old_copies(rng: &mut Rng, length: usize) -> Vec<Self> {
+        let mut steps = vec![Self::Create(1), Self::DefineVolume(0)];
+        steps.extend([1, 2, 3].map(Self::AddPool));
+        steps.push(Self::SetPool(1, true));
+        if rng.one_in(3) {
+            steps.extend([Self::Attach(1), Self::SetPoolOfVolume(rng.one_in(2))]);
+        }
+        steps.push(match rng.up_to(5) {
+            0 => Self::SetReplicas(1, 0),
+            1 => Self::SetReplicas(1, 1),
+            2 => Self::SetReplicas(1, 2),
+            _ => Self::SetHa(1, true),
+        });
+        steps.extend([Self::Settle, Self::PoolsAreSaved]);
+        if rng.one_in(2) {
+            steps.push(Self::BackupIsDue(1, 1));
+        }
+        if rng.one_in(5) {
+            steps.push(Self::Upgrade);
+        }
+
+        // Faults meet more often if most of them concern one host.
+        let favourite = 1 + rng.below_three();
+        for _ in 0..length / 2 {
+            let mut host = favourite;
+            if rng.one_in(3) {
+                host = 1 + rng.below_three();
+            }
+            let step = match rng.up_to(32) {
+                0 => Self::PoolsAreSaved,
+                1 | 2 => Self::PoolReturnsOld(host),
+                3 => Self::PoolFails(host),
+                4 => Self::PoolReturns(host),
+                5 | 6 => Self::Stop(1),
+                7 | 8 => Self::Start(1),
+                9 | 10 => Self::Dies(host),
+                11 | 12 => Self::HostOfDies(1),
+                13 => Self::Returns(host),
+                14 | 15 => Self::ReturnsWithoutRtc(host),
+                16 => Self::SetClock(host, Self::any_skew(rng)),
+                17 => Self::WeekPasses,
+                18 => Self::TrashExpires,
+                19 | 20 => Self::BackupIsDue(1, 1),
+                21 => Self::ForceRemove(host),
+                22 | 23 => Self::Recover(1, Self::any_choice(rng)),
+                24 => Self::FailOver(1),
+                25 => Self::DelaysReports(host),
+                _ => Self::of_kind(rng.up_to(KINDS), 1, rng),
+            };
+            steps.push(step);
+            if rng.one_in(2) {
+                steps.extend(step.sequel(host));
+            }
+            if !rng.one_in(3) {
+                steps.push(Self::Settle);
+            }
+        }
+        steps
+    }
+
+    /// Returns steps that often follow this one.
+    fn sequel(self, host: u8) -> Vec<Self> {
+        match self {
+            Self::Dies(_) => vec![Self::WeekPasses],
+            Self::HostOfDies(_) => vec![Self::ReturnsWithoutRtc(host)],
+            Self::ForceRemove(_) => vec![Self::Settle, Self::Start(1)],
+            _ => Vec::new(),
+        }
+    }
+
+    fn any_choice(rng: &mut Rng) -> Choice {
+        match rng.up_to(4) {
+            0 => Choice::Other(rng.below_three()),
+            1 => Choice::Empty,
+            _ => Choice::Best,
+        }
+    }
+
+    fn any_skew(rng: &mut Rng) -> Skew {
+        [Skew::Right, Skew::WeekBehind, Skew::YearAhead][usize::from(rng.below_three())]
     }
 
     fn any_vm(rng: &mut Rng) -> u8 {
@@ -202,6 +287,16 @@ impl Step {
             71 => Self::SetPoolOfVolume(rng.one_in(2)),
             72..=74 => Self::PoolFails(host),
             75 => Self::PoolReturns(host),
+            76..=78 => Self::Recover(vm, Self::any_choice(rng)),
+            79 | 80 => Self::BackupIsDue(vm, 1 + u8::from(rng.one_in(2))),
+            81 | 82 => Self::PoolsAreSaved,
+            83 | 84 => Self::PoolReturnsOld(host),
+            85 => Self::PoolReturnsEmpty(host),
+            86 => Self::SetClock(host, Self::any_skew(rng)),
+            87 => Self::ReturnsWithoutRtc(host),
+            88 => Self::WeekPasses,
+            89 => Self::DelaysReports(host),
+            90 => Self::ReportsArrive,
             _ => Self::Returns(host),
         }
     }

@@ -20,7 +20,7 @@ impl World {
             let replica = host.replicas.get(&DiskId::of_vm(vm));
             !host.is_dead && replica.is_some_and(|it| it.snapshots.contains_key(&id))
         };
-        let now = UnixMs(self.now_ms);
+        let now = self.time_on(node);
         let state = &self.state;
         let Some(job) = state.plan_snapshot(&state.vms[&vm], job_id, now, &has_copy) else {
             return;
@@ -38,6 +38,7 @@ impl World {
     /// A replica that loses a snapshot by a schedule must keep a newer one.
     fn expect_expiry(&mut self, vm: VmId, expired: PointId) {
         self.expect_snapshot_deletion(expired);
+        self.expect_expiry_of_snapshot(vm, expired);
         let listed = self.listed_snapshots(vm);
         for node in self.state.whole_replicas(&self.state.vms[&vm]) {
             let Some(replica) = self.hosts[&node].replicas.get(&DiskId::of_vm(vm)) else {

@@ -3,16 +3,18 @@
 use std::collections::BTreeMap;
 
 use blixard_core::{
-    Change, DefineVm, DiskGroup, DiskId, DiskOwner, Failover, Image, Job, JobTask, Migration,
-    MoveChange, MoveStep, NodeId, OperationChange, Original, PointId, Promotion, ReplicaAnswer,
-    RestartPolicy, Restoration, RestoreSource, SecretHash, Takeover, TokenId, TrashChange, UnixMs,
-    VmDefinition, VmId, VmSpec,
+    BackupPolicy, Change, DefineVm, DiskGroup, DiskId, DiskOwner, Failover, FeatureLevel, Image,
+    Job, JobTask, Migration, MoveChange, MoveStep, NodeId, OperationChange, Original, PointId,
+    Promotion, ReplicaAnswer, RestartPolicy, Restoration, RestoreSource, SecretHash, Takeover,
+    TokenId, TrashChange, VmDefinition, VmId, VmSpec,
 };
 use serde_json::json;
 
 use super::World;
+use super::clocks::{HOUR_MS, Skew, WEEK_MS};
 use super::hosts::Host;
 use super::pools::pool_name;
+use super::recovery::Choice;
 use crate::containers::{container, update};
 use crate::generator::{image, spec, vm_id};
 use crate::points::nas;
@@ -21,7 +23,6 @@ use crate::storage::{define, disk, name};
 /// The first VM gets most commands, so that they meet.
 pub(super) const VMS: u8 = 2;
 const VOLUME: u8 = 1;
-const HOUR_MS: u64 = 3_600_000;
 
 /// A step. Numbers name a VM or a host.
 #[derive(Debug, Clone, Copy)]
@@ -50,6 +51,8 @@ pub(super) enum Step {
     AttachSnapshot(u8),
     RestoreSnapshot(u8),
     BackUp(u8),
+    /// The VM gets a schedule that keeps this number of backups. Its node follows that schedule an hour later.
+    BackupIsDue(u8, u8),
     RestoreBackup(u8),
     /// Restores the last snapshot, and restarts a guest that runs.
     RestoreWithRestart(u8),
@@ -64,6 +67,7 @@ pub(super) enum Step {
     Migrate(u8, u8),
     CancelMove(u8),
     FailOver(u8),
+    Recover(u8, Choice),
     DefineVolume(u8),
     Attach(u8),
     Detach(u8),
@@ -86,6 +90,8 @@ pub(super) enum Step {
     Uncordon(u8),
     Remove(u8),
     ForceRemove(u8),
+    /// Raises the feature level from 4 to 5. A sequence with this step begins at level 4.
+    Upgrade,
 
     GuestEnds(u8),
     /// The guest prints the last line of a panic, and writes on.
@@ -96,12 +102,25 @@ pub(super) enum Step {
     /// The host of this VM dies.
     HostOfDies(u8),
     Returns(u8),
+    /// The host boots with the time of day of its power cut.
+    ReturnsWithoutRtc(u8),
+    SetClock(u8, Skew),
+    /// The host's reports of stamps stay on their way, until they arrive or time passes.
+    DelaysReports(u8),
+    ReportsArrive,
     PoolFails(u8),
     PoolReturns(u8),
+    /// An admin makes a copy of each pool.
+    PoolsAreSaved,
+    /// The pool fails, and the admin brings its copy back.
+    PoolReturnsOld(u8),
+    PoolReturnsEmpty(u8),
     Fills(u8),
     Frees(u8),
     /// The dead hosts stay away for more than ten minutes.
     TimePasses,
+    /// The guests write for a week, in which no replica gets a point.
+    WeekPasses,
     TrashExpires,
 
     Lead,
@@ -178,7 +197,7 @@ impl World {
             Step::AttachSnapshot(vm) => self.attach_snapshot(vm_id(vm)),
             Step::HourPasses(vm) => {
                 self.edit(vm, |it| it.snapshots = "hourly:1".parse().ok());
-                self.now_ms += HOUR_MS;
+                self.pass_time(HOUR_MS);
                 // A new snapshot, the deletion that the last hour has left, and that of this hour.
                 for _ in 0..3 {
                     self.follow_schedule(vm_id(vm));
@@ -190,6 +209,14 @@ impl World {
                 }
             }
             Step::BackUp(vm) => drop(self.add_job(vm_id(vm), JobTask::Backup(nas()))),
+            Step::BackupIsDue(vm, kept) => {
+                let mut policy = BackupPolicy::new(nas());
+                policy.every = "hourly".parse().unwrap();
+                policy.keep = kept.to_string().parse().unwrap();
+                self.edit(vm, |definition| definition.backup = Some(policy));
+                self.pass_time(HOUR_MS);
+                self.follow_backup_schedule(vm_id(vm));
+            }
             Step::RestoreBackup(vm) => {
                 if let Some(last) = &self.state.points_of(vm_id(vm)).last_backup {
                     self.ask_for_restore(vm_id(vm), RestoreSource::Backup(nas(), last.point.id));
@@ -209,6 +236,7 @@ impl World {
             Step::Clone => self.clone_vm(),
             Step::Migrate(vm, host) => self.migrate(vm_id(vm), node(host)),
             Step::FailOver(vm) => drop(self.fail_over(DiskId::of_vm(vm_id(vm)))),
+            Step::Recover(vm, choice) => drop(self.recover_vm(vm_id(vm), choice)),
             Step::DefineVolume(replicas) => {
                 let mut change = define(VOLUME, 100, replicas);
                 if let Change::DefineVolume { id, definition } = &mut change {
@@ -248,6 +276,11 @@ impl World {
             Step::Uncordon(host) => drop(self.ask(Change::Move(MoveChange::Uncordon(node(host))))),
             Step::Remove(host) => self.remove(node(host), false),
             Step::ForceRemove(host) => self.remove(node(host), true),
+            Step::Upgrade => {
+                crate::disks::raise_to(&mut self.state, FeatureLevel::FIFTH);
+                // Nothing can tell that a pool has gone back before its disks have their first stamps.
+                self.settle();
+            }
 
             Step::GuestEnds(vm) => self.end_guest(vm_id(vm)),
             Step::GuestPrintsPanic(vm) => self.print_panic(vm_id(vm)),
@@ -262,10 +295,21 @@ impl World {
                     self.kill(node);
                 }
             }
-            Step::Returns(host) => {
-                self.change_host(node(host), |it| it.is_dead = false);
-                self.report_pools(node(host));
+            Step::Returns(host) => self.boot(node(host), true),
+            Step::ReturnsWithoutRtc(host) => self.boot(node(host), false),
+            Step::SetClock(host, skew) => self.set_clock(node(host), skew),
+            Step::DelaysReports(host) => {
+                self.change_host(node(host), |host| host.has_late_reports = true);
             }
+            Step::ReportsArrive => self.deliver_late_reports(),
+            Step::PoolsAreSaved => {
+                for node in slots {
+                    self.save_pool(node);
+                }
+            }
+            Step::PoolReturnsOld(host) => self.replace_pool(node(host), false),
+            Step::PoolReturnsEmpty(host) => self.replace_pool(node(host), true),
+            Step::WeekPasses => self.pass_time(WEEK_MS),
             Step::PoolFails(host) => self.set_failure_of_pool(node(host), true),
             Step::PoolReturns(host) => self.set_failure_of_pool(node(host), false),
             Step::Fills(host) => self.change_host(node(host), |it| it.is_full = true),
@@ -540,7 +584,9 @@ impl World {
             .ok_or("the trash has nothing")?;
 
         let content = entry.file.content;
-        let mut restoration = Restoration::new(disk, Promotion::new(*id, node), UnixMs(content));
+        let stamps = Vec::from_iter(entry.file.stamps.stamp().cloned());
+        let promotion = Promotion::new(*id, node);
+        let mut restoration = Restoration::new(disk, promotion, entry.file.content_at());
         restoration.from = self.state.node_of_disk(disk);
         if self.state.original_of(disk) == Original::Deleted {
             let mut owner = entry.owner.clone().ok_or("the entry has no owner")?;
@@ -558,7 +604,7 @@ impl World {
         {
             let answers = self.replica_answers(&group);
             self.state
-                .check_entry_is_newest(&group, &restoration, &answers)?;
+                .check_stamped_entry_is_newest(&group, &restoration, &stamps, &answers)?;
             self.check_entry(&group, content);
         }
 
@@ -570,9 +616,7 @@ impl World {
         // The question names the loss of all that came after the entry.
         self.oracle.memories.remove(&disk.owning_vm());
         if has_no_node {
-            self.oracle
-                .snapshots
-                .retain(|_, vm| DiskId::of_vm(*vm) != disk);
+            self.expect_loss_of_snapshots(disk.owning_vm());
         }
         Ok(())
     }
@@ -597,8 +641,11 @@ impl World {
             .losses_of_removal(node, &self.up_nodes(), &on_host);
         if self.ask(Change::RemoveNode { node, force }) {
             // The user has accepted these losses, even if a dropped replica turns up later.
-            let is_named =
-                |vm: &VmId| losses.contains(&format!("VM vm{} loses all its data.", vm.0[0]));
+            let is_named = |vm: &VmId| {
+                let name = format!("VM vm{}", vm.0[0]);
+                losses.contains(&format!("{name} loses all its data."))
+                    || losses.contains(&format!("{name} loses what its backups on nas lack."))
+            };
             self.oracle
                 .snapshots
                 .retain(|_, vm| !(force && is_named(vm)));
