@@ -227,6 +227,10 @@ impl World {
     /// Removes the obstacle that the refusal of a recovery names.
     fn follow_refusal(&mut self, vm: VmId, refusal: &str) {
         if refusal.contains("pool fast") {
+            // The refusal to change a suspended VM names this command.
+            if self.state.moves.suspended.contains_key(&vm) {
+                self.stop(vm);
+            }
             self.leave_pool(vm);
         }
         if refusal.contains("blixard vm failover") {

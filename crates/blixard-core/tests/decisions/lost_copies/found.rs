@@ -702,3 +702,20 @@ fn a_backup_takes_the_place_of_a_promotion_that_waits_for_its_pool() {
         PoolFails(2),
     ]);
 }
+
+#[test]
+fn a_vm_continues_from_its_own_disk_while_its_volume_is_in_a_failed_pool() {
+    check_with_volume_in_pool(&[Settle, BackupIsDue(1, 1), PoolFails(1)]);
+}
+
+#[test]
+fn a_suspended_vm_continues_from_its_backup_on_a_host_without_its_pool() {
+    check(&[
+        AddPool(1),
+        SetPool(1, true),
+        Settle,
+        BackupIsDue(1, 2),
+        Suspend(1),
+        OthersDie(2),
+    ]);
+}

@@ -72,6 +72,10 @@ impl World {
                 continue;
             };
             if !host.can_read(file) {
+                // A VM can continue from its own disk without a volume.
+                if self.state.storage.volumes.contains_key(disk) {
+                    continue;
+                }
                 return Err(POOL_FAILURE.to_owned());
             }
             let is_promoting = self.state.storage.promotions.contains_key(disk);
