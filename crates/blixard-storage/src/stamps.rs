@@ -66,8 +66,12 @@ fn own_disks(context: &Context, disks: &[DiskId]) -> io::Result<CopyContent> {
     let mut content = CopyContent::default();
     for disk in disks.iter().copied() {
         let folder = context.stamps.folder_of(disk);
-        if !context.pools.exists(&folder.join(DISK_FILE))? {
-            continue;
+        match context.pools.exists(&folder.join(DISK_FILE)) {
+            Ok(true) => {}
+            Ok(false) => continue,
+            // The VM's own disk is of use without a volume whose pool has failed.
+            Err(_) if disks.first() != Some(&disk) => continue,
+            Err(error) => return Err(error),
         }
         let is_own = context.raft.read(|state| {
             state.node_of_disk(disk) == Some(context.me)

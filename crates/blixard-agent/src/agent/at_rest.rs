@@ -96,11 +96,16 @@ impl Agent {
 
     /// Marks the disks of a VM as open, before its guest gets them. Fails if one of them is an old copy.
     pub(super) async fn open_stamps(&self, vm: VmId) -> anyhow::Result<()> {
+        let disks = self.inner.raft.read(|state| state.disks_of_guest(vm));
+        self.open_stamps_of(vm, disks).await
+    }
+
+    /// Does the same for some of its disks.
+    pub(super) async fn open_stamps_of(&self, vm: VmId, disks: Vec<DiskId>) -> anyhow::Result<()> {
         let raft = &self.inner.raft;
         if !raft.read(State::has_stamps) {
             return Ok(());
         }
-        let disks = raft.read(|state| state.disks_of_guest(vm));
         let stamps = self.inner.stamps.clone();
         let opened = tasks::blocking(move || stamps.open(&disks)).await??;
 

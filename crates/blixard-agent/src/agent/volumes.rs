@@ -1,10 +1,21 @@
 //! Gives running guests their volumes, and takes those away that their VMs no longer list.
 
-use blixard_core::{DiskId, VmId};
+use blixard_core::copies::DiskUse;
+use blixard_core::{DiskId, Stamp, State, VmId};
 use blixard_hypervisor::GuestError;
 
 use super::Agent;
 use super::launch::listed_volumes;
+
+/// Returns the volumes that a guest may write to, and whose stamps are not known to be open.
+fn unopened_volumes(state: &State, vm: VmId) -> Vec<DiskId> {
+    let is_open =
+        |disk| state.head_of(disk).is_some_and(Stamp::is_open) && !state.is_outdated(disk);
+    let volumes = state.ready_volumes(vm).map(|(disk, _)| disk);
+    volumes
+        .filter(|disk| state.use_of(*disk) == DiskUse::Open && !is_open(*disk))
+        .collect()
+}
 
 impl Agent {
     pub(super) async fn plug_volumes(&self, vm: VmId) -> Result<(), GuestError> {
@@ -13,12 +24,21 @@ impl Agent {
             return Ok(());
         }
         let plugging = self.inner.plugging.clone().lock_owned().await;
-        let volumes = volumes();
-        self.blocking(move |driver| {
+        let mut volumes = volumes();
+
+        // A volume that is an old copy does not hold back the others.
+        let mut refusal = Ok(());
+        for disk in self.inner.raft.read(|state| unopened_volumes(state, vm)) {
+            if let Err(error) = self.open_stamps_of(vm, vec![disk]).await {
+                volumes.retain(|volume| volume.id != disk.to_string());
+                refusal = Err(std::io::Error::other(error).into());
+            }
+        }
+        let plugged = self.blocking(move |driver| {
             let _plugging = plugging;
             driver.plug_volumes(&vm.to_string(), &volumes)
-        })
-        .await
+        });
+        plugged.await.and(refusal)
     }
 
     /// Returns the paths at which a guest has mounted a volume, or none if it cannot tell.

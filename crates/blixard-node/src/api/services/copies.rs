@@ -155,7 +155,10 @@ impl Server {
         let may_run = |state: &State| {
             let node = state.node_of_disk(DiskId::of_vm(vm));
             node.is_some_and(|node| reachable.contains(&node))
-                && state.vms.get(&vm).is_some_and(Vm::may_have_guest)
+                && state
+                    .vms
+                    .get(&vm)
+                    .is_some_and(|vm| state.has_guest_to_stop(vm))
         };
         let runner = &self.inner.runner;
         if self.inner.raft.read(may_run) {
