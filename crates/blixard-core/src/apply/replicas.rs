@@ -279,11 +279,11 @@ impl State {
 
     fn check_has_replica(&self, group: &DiskGroup, to: NodeId) -> Checked {
         self.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
-        if !self
-            .replicas_of(group)
-            .get(&to)
-            .is_some_and(|replica| replica.is_whole())
-        {
+        // A volume may be complete although another disk of its former VM was not. The answer of its node decides.
+        let may_be_complete = self.has_stamps() && group.vm().is_none();
+        let is_usable =
+            |replica: &Replica| replica.is_whole() || may_be_complete && replica.is_wanted();
+        if !self.replicas_of(group).get(&to).is_some_and(is_usable) {
             return Err(Rejection::Impossible(format!(
                 "node {to} has no whole replica of {}",
                 group.name

@@ -305,11 +305,11 @@ impl State {
         let Some(name) = self.name_of_disk(disk) else {
             return "a disk is an old copy".to_owned();
         };
-        let command = match self.vm_with_disk(self.group_id_of(disk)) {
-            Some(vm) => format!("`blixard vm recover {}`", vm.name),
-            None => name.command("failover"),
+        let next_step = match self.vm_with_disk(self.group_id_of(disk)) {
+            Some(vm) => format!("run `blixard vm recover {}`", vm.name),
+            None => "see `blixard doctor`".to_owned(),
         };
-        format!("the disk of {name} is an old copy, and lacks later writes: run {command}")
+        format!("the disk of {name} is an old copy, and lacks later writes: {next_step}")
     }
 
     /// Ranks the copies of a VM.

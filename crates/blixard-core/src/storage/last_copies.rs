@@ -5,6 +5,9 @@ use std::collections::BTreeSet;
 use crate::limits::{Checked, listed};
 use crate::{DiskGroup, DiskId, FeatureLevel, GroupName, NodeId, Rejection, State, VmId};
 
+const KEEP_OLD_VOLUME: &str =
+    "to keep its old content, attach it to a VM, and run `blixard vm recover VM --from disk`";
+
 /// Place of a disk itself, as opposed to its replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -397,10 +400,14 @@ impl State {
             return Some(format!("{command} continues from the copy on node {node}"));
         }
         if let Some(node) = copies.first() {
-            return Some(match self.obstacle_of_offer(*node, first) {
+            let mut advice = match self.obstacle_of_offer(*node, first) {
                 Some(failure) => format!("node {node} has a copy, but {failure}"),
                 None => format!("node {node} has a copy: start it, then run {command}"),
-            });
+            };
+            if group.vm().is_none() && self.is_outdated(first) {
+                advice += &format!("; {KEEP_OLD_VOLUME}");
+            }
+            return Some(advice);
         }
         if let Some(obstacle) = obstacle {
             return Some(format!(
@@ -409,11 +416,33 @@ impl State {
             ));
         }
 
-        let vm = group.vm()?;
+        let Some(vm) = group.vm() else {
+            return self.way_to_doubtful_volume(&group, reachable);
+        };
         if !self.may_have_copy_in_trash(vm) || self.points_of(vm).is_restoring() {
             return None;
         }
         Some(advice_on_trash(&group.name))
+    }
+
+    /// Returns the next step for a volume without a VM of which no whole replica is known.
+    fn way_to_doubtful_volume(
+        &self,
+        group: &DiskGroup,
+        reachable: &BTreeSet<NodeId>,
+    ) -> Option<String> {
+        let mut steps = Vec::new();
+        let mut replicas = self.replicas_of(group).into_iter();
+        if let Some((node, _)) =
+            replicas.find(|(node, it)| it.is_wanted() && reachable.contains(node))
+        {
+            let command = group.name.command("failover");
+            steps.push(format!("{command} looks for a copy on node {node}"));
+        }
+        if self.is_outdated(group.id) {
+            steps.push(KEEP_OLD_VOLUME.to_owned());
+        }
+        (self.has_stamps() && !steps.is_empty()).then(|| steps.join("; "))
     }
 
     /// Returns the failure of a pool for which the promotion of a group waits, because a disk has left the group since.

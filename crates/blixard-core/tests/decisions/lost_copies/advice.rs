@@ -5,6 +5,8 @@ use blixard_core::{Change, DiskId, NodeId, VmId};
 use super::World;
 use super::hosts::Host;
 use super::recovery::Choice;
+use super::steps::Step;
+use crate::generator::vm_id;
 
 /// Commands after which a VM must run. A start may be the first to find a disk old, and a copy may lack a volume.
 const ATTEMPTS_MAX: usize = 5;
@@ -59,8 +61,15 @@ impl World {
         let up = self.up_nodes();
         let vm = disk.owning_vm();
         self.cancel_move(vm);
-        let advice = self.state.way_to_recover(disk, &up);
-        if !advice.is_some_and(|advice| advice.contains("continues from")) {
+        let advice = self.state.way_to_recover(disk, &up).unwrap_or_default();
+        if advice.contains("looks for a copy") && self.fail_over(disk).is_ok() {
+            return Ok(());
+        }
+        if advice.contains("--from disk") {
+            self.keep_old_volume();
+            return Ok(());
+        }
+        if !advice.contains("continues from") {
             // `doctor` names the entries of the trash that may be last copies.
             self.state
                 .needs_its_copies(disk)
@@ -89,6 +98,14 @@ impl World {
             Err(refusal) if refusal.contains("trash restore") => self.follow_advice_on_trash(disk),
             result => result,
         }
+    }
+
+    /// Attaches the volume to the first VM, and recovers that VM.
+    fn keep_old_volume(&mut self) {
+        self.take(Step::Create(1));
+        self.take(Step::Attach(1));
+        self.settle();
+        self.bring_back(vm_id(1), Choice::Best);
     }
 
     fn follow_advice_on_trash(&mut self, disk: DiskId) -> Result<(), String> {

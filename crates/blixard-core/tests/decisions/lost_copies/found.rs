@@ -719,3 +719,51 @@ fn a_suspended_vm_continues_from_its_backup_on_a_host_without_its_pool() {
         OthersDie(2),
     ]);
 }
+
+#[test]
+fn a_complete_replica_of_a_volume_is_of_use_although_its_vm_has_lost_its_own() {
+    check(&[
+        Attach(1),
+        AddPool(1),
+        AddPool(3),
+        SetPool(1, true),
+        SetLabel(1, true),
+        SetPolicy(true, 2),
+        Settle,
+        Fills(3),
+        PoolReturnsOld(3),
+        Settle,
+        ForceRemove(1),
+    ]);
+}
+
+#[test]
+fn an_old_volume_without_a_vm_or_a_replica_can_be_used_again() {
+    check(&[
+        AddPool(1),
+        Attach(1),
+        SetPoolOfVolume(true),
+        Settle,
+        PoolsAreSaved,
+        BackupIsDue(1, 1),
+        Detach(1),
+        PoolReturnsOld(1),
+    ]);
+}
+
+#[test]
+fn an_old_volume_can_be_used_again_while_the_host_of_its_replica_is_dead() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        Attach(1),
+        SetPoolOfVolume(true),
+        SetHa(1, true),
+        Settle,
+        PoolsAreSaved,
+        BackupIsDue(1, 1),
+        PoolReturnsOld(1),
+        Dies(2),
+        Detach(1),
+    ]);
+}
