@@ -168,39 +168,13 @@ async fn await_failover(server: &Server, node: NodeId) {
     }
 }
 
-/// Checks that the voters which answer keep a majority without a node. The state learns only after seconds that a
-/// voter is lost.
-async fn check_majority_without(server: &Server, node: NodeId) -> Result<(), Fault> {
-    let voters = server.inner.raft.view().voters;
-    if !voters.contains(&node) {
-        return Ok(());
-    }
-    let present = answering(server, &voters).await;
-    let silent = &voters - &present;
-    let staying = present.len().saturating_sub(1);
-    match silent.first() {
-        Some(lost) if present.contains(&node) && staying <= silent.len() => Err(Fault::new(
-            FaultKind::Conflict,
-            format!(
-                "voter {lost} does not answer, so the cluster would have no majority without node {node}: start node \
-                 {lost}, or remove it first"
-            ),
-        )),
-        _ => Ok(()),
-    }
-}
-
 async fn remove_node(
     server: &Server,
     context: RequestContext,
     node: NodeId,
     force: bool,
 ) -> Result<(), Fault> {
-    let is_first_try = server.earlier_answer(context).is_none();
-    if is_first_try {
-        check_majority_without(server, node).await?;
-    }
-    if !force && is_first_try {
+    if !force && server.earlier_answer(context).is_none() {
         // The state learns only after seconds that a node is lost.
         let reachable = reachable_nodes(server, node).await;
         let copies = copies_on(server, node, &reachable).await;

@@ -136,22 +136,3 @@ fn a_watchdog_that_cannot_be_opened_puts_ha_at_risk() {
     bench.start_host(1);
     bench.await_protection("db");
 }
-
-#[test]
-fn a_voter_is_not_removed_just_after_another_has_died() {
-    let mut cluster = Cluster::start(Plan::fake(3));
-    let leader = eventually("a leader", || cluster.leader_seen_by(1));
-    let [dead, alive] = [leader % 3 + 1, (leader + 1) % 3 + 1];
-    cluster.kill(&[dead]);
-
-    let removal = cluster.run(
-        leader,
-        &["cluster", "remove", &alive.to_string(), "--force"],
-    );
-
-    let refusal = removal.ends_with(6).stderr;
-    assert!(refusal.contains("would have no majority"), "{refusal}");
-    cluster
-        .run(leader, &["cluster", "remove", &dead.to_string(), "--force"])
-        .ends_with(0);
-}
