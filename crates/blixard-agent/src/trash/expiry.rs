@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use blixard_api::{TrashEntry, TrashReason, TrashedDisk};
 use blixard_core::copies::KeptTime;
-use blixard_core::{DiskOwner, EntryId, State};
+use blixard_core::{DiskOwner, EntryId, State, UnixMs};
 use blixard_runtime::{clock, tasks};
 
 use super::store::Key;
@@ -53,7 +53,7 @@ impl Trash {
         entry.content_at = first.content_at;
 
         if items.iter().all(|item| self.may_expire(item)) {
-            entry.expires_at = Some(clock::now().plus_ms(self.remaining_ms(first)));
+            entry.expires_at = Some(self.time_of_expiry(first));
         }
         entry
     }
@@ -76,9 +76,24 @@ impl Trash {
 
     /// Returns the time for which an item has yet to stay. The time of day has no part in that.
     fn remaining_ms(&self, item: &Item) -> u64 {
-        let keep_ms = u64::from(self.inner.config.keep_hours) * 3_600_000;
         let kept_ms = item.kept.map_or(0, |kept| kept.at(clock::uptime()).ms);
-        keep_ms.saturating_sub(kept_ms)
+        self.keep_ms().saturating_sub(kept_ms)
+    }
+
+    fn keep_ms(&self) -> u64 {
+        u64::from(self.inner.config.keep_hours) * 3_600_000
+    }
+
+    /// Returns the time of day at which an item expires, for people. It is the same in each listing.
+    fn time_of_expiry(&self, item: &Item) -> UnixMs {
+        const MINUTE_MS: u64 = 60_000;
+        let planned = item.trashed_at.plus_ms(self.keep_ms());
+        let expected = clock::now().plus_ms(self.remaining_ms(item));
+        // The two differ if the host was off, or its clock was set.
+        if expected.0.abs_diff(planned.0) < MINUTE_MS {
+            return planned;
+        }
+        UnixMs(expected.0.next_multiple_of(MINUTE_MS))
     }
 
     /// Saves the ages of the items, so that a reboot of the host does not begin them anew.
