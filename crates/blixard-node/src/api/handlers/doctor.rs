@@ -208,6 +208,10 @@ async fn disks(server: &Server) -> Disks {
 
         if seen.by_leader {
             disks.stranded = state.ways_to_recover(&seen.reachable);
+            // A missing disk has a finding of its own.
+            for (name, _) in &disks.missing {
+                disks.stranded.retain(|(group, _)| group.vm() != Some(name));
+            }
         }
         for group in state.groups_on(me) {
             let replicas = state.replicas_of(&group);
