@@ -82,6 +82,17 @@ impl VmStore {
         };
         base.0
             .retain(|_, file| file.hashes().all(|hash| present.contains(&hash)));
+        // The update of a container gives its VM other files under the same names.
+        let earlier_files = newest.as_ref().map(|newest| newest.vm.image_files());
+        for (file, _) in image {
+            if !earlier_files
+                .iter()
+                .flatten()
+                .any(|earlier| earlier == file)
+            {
+                base.0.remove(file.name);
+            }
+        }
         let mark_of = |(volume, _): (Option<&str>, _)| {
             Some((volume.map(str::to_owned), newest.as_ref()?.mark.to_string()))
         };
