@@ -92,6 +92,9 @@ pub struct StoredDisk {
     /// Pool in which a missing file is created.
     #[doc(hidden)]
     pub pool: crate::pools::PoolFolder,
+    /// True if a write begins with an empty file, because the present one may lie on another image.
+    #[doc(hidden)]
+    pub starts_empty: bool,
 }
 
 impl StoredDisk {
@@ -104,6 +107,7 @@ impl StoredDisk {
             base: None,
             bytes,
             pool: crate::pools::PoolFolder::Root,
+            starts_empty: false,
         }
     }
 }

@@ -99,6 +99,14 @@ pub fn remove_note(folder: &Path) -> io::Result<()> {
     }
 }
 
+/// Removes the stamp of the disk in a folder, and its note.
+pub fn remove(folder: &Path) -> io::Result<()> {
+    if let Some(beside) = folder_of_data(folder, DISK_FILE)? {
+        remove_note(&beside)?;
+    }
+    remove_note(folder)
+}
+
 /// Gives the stamp of the disk in a folder to its copy in the folder `to`, which has just been staged.
 pub(crate) fn copy_to(folder: &Path, to: &Path) -> io::Result<()> {
     let Some(content) = read(folder)? else {

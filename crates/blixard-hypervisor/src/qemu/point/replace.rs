@@ -121,9 +121,16 @@ impl QemuDriver {
                     .files
                     .prepare(&folder.path().join(RESTORED_FILE), DISK_FILE, pool)?;
             overlay::create(&real, size, base)?;
+
+            // A disk without content needs no image, which its node may still be fetching.
+            next = pieces.next().transpose()?;
+            let Some(first) = next.take_if(|piece| !matches!(piece, Piece::Disk { .. })) else {
+                continue;
+            };
+            let mut content = std::iter::once(Ok(first)).chain(&mut *pieces);
             // An interrupted restore begins again, so it needs only the last flush.
             next = OpenDisk::start(self, &folder, RESTORED_FILE, base)?
-                .write(pieces, Duration::MAX)?;
+                .write(&mut content, Duration::MAX)?;
         }
         if built.is_empty() {
             Err(misplaced())
@@ -138,6 +145,11 @@ impl QemuDriver {
         content: Pieces<'_>,
     ) -> io::Result<()> {
         let folder = self.root.stored(disk.place, &disk.id)?;
+        if disk.starts_empty && folder.has_disk() {
+            // The file of a pool is behind a link, and its stamp stays beside it.
+            let real = folder.path().join(DISK_FILE).canonicalize()?;
+            overlay::create(&real, disk.bytes, disk.base.as_ref())?;
+        }
         create_if_missing(
             &self.root.files,
             &folder,

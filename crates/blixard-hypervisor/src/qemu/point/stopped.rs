@@ -5,6 +5,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::super::QemuDriver;
@@ -54,6 +55,9 @@ impl OpenDisk {
             .unwrap_or_default()
             .to_string_lossy();
         let _opening = driver.root.uses.open([&*id]);
+        if let Some(base) = base {
+            check_base(&folder.path().join(file), base)?;
+        }
         let (ours, theirs) = UnixStream::pair()?;
         let arguments = [
             ["-machine", "none"],
@@ -124,6 +128,21 @@ impl OpenDisk {
         );
         std::fs::remove_file(self.folder.path().join(POINT_SOCKET)).and(export)
     }
+}
+
+/// Checks that a disk was made on top of an image. On any other, it would show a mixture of two images.
+fn check_base(disk: &Path, base: &BaseDisk) -> io::Result<()> {
+    let header = Header::read(&mut File::open(disk)?).map_err(io::Error::other)?;
+    let Some(made_on) = header.backing_name else {
+        return Ok(());
+    };
+    // The folder of the images can change.
+    if Path::new(&made_on).file_name() == base.path.file_name() {
+        return Ok(());
+    }
+    Err(io::Error::other(
+        "the disk was made on top of another image",
+    ))
 }
 
 /// Reads a point of the disk in a folder, which has this base, and grows to this size first.
