@@ -75,6 +75,15 @@ pub fn read_in(pools: &NodePools, folder: &Path) -> io::Result<FoundStamps> {
     Ok(found)
 }
 
+/// Reads the stamp of the disk in a folder, or the note of that stamp if its pool is unavailable.
+pub(crate) fn last_known_in(pools: &NodePools, folder: &Path) -> Option<Stamp> {
+    let file = match read_in(pools, folder) {
+        Ok(found) => found.beside,
+        Err(_) => decode(stamp_file::read_note(folder).ok()?),
+    };
+    Some(file?.stamp)
+}
+
 /// Writes the stamp of the disk in a folder.
 pub fn write_in(folder: &Path, file: &StampFile) -> io::Result<()> {
     let written = stamp_file::write(folder, &serde_json::to_vec(file)?);
@@ -194,15 +203,30 @@ impl Stamps {
     /// Returns the stamp that a disk has for a use, or fails if the disk is outdated. The caller holds its lock.
     fn current(&self, disk: DiskId, usage: DiskUse) -> io::Result<Option<StampFile>> {
         let judged = self.stamp_for(disk, usage)?;
-        judged.transpose().map_err(|report| self.refuse(report))
+        let Some(file) = judged.transpose().map_err(|report| self.refuse(report))? else {
+            return Ok(None);
+        };
+
+        let raft = &self.inner.raft;
+        if !raft.read(|state| state.is_on_present_image(&file.stamp)) {
+            self.report_soon(StampReport::Current(file.stamp));
+            return Err(io::Error::other(
+                "the disk lies on another image, to which its VM is about to change: try again",
+            ));
+        }
+        Ok(Some(file))
+    }
+
+    /// Reports without waiting. The next use of the disk repeats a report that is lost.
+    fn report_soon(&self, report: StampReport) {
+        let stamps = self.clone();
+        tasks::bulk().spawn(async move { stamps.report(report).await });
     }
 
     /// Tells the cluster that a disk is outdated, and returns the error for the work that has found it.
     fn refuse(&self, report: StampReport) -> io::Error {
         let disk = report.stamp().disk();
-        let stamps = self.clone();
-        // The next use of the disk repeats a report that is lost.
-        tasks::bulk().spawn(async move { stamps.report(report).await });
+        self.report_soon(report);
 
         let text = self.inner.raft.read(|state| state.describe_outdated(disk));
         io::Error::new(io::ErrorKind::InvalidData, text)

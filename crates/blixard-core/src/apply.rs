@@ -36,6 +36,7 @@ mod released;
 mod replicas;
 mod roles;
 mod salvage;
+mod successors;
 mod teams;
 mod tokens;
 mod trash;

@@ -214,6 +214,11 @@ impl State {
             )?;
         }
 
+        for id in self.storage.first_images.keys() {
+            ensure(self.vms.contains_key(id), || {
+                format!("the unknown VM {id} has a first image")
+            })?;
+        }
         for (id, update) in &self.storage.updates {
             let is_deleting = self.vms.get(id).is_some_and(|vm| vm.desired.deleting);
             ensure(

@@ -155,9 +155,9 @@ impl State {
             .filter(move |vm| self.uses_image(vm, image))
     }
 
-    /// Returns true if a VM needs an image.
+    /// Returns true if a VM or one of its snapshots needs an image.
     pub fn uses_image(&self, vm: &Vm, image: ImageId) -> bool {
-        self.images_of(vm).any(|own| own == image)
+        self.images_of(vm).any(|own| own == image) || self.other_images_of(vm).contains(&image)
     }
 
     /// Returns the images that the node of a VM needs: its own, that of an update, its CDs, and the content of its new

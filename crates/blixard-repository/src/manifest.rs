@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 
 use blixard_core::{
-    Architecture, BackupPolicy, BlobHash, BootMode, ConfigFile, DiskFormat, Manifest, Part, Point,
-    PointId, PointLogin, PoolName, State, UnixMs, Vm, VmDefinition, VmId, VmName, VolumeName,
+    Architecture, BackupPolicy, BlobHash, BootMode, ConfigFile, DiskFormat, Image, ImageId,
+    Manifest, Part, Point, PointId, PointLogin, PoolName, State, UnixMs, Vm, VmDefinition, VmId,
+    VmName, VolumeName,
 };
 use serde::{Deserialize, Serialize};
 
@@ -90,15 +91,24 @@ impl PointManifest {
 impl Subject {
     /// Describes a VM of the state, without its login. Returns none if its image is unknown.
     pub fn of(state: &State, vm: &Vm) -> Option<Self> {
+        Self::on_image(state, vm, vm.image())
+    }
+
+    /// Does the same for a disk that lies on an earlier or later image of the VM.
+    #[doc(hidden)]
+    pub fn on_image(state: &State, vm: &Vm, image: ImageId) -> Option<Self> {
+        let image = state.images.get(&image)?;
+        let mut definition = state.definition(vm).into_owned();
+        definition.image = image.name.clone();
         let inherited = state
             .backup_policy(vm)
             .filter(|_| state.definition(vm).backup.is_none());
         Some(Self {
             id: vm.id,
             name: vm.name.clone(),
-            definition: serde_json::to_value(state.definition(vm)).ok()?,
+            definition: serde_json::to_value(definition).ok()?,
             files: vm.config_files().to_vec(),
-            image: state.images.get(&vm.image())?.manifest.clone(),
+            image: image.manifest.clone(),
             boot_mode: state.boot_mode(vm),
             architecture: state.architecture_of_image(vm.image()),
             login: None,
@@ -140,6 +150,14 @@ impl Subject {
     pub fn base_file(&self) -> Option<(ImageFile, DiskFormat)> {
         let disk = self.image.disk().filter(|_| !self.boot_mode.cdrom)?;
         Some((self.image_files().pop()?, disk.format))
+    }
+
+    /// Returns the image of the VM's project that has the content of the VM's.
+    #[doc(hidden)]
+    pub fn image_in<'a>(&self, state: &'a State) -> Option<&'a Image> {
+        state.images.values().find(|image| {
+            self.has_image(&image.manifest) && state.teams.has_image(self.name.project(), image.id)
+        })
     }
 
     /// Returns true if an image has the content of the VM's, whatever its name and its index of chunks.

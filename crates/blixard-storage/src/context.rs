@@ -18,7 +18,7 @@ use blixard_blobs::Images;
 use blixard_consensus::Raft;
 use blixard_consensus::runner::{DiskLock, HeldLocks};
 use blixard_core::steps::{OldFolder, OldGuest, PointInfo};
-use blixard_core::{DiskGroup, DiskId, NodeId, PointId, UnixMs, VmId};
+use blixard_core::{DiskGroup, DiskId, NodeId, PointId, Stamp, UnixMs, VmId};
 use blixard_hypervisor::{BaseDisk, ExitReason, GuestError, Migrator, Place, VmDriver, VmState};
 use blixard_repository::{Progress, VmStore};
 use blixard_runtime::tasks;
@@ -195,17 +195,31 @@ impl Context {
         (progress, guard)
     }
 
-    /// Returns the image below a disk, or none if the state no longer has the disk. It blocks.
+    /// Returns the image below the copy of a disk that has a stamp. Returns none if the state no longer has the disk, or if
+    /// this node has no use for that image any more. It blocks.
     pub(crate) fn base_of(
         &self,
         runtime: &Handle,
         disk: DiskId,
+        stamp: Option<&Stamp>,
     ) -> io::Result<Option<Option<BaseDisk>>> {
-        let base = runtime.block_on(self.agent.base_of(disk));
-        let base = base.map_err(io::Error::other)?;
-        let exists = self.raft.read(|state| {
-            state.storage.volumes.contains_key(&disk) || state.vm_with_disk(disk).is_some()
+        let found = self.raft.read(|state| {
+            let vm = state.vm_with_disk(disk)?;
+            Some((vm.id, vm.image(), state.image_below(vm, stamp)))
         });
+        let Some((vm, present_image, image)) = found else {
+            let raft = &self.raft;
+            let is_volume = raft.read(|state| state.storage.volumes.contains_key(&disk));
+            return Ok(is_volume.then_some(None));
+        };
+
+        let base = match runtime.block_on(self.agent.base_on(vm, image)) {
+            Ok(base) => base,
+            // No node fetches an earlier image for a replica.
+            Err(_) if image != present_image => return Ok(None),
+            Err(reason) => return Err(io::Error::other(reason)),
+        };
+        let exists = self.raft.read(|state| state.vms.contains_key(&vm));
         Ok(exists.then_some(base))
     }
 

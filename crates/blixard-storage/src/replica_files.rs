@@ -41,8 +41,9 @@ const JOURNALS: &str = "journals";
 const READY: &str = "ready";
 const PARTIAL: &str = "partial";
 
-/// Finds the image below a disk. Returns none for a disk that no longer exists.
-pub(crate) type BaseOf<'a> = &'a dyn Fn(DiskId) -> io::Result<Option<Option<BaseDisk>>>;
+/// Finds the image below the copy of a disk with a stamp. Returns none for a copy that is of no use any more.
+pub(crate) type BaseOf<'a> =
+    &'a dyn Fn(DiskId, Option<&Stamp>) -> io::Result<Option<Option<BaseDisk>>>;
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Record {
@@ -72,6 +73,9 @@ pub(crate) struct JournalHead {
     /// Stamps of the content against which the changes were computed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) bases: Vec<Stamp>,
+    /// Root disk of a container that changes its image. The frames have all its content, and fill a new file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) renewed: Option<DiskId>,
 }
 
 pub(crate) fn stamp_of(stamps: &[Stamp], disk: DiskId) -> Option<&Stamp> {
@@ -435,7 +439,8 @@ impl ReplicaFiles {
             .iter()
             .filter(|(disk, _)| self.has_content(*disk))
         {
-            existing.extend(base_of(*disk)?.map(|base| (*disk, volume, base)));
+            let base = base_of(*disk, stamp_of(&head.stamps, *disk))?;
+            existing.extend(base.map(|base| (*disk, volume, base)));
         }
 
         let mut next = || {
@@ -454,8 +459,9 @@ impl ReplicaFiles {
             if let Some((disk, _, base)) = existing.iter().find(|(_, own, _)| **own == volume) {
                 let mut stored = StoredDisk::new(Place::Replicas, disk.to_string(), volume, bytes);
                 stored.base.clone_from(base);
+                stored.starts_empty = head.renewed == Some(*disk);
                 // A file that is too small grows when it is used. So most points of an idle guest need no QEMU.
-                if chunks > 0 {
+                if chunks > 0 || stored.starts_empty {
                     if let Some(target) = stamp_of(&head.stamps, *disk) {
                         self.begin_change(target)?;
                     }

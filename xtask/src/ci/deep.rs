@@ -22,7 +22,7 @@ const COPIES_OF_DISKS: &str =
 const POOL_KILLS: &str = "(binary(e2e) and test(/^pools::no_kill/))";
 const DEVICES: &str = "(binary(e2e) and test(/^hardware::/))";
 const CONTAINERS: &str =
-    "(binary(e2e) and test(/^(containers::|container_settings::a_container)/))";
+    "(binary(e2e) and test(/^(containers::|container_updates::|container_settings::a_container)/))";
 
 /// All deep checks.
 pub(super) const CHECKS: &[Step] = &[

@@ -43,6 +43,7 @@ const PROMISES: &[Tests] = &[
         "backups::a_schedule_",
         "backups::projects_",
         "container_settings::a_container_",
+        "container_updates::",
         "disks::imported_disks_",
         "hardware::the_state_of_a_tpm_",
         "lost_copies::",

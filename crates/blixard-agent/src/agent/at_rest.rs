@@ -1,97 +1,124 @@
 //! Facts about a VM for code that reads or replaces its disk.
 
 use blixard_core::copies::StampReport;
-use blixard_core::{DiskId, Order, Stamp, State, VmId};
+use blixard_core::{DiskId, ImageId, Manifest, Order, Stamp, State, VmId};
 use blixard_hypervisor::{BaseDisk, Launch, VmState};
 use blixard_runtime::tasks;
 
 use super::Agent;
-use super::launch::{LaunchNumbers, describe, image_files, volume_of};
+use super::launch::{ImageFiles, LaunchNumbers, describe, image_files, image_places, volume_of};
 
 const NO_IMAGE: &str = "the node is fetching the VM's image";
+const NOT_HERE: &str = "the VM is not on this node";
 
 impl Agent {
     /// Describes a VM of this node over its complete image. The error says what the caller has to wait for.
     pub async fn describe_disks(&self, id: VmId) -> Result<Launch, &'static str> {
-        const NOT_HERE: &str = "the VM is not on this node";
-        let found = self.inner.raft.read(|state| {
-            let vm = state.vms.get(&id)?;
-            let epoch = vm
-                .placement
-                .filter(|placement| placement.node == self.inner.me)?
-                .epoch;
-            let numbers = LaunchNumbers {
-                epoch,
-                run: vm.desired.run,
-                restarts: 0,
-            };
-            let image = state.images.get(&vm.image())?;
-            Some((
-                numbers,
-                state.definition(vm).into_owned(),
-                image.id,
-                image.manifest.clone(),
-            ))
-        });
-        let (numbers, mut definition, image, manifest) = found.ok_or(NOT_HERE)?;
+        let image = self.image_of(id).ok_or(NOT_HERE)?;
+        self.describe_disks_on(id, image).await
+    }
 
-        let is_lazy = |state| matches!(state, VmState::Running(running) if running.lazy);
-        if !self.inner.images.is_complete(&manifest).await
-            || self
-                .live(id, image)
-                .await
-                .found
-                .is_some_and(|it| is_lazy(it.state))
-        {
+    /// Does the same for a root disk that lies on an image which the VM may not have yet.
+    pub async fn describe_disks_on(
+        &self,
+        id: VmId,
+        image: ImageId,
+    ) -> Result<Launch, &'static str> {
+        self.numbers_of(id)?;
+        let found = self.live(id, image).await.found;
+        if found.is_some_and(|vm| matches!(vm.state, VmState::Running(running) if running.lazy)) {
             return Err(NO_IMAGE);
         }
+        let files = self.complete_files(id, image).await?;
+        self.describe_with_all_volumes(id, files)
+    }
+
+    /// Describes a VM that is to get an empty root disk on an image. The node need not have that image yet.
+    pub fn describe_empty_disk_on(&self, id: VmId, image: ImageId) -> Result<Launch, &'static str> {
+        let manifest = self.manifest_of(image).ok_or(NO_IMAGE)?;
+        self.describe_with_all_volumes(id, image_places(&self.inner.images, &manifest))
+    }
+
+    fn image_of(&self, id: VmId) -> Option<ImageId> {
+        let raft = &self.inner.raft;
+        raft.read(|state| Some(state.vms.get(&id)?.image()))
+    }
+
+    fn manifest_of(&self, image: ImageId) -> Option<Manifest> {
+        let raft = &self.inner.raft;
+        raft.read(|state| Some(state.images.get(&image)?.manifest.clone()))
+    }
+
+    fn numbers_of(&self, id: VmId) -> Result<LaunchNumbers, &'static str> {
+        self.inner.raft.read(|state| {
+            let vm = state.vms.get(&id).ok_or(NOT_HERE)?;
+            match vm.placement {
+                Some(placement) if placement.node == self.inner.me => Ok(LaunchNumbers {
+                    epoch: placement.epoch,
+                    run: vm.desired.run,
+                    restarts: 0,
+                }),
+                _ => Err(NOT_HERE),
+            }
+        })
+    }
+
+    async fn complete_files(&self, id: VmId, image: ImageId) -> Result<ImageFiles, &'static str> {
+        let inner = &self.inner;
+        let manifest = self.manifest_of(image).ok_or(NO_IMAGE)?;
+        let definition = inner
+            .raft
+            .read(|state| Some(state.definition(state.vms.get(&id)?).into_owned()));
+        let mut definition = definition.ok_or(NOT_HERE)?;
+        if !inner.images.is_complete(&manifest).await {
+            return Err(NO_IMAGE);
+        }
+
         definition.lazy = Some(false);
-        let files = image_files(
-            &self.inner.images,
-            &self.inner.disks,
-            id,
-            &definition,
-            &manifest,
-        )
-        .await
-        .map_err(|_| NO_IMAGE)?;
-        // The guest may still write to a volume that is being detached.
-        let with_all_volumes = |state: &State| {
-            let mut launch = describe(state, id, numbers, files)?;
-            launch.volumes = state
-                .ready_volumes(id)
-                .map(|it| volume_of(state, it))
-                .collect();
-            Some(launch)
-        };
-        self.inner.raft.read(with_all_volumes).ok_or(NOT_HERE)
+        let files = image_files(&inner.images, &inner.disks, id, &definition, &manifest).await;
+        files.map_err(|_| NO_IMAGE)
+    }
+
+    /// The guest may still write to a volume that is being detached, so the launch has those too.
+    fn describe_with_all_volumes(
+        &self,
+        id: VmId,
+        files: ImageFiles,
+    ) -> Result<Launch, &'static str> {
+        let numbers = self.numbers_of(id)?;
+        self.inner.raft.read(|state| {
+            let mut launch = describe(state, id, numbers, files).ok_or(NOT_HERE)?;
+            let volumes = state.ready_volumes(id);
+            launch.volumes = volumes.map(|volume| volume_of(state, volume)).collect();
+            Ok(launch)
+        })
     }
 
     /// Returns the image below a disk, which need not be on this node. Only the own disk of a VM can have one.
     pub async fn base_of(&self, disk: DiskId) -> Result<Option<BaseDisk>, &'static str> {
-        let id = disk.owning_vm();
-        let found = self.inner.raft.read(|state| {
-            let vm = state.vms.get(&id).filter(|vm| !state.boot_mode(vm).cdrom)?;
-            let manifest =
-                Some(&state.images.get(&vm.image())?.manifest).filter(|it| it.disk().is_some())?;
-            Some((state.definition(vm).into_owned(), manifest.clone()))
-        });
-        let Some((mut definition, manifest)) = found else {
-            return Ok(None);
-        };
-        if !self.inner.images.is_complete(&manifest).await {
-            return Err(NO_IMAGE);
+        match self.image_of(disk.owning_vm()) {
+            Some(image) => self.base_on(disk.owning_vm(), image).await,
+            None => Ok(None),
         }
-        definition.lazy = Some(false);
-        let files = image_files(
-            &self.inner.images,
-            &self.inner.disks,
-            id,
-            &definition,
-            &manifest,
-        )
-        .await;
-        files.map(|files| files.disk).map_err(|_| NO_IMAGE)
+    }
+
+    /// Does the same for a copy of a VM's own disk that lies on an earlier or later image.
+    pub async fn base_on(
+        &self,
+        id: VmId,
+        image: ImageId,
+    ) -> Result<Option<BaseDisk>, &'static str> {
+        let has_no_base = self.inner.raft.read(|state| {
+            let Some(vm) = state.vms.get(&id) else {
+                return true;
+            };
+            let image = state.images.get(&image);
+            state.boot_mode(vm).cdrom || image.is_some_and(|image| image.manifest.disk().is_none())
+        });
+        if has_no_base {
+            return Ok(None);
+        }
+        Ok(self.complete_files(id, image).await?.disk)
     }
 
     /// Marks the disks of a VM as open, before its guest gets them. Fails if one of them is an old copy.

@@ -35,6 +35,28 @@ pub(super) struct ImageFiles {
     pub(super) disk: Option<BaseDisk>,
 }
 
+/// Returns the paths that the files of an image have once it is complete.
+pub(super) fn image_places(images: &Images, manifest: &Manifest) -> ImageFiles {
+    let kernel = match manifest {
+        Manifest::Kernel {
+            kernel,
+            initrd,
+            cmdline,
+            ..
+        } => {
+            let initrd = initrd.map(|initrd| images.place(initrd.hash));
+            Some(Kernel::new(images.place(kernel.hash), initrd, cmdline))
+        }
+        Manifest::Disk(_) => None,
+    };
+    let disk = manifest.disk().map(|disk| BaseDisk {
+        path: images.place(disk.part.hash),
+        format: disk_format(&disk),
+        lazy: None,
+    });
+    ImageFiles { kernel, disk }
+}
+
 /// Finds the files of a VM's image in the blob store. For a VM that boots lazily from an incomplete image, it starts a
 /// server for the disk.
 pub(super) async fn image_files(

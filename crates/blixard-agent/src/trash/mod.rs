@@ -244,7 +244,11 @@ impl Trash {
         disposal: Disposal,
         take: impl FnOnce(&Path) -> io::Result<()>,
     ) -> io::Result<()> {
-        let mut owner = self.inner.raft.read(|state| state.owner_of(disk));
+        let stamp = crate::stamps::last_known_in(&self.inner.store.pools, folder);
+        let mut owner = self
+            .inner
+            .raft
+            .read(|state| Some(state.owner_of_copy(state.owner_of(disk)?, stamp.as_ref())));
         let written_at = self
             .inner
             .store
@@ -418,5 +422,23 @@ impl Trash {
             rename(&present, &snapshots)?;
         }
         store.take(item.key(), &Place::Replicas.folder(root).join(name))
+    }
+
+    /// Moves the own disk of a VM from the trash to the folder of another VM's replica, which must not exist. The disk
+    /// begins a history of its own there. Snapshots belong to the first VM, and stay in the trash.
+    pub fn give_to(&self, item: &Item, disk: DiskId) -> io::Result<()> {
+        let Inner { root, store, .. } = &*self.inner;
+        let _moving = self.lock();
+        let folder = store.folder(item.key());
+        let snapshots = folder.join(SNAPSHOTS_FOLDER);
+        if has_entry(&snapshots)? {
+            let disposal = Disposal::new(TrashReason::Forgotten);
+            let take = |to: &Path| rename(&snapshots, &to.join(SNAPSHOTS_FOLDER));
+            self.add(item.disk, &folder, disposal, take)?;
+        }
+        store.take(
+            item.key(),
+            &Place::Replicas.folder(root).join(disk.to_string()),
+        )
     }
 }

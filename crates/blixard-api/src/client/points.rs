@@ -124,6 +124,17 @@ impl Client {
         .await
     }
 
+    /// Does the same for the own disk in a snapshot that names an image, because it is from before an update.
+    pub async fn export_snapshot_on(
+        &self,
+        vm: &VmName,
+        snapshot: &SnapshotName,
+        image: &blixard_core::ImageName,
+    ) -> Result<impl Stream<Item = std::io::Result<Bytes>> + use<>, ClientError> {
+        let path = format!("/v1/vms/{vm}/disk?snapshot={snapshot}&image={image}");
+        self.stream(&path).await
+    }
+
     /// Lists the targets for backups.
     pub async fn targets(&self) -> Result<Vec<TargetView>, ClientError> {
         self.get("/v1/targets").await

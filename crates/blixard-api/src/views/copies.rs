@@ -1,6 +1,6 @@
 //! The copies of a VM, and the request that brings the VM back from one of them.
 
-use blixard_core::{NodeId, TargetName, UnixMs, VmName, VolumeName};
+use blixard_core::{ImageName, NodeId, TargetName, UnixMs, VmName, VolumeName};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -71,6 +71,8 @@ pub struct DiskCopyView {
     pub volumes_from_replicas: Vec<VolumeName>,
     /// Volumes that no copy has. The VM would continue without them.
     pub detached_volumes: Vec<VolumeName>,
+    /// Image to which a container would change, because the copy is from before or after an update.
+    pub image: Option<ImageName>,
 }
 
 /// Kind of a copy.
@@ -126,6 +128,7 @@ impl DiskCopyView {
             continues_on: None,
             volumes_from_replicas: Vec::new(),
             detached_volumes: Vec::new(),
+            image: None,
         }
     }
 }

@@ -213,6 +213,7 @@ impl State {
                     RestoreSource::Snapshot(id, point) => format!("{} snapshot={point}", vm(id)),
                     RestoreSource::Backup(target, point) => format!("{target} backup={point}"),
                     RestoreSource::Empty => "empty".to_owned(),
+                    RestoreSource::Update => "update".to_owned(),
                     RestoreSource::CopyOn(node) => format!("node {node}"),
                 };
                 (
@@ -419,6 +420,7 @@ impl State {
             JobTask::DeleteBackup(target, id) => format!("delete backup {id} target={target}"),
             JobTask::VerifyBackups(target) => format!("verify target={target}"),
             JobTask::Restore(RestoreSource::Empty) => "restore empty".to_owned(),
+            JobTask::Restore(RestoreSource::Update) => "update".to_owned(),
             JobTask::Restore(RestoreSource::CopyOn(node)) => format!("restore copy node={node}"),
             JobTask::Restore(RestoreSource::Vm(id)) => format!("restore from={id}"),
             JobTask::Restore(RestoreSource::Snapshot(_, id)) => {

@@ -14,8 +14,8 @@ use crate::{
 pub struct DefinitionPlan {
     record: Record,
     differences: Vec<Difference>,
-    /// The update of a container. The record then has the name of the new image.
-    update: Option<Update>,
+    /// New image of a container. The record then has its name.
+    update: Option<ImageId>,
 }
 
 impl DefinitionPlan {
@@ -41,11 +41,11 @@ impl State {
     /// # Errors
     /// The reason why apply would reject the command.
     pub fn plan_definition(&self, command: &DefineVm) -> Result<DefinitionPlan, Rejection> {
+        if self.is_update(command) {
+            return self.plan_update(command);
+        }
         if !command.is_new {
-            return match command.successor {
-                Some(successor) => self.plan_update(command, successor),
-                None => self.plan_change(command),
-            };
+            return self.plan_change(command);
         }
         let (image, definition, files) = self.completed(command, None)?;
         let record = self.new_record(command.id, definition, image.id, files)?;
@@ -97,17 +97,25 @@ impl State {
         if command.is_new {
             return self.add_vm(record, command.start, at);
         }
-        let Some(update) = update else {
+        let id = command.id;
+        let Some(image) = update else {
             self.replace_vm(record)?;
-            let id = command.id;
             return Ok(Answer::Redefined { id, differences });
         };
 
-        record.definition.image = self.definition(&self.vms[&command.id]).image.clone();
-        self.storage.updates.insert(command.id, update);
+        // The VM keeps its image for as long as it has the old root disk.
+        record.definition.image = self.definition(&self.vms[&id]).image.clone();
+        let Some(successor) = command.successor else {
+            let job = self.job_of_update(command, at);
+            self.replace_vm(record)?;
+            self.begin_update(id, job, image);
+            return Ok(Answer::Redefined { id, differences });
+        };
+
+        self.storage.updates.insert(id, Update { successor, image });
         self.replace_vm(record)?;
-        self.begin_deletion(command.id);
-        let id = update.successor;
+        self.begin_deletion(id);
+        let id = successor;
         Ok(Answer::Redefined { id, differences })
     }
 
@@ -282,16 +290,12 @@ impl State {
         })
     }
 
-    fn plan_update(
-        &self,
-        command: &DefineVm,
-        successor: VmId,
-    ) -> Result<DefinitionPlan, Rejection> {
-        let steps = self.update_steps(command, successor)?;
+    fn plan_update(&self, command: &DefineVm) -> Result<DefinitionPlan, Rejection> {
+        let steps = self.update_steps(command)?;
         let mut plan = self.plan_change(&steps.change)?;
         plan.record.definition.image = command.definition.image.clone();
         plan.differences.insert(0, steps.difference);
-        plan.update = Some(steps.update);
+        plan.update = Some(steps.image);
         Ok(plan)
     }
 
@@ -462,10 +466,7 @@ impl State {
         }
 
         let is_cd = definition.cdrom || self.boot_mode_of_image(image.id).cdrom;
-        let base_mib = image
-            .manifest
-            .disk()
-            .map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
+        let base_mib = image.disk_mib();
         match (definition.disks.first(), before) {
             (None, Some(vm)) => definition.disks.clone_from(&self.definition(vm).disks),
             (None, None) if is_cd => {

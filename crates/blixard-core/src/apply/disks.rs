@@ -45,6 +45,7 @@ impl State {
     pub(super) fn forget_disk_of(&mut self, vm: VmId) {
         self.disks.remove(&DiskId::of_vm(vm));
         self.histories.remove(&DiskId::of_vm(vm));
+        self.storage.first_images.remove(&vm);
     }
 
     pub(super) fn report_vm_disk(

@@ -67,10 +67,12 @@ impl State {
             Change::DeleteImage(id) => self.image_removal_events(*id),
             Change::Team(change) => self.team_events(change),
             Change::Pool(change) => self.pool_events(change),
-            Change::Policy(_)
-            | Change::Attachment(..)
-            | Change::Device(_)
-            | Change::ReportStamp(..) => Vec::new(),
+            Change::Policy(_) | Change::Attachment(..) | Change::Device(_) => Vec::new(),
+            Change::ReportStamp(_, report) => {
+                let vm = report.stamp().disk.owning_vm();
+                let image = self.image_in_report(report);
+                Vec::from_iter(image.and_then(|image| self.image_event(vm, image)))
+            }
             Change::WantCopy { image, node } => self.copy_events(*image, *node, CopyChange::Wanted),
             Change::Prefetch {
                 image,
@@ -172,7 +174,8 @@ impl State {
             } => {
                 let ended = self.job_event(*id, *node, *job, result);
                 let pruned = self.pruning_event(*id, *node, *job, result);
-                ended.into_iter().chain(pruned).collect()
+                let changed = self.image_event_of_job(*id, *job, result);
+                ended.into_iter().chain(pruned).chain(changed).collect()
             }
             Change::RecordAccess {
                 node,

@@ -331,7 +331,10 @@ impl State {
         let points = self.points.vms.entry(id).or_default();
         let reason = "it was cancelled";
         points.cancel(can_end, reason);
-        for Job { id, task, schedule } in jobs {
+        for Job {
+            id, task, schedule, ..
+        } in jobs
+        {
             if schedule.is_some() {
                 let reason = reason.to_owned();
                 points.snapshot_failure = Some(BackupFailure { at, reason });
@@ -382,10 +385,9 @@ impl State {
         vm.desired.run = vm.desired.run.max(1);
     }
 
-    /// Checks that a VM can get a job. With `will_stop`, a restore is possible although the VM runs.
-    pub(crate) fn check_job(&self, vm: &Vm, job: &Job, will_stop: bool) -> Checked {
+    /// Checks that a VM can get a job of any kind.
+    pub(super) fn check_takes_job(&self, vm: &Vm) -> Checked {
         let name = &vm.name;
-        let points = self.points_of(vm.id);
         if vm.desired.deleting {
             return Err(Rejection::VmDeleting(name.clone()));
         }
@@ -395,10 +397,21 @@ impl State {
                 "VM {name} waits for a failover: see `blixard vm status {name}`"
             ));
         }
-        if points.jobs.len() >= JOBS_PER_VM_MAX {
+        if self.points_of(vm.id).jobs.len() >= JOBS_PER_VM_MAX {
             return impossible(format!(
                 "{JOBS_PER_VM_MAX} jobs wait for VM {name}: see `blixard vm status {name}`"
             ));
+        }
+        Ok(())
+    }
+
+    /// Checks that a VM can get a job. With `will_stop`, a restore is possible although the VM runs.
+    pub(crate) fn check_job(&self, vm: &Vm, job: &Job, will_stop: bool) -> Checked {
+        let name = &vm.name;
+        let points = self.points_of(vm.id);
+        self.check_takes_job(vm)?;
+        if job.image.is_some() {
+            return limits::invalid("only its node names the image of a job".to_owned());
         }
         if points.jobs.iter().any(|known| known.id == job.id) || points.has_snapshot(job.id) {
             return limits::invalid(format!(
@@ -555,8 +568,8 @@ impl State {
             RestoreSource::Snapshot(of, point) => {
                 Some(self.node_of_original(*of, Some(*point), plan.vm())?)
             }
-            RestoreSource::Empty | RestoreSource::CopyOn(_) => {
-                return limits::invalid("only a recovery has this source".to_owned());
+            RestoreSource::Empty | RestoreSource::CopyOn(_) | RestoreSource::Update => {
+                return limits::invalid("only an existing VM has this source".to_owned());
             }
         };
 
@@ -636,6 +649,7 @@ impl State {
                     name: name.clone(),
                     point: point.clone(),
                     schedule: ended.schedule,
+                    image: None,
                 });
             }
             (
@@ -662,6 +676,9 @@ impl State {
             (JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..), JobResult::Deleted) => {}
             (JobTask::Restore(_), JobResult::Restored(login)) => {
                 self.record_restore(id, node, *login);
+                if let Some(image) = ended.image {
+                    self.follow_root_disk(id, image);
+                }
                 for disk in self.disks_of_guest(id) {
                     self.set_own_copy(disk, OwnCopy::Unread);
                 }

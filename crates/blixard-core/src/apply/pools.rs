@@ -204,6 +204,9 @@ impl State {
             let record = location
                 .clone()
                 .and_then(|it| self.record_of_location(*disk, it));
+            if record.as_ref().is_some_and(|record| record.is_lost) {
+                self.note_lost_file(node, *disk);
+            }
             let own = self.pools.locations.entry(node).or_default();
             match record {
                 Some(record) => own.insert(*disk, record),
@@ -214,6 +217,15 @@ impl State {
         self.reread_stamps_in_failed_pools(node);
         self.separate_lost_disks(node);
         Ok(())
+    }
+
+    /// Has the cluster look for the snapshots of a VM whose pool has just lost its disk. They lay beside that disk.
+    fn note_lost_file(&mut self, node: NodeId, disk: DiskId) {
+        let location = self.pools.location(node, disk);
+        let is_known = location.is_some_and(|location| location.is_lost);
+        if self.has_stamps() && !is_known && self.node_of_disk(disk) == Some(node) {
+            self.seek_snapshots_again(disk.owning_vm());
+        }
     }
 
     /// Gives each disk whose file a node has lost a promotion of its own. The other disks of a failover would wait

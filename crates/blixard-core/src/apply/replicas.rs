@@ -163,6 +163,9 @@ impl State {
                 return self.report_not_salvaged(*id, node, reason);
             }
             StorageReport::Collected(id) => return self.report_collected(*id, node),
+            StorageReport::ImageOfCopy { vm, work, image } => {
+                return self.report_image_of_copy(node, *vm, *work, *image);
+            }
             StorageReport::Copied { disks, is_whole } => {
                 for disk in disks {
                     // Without the disk's node, a replica cannot change. An operator decides what it is still worth.
@@ -485,6 +488,10 @@ impl State {
                     },
                 )
             }
+            Change::ReportStorage {
+                report: StorageReport::ImageOfCopy { vm, work, image },
+                ..
+            } if self.is_promotion_of(*vm, *work) => return self.image_event(*vm, *image),
             Change::ReportStorage { node, report } => return self.salvage_event(*node, report),
             _ => return None,
         };

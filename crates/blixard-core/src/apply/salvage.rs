@@ -41,6 +41,7 @@ impl Salvage {
             name: self.snapshot_name().parse().ok()?,
             point: self.saved?,
             schedule: self.schedule,
+            image: None,
         })
     }
 }
@@ -145,8 +146,8 @@ impl State {
         }
     }
 
-    /// Has the node of a VM look for its lost snapshots in the entry of the trash that it restores.
-    pub(super) fn seek_lost_snapshots(&mut self, vm: VmId, point_at: UnixMs) {
+    /// Has the node of a VM look for its lost snapshots in a folder that has come back, from the trash or with a pool.
+    pub(crate) fn seek_lost_snapshots(&mut self, vm: VmId, point_at: UnixMs) {
         let Some(at) = self.vms.get(&vm).and_then(|vm| vm.placement) else {
             return;
         };
@@ -332,6 +333,7 @@ impl State {
                 name,
                 point,
                 schedule: salvage.schedule,
+                image: None,
             },
         ))
     }

@@ -146,6 +146,9 @@ impl State {
         self.check_room(plan.vm(), plan.definition(), node)?;
 
         self.define_vm(&command, at)?;
+        if let Some(first) = owner.first_image {
+            self.storage.first_images.insert(id, first);
+        }
         if !owner.snapshots.is_empty() {
             let points = self.points.vms.entry(id).or_default();
             points.snapshots.clone_from(&owner.snapshots);

@@ -1,75 +1,83 @@
-//! Updates of containers to another image, from feature level 4 on.
+//! Updates of containers to another image, and the way back. The VM keeps its id.
 //!
-//! Each copy of a disk has only its differences from the image, so the image of a VM never changes. An update deletes
-//! the VM instead. The command that removes the VM from the state also creates its successor, which has another id and
-//! the same name, address, node and volumes. Until then, the old VM holds all that its successor needs.
+//! An update is a job that replaces the root disk by an empty one on the new image. The image of a VM follows its root
+//! disk: it changes when that job ends, and whenever the VM gets a copy from before or after an update.
+//!
+//! ```text
+//! update                 the command gives the job its image, and the end of the job gives that image to the VM
+//! restore, clone         the node reports the image of the point for the job, which then ends in the same way
+//! failover, trash        the node reports the image of the copy, and the VM gets that image at once
+//! anything else          the stamp of the root disk names another image, as after a restore that was cancelled too late
+//! ```
 
-use crate::limits::{self, impossible};
-use crate::storage::volume::Update;
+use crate::limits::{self, Checked, impossible};
 use crate::vm::definition::Record;
 use crate::{
-    Applies, DefineVm, Difference, DiskId, Image, Mebibytes, NodeId, Rejection, State, Vm, VmId,
+    Answer, Applies, DefineVm, Difference, DiskId, EventKind, FeatureLevel, Image, ImageId, Job,
+    JobResult, JobTask, Mebibytes, NodeId, Outcome, PointId, Rejection, RestoreSource, State,
+    UnixMs, Vm, VmId,
 };
 
-/// The parts of an update.
+/// The parts of a command that gives a container another image.
 pub(super) struct UpdateSteps {
-    /// Gives the old VM all other changes of the definition.
+    /// Makes all other changes of the definition.
     pub(super) change: DefineVm,
-    pub(super) update: Update,
+    pub(super) image: ImageId,
     pub(super) difference: Difference,
 }
 
-/// Successor of a VM that is about to be removed.
-pub(super) struct Successor {
-    record: Record,
-    node: Option<NodeId>,
-}
-
 impl State {
-    /// Returns the id that a container gets when its node has deleted its old root disk.
-    pub fn successor_of(&self, vm: VmId) -> Option<VmId> {
-        self.storage.updates.get(&vm).map(|update| update.successor)
+    /// Returns true if the image of a VM was made from a container.
+    pub fn is_container(&self, vm: &Vm) -> bool {
+        let image = self.images.get(&vm.image());
+        image.is_some_and(|image| image.manifest.is_container())
     }
 
-    /// Returns true if a VM is being deleted, and nothing takes its place.
-    pub(crate) fn is_leaving(&self, vm: &Vm) -> bool {
-        vm.desired.deleting && self.successor_of(vm.id).is_none()
+    /// Returns true if a command gives a container another image.
+    pub(super) fn is_update(&self, command: &DefineVm) -> bool {
+        if command.is_new {
+            return false;
+        }
+        if command.successor.is_some() {
+            return true;
+        }
+        let Some(vm) = self.vms.get(&command.id) else {
+            return false;
+        };
+        self.level >= FeatureLevel::FIFTH
+            && self.is_container(vm)
+            && self.definition(vm).image != command.definition.image
     }
 
-    /// Splits a command that gives a container another image.
-    pub(super) fn update_steps(
-        &self,
-        command: &DefineVm,
-        successor: VmId,
-    ) -> Result<UpdateSteps, Rejection> {
+    /// Checks and splits a command that gives a container another image.
+    pub(super) fn update_steps(&self, command: &DefineVm) -> Result<UpdateSteps, Rejection> {
         let vm = self.vms.get(&command.id).ok_or(Rejection::UnknownVm)?;
         let image = self.image_in(vm.name.project(), &command.definition.image);
         let image = image.ok_or(Rejection::UnknownImage)?;
         self.check_update(vm, image)?;
-        let disk = DiskId::of_vm(successor);
-        if self.owner_of(disk).is_some() || self.storage.replicas.contains_key(&disk) {
-            return limits::invalid(format!("a disk with the id {disk} exists already"));
-        }
+        let note = match command.successor {
+            Some(successor) => {
+                self.check_successor(successor)?;
+                "the root disk is replaced, and the old one goes to the trash with the snapshots"
+            }
+            None => {
+                self.check_root_can_be_replaced(vm)?;
+                "the root disk is replaced, and the old one goes to the trash"
+            }
+        };
 
         let present = self.definition(vm);
         let mut change = command.clone();
         change.successor = None;
         change.definition.image = present.image.clone();
-        let needed = image.manifest.disk();
-        let needed_mib = needed.map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
-        let size_mib = present.disk_mib().max(change.definition.disk_mib());
-        if size_mib < needed_mib {
+        let needed_mib = image.disk_mib();
+        if present.disk_mib().max(change.definition.disk_mib()) < needed_mib {
             change.definition.set_disk_size(Mebibytes(needed_mib));
         }
 
-        let note =
-            "the root disk is replaced, and the old one goes to the trash with the snapshots";
         Ok(UpdateSteps {
             change,
-            update: Update {
-                successor,
-                image: image.id,
-            },
+            image: image.id,
             difference: Difference {
                 property: "image".to_owned(),
                 from: present.image.to_string(),
@@ -116,33 +124,143 @@ impl State {
         self.check_not_restoring(vm.id)
     }
 
-    /// Returns true if the image of a VM was made from a container.
-    pub fn is_container(&self, vm: &Vm) -> bool {
-        let image = self.images.get(&vm.image());
-        image.is_some_and(|image| image.manifest.is_container())
-    }
-
-    /// Ends the update of a VM that is about to be removed. The successor gets the VM's address.
-    pub(super) fn take_successor(&mut self, id: VmId) -> Option<Successor> {
-        let Update { successor, image } = self.storage.updates.remove(&id)?;
-        let vm = self.vms.get(&id)?;
-        let mut definition = self.definition(vm).into_owned();
-        definition.image = self.images.get(&image)?.name.clone();
-        let files = vm.config_files().to_vec();
-        let taken = Successor {
-            record: Record::new(successor, definition, image, files, vm.created_at),
-            node: vm.placement.map(|at| at.node),
-        };
-        self.network.hand_over(id, successor);
-        Some(taken)
-    }
-
-    /// Adds the successor of a VM that has been removed. It is off.
-    pub(super) fn add_successor(&mut self, Successor { record, node }: Successor) {
-        let id = record.vm.id;
-        if let (Ok(_), Some(node)) = (self.replace_vm(record), node) {
-            // The scheduler finds another node if this one is gone, or takes no VMs any more.
-            let _ = self.place_vm(id, node, 1);
+    /// Checks that the node of a VM can replace its root disk, if it has one.
+    fn check_root_can_be_replaced(&self, vm: &Vm) -> Checked {
+        // An update must not be a second way to an empty disk in place of a lost one.
+        let members = self.nodes.keys().copied().collect();
+        if let Some(advice) = self.advice_on_vm(vm, &members) {
+            return impossible(format!("VM {} cannot be updated: {advice}", vm.name));
         }
+        self.check_takes_job(vm)
+    }
+
+    /// Returns the job for an update. A VM that cannot have a root disk yet needs none.
+    pub(super) fn job_of_update(&self, command: &DefineVm, at: UnixMs) -> Option<Job> {
+        if !self.is_update(command) || command.successor.is_some() {
+            return None;
+        }
+        let vm = &self.vms[&command.id];
+        if vm.placement.is_none() || !vm.has_been_started() {
+            return None;
+        }
+
+        // The command has no id of its own.
+        let facts = format!("{} {} {}", vm.id, self.operations.count, at.0);
+        let mut id = PointId([0; 8]);
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(facts.as_bytes());
+        hasher.finalize_xof().fill(&mut id.0);
+        Some(Job::new(id, JobTask::Restore(RestoreSource::Update)))
+    }
+
+    /// Orders the job of an update, or changes the image at once if the VM needs no job.
+    pub(super) fn begin_update(&mut self, vm: VmId, job: Option<Job>, image: ImageId) {
+        let Some(job) = job else {
+            return self.pin_image(vm, image);
+        };
+        let id = job.id;
+        self.points.vms.entry(vm).or_default().jobs.push(job);
+        self.set_image_of_job(vm, id, image);
+        self.hold_for_restore(vm);
+    }
+
+    fn set_image_of_job(&mut self, vm: VmId, id: PointId, image: ImageId) {
+        self.remember_first_image(vm);
+        let jobs = &mut self.points.vms.entry(vm).or_default().jobs;
+        if let Some(job) = jobs.iter_mut().find(|job| job.id == id) {
+            job.image = Some(image);
+        }
+    }
+
+    /// Records the image of the copy that a restore or a promotion on a node is about to give to a VM.
+    pub(super) fn report_image_of_copy(
+        &mut self,
+        node: NodeId,
+        id: VmId,
+        work: PointId,
+        image: ImageId,
+    ) -> Outcome {
+        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+        if vm.placement.is_none_or(|at| at.node != node) {
+            return Err(Rejection::StaleEpoch { epoch: vm.epoch });
+        }
+        self.check_can_use_image(vm, image)
+            .map_err(Rejection::Impossible)?;
+
+        if self.is_promotion_of(id, work) {
+            self.follow_root_disk(id, image);
+            return Ok(Answer::Done);
+        }
+        match self.job(id, work).map(|job| &job.task) {
+            Some(JobTask::Restore(_)) => self.set_image_of_job(id, work, image),
+            _ => return limits::invalid(format!("no restore or promotion has the id {work}")),
+        }
+        Ok(Answer::Done)
+    }
+
+    pub(super) fn is_promotion_of(&self, vm: VmId, id: PointId) -> bool {
+        let promotion = self.storage.promotions.get(&DiskId::of_vm(vm));
+        promotion.is_some_and(|promotion| promotion.id == id)
+    }
+
+    /// Gives a VM the image on which its root disk now lies.
+    pub(crate) fn follow_root_disk(&mut self, id: VmId, image: ImageId) {
+        if self.is_other_usable_image(id, image) {
+            self.remember_first_image(id);
+            self.pin_image(id, image);
+        }
+    }
+
+    /// Returns the event of [`Self::follow_root_disk`].
+    pub(super) fn image_event(&self, id: VmId, image: ImageId) -> Option<EventKind> {
+        if !self.is_other_usable_image(id, image) {
+            return None;
+        }
+        Some(EventKind::VmChanged {
+            vm: self.vms[&id].name.clone(),
+            properties: "image".to_owned(),
+        })
+    }
+
+    /// Returns that event for the end of a job. The command of an update has had its own.
+    pub(super) fn image_event_of_job(
+        &self,
+        vm: VmId,
+        id: PointId,
+        result: &JobResult,
+    ) -> Option<EventKind> {
+        let job = self.job(vm, id)?;
+        let is_update = job.task == JobTask::Restore(RestoreSource::Update);
+        if is_update || !matches!(result, JobResult::Restored(_)) {
+            return None;
+        }
+        self.image_event(vm, job.image?)
+    }
+
+    fn is_other_usable_image(&self, id: VmId, image: ImageId) -> bool {
+        let Some(vm) = self.vms.get(&id) else {
+            return false;
+        };
+        vm.image() != image && self.check_can_use_image(vm, image).is_ok()
+    }
+
+    fn remember_first_image(&mut self, id: VmId) {
+        let present = self.vms[&id].image();
+        self.storage.first_images.entry(id).or_insert(present);
+    }
+
+    fn pin_image(&mut self, id: VmId, image: ImageId) {
+        let mut vm = self.vms[&id].clone();
+        let mut definition = self.definition(&vm).into_owned();
+        let resize = self.pending_resize(&vm);
+
+        let image = &self.images[&image];
+        definition.image = image.name.clone();
+        vm.pin_image(image);
+        self.store(Record {
+            vm,
+            definition,
+            resize,
+        });
     }
 }

@@ -15,6 +15,10 @@ impl Change {
             Self::Availability(
                 AvailabilityChange::Evict { .. } | AvailabilityChange::ReportWatchdog { .. },
             ) => FeatureLevel::FIFTH,
+            Self::ReportStorage {
+                report: StorageReport::ImageOfCopy { .. },
+                ..
+            } => FeatureLevel::FIFTH,
             _ if self.has_fifth_level_vm() => FeatureLevel::FIFTH,
             Self::Operation(_, OperationChange::Import(_, request)) if request.recovers => {
                 FeatureLevel::FIFTH

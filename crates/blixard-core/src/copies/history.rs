@@ -8,7 +8,8 @@ use super::record::{DiskHistory, DiskUse, OwnCopy, StampReport};
 use super::stamp::Stamp;
 use crate::limits::impossible;
 use crate::{
-    Answer, BootId, BranchId, DiskId, FeatureLevel, NodeId, Outcome, Phase, State, UnixMs, VmId,
+    Answer, BootId, BranchId, DiskId, FeatureLevel, ImageId, NodeId, Outcome, Phase, Replica,
+    State, StorageReport, UnixMs, VmId,
 };
 
 /// Facts of a node at the moment at which it writes a stamp.
@@ -103,7 +104,8 @@ impl State {
     /// Returns the stamp that a node has to give one of its own disks for a use.
     ///
     /// # Errors
-    /// The report of a disk that is older than it has been. No guest may use that disk, and no point may be taken of it.
+    /// The report of a disk that is older than it has been, or whose image was deleted. No guest may use that disk, and no
+    /// point may be taken of it.
     pub fn stamp_own_disk(
         &self,
         disk: DiskId,
@@ -112,6 +114,11 @@ impl State {
         occasion: Occasion,
     ) -> Result<StampFile, StampReport> {
         let mut stamp = self.present_stamp(disk, found, occasion)?;
+        if self.check_image_of_copy(disk, Some(&stamp)).is_err() {
+            let written = self.head_of(disk).into_iter().chain(found.stamp());
+            let newest = written.max_by_key(|stamp| stamp.order());
+            return Err(StampReport::Outdated(newest.cloned().unwrap_or(stamp)));
+        }
 
         // After a crash, nothing proves that the disk has all points which were taken of it.
         let opened_in = found.beside.as_ref().and_then(|file| file.opened_in);
@@ -154,7 +161,7 @@ impl State {
 
     /// Returns the first stamp of a disk that continues from the copy `origin`. `replaced` is the content that a user's
     /// command has chosen to replace. Content that was lost is not replaced, so its copies stay.
-    pub fn begin_branch(
+    fn begin_branch(
         &self,
         disk: DiskId,
         origin: Option<&Stamp>,
@@ -164,6 +171,22 @@ impl State {
         let mut stamp = self.branch_after(disk, origin, replaced, occasion);
         if let Some(replaced) = replaced {
             stamp.replace(replaced);
+        }
+        stamp
+    }
+
+    /// Returns the first stamp of a disk that a restore has written. A root disk then lies on `image`.
+    pub fn stamp_of_restore(
+        &self,
+        disk: DiskId,
+        origin: Option<&Stamp>,
+        replaced: Option<&Stamp>,
+        image: ImageId,
+        occasion: Occasion,
+    ) -> Stamp {
+        let mut stamp = self.begin_branch(disk, origin, replaced, occasion);
+        if stamp.image.is_some() {
+            stamp.image = Some(image);
         }
         stamp
     }
@@ -181,6 +204,7 @@ impl State {
         let number = highest.unwrap_or(0).saturating_add(1);
 
         let mut stamp = Stamp::new(disk, number, occasion.branch, occasion.at);
+        stamp.image = self.image_for_stamp(disk, origin);
         if let Some(origin) = origin {
             stamp.descend_from(origin);
         }
@@ -218,8 +242,31 @@ impl State {
     /// Returns false if the copy of a promotion has gone back since it was chosen. Its node then promotes the copy with
     /// the stamp and the note that it has, so that the disk counts as outdated until a user has chosen again.
     pub fn is_as_chosen(&self, disk: DiskId, found: &FoundStamps) -> bool {
+        !(self.is_promotion_interrupted(disk) && found.has_gone_back())
+    }
+
+    /// Returns the report for a promotion whose copies have no common point, unless the state knows that.
+    pub fn report_of_lost_point(&self, disks: &[DiskId], me: NodeId) -> Option<StorageReport> {
+        let is_news = |disk: &DiskId| {
+            self.is_promotion_interrupted(*disk)
+                && self.replica(*disk, me).is_some_and(Replica::is_whole)
+        };
+        disks.iter().any(is_news).then(|| StorageReport::Copied {
+            disks: disks.to_vec(),
+            is_whole: false,
+        })
+    }
+
+    /// Returns true if the copy that a node has to promote has returned incomplete with its pool.
+    pub(super) fn has_lost_its_point(&self, disk: DiskId, node: NodeId) -> bool {
+        self.is_promotion_interrupted(disk)
+            && !self.replica(disk, node).is_some_and(Replica::is_whole)
+    }
+
+    fn is_promotion_interrupted(&self, disk: DiskId) -> bool {
         let history = self.histories.get(&disk);
-        !(history.is_some_and(|history| history.is_promotion_interrupted) && found.has_gone_back())
+        self.storage.promotions.contains_key(&disk)
+            && history.is_some_and(|history| history.is_promotion_interrupted)
     }
 
     /// Records whether the pool of a copy was away since the copy was chosen for a promotion.
@@ -239,6 +286,34 @@ impl State {
             }
             None => None,
         }
+    }
+
+    /// Checks that an update replaces the newest content of a root disk. Its pool may have lost or changed the file since
+    /// the command. `found` is none for a missing file.
+    ///
+    /// # Errors
+    /// The reason for which the update fails.
+    pub fn check_root_is_newest(
+        &self,
+        vm: VmId,
+        found: Option<&FoundStamps>,
+    ) -> Result<(), String> {
+        let head = self.head_of(DiskId::of_vm(vm));
+        let is_newest = match found {
+            None => !self.is_disk_made(vm),
+            Some(found) => {
+                // An earlier attempt may have left its new disk without a stamp.
+                let is_old = found
+                    .stamp()
+                    .zip(head)
+                    .is_some_and(|(own, head)| own.is_behind(head));
+                !is_old && !found.has_gone_back()
+            }
+        };
+        if is_newest {
+            return Ok(());
+        }
+        Err("its root disk is lost, or is an old copy: see `blixard vm recover`".to_owned())
     }
 
     /// Returns the report for a disk of which a replica has later content, as after the return of an old data directory.
@@ -267,6 +342,7 @@ impl State {
         if stamp.is_behind(&history.head) {
             return impossible(format!("disk {disk} has had a later stamp"));
         }
+        let was_outdated = history.own == OwnCopy::Outdated;
         history.head = stamp.clone();
         history.own = match report {
             StampReport::Current(_) => OwnCopy::Current,
@@ -277,6 +353,12 @@ impl State {
         // The snapshots of a VM lie beside its disk, and have gone back with it.
         if history.own == OwnCopy::Outdated {
             self.seek_snapshots_again(disk.owning_vm());
+        } else if was_outdated {
+            // The right pool has taken the place of the old one.
+            self.seek_lost_snapshots(disk.owning_vm(), stamp.at);
+        }
+        if let Some(image) = self.image_in_report(report) {
+            self.follow_root_disk(disk.owning_vm(), image);
         }
         Ok(Answer::Done)
     }

@@ -12,6 +12,7 @@
 //! record.rs      what the state and the log have
 //! file.rs        the file beside the data of a disk
 //! history.rs     the newest stamp that the cluster has heard of
+//! images.rs      the image below each copy of a container's root disk
 //! rules.rs       the decisions about overwrites and expiry
 //! uptime.rs      ages that no change of a clock affects
 //! recovery.rs    the checks of the command that brings a VM back
@@ -22,6 +23,7 @@
 
 mod file;
 mod history;
+mod images;
 pub(crate) mod planner;
 pub(crate) mod record;
 mod recovery;

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::record::{Recovery, RecoverySource, VolumeSource};
 use super::stamp::Stamp;
 use crate::{
-    BlobHash, DiskId, EntryId, EventKind, NodeId, Original, Point, PointId, RestoreSource, State,
-    TargetName, UnixMs, Vm,
+    BlobHash, DiskId, EntryId, EventKind, ImageName, NodeId, Original, Point, PointId,
+    RestoreSource, State, TargetName, UnixMs, Vm,
 };
 
 /// Place of a copy. Of two copies with equal content, the earlier variant is the better one.
@@ -77,6 +77,8 @@ pub struct Candidate {
     pub recovery: Result<Recovery, String>,
     /// True if the copy could not be read, and so may be better than all others.
     pub is_unknown: bool,
+    /// Image to which a container changes, because the copy is from before or after an update.
+    pub image: Option<ImageName>,
 }
 
 /// Ways to bring a VM back.
@@ -149,12 +151,20 @@ impl State {
         if let Some(failure) = self.failure_of_pool(node, disk) {
             return Some(format!("is on node {node}, where {failure}"));
         }
+        if self.has_lost_its_point(disk, node) {
+            return Some(format!(
+                "was to continue from a copy on node {node}, which has returned incomplete with its pool"
+            ));
+        }
 
         let vm = self.vm_with_disk(self.group_id_of(disk));
         if vm.is_some_and(|vm| self.points_of(vm.id).is_restoring()) {
             return None;
         }
         if self.is_outdated(disk) {
+            if let Err(reason) = self.check_image_of_copy(disk, self.head_of(disk)) {
+                return Some(format!("on node {node} cannot be used, because {reason}"));
+            }
             return Some(format!(
                 "on node {node} is an old copy, and lacks later writes"
             ));
@@ -326,9 +336,10 @@ impl State {
             reachable,
             disks: self.needed_disks(vm),
         };
+        let found = planner.with_old_volumes(found);
         let mut readable = Vec::new();
         let mut unknown = Vec::new();
-        for FoundCopy { place, content } in found {
+        for FoundCopy { place, content } in &found {
             match content {
                 Ok(content) => readable.push((place, content)),
                 Err(reason) => unknown.push(Candidate {
@@ -337,6 +348,7 @@ impl State {
                     loss: Loss::Unknown,
                     recovery: Err(reason.clone()),
                     is_unknown: true,
+                    image: None,
                 }),
             }
         }
@@ -356,6 +368,7 @@ impl State {
             loss: planner.loss_of(content, now),
             recovery: planner.recovery_from(place, content, &readable),
             is_unknown: false,
+            image: planner.other_image_of(content),
         });
 
         RecoveryOptions {
@@ -367,6 +380,7 @@ impl State {
                 loss: Loss::Unknown,
                 recovery: planner.empty_start(&readable, now),
                 is_unknown: false,
+                image: None,
             },
         }
     }
@@ -386,6 +400,39 @@ impl State {
 pub type CopyRank = (Option<(u32, u64)>, Option<(u32, u64)>);
 
 impl Planner<'_> {
+    /// Adds to the VM's own disk those of its volumes that are old copies on other nodes, and that have no replica. No
+    /// other command could use such a volume.
+    fn with_old_volumes(&self, found: &[FoundCopy]) -> Vec<FoundCopy> {
+        let own = DiskId::of_vm(self.vm.id);
+        let mut old = BTreeMap::new();
+        let mut with_replica = BTreeSet::<DiskId>::new();
+        for copy in found {
+            match (&copy.place, &copy.content) {
+                (CopyPlace::Replica(_), Ok(content)) => with_replica.extend(content.disks.keys()),
+                (CopyPlace::Disk(_), Ok(content)) if !content.disks.contains_key(&own) => {
+                    let mut disks = content.disks.clone();
+                    disks.retain(|disk, _| self.state.is_outdated(*disk));
+                    old.extend(disks);
+                }
+                _ => {}
+            }
+        }
+        old.retain(|disk, _| !with_replica.contains(disk));
+
+        let mut all = found.to_vec();
+        for copy in &mut all {
+            if let (CopyPlace::Disk(_), Ok(content)) = (&copy.place, &mut copy.content)
+                && content.disks.contains_key(&own)
+            {
+                for (disk, stamp) in &old {
+                    content.at = content.at.min(stamp.as_ref().map(Stamp::at));
+                    content.disks.insert(*disk, stamp.clone());
+                }
+            }
+        }
+        all
+    }
+
     /// Returns a key that sorts the best copy first.
     fn rank(&self, first: DiskId, place: &CopyPlace, content: &CopyContent) -> impl Ord + use<> {
         let stamp = content.disks[&first].as_ref();
@@ -406,6 +453,15 @@ impl Planner<'_> {
     fn lacking_disks(&self, content: &CopyContent) -> impl Iterator<Item = DiskId> {
         let disks = self.disks.iter().copied();
         disks.filter(|disk| !content.disks.contains_key(disk) && !self.is_at_hand(*disk))
+    }
+
+    fn other_image_of(&self, content: &CopyContent) -> Option<ImageName> {
+        let stamp = content.disks.get(&DiskId::of_vm(self.vm.id))?;
+        let id = self.state.image_below(self.vm, stamp.as_ref());
+        if id == self.vm.image() {
+            return None;
+        }
+        Some(self.state.images.get(&id)?.name.clone())
     }
 
     fn is_at_hand(&self, disk: DiskId) -> bool {
@@ -517,6 +573,14 @@ impl Planner<'_> {
             }
             CopyPlace::Empty => (RecoverySource::Point(RestoreSource::Empty), None),
         };
+
+        // A backup has its image with it.
+        let own = DiskId::of_vm(vm.id);
+        if let Some(stamp) = content.disks.get(&own)
+            && !matches!(place, CopyPlace::Backup(..))
+        {
+            self.state.check_image_of_copy(own, stamp.as_ref())?;
+        }
 
         let mut recovery = Recovery {
             vm: vm.id,

@@ -4,7 +4,8 @@ use super::record::{Recovery, RecoverySource, VolumeSource};
 use crate::limits::{Checked, impossible};
 use crate::storage::space::Space;
 use crate::{
-    DiskGroup, DiskId, NodeId, Original, Rejection, Replica, RestoreSource, State, Vm, VmId,
+    DiskGroup, DiskId, JobTask, NodeId, Original, Rejection, Replica, RestoreSource, State, Vm,
+    VmId,
 };
 
 #[doc(hidden)]
@@ -59,8 +60,15 @@ impl State {
             return Ok(());
         };
         let name = &vm.name;
-        let image = self.images.get(&vm.image());
-        if let Some(image) = image.filter(|image| image.holders.is_empty()) {
+        let next = self.points_of(id).next_job().map(|job| &job.task);
+        if next == Some(&JobTask::Restore(RestoreSource::Update)) {
+            return Ok(());
+        }
+        // A container whose image is lost gets another one by an update, which needs a root disk to replace.
+        let is_empty = next == Some(&JobTask::Restore(RestoreSource::Empty));
+        let needs_image = !(is_empty && self.is_container(vm));
+        let image = self.images.get(&self.image_of_restore(vm));
+        if let Some(image) = image.filter(|image| needs_image && image.holders.is_empty()) {
             let image = &image.name;
             return Err(format!(
                 "no node has image {image} any more: import it again, or restore a backup, which has it"

@@ -13,7 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{self, Checked};
-use crate::{BranchId, DiskId, UnixMs, VolumeName};
+use crate::{BranchId, DiskId, ImageId, UnixMs, VolumeName};
 
 /// Earlier branches that each list of a stamp has. A copy of a branch that has left the list counts as unrelated, and stays.
 const FORKS_MAX: usize = 16;
@@ -47,7 +47,7 @@ struct Fork {
 pub struct Stamp {
     /// The disk.
     pub(crate) disk: DiskId,
-    /// A new branch begins at each failover, move, restore and empty start, and after a crash of the host.
+    /// A new branch begins at each failover, move, restore, update and empty start, and after a crash of the host.
     branch: Branch,
     /// Counter that rises with each start, stop and point.
     position: u64,
@@ -59,6 +59,9 @@ pub struct Stamp {
     replaced: Vec<Fork>,
     /// Time of day at which the disk had this position. It is for people, and orders nothing.
     pub(crate) at: UnixMs,
+    /// Image below the root disk of a container. An update gives the disk another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) image: Option<ImageId>,
 }
 
 /// Stamp of one disk in a snapshot or backup.
@@ -102,6 +105,7 @@ impl Stamp {
             ancestors: Vec::new(),
             replaced: Vec::new(),
             at,
+            image: None,
         }
     }
 

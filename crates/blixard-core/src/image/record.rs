@@ -190,3 +190,11 @@ pub struct Starts {
     /// Starts in the period before.
     pub before: u32,
 }
+
+impl Image {
+    /// Returns the least size of a disk on top of this image.
+    pub(crate) fn disk_mib(&self) -> u64 {
+        let disk = self.manifest.disk();
+        disk.map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20))
+    }
+}

@@ -108,6 +108,9 @@ pub(super) fn reconcile_each(
                     .and_modify(|known| *known = need.max(*known))
                     .or_insert(need);
             }
+            for image in state.other_images_of(vm) {
+                needs.entry(image).or_insert(Need::Copy);
+            }
         }
         match (placed, here) {
             (_, Some(found)) if disks::is_obsolete(id, found, state, local) => {
@@ -468,6 +471,9 @@ impl VmContext<'_> {
         }
         if let Some(start) = self.delayed_start() {
             self.plan.look_again(start);
+            return self.report(run, restarts, Phase::Preparing, None);
+        }
+        if self.state.awaits_image_of_disk(self.vm.id, self.me) {
             return self.report(run, restarts, Phase::Preparing, None);
         }
         if let Some(phase) = self.obstacle_of_disks() {

@@ -24,6 +24,7 @@ impl State {
                 image: vm.image(),
                 snapshots: self.points_of(vm.id).snapshots.clone(),
                 login: self.login_of_guest(vm.id),
+                first_image: self.storage.first_images.get(&vm.id).copied(),
             })));
         }
         match self.deletions.get(&disk)? {

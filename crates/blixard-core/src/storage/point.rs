@@ -173,6 +173,9 @@ pub struct Snapshot {
     /// Schedule that has made the snapshot, and by which it expires; absent if it stays until a user deletes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<SnapshotPolicy>,
+    /// Image of a container's snapshot, if the VM has another one now. Only a list of snapshots has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<crate::ImageName>,
 }
 
 /// A point on a target.
@@ -227,6 +230,9 @@ pub struct Job {
     /// Schedule that asks for this snapshot, or for its deletion. From feature level 4 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) schedule: Option<SnapshotPolicy>,
+    /// Image below the root disk that a restore writes, if that is not the VM's own. From feature level 5 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) image: Option<crate::ImageId>,
 }
 
 /// Kind of a job, with its arguments.
@@ -261,10 +267,12 @@ pub enum RestoreSource {
     Snapshot(VmId, PointId),
     /// A backup.
     Backup(TargetName, PointId),
-    /// The VM's image, without any write. From feature level 5 on, like the next.
+    /// The VM's image, without any write. From feature level 5 on, like the next two.
     Empty,
     /// A copy that this node has already. No job writes it.
     CopyOn(crate::NodeId),
+    /// The new image of a container, without any write. The volumes stay as they are.
+    Update,
 }
 
 /// Authority for logins that the guest of a point trusts.
@@ -365,6 +373,7 @@ impl Job {
             id,
             task,
             schedule: None,
+            image: None,
         }
     }
 
@@ -404,6 +413,7 @@ impl JobTask {
             Self::DeleteSnapshot(_) => ["snapshot deleted", "deletion failed"],
             Self::Backup(_) | Self::ScheduledBackup(_) => ["backup made", "backup failed"],
             Self::DeleteBackup(..) => ["backup deleted", "deletion failed"],
+            Self::Restore(RestoreSource::Update) => ["image updated", "update failed"],
             Self::Restore(_) => ["disk restored", "restore failed"],
             Self::VerifyBackups(_) => ["backups verified", "verification failed"],
         }
@@ -432,6 +442,7 @@ impl fmt::Display for JobTask {
             Self::DeleteBackup(target, id) => write!(f, "deletion of backup {id} on {target}"),
             Self::VerifyBackups(target) => write!(f, "verification of the backups on {target}"),
             Self::Restore(RestoreSource::Empty) => f.write_str("start with an empty disk"),
+            Self::Restore(RestoreSource::Update) => f.write_str("update to another image"),
             Self::Restore(RestoreSource::CopyOn(node)) => {
                 write!(f, "recovery from the copy on node {node}")
             }

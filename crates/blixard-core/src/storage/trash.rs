@@ -34,6 +34,9 @@ pub struct OwningVm {
     pub snapshots: Vec<Snapshot>,
     /// Authority that its guest trusts.
     pub login: Option<PointLogin>,
+    /// Image below those of its copies that have no stamp, if the VM has had another one since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) first_image: Option<ImageId>,
 }
 
 /// A deleted VM or volume of which nodes still have files.
@@ -91,6 +94,15 @@ impl Restoration {
             from: None,
             owner: None,
         }
+    }
+}
+
+impl OwningVm {
+    /// Leaves out what belongs to the other copies of the VM, for a new VM that gets only this disk.
+    #[doc(hidden)]
+    pub fn forget_other_copies(&mut self) {
+        self.snapshots.clear();
+        self.first_image = None;
     }
 }
 

@@ -42,9 +42,12 @@ pub struct Storage {
     /// Snapshots that no user has deleted, and that only a trash may still have. From feature level 4 on.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) lost_snapshots: BTreeMap<VmId, Vec<crate::Snapshot>>,
-    /// Containers whose root disks are being deleted for another image. From feature level 4 on.
+    /// Containers whose root disks are being deleted for another image, at feature level 4.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) updates: BTreeMap<VmId, Update>,
+    /// First image of each container that has had or is getting another one. Its copies without a stamp lie on that image.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) first_images: BTreeMap<VmId, crate::ImageId>,
 }
 
 /// The VM that takes the place of a container when that has been removed.
@@ -209,6 +212,15 @@ pub enum StorageReport {
     Collected(PointId),
     /// The node keeps a complete replica that it was to delete, because the disk itself is out of reach.
     Kept(DiskId),
+    /// The root disk that a container is about to get lies on another image. From feature level 5 on.
+    ImageOfCopy {
+        /// The VM.
+        vm: VmId,
+        /// Id of the restore or promotion.
+        work: PointId,
+        /// The image.
+        image: crate::ImageId,
+    },
 }
 
 /// Owner of disks that are copied together.

@@ -19,10 +19,12 @@ fn stamp(disk: DiskId, restores: u8) -> Stamp {
         at: UnixMs(1_700_000_000_000),
     };
 
-    let mut stamp = state.begin_branch(disk, None, None, occasion(1));
+    let image = crate::containers::container(1).id;
+    let mut stamp = state.stamp_of_restore(disk, None, None, image, occasion(1));
     for number in 0..restores {
         let replaced = stamp.at_end_of_branch();
-        stamp = state.begin_branch(disk, Some(&stamp), Some(&replaced), occasion(2 + number));
+        let occasion = occasion(2 + number);
+        stamp = state.stamp_of_restore(disk, Some(&stamp), Some(&replaced), image, occasion);
     }
     stamp
 }

@@ -24,7 +24,8 @@
 //! known.rs       fixed sequences on which release 0.4.0 loses data, and the search for them without stamps
 //! ```
 //!
-//! `BLIXARD_SEED=n` runs one seed alone. A failure prints the shortest sequence that was found for each finding.
+//! `BLIXARD_SEED=n` runs one seed alone. A failure prints the shortest sequence that was found for each finding, and for
+//! one seed also each command of that sequence.
 
 mod advice;
 mod clocks;
@@ -60,7 +61,7 @@ use oracle::{Finding, Oracle};
 use steps::Step;
 
 /// Seeds of the gate, and those of each round of a deep run.
-const SEEDS: u64 = 250;
+const SEEDS: u64 = 1_000;
 const SEEDS_PER_ROUND: u64 = 500;
 const NODES: u8 = 3;
 const STEPS: usize = 24;
@@ -80,12 +81,15 @@ struct World {
     /// True if the dead hosts have been silent for so long that their replicas are replaced.
     has_long_silence: bool,
     has_had_wrong_clock: bool,
+    cancels_too_late: bool,
     /// True time at which the leader has learned of each fence.
     fences: BTreeMap<NodeId, u64>,
     late_reports: Vec<(NodeId, StampReport)>,
     /// True if the nodes work as those of release 0.4.0: they have no stamps, take ages from the time of day, and take a
     /// replica that they cannot read for absent.
     is_release_4: bool,
+    /// True if each step and command is printed.
+    is_traced: bool,
 }
 
 impl World {
@@ -113,9 +117,11 @@ impl World {
             changes: 0,
             has_long_silence: false,
             has_had_wrong_clock: false,
+            cancels_too_late: false,
             fences: BTreeMap::new(),
             late_reports: Vec::new(),
             is_release_4: false,
+            is_traced: false,
         }
     }
 
@@ -136,6 +142,13 @@ impl World {
         };
         let outcome = self.state.apply(&command);
         self.changes += u64::from(outcome.is_ok());
+        if self.is_traced {
+            let change = format!("{:?}", command.change);
+            println!(
+                "      {proposer}: {change:.200} -> {:?}",
+                outcome.as_ref().err()
+            );
+        }
         outcome
     }
 
@@ -150,6 +163,9 @@ impl World {
     /// Takes steps until one breaks an expectation. Returns that finding.
     fn take_all(&mut self, steps: &[Step]) -> Option<Finding> {
         for step in steps {
+            if self.is_traced {
+                println!("    {step:?}");
+            }
             self.take(*step);
             self.check_claims();
             if let Err(broken) = self.state.check() {
@@ -165,13 +181,21 @@ impl World {
 
 /// Runs a sequence, and returns the first expectation that it breaks.
 fn run(steps: &[Step]) -> Option<Finding> {
+    run_traced(steps, false)
+}
+
+fn run_traced(steps: &[Step], is_traced: bool) -> Option<Finding> {
     let mut world = if steps.iter().any(|step| matches!(step, Step::Upgrade)) {
         World::at_level(FeatureLevel::FOURTH)
     } else {
         World::new()
     };
+    world.is_traced = is_traced;
     if let Some(finding) = world.take_all(steps) {
         return Some(finding);
+    }
+    if is_traced {
+        println!("    the user follows the advice");
     }
     world.check_recovery();
     world.oracle.finding
@@ -221,7 +245,7 @@ fn no_sequence_with_old_pools_and_wrong_clocks_loses_a_copy() {
 
 #[test]
 fn the_successor_of_a_container_writes_on_to_its_volume() {
-    use Step::{Attach, CreateContainer, DefineVolume, Settle, Start, Stop, Update};
+    use Step::{Attach, CreateContainer, DefineVolume, Settle, Start, Stop, UpdateWithNewId};
     let mut world = World::new();
     for step in [
         CreateContainer(2),
@@ -235,7 +259,7 @@ fn the_successor_of_a_container_writes_on_to_its_volume() {
     }
     let before = world.oracle.newest(disk(1)).unwrap();
 
-    for step in [Update, Settle, Start(1), Settle] {
+    for step in [UpdateWithNewId, Settle, Start(1), Settle] {
         world.take(step);
     }
     assert_eq!(world.state.vms[&vm_id(1)].image(), container(2).id);
@@ -244,7 +268,8 @@ fn the_successor_of_a_container_writes_on_to_its_volume() {
 }
 
 fn check_sequences(sequence: fn(&mut Rng, usize) -> Vec<Step>) {
-    let seeds = match (number_in("BLIXARD_SEED"), number_in("BLIXARD_E2E_ROUNDS")) {
+    let only_seed = number_in("BLIXARD_SEED");
+    let seeds = match (only_seed, number_in("BLIXARD_E2E_ROUNDS")) {
         (Some(seed), _) => seed..seed + 1,
         (None, Some(rounds)) => {
             let first = number_in("BLIXARD_E2E_SEED").unwrap_or(0);
@@ -270,7 +295,7 @@ fn check_sequences(sequence: fn(&mut Rng, usize) -> Vec<Step>) {
         report += &format!("{kind}, in {} sequences\n", sequences.len());
         for (seed, steps) in sequences.iter().take(3) {
             let steps = shrink(steps.clone(), kind);
-            let detail = run(&steps).unwrap().detail;
+            let detail = run_traced(&steps, only_seed.is_some()).unwrap().detail;
             report += &format!("  seed {seed}: {detail}\n    {steps:?}\n");
         }
     }

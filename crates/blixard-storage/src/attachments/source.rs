@@ -157,7 +157,10 @@ impl SnapshotReader {
         let node = context.raft.read(node_of);
         let node = node.ok_or_else(|| io::Error::other("the VM of the snapshot has no node"))?;
         if node == context.me {
-            return counted(&self.fetched_bytes, read_own(context, *vm, part));
+            return counted(
+                &self.fetched_bytes,
+                read_own(context, *vm, self.point, part),
+            );
         }
 
         let deadline = Instant::now() + FETCH_TIMEOUT;
@@ -184,17 +187,24 @@ impl SnapshotReader {
 }
 
 /// Returns a part of a snapshot of one of this node's VMs. It blocks.
-fn read_own(context: &Context, vm: VmId, part: SnapshotPart) -> io::Result<Vec<u8>> {
+fn read_own(
+    context: &Context,
+    vm: VmId,
+    point: PointId,
+    part: SnapshotPart,
+) -> io::Result<Vec<u8>> {
     let number = match part {
         SnapshotPart::Object(object) => return context.snapshots_of(vm)?.stored(object),
         SnapshotPart::Image(number) => number,
     };
     let image_of = |state: &State| {
-        let image = state.images.get(&state.vms.get(&vm)?.image())?;
-        Some(image.manifest.disk()?.part)
+        let mut snapshots = state.points_of(vm).snapshots.iter();
+        let snapshot = snapshots.find(|snapshot| snapshot.point.id == point)?;
+        let image = state.image_below(state.vms.get(&vm)?, snapshot.point.own_stamp());
+        Some(state.images.get(&image)?.manifest.disk()?.part)
     };
     let image = context.raft.read(image_of);
-    let image = image.ok_or_else(|| io::Error::other("the VM of the snapshot was deleted"))?;
+    let image = image.ok_or_else(|| io::Error::other("the snapshot was deleted"))?;
 
     let mut file = File::open(context.images.place(image.hash))?;
     file.seek(SeekFrom::Start(number.saturating_mul(CHUNK_BYTES)))?;
@@ -227,7 +237,7 @@ pub(crate) async fn send_part(
                 "the snapshot is lost, or no longer attached",
             ));
         }
-        let read = context.blocking(move |context| read_own(context, vm, part));
+        let read = context.blocking(move |context| read_own(context, vm, point, part));
         read.await
     };
     let content = read.await;

@@ -9,8 +9,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::PointWorker;
 use super::turn::Needs;
-use super::work::Work;
-use crate::context::RESERVE_BYTES;
+use super::work::{Work, deleted};
+use crate::context::{Context, RESERVE_BYTES};
 
 impl PointWorker {
     /// Lets `copy` write a snapshot, unless the VM has it. The store then has all chunks of the VM's present disks, so
@@ -21,13 +21,11 @@ impl PointWorker {
         id: PointId,
         copy: impl FnOnce(&VmStore, &Progress) -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
-        let launches = vec![
-            self.context
-                .agent
-                .describe_disks(vm)
-                .await
-                .map_err(io::Error::other)?,
-        ];
+        let Context { raft, agent, .. } = &*self.context;
+        let image = raft.read(|state| Some(state.vms.get(&vm)?.image()));
+        let image = image.ok_or_else(deleted)?;
+        let launch = agent.describe_disks_on(vm, image).await;
+        let launches = vec![launch.map_err(io::Error::other)?];
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
         let turn = self
@@ -55,6 +53,7 @@ impl PointWorker {
                 runtime,
                 vm,
                 launches,
+                image,
                 progress: &turn.progress,
             };
             let added = store.manifest(id).map(drop).or_else(|_| {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use blixard_consensus::runner::Repeat;
 use blixard_core::steps::{NodeTask, reason_of};
-use blixard_core::{Change, Job, JobResult, JobTask, OperationId, RestoreSource, VmId};
+use blixard_core::{Change, ImageId, Job, JobResult, JobTask, OperationId, RestoreSource, VmId};
 use blixard_hypervisor::Launch;
 use tokio_util::sync::CancellationToken;
 
@@ -86,11 +86,15 @@ impl PointWorker {
         if let JobTask::Restore(RestoreSource::Vm(original)) = job.task {
             vms.insert(0, original);
         }
+        let image = match super::image::choose(&self.context, vm, job).await {
+            Ok(image) => image,
+            Err(error) => return Outcome::Ended(Err(error)),
+        };
         let launches = match job.task {
             JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..) | JobTask::VerifyBackups(_) => {
                 Vec::new()
             }
-            _ => match self.wait_for_disks(vm, job, &vms).await {
+            _ => match self.wait_for_disks(vm, job, &vms, image).await {
                 Ok(launches) => launches,
                 Err(error) => return Outcome::Ended(Err(error)),
             },
@@ -120,6 +124,7 @@ impl PointWorker {
                 runtime,
                 vm,
                 launches,
+                image,
                 progress,
             }
             .run(&job)
@@ -131,8 +136,16 @@ impl PointWorker {
     }
 
     /// Describes VMs once their images are complete. Leaves out one that was deleted. Fails if the wait has no end.
-    async fn wait_for_disks(&self, vm: VmId, job: &Job, vms: &[VmId]) -> io::Result<Vec<Launch>> {
+    async fn wait_for_disks(
+        &self,
+        vm: VmId,
+        job: &Job,
+        vms: &[VmId],
+        image: ImageId,
+    ) -> io::Result<Vec<Launch>> {
         let Context { raft, agent, .. } = &*self.context;
+        let is_update = job.task == JobTask::Restore(RestoreSource::Update);
+        let is_empty = is_update || job.task == JobTask::Restore(RestoreSource::Empty);
         let mut launches = Vec::new();
         for id in vms {
             while raft.read(|state| state.vms.contains_key(id)) {
@@ -141,9 +154,15 @@ impl PointWorker {
                     raft.read(|state| state.check_restore_can_end(vm))
                         .map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
                 }
-                let lacks_volume =
-                    is_restore && raft.read(|state| state.awaited_volume(vm).is_some());
-                match agent.describe_disks(*id).await {
+                let lacks_volume = is_restore
+                    && !is_update
+                    && raft.read(|state| state.awaited_volume(vm).is_some());
+                let described = if is_empty {
+                    agent.describe_empty_disk_on(*id, image)
+                } else {
+                    agent.describe_disks_on(*id, image).await
+                };
+                match described {
                     Ok(_) if lacks_volume => {
                         self.show_delay(vm, job, "a volume is not on the VM's node yet")
                     }

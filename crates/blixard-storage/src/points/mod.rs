@@ -18,6 +18,7 @@ mod add;
 mod attempt;
 mod backups;
 mod export;
+mod image;
 mod restore;
 mod turn;
 mod work;

@@ -55,6 +55,23 @@ impl Work<'_> {
         Ok(JobResult::Restored(None))
     }
 
+    /// Gives a container an empty root disk on its new image.
+    pub(super) fn update(&self, job: PointId) -> io::Result<JobResult> {
+        let context = self.context;
+        let disk = DiskId::of_vm(self.vm);
+        let file = context.stamps.folder_of(disk).join(DISK_FILE);
+        let mut found = None;
+        if context.pools.exists(&file)? {
+            found = Some(context.stamps.read(disk)?);
+        }
+        let checked = context
+            .raft
+            .read(|state| state.check_root_is_newest(self.vm, found.as_ref()));
+        checked.map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
+
+        self.restore_empty(job)
+    }
+
     pub(super) fn copy_from(&self, job: PointId, original: VmId) -> io::Result<JobResult> {
         let driver = &self.context.driver;
         let from = self.launch_of(original)?;
@@ -115,9 +132,9 @@ impl Work<'_> {
             let origin = origins.iter().find(|origin| origin.volume == serial);
             let origin = origin.map(|origin| &origin.stamp);
             let occasion = stamps::occasion(job.into());
-            let stamp = context
-                .raft
-                .read(|state| state.begin_branch(disk, origin, replaced.as_ref(), occasion));
+            let stamp = context.raft.read(|state| {
+                state.stamp_of_restore(disk, origin, replaced.as_ref(), self.image, occasion)
+            });
             stamps::write_in(&context.stamps.folder_of(disk), &StampFile::new(stamp))?;
         }
         Ok(())

@@ -3,8 +3,8 @@
 use std::io;
 
 use blixard_core::{
-    BackupTarget, Consistency, DiskId, Job, JobResult, JobTask, NodeId, Point, PointId, PointStamp,
-    RestoreSource, State, TargetName, VmId, VolumeName,
+    BackupTarget, Consistency, DiskId, ImageId, Job, JobResult, JobTask, NodeId, Point, PointId,
+    PointStamp, RestoreSource, State, TargetName, VmId, VolumeName,
 };
 use blixard_hypervisor::{GuestActivity, GuestError, Launch, Piece, Tracking};
 use blixard_repository::{Pacing, PointManifest, Progress, Repository, Sink, Subject, VmStore};
@@ -26,6 +26,8 @@ pub(super) struct Work<'a> {
     pub(super) vm: VmId,
     /// The VMs whose disks the job uses.
     pub(super) launches: Vec<Launch>,
+    /// Image below the own disks in these launches.
+    pub(super) image: ImageId,
     pub(super) progress: &'a Progress,
 }
 
@@ -60,8 +62,15 @@ pub(super) fn disks_of(launch: &Launch) -> io::Result<Vec<(DiskId, Option<Volume
     Ok(disks)
 }
 
-fn deleted() -> io::Error {
+pub(super) fn deleted() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, "the VM was deleted")
+}
+
+pub(super) fn store_of_backup(repository: &Repository, id: PointId) -> io::Result<VmStore> {
+    match repository.find(id)? {
+        Some(entry) => Ok(entry.store),
+        None => Err(io::Error::other("the backup was deleted")),
+    }
 }
 
 impl Work<'_> {
@@ -99,20 +108,14 @@ impl Work<'_> {
             }
             JobTask::Restore(RestoreSource::Vm(original)) => self.copy_from(job.id, *original),
             JobTask::Restore(RestoreSource::Empty) => self.restore_empty(job.id),
+            JobTask::Restore(RestoreSource::Update) => self.update(job.id),
             JobTask::Restore(RestoreSource::Snapshot(of, point)) => {
                 self.restore(job.id, &self.context.snapshots_of(*of)?, *point)
             }
             JobTask::Restore(RestoreSource::Backup(target, point)) => {
                 // The request has just read this backup, so a target that fails now will return.
                 let repository = Repository::open_paced(&self.target(target)?, self.pacing())?;
-                let entry = repository.find(*point)?;
-                self.restore(
-                    job.id,
-                    &entry
-                        .ok_or_else(|| io::Error::other("the backup was deleted"))?
-                        .store,
-                    *point,
-                )
+                self.restore(job.id, &store_of_backup(&repository, *point)?, *point)
             }
             _ => Err(io::Error::new(
                 io::ErrorKind::Unsupported,
@@ -157,7 +160,7 @@ impl Work<'_> {
             .map_err(io::Error::other)?;
         self.context.raft.read(|state| {
             let vm = state.vms.get(&self.vm).ok_or_else(deleted)?;
-            let mut subject = Subject::of(state, vm).ok_or_else(deleted)?;
+            let mut subject = Subject::on_image(state, vm, self.image).ok_or_else(deleted)?;
             subject.login = login_authority::for_point(state, vm);
             Ok(subject)
         })

@@ -158,12 +158,14 @@ impl PoolWorker {
             new_folders.try_for_each(|folder| File::open(folder)?.sync_all())
         };
         let at = stamp.as_ref().map(Stamp::at);
+        let raft = &self.context.raft;
+        let owner = raft.read(|state| state.owner_of_copy(description.owner, stamp.as_ref()));
         let trash = &self.context.trash;
         let source = from.join(&name);
         trash.add_found(
             &description.group,
             description.disk,
-            description.owner,
+            owner,
             at,
             &source,
             fill,

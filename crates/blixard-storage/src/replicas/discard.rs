@@ -7,7 +7,7 @@ use std::time::Duration;
 use blixard_agent::trash::Disposal;
 use blixard_api::TrashReason;
 use blixard_core::steps::{DeletionFacts, DeletionStep, OldGuest, VolumeFate};
-use blixard_core::{DiskId, Placement, State, StorageReport};
+use blixard_core::{DiskId, Placement, Stamp, State, StorageReport};
 use blixard_hypervisor::Place;
 use tokio::runtime::Handle;
 
@@ -75,7 +75,7 @@ fn discard_replica(context: &Context, runtime: &Handle, disk: DiskId) -> io::Res
 
     // A crash may have left a point in a journal. Until that is applied, the replica has no point, and the trash would
     // delete it like a part of a first copy.
-    let base_of = |other| match context.base_of(runtime, other)? {
+    let base_of = |other, stamp: Option<&Stamp>| match context.base_of(runtime, other, stamp)? {
         None if other == disk => Err(io::Error::other("the cluster no longer has its disk")),
         base => Ok(base),
     };

@@ -8,8 +8,8 @@ use blixard_agent::{login_authority, stamps};
 use blixard_api::TrashReason;
 use blixard_core::copies::{FoundStamps, StampFile};
 use blixard_core::steps::{PendingPromotion, PointInfo, PromotionFacts};
-use blixard_core::{DiskId, DiskOwner, PointId, PointMark, StorageReport, VmId};
-use blixard_hypervisor::{Launch, Place};
+use blixard_core::{DiskId, DiskOwner, ImageId, PointId, PointMark, State, StorageReport, VmId};
+use blixard_hypervisor::{Launch, Place, stamp_file};
 use tokio::runtime::Handle;
 
 use crate::context::Context;
@@ -48,6 +48,7 @@ pub(crate) async fn promote(
     let vm = pending.vm;
     let mut launch = None;
     if let Some(vm) = vm {
+        report_image(context, vm, id).await?;
         let described = context.agent.describe_disks(vm).await;
         launch.insert(described.map_err(io::Error::other)?).arrival = Some(id.to_string());
     }
@@ -77,6 +78,55 @@ pub(crate) async fn promote(
     )))
 }
 
+/// Gives a container the image of the copy that it continues from. Its present image may be lost with its node.
+async fn report_image(context: &Arc<Context>, vm: VmId, work: PointId) -> io::Result<()> {
+    let found = context.blocking(move |context| image_of_copy(context, vm, work));
+    let Some(image) = found.await? else {
+        return Ok(());
+    };
+    // A copy whose image was deleted is promoted too. Its stamp then keeps the guest from starting.
+    let is_settled = |state: &State| {
+        let vm = state.vms.get(&vm);
+        vm.is_none_or(|vm| vm.image() == image || state.check_can_use_image(vm, image).is_err())
+    };
+    if context.raft.read(is_settled) {
+        return Ok(());
+    }
+
+    let report = StorageReport::ImageOfCopy { vm, work, image };
+    if !context.runner.report(report).await {
+        return Err(io::Error::other(
+            "the cluster has not recorded the image of the copy",
+        ));
+    }
+    context.runner.catch_up().await;
+    Ok(())
+}
+
+/// Returns the image below the copy of a container's root disk, unless an earlier attempt has promoted that copy.
+fn image_of_copy(context: &Context, id: VmId, work: PointId) -> io::Result<Option<ImageId>> {
+    let raft = &context.raft;
+    let Some(vm) = raft.read(|state| state.vms.get(&id).cloned()) else {
+        return Ok(None);
+    };
+    if !raft.read(|state| state.has_stamps() && state.is_container(&vm)) {
+        return Ok(None);
+    }
+
+    let disk = DiskId::of_vm(id);
+    let items = context.trash.items_of(work.into())?;
+    let stamp = match items.iter().find(|(item, _)| item.disk == disk) {
+        Some((item, _)) => context.trash.stamp_of(item)?,
+        None => match context.files.copy_of(disk)? {
+            Some(copy) => copy.stamp,
+            None => return Ok(None),
+        },
+    };
+    Ok(Some(
+        raft.read(|state| state.image_below(&vm, stamp.as_ref())),
+    ))
+}
+
 /// Deletes the snapshots that a VM no longer has, and returns the others.
 fn keep_listed_snapshots(context: &Context, vm: VmId) -> io::Result<Vec<PointId>> {
     let store = context.snapshots_of(vm)?;
@@ -97,7 +147,9 @@ fn promote_disks(
     launch: Option<&Launch>,
 ) -> io::Result<PointInfo> {
     let files = &context.files;
-    files.recover(&pending.disks, &|disk| context.base_of(runtime, disk))?;
+    files.recover(&pending.disks, &|disk, stamp| {
+        context.base_of(runtime, disk, stamp)
+    })?;
     let is_from_trash = take_from_trash(context, pending, launch)?;
     let reason = if is_from_trash {
         TrashReason::Replaced
@@ -125,7 +177,16 @@ fn promote_disks(
         });
     }
 
-    let plan = pending.plan(&facts).map_err(io::Error::other)?;
+    let plan = pending.plan(&facts).map_err(|error| {
+        // `blixard vm recover` then offers the other copies.
+        let raft = &context.raft;
+        if let Some(report) =
+            raft.read(|state| state.report_of_lost_point(&pending.disks, context.me))
+        {
+            runtime.block_on(context.runner.report(report));
+        }
+        io::Error::other(error)
+    })?;
     let _lock = context.stamps.lock(&plan.disks);
     for disk in plan.disks {
         begin_branch(context, disk, pending.id, plan.point, is_from_trash)?;
@@ -174,6 +235,18 @@ fn take_from_trash(
     launch: Option<&Launch>,
 ) -> io::Result<bool> {
     let mut items = context.trash.items_of(pending.id.into())?;
+    if let (Some(vm), Some((item, folder))) = (pending.vm, items.first())
+        && matches!(item.owner, Some(DiskOwner::Vm(_)))
+        && item.disk != DiskId::of_vm(vm)
+    {
+        // A user restores the replaced disk of one VM as another VM.
+        stamp_file::remove(folder)?;
+        let point = PointInfo::new(pending.id.into(), item.content_at);
+        context.files.set_point_in(folder, Some(point))?;
+        context.trash.give_to(item, DiskId::of_vm(vm))?;
+        return Ok(true);
+    }
+
     items.retain(|(item, _)| pending.disks.contains(&item.disk));
     let Some((first, _)) = items.first() else {
         return Ok(false);

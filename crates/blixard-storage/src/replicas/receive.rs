@@ -12,7 +12,7 @@ use blixard_api::TrashReason;
 use blixard_consensus::runner::HeldLocks;
 use blixard_core::copies::Overwrite;
 use blixard_core::steps::{PointInfo, ReplicaSource};
-use blixard_core::{DiskGroup, DiskId, GroupDisk, Stamp, State};
+use blixard_core::{DiskGroup, DiskId, GroupDisk, ImageId, Stamp, State};
 use blixard_hypervisor::{FirmwareFile, Piece, Place, StoredDisk};
 use blixard_repository::{Progress, stream};
 use blixard_runtime::{clock, tasks};
@@ -94,7 +94,7 @@ impl Received {
         let runtime = tasks::bulk();
         context
             .files
-            .apply(&path, &|disk| context.base_of(&runtime, disk))
+            .apply(&path, &|disk, stamp| context.base_of(&runtime, disk, stamp))
     }
 }
 
@@ -107,17 +107,22 @@ fn receive_point(
 ) -> io::Result<Option<Received>> {
     let files = &context.files;
     let ids = group.disk_ids();
-    let base_of = |disk| context.base_of(&session.link.runtime, disk);
+    let base_of = |disk, stamp: Option<&Stamp>| context.base_of(&session.link.runtime, disk, stamp);
     if files.recover(&ids, &base_of).is_err() {
         // The group's node answers, so it can replace what a damaged journal had.
         files.give_up_damaged_journals(&ids)?;
         files.recover(&ids, &base_of)?;
     }
 
+    let image = context.raft.read(|state| image_of(state, group.id));
     let mut held = BTreeMap::new();
     let mut disks = Vec::new();
+    let mut renewed = None;
     for disk in &group.disks {
         let (incoming, content) = describe(context, disk, session, compares)?;
+        if incoming.file.starts_empty && incoming.has_point {
+            renewed = Some(disk.id);
+        }
         disks.push(incoming);
         held.insert(disk.id, content);
     }
@@ -131,6 +136,9 @@ fn receive_point(
         held,
     };
     let (StampedPoint { info, stamps }, mut incoming) = session.ask(&request)?;
+    context
+        .raft
+        .read(|state| check_image(state, group.id, image, &stamps))?;
     set_aside_if_diverged(context, group.id, &bases, &stamps)?;
     for (disk, id) in disks.iter_mut().zip(&ids) {
         disk.target = stamp_of(&stamps, *id).cloned();
@@ -147,6 +155,7 @@ fn receive_point(
         disks: ids.into_iter().zip(serials).collect(),
         stamps,
         bases,
+        renewed,
     };
 
     let mut journal = files.begin_journal(group.id, &head)?;
@@ -159,6 +168,24 @@ fn receive_point(
         space: context.space_of(&group.disk_ids()),
         _locks: locks,
     }))
+}
+
+fn image_of(state: &State, group: DiskId) -> Option<ImageId> {
+    Some(state.vm_with_disk(group)?.image())
+}
+
+/// Checks that a point lies on the image for which the replica has described its content.
+fn check_image(
+    state: &State,
+    group: DiskId,
+    described: Option<ImageId>,
+    stamps: &[Stamp],
+) -> io::Result<()> {
+    let is_present = stamp_of(stamps, group).is_none_or(|stamp| state.is_on_present_image(stamp));
+    if is_present && image_of(state, group) == described {
+        return Ok(());
+    }
+    Err(io::Error::other("the VM is changing its image"))
 }
 
 /// Moves the disks to the trash that have writes which no other copy is known to have. Fails then, so that the next
@@ -210,7 +237,11 @@ fn describe(
     let files = &context.files;
     let serial = disk.serial.as_ref().map(ToString::to_string);
     let mut file = StoredDisk::new(Place::Replicas, disk.id.to_string(), serial, 0);
-    file.base = context.base_of(&session.link.runtime, disk.id)?.flatten();
+    let base = session
+        .link
+        .runtime
+        .block_on(context.agent.base_of(disk.id));
+    file.base = base.map_err(io::Error::other)?;
     file.pool = context.pools.folder_for_copy(disk.id);
     files.discard_if_lost(disk.id)?;
 
@@ -219,12 +250,22 @@ fn describe(
     if !has_point {
         files.remove_point(disk.id)?;
     }
-    let stamp = files.stamps(disk.id)?.stamp().cloned();
+    let found = files.stamps(disk.id)?;
+    let stamp = found.stamp().cloned();
+    file.starts_empty = context
+        .raft
+        .read(|state| state.needs_new_file(disk.id, &found));
+
     // Nothing proves that the point of a replica without a stamp describes its data.
     let is_trusted = stamp.is_some() || !context.raft.read(State::has_stamps);
-    let mark = copy.filter(|_| is_trusted).map(|copy| copy.point.mark);
+    let mark = match copy {
+        Some(copy) if is_trusted && !file.starts_empty => Some(copy.point.mark),
+        _ => None,
+    };
     let mut hashes = None;
-    if files.has_content(disk.id) && (compares || mark.is_none()) {
+    if file.starts_empty {
+        hashes = Some(Vec::new());
+    } else if files.has_content(disk.id) && (compares || mark.is_none()) {
         hashes = Some(hashes_of(context, &file, &session.link.progress)?);
     }
 

@@ -9,8 +9,8 @@ use blixard_agent::{login_authority, stamps};
 use blixard_api::TrashReason;
 use blixard_core::steps::{Demotion, NodeTask, OldGuest, SalvageFacts, SalvageStep};
 use blixard_core::{
-    Change, Consistency, DiskDuty, DiskId, MoveChange, Point, PointId, PointStamp, Salvage, State,
-    StorageReport, UnixMs,
+    Change, Consistency, DiskDuty, DiskId, ImageId, MoveChange, Point, PointId, PointStamp,
+    Salvage, Stamp, State, StorageReport, UnixMs,
 };
 use blixard_hypervisor::{Disk, Launch, MEMORY_MIB_MIN, Place, Volume};
 use blixard_repository::{PointManifest, Progress, Subject};
@@ -185,10 +185,14 @@ async fn save(
     let disks = context
         .raft
         .read(|state| state.disks_left_by(salvage, context.me));
-    let subject = context.raft.read(|state| subject_of(state, salvage));
-    let subject = subject.ok_or_else(|| io::Error::other("the VM was deleted"))?;
+    let folder = context.vms.join(vm.to_string());
+    let found = context.blocking(move |context| stamps::read_in(&context.pools, &folder));
+    let found = found.await?;
+    let (image, subject) = context
+        .raft
+        .read(|state| subject_of(state, salvage, found.stamp()))?;
 
-    let base = context.agent.base_of(DiskId::of_vm(vm)).await;
+    let base = context.agent.base_on(vm, image).await;
     let mut launch = Launch::new(vm.to_string(), subject.name.to_string(), 1, MEMORY_MIB_MIN);
     launch
         .disks
@@ -225,9 +229,19 @@ async fn save(
     context.with_locks(&disks, write).await
 }
 
-fn subject_of(state: &State, salvage: &Salvage) -> Option<Subject> {
-    let mut subject = Subject::of(state, state.vms.get(&salvage.vm)?)?;
+/// Describes the VM of the old disks, whose own disk has this stamp. Returns the image below that disk too.
+fn subject_of(
+    state: &State,
+    salvage: &Salvage,
+    stamp: Option<&Stamp>,
+) -> io::Result<(ImageId, Subject)> {
+    let vm = state.vms.get(&salvage.vm);
+    let vm = vm.ok_or_else(|| io::Error::other("the VM was deleted"))?;
+    let image = state.image_below(vm, stamp);
+    let subject = Subject::on_image(state, vm, image);
+    let mut subject = subject.ok_or_else(|| io::Error::other("their image was deleted"))?;
+
     let login = state.login_of_old_disks(salvage);
     subject.login = login.map(|login| login_authority::in_form_of_point(login, salvage.vm));
-    Some(subject)
+    Ok((image, subject))
 }

@@ -56,10 +56,11 @@ function lossOf({ is_complete, loss_ms }) {
 }
 
 /** Describes why a copy cannot be chosen, or what else follows from its choice. @param {Copy} copy */
-function notesOf({ obstacle, is_unknown, continues_on, volumes_from_replicas, detached_volumes }) {
+function notesOf({ obstacle, is_unknown, continues_on, volumes_from_replicas, detached_volumes, image }) {
   if (obstacle) return hint(told(`it cannot be ${is_unknown ? "read" : "used"}: ${obstacle}.`));
   return [
     continues_on != null && hint(`The VM continues on ${hostName(continues_on)}.`),
+    image != null && hint(`The VM changes to image ${image}, on which this copy lies.`),
     volumes_from_replicas.length > 0 &&
       hint(`The volumes ${volumes_from_replicas.join(", ")} continue from their own replicas.`),
     detached_volumes.length > 0 && hint(`The VM continues without the volumes ${detached_volumes.join(", ")}.`),

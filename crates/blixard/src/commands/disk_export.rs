@@ -11,6 +11,7 @@ use blixard_core::{DiskFormat, SnapshotName, VmName, VolumeName};
 use blixard_disks::{FirmwareFiles, Piece};
 use blixard_repository::{Progress, stream};
 use clap::Args;
+use futures::StreamExt;
 use tempfile::NamedTempFile;
 use tokio::io::AsyncReadExt;
 use tokio_util::io::StreamReader;
@@ -120,16 +121,32 @@ pub(super) async fn export(
         .unwrap_or(Path::new("."));
     let file = NamedTempFile::new_in(folder)
         .with_context(|| format!("create a file in {}", folder.display()))?;
+    let mut earlier_image = None;
+    if let (Some(name), None) = (snapshot, volume) {
+        let mut snapshots = client.points(&vm.name).await?.snapshots.into_iter();
+        let found = snapshots.find(|snapshot| snapshot.name == *name);
+        earlier_image = found.and_then(|snapshot| snapshot.image);
+    }
+
     // The image comes first, because a running guest's writes take extra space on its node during the export.
     let base = if vm.options.boot_mode.cdrom || volume.is_some() {
         None
     } else {
-        raw_image(client, &client.image(&vm.image).await?, folder).await?
+        let image = earlier_image.as_ref().unwrap_or(&vm.image);
+        raw_image(client, &client.image(image).await?, folder).await?
     };
 
-    let mut frames = StreamReader::new(Box::pin(
-        client.export_disk(&vm.name, snapshot, volume).await?,
-    ));
+    let frames = match (snapshot, &earlier_image) {
+        (Some(snapshot), Some(image)) => {
+            let frames = client.export_snapshot_on(&vm.name, snapshot, image).await?;
+            frames.left_stream()
+        }
+        _ => {
+            let frames = client.export_disk(&vm.name, snapshot, volume).await?;
+            frames.right_stream()
+        }
+    };
+    let mut frames = StreamReader::new(Box::pin(frames));
     let runtime = tokio::runtime::Handle::current();
     let output = file.as_file().try_clone()?;
     let bar = NodeBar::start("disk");

@@ -14,15 +14,20 @@ echo "$(cat /version) as $(id -u):$(id -g) in $PWD at $HOME with [$SECRET] [$KEP
 while :; do sleep 0.2; done"#;
 const SECRET: &str = r#"it's "$(false)" \n"#;
 
-struct Bench {
-    cluster: Cluster,
+pub(crate) struct Bench {
+    pub(crate) cluster: Cluster,
     registry: String,
+    node: usize,
 }
 
 impl Bench {
-    /// Starts a node, and serves the images `app-1` and `app-2`, which name no command.
     fn start() -> Self {
-        let cluster = Cluster::start(Plan::qemu(1));
+        Self::start_nodes(1)
+    }
+
+    /// Starts nodes, and serves the images `app-1` and `app-2`, which name no command. The last node gets all commands.
+    pub(crate) fn start_nodes(count: usize) -> Self {
+        let cluster = Cluster::start(Plan::qemu(count));
         let env = &cluster.env;
         let script = "umask 022 && mkdir -p config base/etc base/srv/data 1 2 && mkdir -m 1777 base/tmp && \
             chmod 777 base/srv/data && ln -s /srv/data base/data && echo copied >base/srv/data/first && \
@@ -47,26 +52,30 @@ impl Bench {
         let registry = serve(registry);
         let mirror = format!("debian_mirror = 'http://{registry}/debian'");
         env.write("config/images.toml", mirror);
-        Self { cluster, registry }
+        Self {
+            cluster,
+            registry,
+            node: count,
+        }
     }
 
     /// Runs a line whose `@` stands for the registry, with further arguments.
-    fn run_with(&self, line: &str, more: &[&str]) -> CommandResult {
+    pub(crate) fn run_with(&self, line: &str, more: &[&str]) -> CommandResult {
         let line = line.replace('@', &self.registry);
         let arguments = Vec::from_iter(line.split(' ').chain(more.iter().copied()));
         let mut command: Command = self.cluster.env.command(&arguments);
         command
-            .env("BLIXARD_NODE_ADDR", self.cluster.registry(1))
+            .env("BLIXARD_NODE_ADDR", self.cluster.registry(self.node))
             .env("no_proxy", "127.0.0.1");
         CommandResult::of(command.output().unwrap())
     }
 
-    fn run(&self, line: &str) -> CommandResult {
+    pub(crate) fn run(&self, line: &str) -> CommandResult {
         self.run_with(line, &[])
     }
 
     #[track_caller]
-    fn exec(&self, line: &str) -> String {
+    pub(crate) fn exec(&self, line: &str) -> String {
         let result = self.run_with("vm exec db --", &[line]);
         result.ends_with(0).stdout.clone()
     }
@@ -118,7 +127,7 @@ fn a_container_gets_its_settings_and_keeps_its_volume_in_an_update() {
     bench.run("vm set db --image @/app-2").ends_with(0);
     bench.run("vm start db").ends_with(0);
     let new = bench.cluster.vm(1, "db").unwrap();
-    assert_ne!(new["id"], old["id"]);
+    assert_eq!(new["id"], old["id"]);
     let address = |vm: &Value| {
         vm["options"]["network"]["address"]
             .as_str()
@@ -131,11 +140,15 @@ fn a_container_gets_its_settings_and_keeps_its_volume_in_an_update() {
         "two\nrow\n.:\nfirst\nrows\n\n/tmp:\n"
     );
 
-    // The successor has the volume and the port.
+    // The updated VM keeps the volume and the port.
     bench.run("trash restore db --name old").ends_with(0);
     let restored = bench.cluster.vm(1, "old").unwrap();
-    assert_eq!(restored["id"], old["id"]);
+    assert_eq!(restored["image"], old["image"]);
     assert_eq!(restored["publish"], json!([]));
+    bench.run("vm set old --unset mounts").ends_with(0);
+    bench.run("vm start old").ends_with(0);
+    let files = bench.run_with("vm exec old --", &["cat /version; ls /tmp"]);
+    assert_eq!(files.ends_with(0).stdout, "one\nsick\n");
 }
 
 #[test]

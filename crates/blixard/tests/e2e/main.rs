@@ -20,6 +20,7 @@ mod catalogs;
 mod clocks;
 mod cluster;
 mod container_settings;
+mod container_updates;
 mod containers;
 mod crash;
 mod damage;

@@ -41,6 +41,13 @@ impl State {
                 let task = self.job_task(*id, &job.task);
                 self.new_operation(command, job.id.into(), Some(*id), task)
             }
+            Change::DefineVm(vm) => {
+                let Some(job) = self.job_of_update(vm, command.at) else {
+                    return Vec::new();
+                };
+                let task = self.job_task(vm.id, &job.task);
+                self.new_operation(command, job.id.into(), Some(vm.id), task)
+            }
             Change::DefineVmFrom {
                 vm, job, source, ..
             } => {

@@ -101,6 +101,11 @@ impl Vm {
         self.spec.image
     }
 
+    pub(crate) fn pin_image(&mut self, image: &crate::Image) {
+        self.spec.image = image.id;
+        self.spec.image_name = image.name.clone();
+    }
+
     /// Returns the resources that the VM takes from its node's capacity. They exceed those of its definition while a
     /// guest of a larger size may still run.
     pub fn reserved(&self) -> Resources {

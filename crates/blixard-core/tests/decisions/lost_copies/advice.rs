@@ -23,6 +23,9 @@ impl World {
             host.is_full = false;
         }
         self.deliver_late_reports();
+        self.cancels_too_late = false;
+        self.settle();
+        self.import_containers();
         self.settle();
         // Volumes come first, because a VM waits for them.
         for disk in Vec::from_iter(self.oracle.branches.keys().rev().copied()) {

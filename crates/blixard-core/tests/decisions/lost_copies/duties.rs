@@ -136,6 +136,16 @@ impl World {
             return;
         }
         let is_restored = self.take_from_trash(node, promotion.id);
+        if promotion.vm.is_some()
+            && let Some(copy) = self.readable_replica(node, id)
+        {
+            let record = &self.state.vms[&vm];
+            let image = self.state.image_below(record, copy.stamp.as_ref());
+            if image != record.image() {
+                let work = promotion.id;
+                self.report(node, StorageReport::ImageOfCopy { vm, work, image });
+            }
+        }
         let mut facts = Vec::new();
         for disk in promotion.disks.iter().copied() {
             facts.push(PromotionFacts {
@@ -145,6 +155,11 @@ impl World {
             });
         }
         let Ok(plan) = promotion.plan(&facts) else {
+            if !self.hosts[&node].has_failed_pool
+                && let Some(report) = self.state.report_of_lost_point(&promotion.disks, node)
+            {
+                self.report(node, report);
+            }
             return;
         };
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_core::copies::{FoundStamps, KeptTime, ReplicaCopy, StampFile};
 use blixard_core::steps::PointInfo;
-use blixard_core::{DiskId, DiskOwner, NodeId, Placement, Point, PointId, PointMark};
+use blixard_core::{DiskId, DiskOwner, ImageId, NodeId, Placement, Point, PointId, PointMark};
 
 use super::World;
 use super::clocks::DAY_MS;
@@ -20,6 +20,8 @@ pub(super) struct File {
     /// Number of its folder in a pool. It follows the file through promotions and the trash.
     pub(super) inode: u64,
     pub(super) content: Content,
+    /// Image on which the own disk of a VM truly lies.
+    pub(super) image: Option<ImageId>,
     pub(super) snapshots: BTreeMap<PointId, SavedPoint>,
     /// The hypervisor's records of changes, each with the content from which it counts.
     pub(super) marks: BTreeMap<PointMark, Content>,
@@ -38,6 +40,7 @@ pub(super) struct File {
 pub(super) struct SavedPoint {
     pub(super) point: Point,
     pub(super) contents: BTreeMap<DiskId, Content>,
+    pub(super) image: Option<ImageId>,
 }
 
 /// An entry of the trash.
@@ -92,10 +95,11 @@ impl World {
         if file.place == Place::Gone || self.state.is_purged(disk) {
             return;
         }
+        let owner = self.state.owner_of(disk);
         let entry = Trashed {
             disk,
+            owner: owner.map(|owner| self.state.owner_of_copy(owner, file.stamps.stamp())),
             file,
-            owner: self.state.owner_of(disk),
             is_forgotten,
             kept: KeptTime::new(self.uptime_of(node)),
             trashed_ms: self.now_ms,

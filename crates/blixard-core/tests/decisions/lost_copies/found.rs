@@ -1,5 +1,6 @@
 //! Sequences in which long runs have found faults. They are too rare for the seeds of the gate.
 
+use super::recovery::Choice;
 use super::steps::Step::{self, *};
 
 #[track_caller]
@@ -765,5 +766,60 @@ fn an_old_volume_can_be_used_again_while_the_host_of_its_replica_is_dead() {
         PoolReturnsOld(1),
         Dies(2),
         Detach(1),
+    ]);
+}
+
+#[test]
+fn an_old_volume_can_be_used_by_a_vm_on_another_host() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        Attach(1),
+        SetPoolOfVolume(true),
+        Settle,
+        PoolsAreSaved,
+        BackupIsDue(1, 1),
+        PoolReturnsOld(1),
+        Settle,
+        Recover(1, Choice::Empty),
+        Settle,
+        BackupIsDue(1, 1),
+        PoolFails(1),
+    ]);
+}
+
+#[test]
+fn an_entry_of_the_trash_does_not_displace_the_last_copy_of_a_snapshot() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetReplicas(1, 1),
+        Settle,
+        Delete(1),
+        Settle,
+        RestoreFromTrash(1),
+        Settle,
+        Snapshot(1),
+        Settle,
+        PoolReturnsEmpty(1),
+        RestoreFromTrash(1),
+    ]);
+}
+
+#[test]
+fn a_vm_is_recovered_again_if_the_chosen_replica_returns_from_before_the_upgrade() {
+    check(&[
+        AddPool(1),
+        AddPool(3),
+        SetPool(1, true),
+        SetReplicas(1, 2),
+        Settle,
+        PoolsAreSaved,
+        Upgrade,
+        HostOfDies(1),
+        Recover(1, Choice::Best),
+        PoolReturnsOld(3),
     ]);
 }

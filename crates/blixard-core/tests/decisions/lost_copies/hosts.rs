@@ -445,8 +445,10 @@ impl World {
             let detail = format!("disk {disk} on node {node}");
             return self.oracle.report("a guest without its disk", detail);
         };
+        let image = file.image;
         let before = std::mem::replace(&mut file.content, content);
         self.oracle.record_write(disk, before, content);
+        self.check_image(disk, image, "a guest on another image");
     }
 
     pub(super) fn run_guests(&mut self, node: NodeId) {

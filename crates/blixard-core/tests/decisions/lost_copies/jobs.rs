@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use blixard_core::copies::{BackupAge, StampFile};
 use blixard_core::{
-    BackupPolicy, Change, Consistency, DiskId, Job, JobResult, JobTask, LocalVmState, NodeId,
-    Point, PointId, PointStamp, PointVolume, RestoreSource, Stamp, VmId,
+    BackupPolicy, Change, Consistency, DiskId, ImageId, Job, JobResult, JobTask, LocalVmState,
+    NodeId, OperationChange, Point, PointId, PointStamp, PointVolume, RestoreSource, Stamp,
+    StorageReport, VmId,
 };
 
 use super::World;
@@ -60,6 +61,11 @@ impl World {
             let Some(result) = self.run_job(node, id, job.id, &job.task) else {
                 continue;
             };
+            // A user cancels a restore just after its node has replaced the disks.
+            let is_restored = matches!(result, JobResult::Restored(_));
+            if is_restored && std::mem::take(&mut self.cancels_too_late) {
+                self.ask(Change::Operation(job.id.into(), OperationChange::Cancel));
+            }
             let job = job.id;
             let end = Change::EndJob {
                 id,
@@ -79,11 +85,23 @@ impl World {
         id: PointId,
         task: &JobTask,
     ) -> Option<JobResult> {
-        if matches!(task, JobTask::Restore(_)) {
+        if let JobTask::Restore(source) = task {
+            if let Some(image) = self.image_of_source(node, vm, source)
+                && image != self.state.image_of_restore(&self.state.vms[&vm])
+            {
+                let report = StorageReport::ImageOfCopy {
+                    vm,
+                    work: id,
+                    image,
+                };
+                if !self.propose(node, Change::ReportStorage { node, report }) {
+                    return Some(JobResult::Failed("its image was deleted".to_owned()));
+                }
+            }
             if let Err(reason) = self.state.check_restore_can_end(vm) {
                 return Some(JobResult::Failed(reason));
             }
-            if self.state.awaited_volume(vm).is_some() {
+            if self.state.awaited_volume(vm).is_some() && *source != RestoreSource::Update {
                 return None;
             }
         }
@@ -156,6 +174,7 @@ impl World {
         SavedPoint {
             point: point.clone(),
             contents: disks.iter().filter_map(content_of).collect(),
+            image: disks.iter().find_map(|disk| files.get(disk)?.image),
         }
     }
 
@@ -213,6 +232,19 @@ impl World {
         expired.filter(|point| point.id != newest.id).collect()
     }
 
+    /// Returns the image that the manifest of a point names, or that of a VM which is cloned.
+    fn image_of_source(&self, node: NodeId, vm: VmId, source: &RestoreSource) -> Option<ImageId> {
+        match source {
+            RestoreSource::Snapshot(_, point) => {
+                let own = self.hosts[&node].disks.get(&DiskId::of_vm(vm))?;
+                own.snapshots.get(point)?.image
+            }
+            RestoreSource::Backup(_, point) => self.backups.get(point)?.saved.image,
+            RestoreSource::Vm(original) => Some(self.state.vms.get(original)?.image()),
+            _ => None,
+        }
+    }
+
     /// Returns the content of a source. The copy of another VM, like the empty disk, begins a history of its own.
     fn origins_of(&mut self, node: NodeId, vm: VmId, source: &RestoreSource) -> Option<Origins> {
         let own = DiskId::of_vm(vm);
@@ -230,6 +262,11 @@ impl World {
             RestoreSource::Vm(original) if !host.can_read_disk(DiskId::of_vm(*original)) => {
                 return None;
             }
+            RestoreSource::Update => {
+                let file = host.disks.get(&own).filter(|file| host.can_read(file));
+                let found = file.map(|file| &file.stamps);
+                self.state.check_root_is_newest(vm, found).ok()?;
+            }
             RestoreSource::Vm(_) | RestoreSource::Empty => {}
             other => panic!("{other:?} is not modelled"),
         }
@@ -237,6 +274,7 @@ impl World {
     }
 
     fn restore(&mut self, node: NodeId, vm: VmId, job: PointId, origins: Origins) -> JobResult {
+        let image = self.state.image_of_restore(&self.state.vms[&vm]);
         for disk in self.state.disks_of_guest(vm) {
             let Some((content, origin)) = origins.get(&disk) else {
                 continue;
@@ -253,13 +291,22 @@ impl World {
                 None => self.new_file(node, disk),
             };
             file.content = *content;
+            if disk == DiskId::of_vm(vm) {
+                file.image = Some(image);
+            }
 
             if self.state.has_stamps() {
                 let found = earlier.as_ref().map(|earlier| &earlier.stamps);
                 let replaced = found.and_then(|found| self.state.replaced_by_restore(disk, found));
                 let occasion = self.occasion(node, job.into());
                 let state = &self.state;
-                let stamp = state.begin_branch(disk, origin.as_ref(), replaced.as_ref(), occasion);
+                let stamp = state.stamp_of_restore(
+                    disk,
+                    origin.as_ref(),
+                    replaced.as_ref(),
+                    image,
+                    occasion,
+                );
                 file.write_stamp(StampFile::new(stamp));
             }
             self.host(node).disks.insert(disk, file);

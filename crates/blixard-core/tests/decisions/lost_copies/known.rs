@@ -10,6 +10,7 @@ use super::oracle::Finding;
 use super::recovery::Choice;
 use super::steps::Step::{self, *};
 use super::{STEPS, World};
+use crate::containers::container;
 use crate::generator::vm_id;
 use crate::rng::Rng;
 use crate::storage::disk;
@@ -304,30 +305,70 @@ fn a_backup_brings_back_a_volume_whose_host_was_removed() {
     world.finish();
 }
 
+/// Returns a stopped container with a volume, a replica, a snapshot and a backup.
+fn stopped_container() -> World {
+    World::after(&[
+        CreateContainer(1),
+        DefineVolume(0),
+        Attach(1),
+        SetReplicas(1, 1),
+        Settle,
+        Stop(1),
+        Settle,
+        Snapshot(1),
+        BackUp(1),
+        Settle,
+    ])
+}
+
+fn has_version(world: &World, version: u8) -> bool {
+    world.state.vms[&vm_id(1)].image() == container(version).id
+}
+
 #[test]
 fn a_container_comes_back_with_its_volume_when_its_host_dies_after_an_update() {
-    let mut world = World::after(&[
-        CreateContainer(2),
-        DefineVolume(0),
-        Attach(2),
-        SetReplicas(2, 1),
-        Settle,
-        Stop(2),
-        Settle,
-    ]);
+    let mut world = stopped_container();
     let newest = world.newest(disk(1));
+    world.then(&[Update(1), HostOfWorks(1)]);
+    assert!(has_version(&world, 2));
 
-    world.then(&[Update]);
-    world.then(&[HostOfWorks(2); 3]);
-    world.then(&[Lead, Start(1)]);
-    world.then(&[HostOfWorks(1); 4]);
-    assert!(world.state.is_disk_made(vm_id(1)));
-    world.then(&[HostOfDies(1), Settle]);
-
-    // No copy has the new root, which has nothing but the image anyway.
-    world.then(&[Recover(1, Choice::Empty), Settle]);
+    world.then(&[HostOfDies(1), Settle, Recover(1, Choice::Best), Settle]);
+    assert!(has_version(&world, 1));
     assert!(world.runs_with(disk(1), newest));
-    assert_eq!(world.state.ready_volumes(vm_id(1)).count(), 1);
+    world.finish();
+}
+
+#[test]
+fn an_update_continues_when_its_host_returns() {
+    let mut world = stopped_container();
+    world.then(&[Update(1), Dies(1), Settle]);
+    assert!(has_version(&world, 1));
+
+    world.then(&[Returns(1), Settle]);
+    assert!(has_version(&world, 2));
+    world.finish();
+}
+
+#[test]
+fn a_snapshot_or_backup_from_before_an_update_brings_its_image_back() {
+    for restore in [RestoreSnapshot(1), RestoreBackup(1)] {
+        let mut world = stopped_container();
+        let saved = [own(), disk(1)].map(|disk| world.newest(disk));
+        world.then(&[Update(1), Settle, Start(1), Settle, Stop(1), Settle]);
+        assert!(has_version(&world, 2));
+
+        world.then(&[DeleteImages, restore, Settle]);
+        assert!(has_version(&world, 1));
+        assert_eq!([own(), disk(1)].map(|disk| world.newest(disk)), saved);
+        world.finish();
+    }
+}
+
+#[test]
+fn the_image_follows_a_root_disk_whose_update_was_cancelled_too_late() {
+    let mut world = stopped_container();
+    world.then(&[CancelTooLate, Update(1), Settle]);
+    assert!(has_version(&world, 2));
     world.finish();
 }
 

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::{DiskGroup, DiskId, NodeId, PointId, Power, UnixMs, VmId};
+use blixard_core::{DiskGroup, DiskId, ImageId, NodeId, PointId, Power, UnixMs, Vm, VmId};
 
 use super::World;
 use super::files::{Content, File, Trashed};
@@ -267,6 +267,14 @@ impl World {
             .live_hosts()
             .flat_map(|host| Vec::from_iter(host.copies(disk)));
         contents.any(|content| content > *chosen_ms)
+    }
+
+    /// Checks that a file which is in use lies on the image of its VM.
+    pub(super) fn check_image(&mut self, disk: DiskId, image: Option<ImageId>, kind: &'static str) {
+        let expected = self.state.vm_with_disk(disk).map(Vm::image);
+        if image != expected {
+            self.oracle.report(kind, format!("disk {disk}"));
+        }
     }
 
     /// Notes that a user has accepted the loss of the snapshots of a VM whose node was removed.

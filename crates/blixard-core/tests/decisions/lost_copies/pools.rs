@@ -58,6 +58,7 @@ impl Host {
                 continue;
             };
             file.content = old.content;
+            file.image = old.image;
             file.snapshots = old.snapshots.clone();
             file.marks = old.marks.clone();
             file.stamps.beside = old.stamps.beside.clone();

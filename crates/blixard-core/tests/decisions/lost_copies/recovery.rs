@@ -147,7 +147,11 @@ impl World {
     /// Returns the true content that a copy has of a disk.
     fn content_in(&self, place: &CopyPlace, vm: VmId, disk: DiskId) -> Option<Content> {
         let saved = match place {
-            CopyPlace::Disk(node) => return Some(self.hosts[node].disks.get(&disk)?.content),
+            CopyPlace::Disk(_) => {
+                // An old volume may be on another node than its VM.
+                let node = self.state.node_of_disk(disk)?;
+                return Some(self.hosts[&node].disks.get(&disk)?.content);
+            }
             CopyPlace::Replica(node) => return Some(self.hosts[node].replicas.get(&disk)?.content),
             CopyPlace::Trash(node, id) => {
                 let entry = self.hosts[node].trash.get(&(*id).into())?;

@@ -3,7 +3,7 @@
 use blixard_core::copies::{Overwrite, ReplicaCopy, StampFile};
 use blixard_core::steps::{CopyRound, CopyStep, PointInfo, ReceiveMode, ReplicaSource};
 use blixard_core::{
-    DiskGroup, DiskId, NodeId, PointId, ReplicaAnswer, ReplicaPoint, Stamp, StorageReport, VmId,
+    DiskGroup, DiskId, NodeId, PointId, ReplicaAnswer, ReplicaPoint, Stamp, StorageReport, Vm, VmId,
 };
 
 use super::World;
@@ -17,6 +17,8 @@ struct Journal {
     stamps: Vec<Stamp>,
     /// True content of each disk once the journal is applied.
     contents: Vec<(DiskId, Content)>,
+    /// Root disk that gets a new file, on the present image of its VM.
+    renewed: Option<DiskId>,
 }
 
 /// The round ends, and the node begins another one later.
@@ -150,8 +152,16 @@ impl World {
         self.set_aside_if_diverged(node, source, &held, &stamps)?;
 
         let mut contents = Vec::new();
+        let mut renewed = None;
         for disk in disks {
-            let Some(content) = self.received_content(node, source.node, disk, mode) else {
+            let file = self.hosts[&node].replicas.get(&disk);
+            let mut received = Some(self.hosts[&source.node].disks[&disk].content);
+            if file.is_some_and(|file| self.state.needs_new_file(disk, &file.stamps)) {
+                renewed = Some(disk);
+            } else {
+                received = self.received_content(node, source.node, disk, mode);
+            }
+            let Some(content) = received else {
                 return Ok(None);
             };
             contents.push((disk, content));
@@ -162,6 +172,7 @@ impl World {
             point,
             stamps,
             contents,
+            renewed,
         }))
     }
 
@@ -227,7 +238,12 @@ impl World {
                 let file = self.new_file(node, disk);
                 self.host(node).replicas.insert(disk, file);
             }
+            let image = self.state.vm_with_disk(disk).map(Vm::image);
             let file = self.host(node).replicas.get_mut(&disk).unwrap();
+            if journal.renewed == Some(disk) {
+                file.image = image;
+            }
+            let written_on = file.image;
             let before = std::mem::replace(&mut file.content, content);
             file.marks.clear();
             file.has_lost_its_point = false;
@@ -239,6 +255,7 @@ impl World {
                 None => file.set_point(Some(journal.point)),
             }
             self.expect_descendant(disk, before, "a copy is overwritten");
+            self.check_image(disk, written_on, "a replica on another image");
         }
     }
 
@@ -246,6 +263,7 @@ impl World {
     pub(super) fn new_file(&mut self, node: NodeId, disk: DiskId) -> File {
         File {
             inode: self.tick(),
+            image: self.state.vm_with_disk(disk).map(Vm::image),
             place: self.place_for(node, disk).unwrap(),
             ..File::default()
         }

@@ -12,8 +12,58 @@ use crate::rng::Rng;
 const KINDS: u64 = 98;
 
 impl Step {
-    /// Returns a random sequence in which a container with a volume and a replica gets faults, an update and more faults.
+    /// Returns a random sequence in which a container with a volume gets updates, faults and restores.
     pub(super) fn sequence_with_update(rng: &mut Rng, length: usize) -> Vec<Self> {
+        if rng.one_in(8) {
+            return Self::sequence_with_new_id(rng, length);
+        }
+        let mut steps = vec![
+            Self::CreateContainer(1),
+            Self::DefineVolume(0),
+            Self::Attach(1),
+        ];
+        if rng.one_in(3) {
+            steps.extend([1, 2, 3].map(Self::AddPool));
+            steps.push(Self::SetPool(1, true));
+        }
+        steps.extend([
+            Self::SetHa(1, rng.one_in(2)),
+            Self::SetReplicas(1, rng.below_three()),
+            Self::Settle,
+            Self::PoolsAreSaved,
+            Self::Snapshot(1),
+            Self::BackUp(1),
+            Self::Settle,
+        ]);
+        if rng.one_in(4) {
+            steps.push(Self::Upgrade);
+        }
+
+        for position in 0..length / 2 {
+            let kind = if position == 0 { 0 } else { rng.up_to(20) };
+            match kind {
+                0..=2 => steps.extend([Self::Stop(1), Self::Settle, Self::Update(1)]),
+                3 => steps.extend([Self::Stop(1), Self::Settle, Self::RestoreBackup(1)]),
+                4 => steps.push(Self::RestoreWithRestart(1)),
+                5 | 6 => steps.push(Self::HostOfDies(1)),
+                7 => steps.push(Self::Recover(1, Self::any_choice(rng))),
+                8 => steps.push(Self::Start(1)),
+                9 => steps.push(Self::DeleteImages),
+                10 => steps.push(Self::CancelTooLate),
+                _ => steps.push(Self::of_kind(rng.up_to(KINDS), Self::any_vm(rng), rng)),
+            }
+            // The replicas get the new root disk only after its own host has made it.
+            match rng.up_to(4) {
+                0 => steps.push(Self::HostOfWorks(1)),
+                1 => {}
+                _ => steps.push(Self::Settle),
+            }
+        }
+        steps
+    }
+
+    /// Returns a random sequence in which a container gets faults, an update of feature level 4 and more faults.
+    fn sequence_with_new_id(rng: &mut Rng, length: usize) -> Vec<Self> {
         let mut steps = vec![
             Self::CreateContainer(VMS),
             Self::DefineVolume(rng.below_three()),
@@ -30,7 +80,7 @@ impl Step {
             steps.extend(random(VMS, rng).into_iter().flatten());
         }
 
-        steps.extend([Self::Stop(VMS), Self::Settle, Self::Update]);
+        steps.extend([Self::Stop(VMS), Self::Settle, Self::UpdateWithNewId]);
         // The old VM exists until its host has done its work.
         match rng.up_to(4) {
             0 => steps.extend([Self::Lead, Self::HostOfDies(VMS)]),

@@ -5,7 +5,7 @@ use blixard_core::{BranchId, Change, DiskId, NodeId, Stamp, State, VmId};
 
 use super::World;
 
-/// A disk is older than it has been. Its node has reported that.
+/// A disk is older than it has been, or lies on another image. Its node has reported that.
 pub(super) struct OldDisk;
 
 impl World {
@@ -38,6 +38,22 @@ impl World {
         Ok(Some(stamped))
     }
 
+    /// Does the same for work that needs the disk as the state describes it.
+    fn current_stamp(
+        &mut self,
+        node: NodeId,
+        disk: DiskId,
+        usage: DiskUse,
+    ) -> Result<Option<StampFile>, OldDisk> {
+        match self.write_stamp_for(node, disk, usage) {
+            Ok(Some(file)) if !self.state.is_on_present_image(&file.stamp) => {
+                Err(self.refuse(node, StampReport::Current(file.stamp)))
+            }
+            Ok(file) => Ok(file),
+            Err(report) => Err(self.refuse(node, report)),
+        }
+    }
+
     /// Carries out the task that reads the stamp of an own disk.
     pub(super) fn update_stamp(&mut self, node: NodeId, disk: DiskId) {
         match self.write_stamp_for(node, disk, self.state.use_of(disk)) {
@@ -56,8 +72,7 @@ impl World {
     ) -> Result<bool, OldDisk> {
         let mut opened = Vec::new();
         for disk in disks {
-            let written = self.write_stamp_for(node, *disk, DiskUse::Open);
-            opened.extend(written.map_err(|report| self.refuse(node, report))?);
+            opened.extend(self.current_stamp(node, *disk, DiskUse::Open)?);
         }
         if !self.state.availability.protections.contains_key(&vm) {
             return Ok(true);
@@ -81,10 +96,11 @@ impl World {
     ) -> Result<Vec<Stamp>, OldDisk> {
         let mut files = Vec::new();
         for disk in disks.iter().copied() {
-            let written = self.write_stamp_for(node, disk, self.state.use_of(disk));
-            let Some(file) = written.map_err(|report| self.refuse(node, report))? else {
+            let image = self.hosts[&node].disks.get(&disk).map(|file| file.image);
+            let Some(file) = self.current_stamp(node, disk, self.state.use_of(disk))? else {
                 continue;
             };
+            self.check_image(disk, image.flatten(), "a point on another image");
             if let Some(replica) = stamp_of(held, disk) {
                 State::check_source_stamp(&file.stamp, replica)
                     .map_err(|report| self.refuse(node, report))?;

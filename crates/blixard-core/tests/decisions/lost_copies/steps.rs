@@ -29,8 +29,14 @@ const VOLUME: u8 = 1;
 pub(super) enum Step {
     Create(u8),
     CreateContainer(u8),
-    /// Gives the second VM another image, with which it becomes the first.
-    Update,
+    /// Gives a container the other one of two images.
+    Update(u8),
+    /// Updates the second VM as feature level 4 does, by which it becomes the first.
+    UpdateWithNewId,
+    /// Deletes the images of containers that nothing uses.
+    DeleteImages,
+    /// The next restore is cancelled between the replacement of its disks and its report.
+    CancelTooLate,
     SetHa(u8, bool),
     SetReplicas(u8, u8),
     SetRestart(u8, RestartPolicy),
@@ -150,7 +156,14 @@ impl World {
         match step {
             Step::Create(vm) => self.create(vm, &image(0, 0, [].into())),
             Step::CreateContainer(vm) => self.create(vm, &container(1)),
-            Step::Update => self.update(),
+            Step::Update(vm) => self.update(vm),
+            Step::UpdateWithNewId => self.update_with_new_id(),
+            Step::DeleteImages => {
+                for version in [1, 2] {
+                    self.ask(Change::DeleteImage(container(version).id));
+                }
+            }
+            Step::CancelTooLate => self.cancels_too_late = true,
             Step::SetHa(vm, is_on) => self.edit(vm, |it| it.ha = is_on),
             Step::SetReplicas(vm, count) => self.edit(vm, |it| it.replicas = count),
             Step::SetRestart(vm, policy) => self.edit(vm, |it| it.restart = policy),
@@ -343,7 +356,29 @@ impl World {
             && self.state.successor_of(vm_id(VMS)) != Some(id)
     }
 
-    fn update(&mut self) {
+    /// The API refuses an update on a node that does not answer.
+    fn update(&mut self, number: u8) {
+        self.import_containers();
+        let node = self.node_of(vm_id(number));
+        if node.is_some_and(|node| !self.is_up(node)) {
+            return;
+        }
+        self.edit(number, |definition| {
+            let is_first = definition.image == container(1).name;
+            definition.image = container(if is_first { 2 } else { 1 }).name;
+        });
+    }
+
+    /// Imports the images of containers again, as each refusal for a missing one advises.
+    pub(super) fn import_containers(&mut self) {
+        let node = self.leader();
+        for mut image in [1, 2].map(container) {
+            image.holders = [node].into();
+            self.propose(node, Change::AddImage(image));
+        }
+    }
+
+    fn update_with_new_id(&mut self) {
         let command = update(&self.state, vm_id(VMS), vm_id(1)).filter(|_| self.is_fresh(vm_id(1)));
         if command.is_some_and(|it| self.ask(Change::DefineVm(Box::new(it)))) {
             self.oracle.give_up(DiskId::of_vm(vm_id(VMS)));

@@ -113,9 +113,7 @@ pub(crate) async fn run(
     }
 
     writes.write(&server, stop_at_failure).await?;
-    server
-        .await_successors(writes.outcomes.iter().flatten())
-        .await;
+    server.await_updates(writes.outcomes.iter().flatten()).await;
     let complete =
         move || EncodedJson::of(&results(&server, steps, writes.outcomes, stop_at_failure));
     let encoded = blixard_runtime::tasks::blocking(complete).await;

@@ -155,6 +155,7 @@ fn view_of(state: &blixard_core::State, vm: &Vm, candidate: &Candidate) -> DiskC
     view.node = node;
     view.at = candidate.at;
     view.is_unknown = candidate.is_unknown;
+    view.image.clone_from(&candidate.image);
     if let CopyPlace::Backup(target, _) = place {
         view.target = Some(target.clone());
     }

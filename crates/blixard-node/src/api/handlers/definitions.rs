@@ -93,7 +93,7 @@ pub(crate) async fn put(
         Put::Answered(defined) => *defined,
         Put::Write(change, remarks) => {
             let answer = server.change(context, *change).await;
-            server.await_successors(answer.iter()).await;
+            server.await_updates(answer.iter()).await;
             remarks.complete(&server, answer)?
         }
     };
@@ -147,7 +147,7 @@ pub(super) async fn prepare_put(
     mut request: PutDefinition,
 ) -> Result<Put, Fault> {
     if let Some(answer) = server.earlier_answer(context) {
-        server.await_successors(answer.iter()).await;
+        server.await_updates(answer.iter()).await;
         return Ok(Put::Answered(Box::new(written(server, answer?)?)));
     }
 
@@ -179,7 +179,7 @@ pub(super) async fn prepare_put(
         .await?;
     command.revision = request.revision;
     command.start = request.start && id.is_none();
-    server.choose_successor(&mut command).await?;
+    server.prepare_update(&mut command).await?;
     let planned = server.check_definition(&command)?;
     let id = command.id;
     let is_new = command.is_new;
@@ -268,7 +268,7 @@ fn written(server: &Server, answer: Answer) -> Result<DefinedView, Fault> {
         Answer::Redefined { id, differences } => (id, false, differences),
         _ => return Err(Fault::wrong_answer()),
     };
-    server.check_not_awaited(id)?;
+    server.check_updated(id, &differences)?;
     let definition = server
         .inner
         .raft

@@ -2,10 +2,10 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use blixard_api::{CloneVm, Fault, JobView, PointsView, ProgressView, SnapshotRestore};
+use blixard_api::{CloneVm, Fault, FaultKind, JobView, PointsView, ProgressView, SnapshotRestore};
 use blixard_core::{
-    DataAccess, FeatureLevel, JobTask, OperationId, Point, PointVolume, Rejection, RestoreSource,
-    SnapshotName, Vm, VmId, VmName, VolumeName,
+    DataAccess, FeatureLevel, ImageName, JobTask, OperationId, Point, PointVolume, Rejection,
+    RestoreSource, SnapshotName, Vm, VmId, VmName, VolumeName,
 };
 
 use crate::api::messages::body::Body;
@@ -23,12 +23,12 @@ pub(crate) async fn show(
 ) -> Result<Json<PointsView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let id = look_up(&server, &name, Source::AsRequested)?.id;
-    Ok(Json(
-        server
-            .inner
-            .raft
-            .read(|state| PointsView::new(id, state.points_of(id))),
-    ))
+    server.inner.raft.read(|state| {
+        let vm = state.vms.get(&id).ok_or_else(deleted)?;
+        let mut view = PointsView::new(id, state.points_of(id));
+        view.snapshots = state.snapshots_with_images(vm);
+        Ok(Json(view))
+    })
 }
 
 pub(crate) async fn progress(
@@ -172,6 +172,34 @@ pub(crate) struct DiskQuery {
     snapshot: Option<SnapshotName>,
     /// Name or serial number of the volume to export. Without a value, the VM's own disk is exported.
     volume: Option<VolumeName>,
+    /// Image to which the client adds the exported parts. Without a value, the VM's present image. The node refuses a
+    /// disk that lies on another one, like the snapshot of a container from before an update.
+    image: Option<ImageName>,
+}
+
+/// Checks that a client will add the differences of a VM's own disk to the right image.
+fn check_image(
+    state: &blixard_core::State,
+    vm: &Vm,
+    point: Option<&Point>,
+    expected: Option<&ImageName>,
+) -> Result<(), Fault> {
+    let id = match point {
+        Some(point) => state.image_below(vm, point.own_stamp()),
+        None => vm.image(),
+    };
+    let is_expected = match expected {
+        Some(name) => state.image_named(name).is_some_and(|image| image.id == id),
+        None => id == vm.image(),
+    };
+    if is_expected {
+        return Ok(());
+    }
+    let text = format!(
+        "this disk of VM {} lies on another image: export it with release 0.5.0 or later",
+        vm.name
+    );
+    Err(Fault::new(FaultKind::Conflict, text))
 }
 
 pub(crate) async fn export(
@@ -191,6 +219,9 @@ pub(crate) async fn export(
             .snapshot
             .map(|name| snapshot_of(state, vm, &name))
             .transpose()?;
+        if query.volume.is_none() {
+            check_image(state, vm, point, query.image.as_ref())?;
+        }
         let serial = |name: VolumeName| {
             let attached = state.volumes_of(id).find(|(_, volume)| {
                 volume.definition.name == name.in_project(&vm.name.project_name())

@@ -6,8 +6,8 @@ use axum::response::Response;
 use blixard_api::{AddImage, Fault, FaultKind, ImageSource, JobView, RestoreBackup};
 use blixard_core::copies::CopyPlace;
 use blixard_core::{
-    BackupRestore, Change, ErrorCode, Image, ImageName, Manifest, OperationChange, OperationId,
-    Point, PointId, ProjectName, TargetName, Vm, VmDefinition, VmName,
+    BackupRestore, Change, ErrorCode, ImageName, Manifest, OperationChange, OperationId, Point,
+    PointId, ProjectName, TargetName, Vm, VmDefinition, VmName,
 };
 use blixard_repository::{ImageFile, PointManifest, Progress, Subject, VmStore};
 use bytes::Bytes;
@@ -167,19 +167,11 @@ pub(crate) async fn import_and_restore(
     restored.await.map(drop)
 }
 
-/// Returns the image of the backup's project with the content that a backup needs.
-fn image_for<'a>(state: &'a blixard_core::State, subject: &Subject) -> Option<&'a Image> {
-    state.images.values().find(|image| {
-        subject.has_image(&image.manifest)
-            && state.teams.has_image(subject.name.project(), image.id)
-    })
-}
-
 /// Returns the name under which the image of a backup has to be imported, unless the cluster has a copy.
 fn missing_image(server: &Server, backup: &OpenBackup) -> Result<Option<ImageName>, Fault> {
     let subject = &backup.manifest.vm;
     let wanted = subject.definition().map_err(conflict)?.image;
-    let name_in = |state: &blixard_core::State| match image_for(state, subject) {
+    let name_in = |state: &blixard_core::State| match subject.image_in(state) {
         Some(image) if !image.holders.is_empty() => None,
         // The last copy was lost with a node. The import brings it back.
         Some(image) => Some(image.name.clone()),
@@ -435,6 +427,13 @@ fn check_image(state: &blixard_core::State, vm: &Vm, subject: &Subject) -> Resul
     if is_same && state.boot_mode(vm).cdrom == subject.boot_mode.cdrom {
         return Ok(());
     }
+    // The backup of a container brings its image back.
+    if state.has_stamps()
+        && state.is_container(vm)
+        && let Some(image) = subject.image_in(state)
+    {
+        return state.check_can_use_image(vm, image.id).map_err(conflict);
+    }
     Err(conflict(format!(
         "VM {} has another image than its backup: restore that as a new VM, with --name",
         vm.name
@@ -471,7 +470,8 @@ fn definition_for(
     request: &BackupRestore,
 ) -> Result<VmDefinition, Fault> {
     check_name(state, &name)?;
-    let image = image_for(state, subject)
+    let image = subject
+        .image_in(state)
         .ok_or_else(|| conflict("the cluster lacks the image of the backup: import it first"))?;
     let mut definition = original_or_copy(state, subject, name, request)?;
     state.leave_out_missing(&mut definition, None);

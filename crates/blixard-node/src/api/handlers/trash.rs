@@ -20,7 +20,7 @@ use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
 use crate::api::messages::response::Json;
-use crate::api::services::vm_lookup;
+use crate::api::services::{vm_commands, vm_lookup};
 use crate::api::state::Server;
 
 /// Nodes that are asked at once.
@@ -260,12 +260,7 @@ pub(crate) async fn restore(
     );
     let mut silent_node = None;
     let mut notes = Vec::new();
-    if exists(disk) {
-        if request.name.is_some() {
-            return Err(conflict(
-                "only a deleted VM or volume can get another name; clone this one before its restore".to_owned(),
-            ));
-        }
+    if exists(disk) && request.name.is_none() {
         restoration.volumes = items
             .iter()
             .map(|it| it.disk)
@@ -280,12 +275,21 @@ pub(crate) async fn restore(
             check_replicas(&server, &restoration, &stamps).await?;
         }
     } else {
-        let owner = item.owner.clone().ok_or_else(|| {
+        let mut owner = item.owner.clone().ok_or_else(|| {
             conflict(format!(
                 "the cluster has no record of this disk: import vms/trash/{}/{disk}/disk.qcow2 of node {} by hand",
                 entry.id, entry.node
             ))
         })?;
+        if exists(disk) {
+            raft.read(|state| make_copy(state, &mut owner, entry))?;
+            restoration.disk = DiskId::of_vm(vm_commands::random_id()?);
+        } else if raft.read(|state| state.node_of_disk(disk)).is_some() {
+            return Err(conflict(format!(
+                "{} is still being deleted: try again in a moment",
+                owner.name()
+            )));
+        }
         let name = request.name.as_deref();
         let mut owner = raft.read(|state| new_owner(state, owner, name, entry, disk))?;
         let node = Some(entry.node);
@@ -298,6 +302,7 @@ pub(crate) async fn restore(
         restoration.owner = Some(owner);
     }
 
+    let disk = restoration.disk;
     let owner = restoration
         .owner
         .clone()
@@ -383,6 +388,23 @@ async fn check_replicas(
         .map_err(conflict)
 }
 
+/// Turns the owner of a disk that a restore or an update has replaced into another VM, because its own still exists.
+fn make_copy(
+    state: &blixard_core::State,
+    owner: &mut DiskOwner,
+    entry: &TrashEntry,
+) -> Result<(), Fault> {
+    match owner {
+        DiskOwner::Vm(vm) if state.has_stamps() && entry.reason == TrashReason::Replaced => {
+            vm.forget_other_copies();
+            Ok(())
+        }
+        _ => Err(conflict(
+            "only a deleted VM or volume, or the replaced disk of a VM, can get another name; clone this one before its restore".to_owned(),
+        )),
+    }
+}
+
 /// Returns a deleted VM or volume as the cluster can create it now.
 fn new_owner(
     state: &blixard_core::State,
@@ -391,12 +413,6 @@ fn new_owner(
     entry: &TrashEntry,
     disk: DiskId,
 ) -> Result<DiskOwner, Fault> {
-    if state.node_of_disk(disk).is_some() {
-        return Err(conflict(format!(
-            "{} is still being deleted: try again in a moment",
-            owner.name()
-        )));
-    }
     let is_taken = match &mut owner {
         DiskOwner::Vm(vm) => {
             if let Some(name) = name {
@@ -466,7 +482,7 @@ fn adapt(
         state.target(&policy.target).is_err()
             || state.check_target_in(project, &policy.target).is_err()
     });
-    // The successor of an updated container has its ports and addresses.
+    // An updated container has kept its ports and addresses.
     for other in state.vms.values() {
         let is_beside = other.placement.is_some_and(|at| at.node == entry.node);
         let theirs = state.definition(other);

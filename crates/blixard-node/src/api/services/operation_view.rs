@@ -97,6 +97,10 @@ fn describe(state: &State, operation: &Operation) -> (OperationKind, String) {
                 OperationKind::Restore,
                 format!("start of {vm} with an empty disk"),
             ),
+            RestoreSource::Update => (
+                OperationKind::Restore,
+                format!("update of {vm} to another image"),
+            ),
             RestoreSource::CopyOn(node) => (
                 OperationKind::Restore,
                 format!("recovery of {vm} from its copy on node {node}"),

@@ -1,9 +1,13 @@
-//! The node's part in the update of a container: it chooses the successor's id, and answers when that VM exists.
+//! The node's part in the update of a container: it answers when the VM has its new image. At feature level 4, it also
+//! chooses the id of the VM's successor.
 
 use std::time::Duration;
 
 use blixard_api::{Fault, FaultKind};
-use blixard_core::{Answer, DefineVm, State, Vm, VmId};
+use blixard_core::{
+    Answer, DefineVm, Difference, FeatureLevel, JobTask, Operation, OperationTask, RestoreSource,
+    State, Vm, VmId,
+};
 
 use crate::api::state::Server;
 
@@ -19,9 +23,31 @@ fn predecessor_of(state: &State, id: VmId) -> Option<&Vm> {
     vms.find(|vm| state.successor_of(vm.id) == Some(id))
 }
 
+fn is_update(operation: &Operation, vm: VmId) -> bool {
+    operation.vm_id() == Some(vm)
+        && matches!(
+            operation.task,
+            OperationTask::Job(JobTask::Restore(RestoreSource::Update), _)
+        )
+}
+
+/// Returns the VM whose old root disk its node has yet to replace for the VM with this id.
+fn awaiting_update(state: &State, id: VmId) -> Option<&Vm> {
+    let mut running = state.operations.running();
+    if running.any(|operation| is_update(operation, id)) {
+        return state.vms.get(&id);
+    }
+    predecessor_of(state, id)
+}
+
+fn changes_image(differences: &[Difference]) -> Option<&Difference> {
+    let mut differences = differences.iter();
+    differences.find(|difference| difference.property == "image")
+}
+
 impl Server {
-    /// Makes a command an update if it gives a container another image.
-    pub(crate) async fn choose_successor(&self, command: &mut DefineVm) -> Result<(), Fault> {
+    /// Checks and completes a command if it gives a container another image.
+    pub(crate) async fn prepare_update(&self, command: &mut DefineVm) -> Result<(), Fault> {
         let updated = self.inner.raft.read(|state| {
             let vm = state.vms.get(&command.id).filter(|_| !command.is_new)?;
             let image = &command.definition.image;
@@ -36,7 +62,7 @@ impl Server {
             let image = &command.definition.image;
             return Err(crate::api::messages::faults::no_image(image));
         }
-        // The update would keep the VM from a failover, until that node is back.
+        // The update would keep the VM off until that node is back.
         if let Some(node) = node
             && !self.group_status().await.reachable.contains(&node)
         {
@@ -46,21 +72,25 @@ impl Server {
             );
             return Err(Fault::new(FaultKind::Unavailable, text));
         }
-        command.successor = Some(super::vm_commands::random_id()?);
+        if self.inner.raft.read(|state| state.level) < FeatureLevel::FIFTH {
+            command.successor = Some(super::vm_commands::random_id()?);
+        }
         Ok(())
     }
 
-    /// Waits for a short time until the VMs that these answers name have taken the places of their predecessors.
-    pub(crate) async fn await_successors(&self, answers: impl Iterator<Item = &Answer>) {
+    /// Waits for a short time until the updates among these answers have ended.
+    pub(crate) async fn await_updates(&self, answers: impl Iterator<Item = &Answer>) {
         let changed = answers.filter_map(|answer| match answer {
-            Answer::Redefined { id, .. } => Some(*id),
+            Answer::Redefined { id, differences } if changes_image(differences).is_some() => {
+                Some(*id)
+            }
             _ => None,
         });
         let changed = Vec::from_iter(changed);
         let is_awaited = |state: &State| {
             changed
                 .iter()
-                .any(|id| predecessor_of(state, *id).is_some())
+                .any(|id| awaiting_update(state, *id).is_some())
         };
 
         let mut applied = self.inner.raft.watch();
@@ -74,18 +104,33 @@ impl Server {
         let _ = tokio::time::timeout(REPLACEMENT_TIMEOUT, replaced).await;
     }
 
-    /// Fails for the id of a successor that does not exist yet.
-    pub(crate) fn check_not_awaited(&self, id: VmId) -> Result<(), Fault> {
-        let name = self
-            .inner
-            .raft
-            .read(|state| Some(predecessor_of(state, id)?.name.clone()));
-        let Some(name) = name else {
+    /// Fails if a command with these differences was an update, and the VM does not have its new image.
+    pub(crate) fn check_updated(&self, id: VmId, differences: &[Difference]) -> Result<(), Fault> {
+        let Some(image) = changes_image(differences) else {
             return Ok(());
         };
-        let text = format!(
-            "the update of VM {name} continues, and ends when its node has removed the old root disk: see `blixard vm show {name}`"
-        );
-        Err(Fault::new(FaultKind::Unavailable, text))
+        self.inner.raft.read(|state| {
+            if let Some(Vm { name, .. }) = awaiting_update(state, id) {
+                let text = format!(
+                    "the update of VM {name} continues, and ends when its node has removed the old root disk: see `blixard vm show {name}`"
+                );
+                return Err(Fault::new(FaultKind::Unavailable, text));
+            }
+            let Some(vm) = state.vms.get(&id) else {
+                return Ok(());
+            };
+            if state.definition(vm).image.as_str() == image.to {
+                return Ok(());
+            }
+
+            let updates = state.operations.ended().filter(|operation| is_update(operation, id));
+            let last = updates.max_by_key(|operation| operation.number);
+            let Some(failure) = last.and_then(|last| last.end.as_ref()?.failure.as_ref()) else {
+                // Another command has changed the image again.
+                return Ok(());
+            };
+            let text = format!("VM {} keeps image {}: {}", vm.name, image.from, failure.reason);
+            Err(Fault::new(FaultKind::Conflict, text))
+        })
     }
 }

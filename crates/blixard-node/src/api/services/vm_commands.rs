@@ -13,7 +13,7 @@ use blixard_api::{Fault, FaultKind};
 use blixard_runtime::clock;
 
 /// Returns an id for a new VM.
-pub(super) fn random_id() -> Result<VmId, Fault> {
+pub(crate) fn random_id() -> Result<VmId, Fault> {
     let mut id = VmId([0; 16]);
     getrandom::fill(&mut id.0).map_err(|error| Fault::new(FaultKind::Internal, error))?;
     Ok(id)

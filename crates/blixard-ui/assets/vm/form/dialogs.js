@@ -346,7 +346,7 @@ export async function openUpdateForm(name) {
 
   openForm({
     title: `Update ${name}?`,
-    text: `The VM gets a fresh root disk in place of that from ${definition.image}. It keeps its name, address, volumes and settings. Files outside its volumes go to the trash, with its snapshots.`,
+    text: `The VM gets a fresh root disk in place of that from ${definition.image}. It keeps its name, address, volumes, settings, snapshots and backups. Files outside its volumes go to the trash.`,
     fields: choice("New image", "image", others),
     submit: "Update",
     isDestructive: true,

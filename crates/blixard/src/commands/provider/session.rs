@@ -129,7 +129,7 @@ fn outlasts_change(resource: Resource, name: &str, prior: &Value, planned: &Valu
         _ => Vec::new(),
     };
     match name {
-        // The update of a container makes another VM.
+        // At feature level 4, the update of a container makes another VM.
         "id" if resource == Resource::Vm => prior.get("image") == planned.get("image"),
         "id" | "serial" => true,
         "full_name" => prior.get("name") == planned.get("name"),

@@ -262,6 +262,9 @@ fn question(view: &VmRecoveryView, chosen: &DiskCopyView) -> String {
         let volumes = output::list(&chosen.detached_volumes);
         text += &format!("VM {name} continues without the volumes {volumes}. ");
     }
+    if let Some(image) = &chosen.image {
+        text += &format!("VM {name} changes to image {image}, on which that copy lies. ");
+    }
     if let Some(node) = view.silent_node {
         text += &format!("If node {node} is still on, VM {name} runs twice. ");
     }

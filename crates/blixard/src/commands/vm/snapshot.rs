@@ -226,11 +226,12 @@ const SNAPSHOTS: listing::Kind<Snapshot> = listing::Kind {
 };
 
 fn table(snapshots: &[Snapshot]) -> Table {
-    let mut table = Table::new(&["NAME", "AGE", "GUEST", "DATA", "ADDED", "SCHEDULE"]);
+    let mut table = Table::new(&["NAME", "AGE", "GUEST", "DATA", "ADDED", "SCHEDULE", "IMAGE"]);
     for Snapshot {
         name,
         point,
         schedule,
+        image,
         ..
     } in snapshots
     {
@@ -243,6 +244,7 @@ fn table(snapshots: &[Snapshot]) -> Table {
             &data,
             &added,
             &output::list(schedule),
+            &output::list(image),
         ]);
     }
     table

@@ -1,0 +1,159 @@
+//! The image below each copy of a root disk.
+//!
+//! A copy has only its differences from an image, and is of use on no other. Only a container changes its image, so only
+//! the stamps of containers name one.
+
+use super::file::FoundStamps;
+use super::record::{OwnCopy, StampReport};
+use super::stamp::Stamp;
+use crate::{DiskId, DiskOwner, ImageId, NodeId, Snapshot, State, Vm, VmId};
+
+#[doc(hidden)]
+impl State {
+    /// Returns the image below the copy of a VM's own disk that has this stamp, or none.
+    pub fn image_below(&self, vm: &Vm, stamp: Option<&Stamp>) -> ImageId {
+        let stamped = stamp.and_then(|stamp| stamp.image);
+        let first = self.storage.first_images.get(&vm.id).copied();
+        stamped.or(first).unwrap_or(vm.image())
+    }
+
+    /// Returns the image for the stamp of a disk that continues from a copy.
+    pub(super) fn image_for_stamp(&self, disk: DiskId, origin: Option<&Stamp>) -> Option<ImageId> {
+        let vm = self.vm_with_disk(disk)?;
+        self.is_container(vm).then(|| self.image_below(vm, origin))
+    }
+
+    /// Returns the image that the own disk of a VM has according to a report.
+    pub(crate) fn image_in_report(&self, report: &StampReport) -> Option<ImageId> {
+        match report {
+            StampReport::Current(stamp) => self.image_for_stamp(stamp.disk, Some(stamp)),
+            StampReport::Outdated(_) => None,
+        }
+    }
+
+    /// Returns true unless a disk lies on another image than the state has for its VM.
+    pub fn is_on_present_image(&self, stamp: &Stamp) -> bool {
+        let vm = self.vm_with_disk(stamp.disk);
+        vm.is_none_or(|vm| self.image_below(vm, Some(stamp)) == vm.image())
+    }
+
+    /// Checks that a VM can get a root disk that lies on an image.
+    ///
+    /// # Errors
+    /// The reason why not, with the next step.
+    pub fn check_can_use_image(&self, vm: &Vm, id: ImageId) -> Result<(), String> {
+        if id == vm.image() {
+            return Ok(());
+        }
+        let name = &vm.name;
+        let image = match self.images.get(&id) {
+            Some(image) if self.teams.has_image(name.project(), id) => image,
+            _ => {
+                let id = id.short();
+                return Err(format!(
+                    "its image, which has the id {id}, was deleted: import that image again"
+                ));
+            }
+        };
+
+        let is_alike = self.is_container(vm)
+            && image.manifest.is_container()
+            && self.architecture_of_image(id) == self.architecture_of_image(vm.image());
+        if !is_alike {
+            return Err(format!("VM {name} cannot change to image {}", image.name));
+        }
+        let needed_mib = image.disk_mib();
+        if self.definition(vm).disk_mib() < needed_mib {
+            return Err(format!(
+                "image {} needs a larger disk: run `blixard vm set {name} --disk {needed_mib}M`",
+                image.name
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks that a guest could use a copy of a disk, as far as its image is concerned.
+    pub(super) fn check_image_of_copy(
+        &self,
+        disk: DiskId,
+        stamp: Option<&Stamp>,
+    ) -> Result<(), String> {
+        match self.vm_with_disk(disk) {
+            Some(vm) => self.check_can_use_image(vm, self.image_below(vm, stamp)),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the image on which the pending restore of a VM writes its root disk, as far as the state knows.
+    pub fn image_of_restore(&self, vm: &Vm) -> ImageId {
+        let mut jobs = self.points_of(vm.id).jobs.iter();
+        jobs.find_map(|job| job.image).unwrap_or(vm.image())
+    }
+
+    /// Returns the images of a container's snapshots and of its pending restore. Its guest needs none of them.
+    pub(crate) fn other_images_of(&self, vm: &Vm) -> Vec<ImageId> {
+        let mut images = Vec::new();
+        if !self.has_changed_image(vm.id) {
+            return images;
+        }
+        let snapshots = self.points_of(vm.id).snapshots.iter();
+        images.extend(snapshots.map(|snapshot| self.image_below(vm, snapshot.point.own_stamp())));
+        images.push(self.image_of_restore(vm));
+        images.retain(|image| *image != vm.image() && self.images.contains_key(image));
+        images
+    }
+
+    /// Returns the snapshots of a VM for a client. Those from before an update name their image.
+    pub fn snapshots_with_images(&self, vm: &Vm) -> Vec<Snapshot> {
+        let mut snapshots = self.points_of(vm.id).snapshots.clone();
+        for snapshot in &mut snapshots {
+            let id = self.image_below(vm, snapshot.point.own_stamp());
+            if id != vm.image() {
+                snapshot.image = self.images.get(&id).map(|image| image.name.clone());
+            }
+        }
+        snapshots
+    }
+
+    fn has_changed_image(&self, vm: VmId) -> bool {
+        self.storage.first_images.contains_key(&vm)
+    }
+
+    /// Returns true while the guest of a container has to wait until its node has read the image in the stamp.
+    pub(crate) fn awaits_image_of_disk(&self, vm: VmId, node: NodeId) -> bool {
+        let disk = DiskId::of_vm(vm);
+        self.has_changed_image(vm)
+            && matches!(
+                self.own_copy(disk),
+                Some(OwnCopy::Unread | OwnCopy::Accepted)
+            )
+            && self.is_settled_on(disk, node)
+    }
+
+    /// Returns true if the file of a replica may lie on another image than its VM. The next point then fills a new file.
+    pub fn needs_new_file(&self, disk: DiskId, found: &FoundStamps) -> bool {
+        let Some(vm) = self.vm_with_disk(disk) else {
+            return false;
+        };
+        match found.stamp() {
+            Some(stamp) => !self.is_on_present_image(stamp),
+            // Nothing says on which image an interrupted copy has begun.
+            None => self.has_changed_image(vm.id),
+        }
+    }
+
+    /// Returns the owner of a disk as it was at the instant of a copy, as far as its image is concerned.
+    pub fn owner_of_copy(&self, mut owner: DiskOwner, stamp: Option<&Stamp>) -> DiskOwner {
+        if let DiskOwner::Vm(vm) = &mut owner
+            && let Some(id) = stamp.and_then(|stamp| stamp.image).or(vm.first_image)
+            && id != vm.image
+        {
+            vm.first_image.get_or_insert(vm.image);
+            vm.image = id;
+            if let Some(image) = self.images.get(&id) {
+                vm.definition.image = image.name.clone();
+            }
+        }
+        owner
+    }
+}

@@ -1,0 +1,77 @@
+//! Finds the image on which a restore writes the root disk. The point of a container may be from before an update.
+
+use std::io;
+use std::sync::Arc;
+
+use blixard_core::{ImageId, Job, JobTask, RestoreSource, State, StorageReport, VmId};
+use blixard_repository::{Repository, Subject};
+
+use super::work::{deleted, store_of_backup};
+use crate::context::Context;
+
+/// Returns the image of a job, after the cluster has recorded it. This node then fetches that image.
+pub(super) async fn choose(context: &Arc<Context>, vm: VmId, job: &Job) -> io::Result<ImageId> {
+    let raft = &context.raft;
+    let record = raft.read(|state| state.vms.get(&vm).cloned());
+    let record = record.ok_or_else(deleted)?;
+    let JobTask::Restore(source) = &job.task else {
+        return Ok(record.image());
+    };
+    let recorded = raft.read(|state| state.image_of_restore(&record));
+    if !raft.read(|state| state.has_stamps() && state.is_container(&record)) {
+        return Ok(recorded);
+    }
+
+    let source = source.clone();
+    let needed = context.blocking(move |context| image_of_source(context, &source, recorded));
+    let image = needed.await?;
+    if image != recorded {
+        raft.read(|state| state.check_can_use_image(&record, image))
+            .map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
+        let work = job.id;
+        let report = StorageReport::ImageOfCopy { vm, work, image };
+        if !context.runner.report(report).await {
+            return Err(io::Error::other(
+                "the cluster has not recorded the image of the point",
+            ));
+        }
+        context.runner.catch_up().await;
+    }
+    Ok(image)
+}
+
+/// Returns the image below the root disk of a source. `recorded` is the one that the state has for the job. It blocks.
+fn image_of_source(
+    context: &Context,
+    source: &RestoreSource,
+    recorded: ImageId,
+) -> io::Result<ImageId> {
+    let raft = &context.raft;
+    let manifest = match source {
+        RestoreSource::Snapshot(of, point) => context.snapshots_of(*of)?.manifest(*point)?,
+        RestoreSource::Backup(target, point) => {
+            let target = raft.read(|state| state.target(target).cloned());
+            let repository = Repository::open(&target.map_err(io::Error::other)?)?;
+            store_of_backup(&repository, *point)?.manifest(*point)?
+        }
+        RestoreSource::Vm(original) => {
+            let image = raft.read(|state| Some(state.vms.get(original)?.image()));
+            return image.ok_or_else(deleted);
+        }
+        _ => return Ok(recorded),
+    };
+
+    let image = raft.read(|state| image_with_content(state, &manifest.vm, recorded));
+    image.ok_or_else(|| {
+        let text = "the image of the point was deleted: import that image again";
+        io::Error::new(io::ErrorKind::InvalidInput, text)
+    })
+}
+
+/// Returns an image with the content that a point needs. Of several, that is the `preferred` one.
+fn image_with_content(state: &State, subject: &Subject, preferred: ImageId) -> Option<ImageId> {
+    match state.images.get(&preferred) {
+        Some(image) if subject.has_image(&image.manifest) => Some(preferred),
+        _ => Some(subject.image_in(state)?.id),
+    }
+}
