@@ -240,6 +240,23 @@ impl Context {
         self.snapshots_in(&self.files.folder(Place::Replicas, group))
     }
 
+    /// Returns a store in this node's trash that has a snapshot of one of its VMs. A restore on the node of a replica
+    /// moves that replica there, with snapshots that the VM may have nowhere else. It blocks.
+    pub(crate) fn trashed_snapshot(&self, vm: VmId, id: PointId) -> io::Result<Option<VmStore>> {
+        let disk = DiskId::of_vm(vm);
+        if self.raft.read(|state| state.node_of_disk(disk)) != Some(self.me) {
+            return Ok(None);
+        }
+        for item in self.trash.items_with(&[disk])? {
+            if let Ok(store) = self.snapshots_in(&self.trash.folder_of(&item))
+                && store.manifest(id).is_ok()
+            {
+                return Ok(Some(store));
+            }
+        }
+        Ok(None)
+    }
+
     /// Returns that store for a new snapshot. The first one goes to the pool of the disk.
     pub(crate) fn snapshots_to_write(&self, folder: &Path, disk: DiskId) -> io::Result<VmStore> {
         let path = folder.join(SNAPSHOTS_FOLDER);

@@ -381,6 +381,11 @@ impl Trash {
         Ok(items)
     }
 
+    /// Returns the folder of an item.
+    pub fn folder_of(&self, item: &Item) -> PathBuf {
+        self.inner.store.folder(item.key())
+    }
+
     /// Reads the stamp of an item. Fails while its pool is unavailable, and for data that is incomplete or gone.
     pub fn stamp_of(&self, item: &Item) -> io::Result<Option<Stamp>> {
         let store = &self.inner.store;

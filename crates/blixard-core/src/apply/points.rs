@@ -674,12 +674,16 @@ impl State {
             }
             (JobTask::VerifyBackups(_), JobResult::Verified) => {}
             (JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..), JobResult::Deleted) => {}
-            (JobTask::Restore(_), JobResult::Restored(login)) => {
+            (JobTask::Restore(source), JobResult::Restored(login)) => {
                 self.record_restore(id, node, *login);
                 if let Some(image) = ended.image {
                     self.follow_root_disk(id, image);
                 }
-                for disk in self.disks_of_guest(id) {
+                let written = match source {
+                    RestoreSource::Empty | RestoreSource::Update => vec![DiskId::of_vm(id)],
+                    _ => self.disks_of_guest(id),
+                };
+                for disk in written {
                     self.set_own_copy(disk, OwnCopy::Unread);
                 }
             }

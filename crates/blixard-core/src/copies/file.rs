@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::stamp::Stamp;
 use crate::steps::PointInfo;
-use crate::{BootId, PointMark};
+use crate::{BootId, DiskId, PointMark};
 
 /// Content of the file. Readers ignore fields that they do not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,6 +81,19 @@ impl FoundStamps {
             return false;
         };
         self.stamp().is_none_or(|stamp| stamp.is_behind(noted))
+    }
+
+    /// Returns true if the data is from before its first stamp, which the node has written since.
+    pub fn has_lost_its_stamp(&self) -> bool {
+        self.beside.is_none() && self.noted.is_some()
+    }
+
+    /// Returns the content that a point would overwrite in a replica. The part of a first copy has none.
+    pub fn overwritten(&self, disk: DiskId, has_point: bool) -> Option<Stamp> {
+        if self.has_lost_its_stamp() || self.beside.is_none() && has_point {
+            return Some(Stamp::of_unstamped(disk));
+        }
+        self.stamp().cloned()
     }
 
     /// Returns the point with which an own disk becomes a replica. `unused` is a mark that no hypervisor knows.

@@ -44,6 +44,14 @@ impl State {
         self.own_copy(disk) == Some(OwnCopy::Outdated)
     }
 
+    /// Returns true if the node of a disk has an old copy in its place, or has never got the disk.
+    pub(crate) fn lacks_its_content(&self, disk: DiskId) -> bool {
+        matches!(
+            self.own_copy(disk),
+            Some(OwnCopy::Outdated | OwnCopy::Unwritten)
+        )
+    }
+
     /// Returns the own disk of a VM, and the volumes that its guest can use.
     pub fn disks_of_guest(&self, vm: VmId) -> Vec<DiskId> {
         let volumes = self.ready_volumes(vm).map(|(id, _)| id);

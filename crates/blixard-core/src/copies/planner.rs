@@ -172,7 +172,7 @@ impl State {
         let is_lost = self
             .vm_with_disk(disk)
             .is_some_and(|vm| self.has_lost_disk(vm));
-        is_lost.then(|| "is lost".to_owned())
+        (is_lost || self.lacks_its_content(disk)).then(|| "is lost".to_owned())
     }
 
     /// Returns the reason why a VM cannot run on its present disks.
@@ -223,7 +223,9 @@ impl State {
         let Some(node) = vm.placement.map(|at| at.node) else {
             return Vec::new();
         };
-        if !reachable.contains(&node) || self.failure_of_pool(node, own).is_some() {
+        // Only the end of a promotion shows which snapshots have come with the copy.
+        let is_arriving = self.storage.promotions.contains_key(&own);
+        if is_arriving || !reachable.contains(&node) || self.failure_of_pool(node, own).is_some() {
             return Vec::new();
         }
         let snapshots = self.points_of(vm.id).snapshots.iter();

@@ -33,6 +33,8 @@ pub enum OwnCopy {
     Outdated,
     /// It is outdated, and a user has chosen to continue from it.
     Accepted,
+    /// A recovery has given the volume to a node that has yet to write it. That node has no file if the recovery fails.
+    Unwritten,
 }
 
 /// Report of a node about one of its own disks.

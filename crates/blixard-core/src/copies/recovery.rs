@@ -19,10 +19,10 @@ impl State {
             && !self.points_of(vm.id).is_restoring()
     }
 
-    /// Returns a disk of a VM's guest that is older than it has been.
+    /// Returns a disk of a VM's guest that is older than it has been, or was never written.
     pub(crate) fn outdated_disk_of(&self, vm: VmId) -> Option<DiskId> {
         let mut disks = self.disks_of_guest(vm).into_iter();
-        disks.find(|disk| self.is_outdated(*disk))
+        disks.find(|disk| self.lacks_its_content(*disk))
     }
 
     /// Returns true if a recovery has to wait for the end of a VM's guest. A VM whose failover waits for its promotion
@@ -192,12 +192,18 @@ impl State {
         }
 
         let own = DiskId::of_vm(vm.id);
-        let mut needed = Space::default();
-        for disk in [own].into_iter().chain(recovery.volumes_of_copy()) {
-            let pool = self.pool_of_disk(disk).unwrap_or_default();
+        let disks = Vec::from_iter([own].into_iter().chain(recovery.volumes_of_copy()));
+        // A failed pool comes first, because it may be the reason why other work on the node does not end.
+        for disk in &disks {
+            let pool = self.pool_of_disk(*disk).unwrap_or_default();
             if let Some(obstacle) = self.obstacle_of_pool(node, &pool) {
                 return impossible(format!("on node {node}, {obstacle}"));
             }
+        }
+
+        let mut needed = Space::default();
+        for disk in disks {
+            let pool = self.pool_of_disk(disk).unwrap_or_default();
             if self.node_of_disk(disk) == Some(node) {
                 // The present file has to go to the trash, even if the disk is to get another pool.
                 let is_lost = self

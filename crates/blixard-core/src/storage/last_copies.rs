@@ -69,7 +69,7 @@ impl State {
             return Original::Promoting(promotion.node);
         }
         let on = |node| match self.pools.obstacle_of_copy(node, disk) {
-            None if !self.is_outdated(disk) => Original::On(node),
+            None if !self.lacks_its_content(disk) => Original::On(node),
             _ => Original::Missing(Some(node)),
         };
         if let Some(volume) = self.storage.volumes.get(&disk) {
@@ -404,8 +404,10 @@ impl State {
                 Some(failure) => format!("node {node} has a copy, but {failure}"),
                 None => format!("node {node} has a copy: start it, then run {command}"),
             };
-            if group.vm().is_none() && self.is_outdated(first) {
-                advice += &format!("; {KEEP_OLD_VOLUME}");
+            if group.vm().is_none()
+                && let Some(other_ways) = self.way_to_doubtful_volume(&group, reachable)
+            {
+                advice += &format!("; {other_ways}");
             }
             return Some(advice);
         }
@@ -425,7 +427,7 @@ impl State {
         Some(advice_on_trash(&group.name))
     }
 
-    /// Returns the next step for a volume without a VM of which no whole replica is known.
+    /// Returns the next step for a volume without a VM of which no whole replica is within reach.
     fn way_to_doubtful_volume(
         &self,
         group: &DiskGroup,

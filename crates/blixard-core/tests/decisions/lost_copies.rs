@@ -181,7 +181,11 @@ impl World {
 
 /// Runs a sequence, and returns the first expectation that it breaks.
 fn run(steps: &[Step]) -> Option<Finding> {
-    run_traced(steps, false)
+    let finding = std::panic::catch_unwind(|| run_traced(steps, false));
+    finding.unwrap_or(Some(Finding {
+        kind: "a panic",
+        detail: "see above".to_owned(),
+    }))
 }
 
 fn run_traced(steps: &[Step], is_traced: bool) -> Option<Finding> {
@@ -281,8 +285,7 @@ fn check_sequences(sequence: fn(&mut Rng, usize) -> Vec<Step>) {
     let mut failures: BTreeMap<&str, Vec<(u64, Vec<Step>)>> = BTreeMap::new();
     for seed in seeds {
         let steps = sequence(&mut Rng::new(seed), STEPS);
-        let finding = std::panic::catch_unwind(|| run(&steps));
-        if let Some(finding) = finding.unwrap_or_else(|_| panic!("seed {seed}: {steps:?}")) {
+        if let Some(finding) = run(&steps) {
             failures
                 .entry(finding.kind)
                 .or_default()
@@ -295,7 +298,10 @@ fn check_sequences(sequence: fn(&mut Rng, usize) -> Vec<Step>) {
         report += &format!("{kind}, in {} sequences\n", sequences.len());
         for (seed, steps) in sequences.iter().take(3) {
             let steps = shrink(steps.clone(), kind);
-            let detail = run_traced(&steps, only_seed.is_some()).unwrap().detail;
+            if only_seed.is_some() {
+                run_traced(&steps, true);
+            }
+            let detail = run(&steps).unwrap().detail;
             report += &format!("  seed {seed}: {detail}\n    {steps:?}\n");
         }
     }

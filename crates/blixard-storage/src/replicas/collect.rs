@@ -27,6 +27,21 @@ pub(crate) async fn collect(
     if context.blocking(has_snapshot).await? {
         return Ok(report);
     }
+    let trashed = context.blocking(move |context| context.trashed_snapshot(vm, id));
+    if let Some(from) = trashed.await? {
+        let copy = move |store: &VmStore, progress: &Progress| {
+            store.copy_point(id, &mut |objects, each| {
+                for object in objects {
+                    progress.advance(0)?;
+                    each(from.stored(*object)?)?;
+                }
+                Ok(())
+            })
+        };
+        points.add_snapshot(vm, id, copy).await?;
+        return Ok(report);
+    }
+
     let Err(error) = fetch(context, points, old_node, vm, id).await else {
         return Ok(report);
     };

@@ -45,6 +45,8 @@ struct IncomingDisk {
     has_point: bool,
     /// True if the source has got its hashes.
     has_hashes: bool,
+    /// Content that it has.
+    overwritten: Option<Stamp>,
     /// Stamp that it gets.
     target: Option<Stamp>,
 }
@@ -139,7 +141,8 @@ fn receive_point(
     context
         .raft
         .read(|state| check_image(state, group.id, image, &stamps))?;
-    set_aside_if_diverged(context, group.id, &bases, &stamps)?;
+    let overwritten = Vec::from_iter(disks.iter().filter_map(|disk| disk.overwritten.clone()));
+    set_aside_if_diverged(context, group.id, &overwritten, &stamps)?;
     for (disk, id) in disks.iter_mut().zip(&ids) {
         disk.target = stamp_of(&stamps, *id).cloned();
     }
@@ -247,7 +250,7 @@ fn describe(
 
     let copy = files.stored_copy(disk.id)?;
     let has_point = copy.is_some();
-    if !has_point {
+    if !has_point && !files.stamps(disk.id)?.has_lost_its_stamp() {
         files.remove_point(disk.id)?;
     }
     let found = files.stamps(disk.id)?;
@@ -273,6 +276,7 @@ fn describe(
         file,
         has_point,
         has_hashes: hashes.is_some(),
+        overwritten: found.overwritten(disk.id, has_point),
         target: None,
     };
     let held = Held {

@@ -13,7 +13,7 @@ use blixard_core::{
     Salvage, Stamp, State, StorageReport, UnixMs,
 };
 use blixard_hypervisor::{Disk, Launch, MEMORY_MIB_MIN, Place, Volume};
-use blixard_repository::{PointManifest, Progress, Subject};
+use blixard_repository::{PointManifest, Progress, Subject, VmStore};
 use blixard_runtime::clock;
 
 use crate::context::Context;
@@ -109,9 +109,14 @@ fn facts_of(context: &Context, id: PointId, salvage: &Salvage) -> io::Result<Sal
     // The snapshot moves with the VM's folder, which may move in either direction between two looks.
     let own = context.snapshots_of(vm)?;
     let stores = [own.clone(), context.snapshots_in_replica(disk)?, own];
-    let snapshot = stores
-        .iter()
-        .find_map(|store| Some(store.manifest(id).ok()?.point));
+    let point_in = |store: &VmStore| Some(store.manifest(id).ok()?.point);
+    let mut snapshot = stores.iter().find_map(point_in);
+    if snapshot.is_none() && is_saved {
+        snapshot = context
+            .trashed_snapshot(vm, id)?
+            .as_ref()
+            .and_then(point_in);
+    }
     Ok(SalvageFacts {
         snapshot,
         // A snapshot may wait for days, and the list of all VMs is expensive.

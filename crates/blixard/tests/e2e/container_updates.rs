@@ -85,10 +85,15 @@ fn a_snapshot_or_backup_brings_back_image_root_and_volume() {
 
     // Each backup has its own image, although both are in one repository.
     bench.ok(&format!("image delete {new_image}"));
-    bench.ok(&format!("backup restore {} --restart", new_backup.trim()));
-    assert_eq!(bench.exec(SHOW), "two\nsecond\nsecond\n");
-    bench.ok(&format!("backup restore {} --restart", old_backup.trim()));
-    assert_eq!(bench.exec(SHOW), "one\nfirst\nfirst\n");
+    for (backup, expected) in [
+        (new_backup, "two\nsecond\nsecond\n"),
+        (old_backup, "one\nfirst\nfirst\n"),
+    ] {
+        bench.ok("vm stop db");
+        bench.ok(&format!("backup restore {}", backup.trim()));
+        bench.ok("vm start db");
+        assert_eq!(bench.exec(SHOW), expected);
+    }
 
     let restored = bench.vm();
     assert_eq!(restored["id"], old["id"]);

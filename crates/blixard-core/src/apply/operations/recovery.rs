@@ -221,14 +221,17 @@ impl State {
             self.seek_snapshots_again(vm);
         }
         for disk in disks {
-            self.storage.promotions.remove(&disk);
+            let was_arriving = self.storage.promotions.remove(&disk).is_some();
             // The trash keeps this replica for as long as no other copy has its writes.
             if self.replica(disk, node).is_some() {
                 self.set_replica(disk, node, Replica::Dropped);
             }
             if let Some(volume) = self.storage.volumes.get_mut(&disk) {
-                volume.node = Some(node);
+                let was_on = volume.node.replace(node);
                 volume.releases += 1;
+                if was_on != Some(node) || was_arriving {
+                    self.set_own_copy(disk, OwnCopy::Unwritten);
+                }
             }
             self.reindex_disk(disk);
         }

@@ -5,7 +5,7 @@ use blixard_core::{Change, DiskId, NodeId, VmId};
 use super::World;
 use super::hosts::Host;
 use super::recovery::Choice;
-use super::steps::Step;
+use super::steps::{Step, VMS};
 use crate::generator::vm_id;
 
 /// Commands after which a VM must run. A start may be the first to find a disk old, and a copy may lack a volume.
@@ -103,12 +103,17 @@ impl World {
         }
     }
 
-    /// Attaches the volume to the first VM, and recovers that VM.
+    /// Attaches the volume to the first VM or to a new one, and recovers that VM.
     fn keep_old_volume(&mut self) {
-        self.take(Step::Create(1));
-        self.take(Step::Attach(1));
+        let mut number = 1;
+        if !self.state.vms.contains_key(&vm_id(number)) {
+            number = VMS + 1;
+            self.take(Step::Create(number));
+            self.settle();
+        }
+        self.take(Step::Attach(number));
         self.settle();
-        self.bring_back(vm_id(1), Choice::Best);
+        self.bring_back(vm_id(number), Choice::Best);
     }
 
     fn follow_advice_on_trash(&mut self, disk: DiskId) -> Result<(), String> {

@@ -11,7 +11,7 @@ use blixard_core::{
 };
 
 use super::World;
-use super::files::Trashed;
+use super::files::{File, Trashed};
 use super::hosts::{ids_of, is_running};
 
 impl World {
@@ -339,6 +339,7 @@ impl World {
         let saved = folders
             .into_iter()
             .flatten()
+            .chain(self.own_trash(node, own))
             .find_map(|file| file.snapshots.get(&id));
         let mut files = disks.iter().filter_map(|disk| host.disks.get(disk));
         if files.any(|file| host.is_in_failed_pool(file)) {
@@ -401,6 +402,18 @@ impl World {
         Ok(point)
     }
 
+    /// Returns the readable files that a node has in its trash of one of its own disks.
+    fn own_trash(&self, node: NodeId, disk: DiskId) -> Vec<&File> {
+        let host = &self.hosts[&node];
+        let mut files = Vec::new();
+        if self.state.node_of_disk(disk) == Some(node) {
+            let entries = host.trash.values().filter(|entry| entry.disk == disk);
+            files.extend(entries.map(|entry| &entry.file));
+        }
+        files.retain(|file| host.can_read(file));
+        files
+    }
+
     fn collect(&mut self, node: NodeId, id: PointId) {
         let salvage = &self.state.storage.salvages[&id];
         let own = DiskId::of_vm(salvage.vm);
@@ -410,13 +423,16 @@ impl World {
             .iter()
             .filter(|it| self.is_up(**it))
             .map(|it| &self.hosts[it]);
-        let mut files = hosts.flat_map(|host| {
+        let files = hosts.flat_map(|host| {
             let files = host.disks.get(&own).into_iter();
             files
                 .chain(host.replicas.get(&own))
                 .filter(|it| host.can_read(it))
         });
-        if let Some(snapshot) = files.find_map(|file| file.snapshots.get(&id).cloned())
+        let trashed = self.own_trash(node, own);
+        if let Some(snapshot) = files
+            .chain(trashed)
+            .find_map(|file| file.snapshots.get(&id).cloned())
             && !self.hosts[&node].is_full
             && self.hosts[&node].can_read_disk(own)
             && let Some(file) = self.host(node).disks.get_mut(&own)

@@ -797,6 +797,7 @@ fn an_entry_of_the_trash_does_not_displace_the_last_copy_of_a_snapshot() {
         SetPool(1, true),
         SetReplicas(1, 1),
         Settle,
+        HourPasses(1),
         Delete(1),
         Settle,
         RestoreFromTrash(1),
@@ -821,5 +822,103 @@ fn a_vm_is_recovered_again_if_the_chosen_replica_returns_from_before_the_upgrade
         HostOfDies(1),
         Recover(1, Choice::Best),
         PoolReturnsOld(3),
+    ]);
+}
+
+#[test]
+fn a_backup_does_not_displace_the_last_copy_of_a_snapshot() {
+    check(&[
+        AddPool(1),
+        AddPool(3),
+        SetPool(1, true),
+        SetReplicas(1, 1),
+        Settle,
+        Snapshot(1),
+        BackUp(1),
+        Settle,
+        PoolReturnsEmpty(1),
+        HostOfDies(1),
+        Recover(1, Choice::Other(1)),
+    ]);
+}
+
+#[test]
+fn a_volume_that_a_recovery_has_never_written_counts_as_lost() {
+    for last in [Purge(1), CancelOperation] {
+        let recovery = [HostOfDies(1), Recover(1, Choice::Best), last];
+        check(&[&[Attach(1), Settle, BackUp(1), Settle], &recovery[..]].concat());
+    }
+}
+
+#[test]
+fn a_recovery_names_the_failed_pool_that_keeps_old_files_from_moving() {
+    check(&[
+        Attach(1),
+        AddPool(1),
+        AddPool(2),
+        SetPoolOfVolume(true),
+        SetHa(1, true),
+        Settle,
+        PoolFails(1),
+        Settle,
+        FailOver(1),
+        Settle,
+        BackupIsDue(1, 2),
+        HostOfDies(1),
+    ]);
+}
+
+#[test]
+fn an_empty_disk_does_not_overwrite_a_replica_from_before_the_upgrade() {
+    let lost = [ForceRemove(1), Recover(1, Choice::Empty)];
+    let away = [SetReplicas(1, 1), Settle, Dies(2), Upgrade];
+    check(&[&away[..], &lost, &[Settle, Returns(2), Settle]].concat());
+
+    let pools = [AddPool(1), AddPool(2), AddPool(3), SetPool(1, true)];
+    let old = [
+        SetReplicas(1, 1),
+        Settle,
+        PoolsAreSaved,
+        Upgrade,
+        PoolReturnsOld(2),
+    ];
+    check(&[&pools[..], &old, &lost].concat());
+}
+
+#[test]
+fn no_snapshot_is_offered_from_a_replica_that_waits_for_its_promotion() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetReplicas(1, 2),
+        Settle,
+        PoolsAreSaved,
+        PoolReturnsOld(1),
+        Settle,
+        FailOver(1),
+        Settle,
+        FailOver(1),
+        PoolReturnsOld(1),
+    ]);
+}
+
+#[test]
+fn a_doubtful_replica_of_a_volume_is_named_while_a_dead_host_has_old_files() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        AddPool(3),
+        SetPool(1, true),
+        Attach(1),
+        SetHa(1, true),
+        Settle,
+        HostOfDies(1),
+        Settle,
+        Detach(1),
+        HostOfDies(1),
+        PoolReturnsOld(3),
+        Settle,
+        Recover(1, Choice::Empty),
     ]);
 }

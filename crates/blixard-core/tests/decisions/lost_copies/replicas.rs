@@ -149,7 +149,13 @@ impl World {
         point.asked_uptime = Some(self.uptime_of(node));
         let stamps = self.stamp_point(source.node, &disks, &held);
         let stamps = stamps.map_err(|_| Failure)?;
-        self.set_aside_if_diverged(node, source, &held, &stamps)?;
+        let mut overwritten = Vec::new();
+        for disk in &disks {
+            if let Some(file) = self.hosts[&node].replicas.get(disk) {
+                overwritten.extend(file.stamps.overwritten(*disk, file.replica().is_some()));
+            }
+        }
+        self.set_aside_if_diverged(node, source, &overwritten, &stamps)?;
 
         let mut contents = Vec::new();
         let mut renewed = None;

@@ -5,12 +5,12 @@ use std::fs;
 use super::bench::{Bench, FIRST_COUNT};
 
 impl Bench {
-    fn unmount_pool(&self, host: usize) {
+    pub(super) fn unmount_pool(&self, host: usize) {
         let elsewhere = self.cluster.env.path(&format!("unmounted{host}"));
         fs::rename(self.pool_path(host), elsewhere).unwrap();
     }
 
-    fn mount_pool(&self, host: usize) {
+    pub(super) fn mount_pool(&self, host: usize) {
         let elsewhere = self.cluster.env.path(&format!("unmounted{host}"));
         fs::rename(elsewhere, self.pool_path(host)).unwrap();
     }

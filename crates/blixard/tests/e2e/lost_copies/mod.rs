@@ -1,6 +1,7 @@
 //! Sequences of commands and lost hosts after which no copy of a disk may be gone. The guests are boot sectors that count.
 
 mod bench;
+mod faults;
 mod missing_pools;
 mod old_pools;
 mod operations;

@@ -46,8 +46,8 @@ impl Bench {
     }
 
     /// Copies a pool, as a nightly backup of the host does.
-    fn save_pool(&self, host: usize) -> PathBuf {
-        let saved = self.cluster.env.path("last-night");
+    pub(super) fn save_pool(&self, host: usize) -> PathBuf {
+        let saved = self.cluster.env.path(&format!("last-night{host}"));
         eventually("a copy of the pool", || {
             let _ = fs::remove_dir_all(&saved);
             let mut copy = Command::new("cp");
@@ -63,8 +63,9 @@ impl Bench {
     }
 
     /// Puts other content in the place of a pool.
-    fn replace_pool(&self, host: usize, content: &Path) {
-        fs::rename(self.pool_path(host), self.cluster.env.path("broken")).unwrap();
+    pub(super) fn replace_pool(&self, host: usize, content: &Path) {
+        let broken = self.cluster.env.path(&format!("broken{host}"));
+        fs::rename(self.pool_path(host), broken).unwrap();
         fs::rename(content, self.pool_path(host)).unwrap();
     }
 

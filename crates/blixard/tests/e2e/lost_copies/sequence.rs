@@ -31,6 +31,8 @@ const COMMANDS: &[&str] = &[
     "volume attach VM-data VM --no-wait",
     "volume detach VM-data --force --no-wait",
     "trash restore VM --yes",
+    "backup create VM --no-wait",
+    "backup restore VM --restart --yes --no-wait",
 ];
 /// Number of further kinds of steps, which make a snapshot.
 const SNAPSHOT_KINDS: usize = 3;
@@ -78,6 +80,21 @@ impl Sequence {
         }
         self.note(&flags);
         bench.create(&self.name, &flags);
+    }
+
+    /// Moves the VM's own disk and its replica into the pool, and stops the guest.
+    pub(super) fn stop_in_pool(&mut self, bench: &Bench) {
+        self.run(bench, "vm stop VM --force").ends_with(0);
+        self.run(bench, "vm set VM --pool tank").ends_with(0);
+        bench.await_vm(&self.name, "in its pool", |vm| {
+            let pool = &vm["options"]["pool"];
+            pool["name"] == "tank" && pool["moves"] == serde_json::json!([])
+        });
+        bench.await_output(&format!("vm status {}", self.name), "has all data");
+    }
+
+    pub(super) fn start(&mut self, bench: &Bench) {
+        self.run(bench, "vm start VM --no-wait").ends_with(0);
     }
 
     pub(super) fn take_step(&mut self, bench: &Bench, dead: Option<usize>) {

@@ -1,4 +1,4 @@
-//! Random sequences of commands and lost hosts. Afterwards, the commands that the status names must bring each VM back.
+//! Random sequences of commands and faults. Afterwards, the commands that the status names must bring each VM back.
 //!
 //! Most of the time goes into waits for lost hosts. So each cluster has several VMs, which share its faults, and each of
 //! which gets its own commands. A cluster that fails prints the seed that repeats it.
@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use std::thread;
 
 use super::bench::Bench;
+use super::faults::Faults;
 use super::sequence::{RECOVERY_TIMEOUT, Sequence};
 use crate::program::eventually_within;
 use crate::random::{Random, number_in};
@@ -27,48 +28,40 @@ fn for_each(sequences: &mut [Sequence], work: impl Fn(&mut Sequence) + Sync) {
     });
 }
 
-/// Kills or starts hosts. Returns the host that is dead afterwards, and a description.
-fn change_hosts(
-    bench: &mut Bench,
-    dead: Option<usize>,
-    random: &mut Random,
-) -> (Option<usize>, String) {
-    let Some(dead) = dead else {
-        let host = 1 + random.below(2) as usize;
-        bench.kill_host(host);
-        return (Some(host), format!("host {host} dies"));
-    };
-    if random.below(2) == 0 {
-        bench.start_host(dead);
-        return (None, format!("host {dead} returns"));
-    }
-    let other = 3 - dead;
-    bench.kill_host(other);
-    bench.start_host(dead);
-    (
-        Some(other),
-        format!("host {other} dies too, and host {dead} returns"),
-    )
-}
-
 fn run_cluster(seed: u64, vms: usize) {
     let mut random = Random::new(seed);
     let mut bench = Bench::start();
     let new = |number| Sequence::new(format!("db{seed}-{number}"), random.below(u64::MAX));
     let mut sequences: Vec<Sequence> = (0..vms).map(new).collect();
-    for_each(&mut sequences, |it| it.create(&bench));
+    bench.add_target();
+    for_each(&mut sequences, |sequence| sequence.create(&bench));
 
-    let mut dead = None;
+    let mut faults = Faults::default();
+    if seed % 2 == 1 {
+        faults.add_pools(&bench);
+        for_each(&mut sequences, |sequence| sequence.stop_in_pool(&bench));
+        faults.save_pools(&bench);
+        for_each(&mut sequences, |sequence| sequence.start(&bench));
+    }
+
     for step in 0..STEPS {
         if random.below(3) > 0 {
-            for_each(&mut sequences, |it| it.take_step(&bench, dead));
+            for_each(&mut sequences, |it| it.take_step(&bench, faults.dead));
             continue;
         }
-        let fault;
-        (dead, fault) = change_hosts(&mut bench, dead, &mut random);
+        let fault = faults.change(&mut bench, &mut random);
         let note = format!("step {step}: {fault}");
         sequences.iter_mut().for_each(|it| it.note(&note));
     }
+
+    // A VM needs a host with its pool. After the return of an old pool, the dead host may have the only copy.
+    faults.mount_pool(&bench);
+    if faults.has_old_pool
+        && let Some(host) = faults.dead.take()
+    {
+        bench.start_host(host);
+    }
+    let dead = faults.dead;
 
     let removed = dead.filter(|_| random.below(4) == 0);
     if let Some(host) = removed {
@@ -80,8 +73,8 @@ fn run_cluster(seed: u64, vms: usize) {
     }
     for_each(&mut sequences, |it| it.recover(&bench, dead));
 
-    // A removed host has taken its snapshots with it.
-    if removed.is_none() {
+    // A removed host has taken its snapshots with it, and an old pool lacks the later ones.
+    if removed.is_none() && !faults.has_old_pool {
         if let Some(host) = dead {
             bench.start_host(host);
         }
@@ -90,7 +83,7 @@ fn run_cluster(seed: u64, vms: usize) {
 }
 
 #[test]
-fn a_vm_comes_back_after_random_commands_and_lost_hosts() {
+fn a_vm_comes_back_after_random_commands_and_faults() {
     let first = number_in("BLIXARD_E2E_SEED").unwrap_or(1);
     let Some(rounds) = number_in("BLIXARD_E2E_ROUNDS") else {
         return run_cluster(first, VMS_IN_GATE);
