@@ -23,7 +23,7 @@ const SLOWEST: usize = 10;
 const PANIC_BYTES_MAX: usize = 1500;
 
 /// Setting of cargo that optimises the core, for long series.
-pub(crate) const OPTIMISED_CORE: &str = "profile.dev.package.blixard-core.opt-level=1";
+pub(crate) const OPTIMISED_CORE: &str = "profile.dev.package.blixard-core.opt-level=2";
 
 /// Nextest's list of the test programs, once this process has built them.
 static PROGRAMS: OnceLock<Vec<u8>> = OnceLock::new();

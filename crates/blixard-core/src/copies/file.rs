@@ -114,9 +114,12 @@ impl FoundStamps {
         if self.beside.is_none() && self.noted.is_none() {
             return recorded.map(|point| ReplicaCopy { point, stamp: None });
         }
+        let stamp = self.stamp()?.clone();
+        // A pool may return from the time at which the replica was still the disk itself.
+        let point = self.beside.as_ref()?.point;
         Some(ReplicaCopy {
-            stamp: Some(self.stamp()?.clone()),
-            point: self.beside.as_ref()?.point?,
+            point: point.unwrap_or_else(|| PointInfo::new(stamp.unused_mark(), stamp.at)),
+            stamp: Some(stamp),
         })
     }
 

@@ -13,7 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{self, Checked};
-use crate::{BranchId, DiskId, ImageId, UnixMs, VolumeName};
+use crate::{BranchId, DiskId, ImageId, PointMark, UnixMs, VolumeName};
 
 /// Earlier branches that each list of a stamp has. A copy of a branch that has left the list counts as unrelated, and stays.
 const FORKS_MAX: usize = 16;
@@ -191,6 +191,16 @@ impl Stamp {
         let point = self.next(at);
         let disk = point.next(at);
         (point, disk)
+    }
+
+    /// Returns a mark for this content that no hypervisor knows.
+    pub(super) fn unused_mark(&self) -> PointMark {
+        let mut mark = PointMark([0; 8]);
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(&self.disk.0).update(&self.branch.id.0);
+        hasher.update(&self.position.to_le_bytes());
+        hasher.finalize_xof().fill(&mut mark.0);
+        mark
     }
 
     /// Returns a key that sorts copies of one disk from old to new.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::limits::{Checked, listed};
-use crate::{DiskGroup, DiskId, FeatureLevel, GroupName, NodeId, Rejection, State, VmId};
+use crate::{DiskGroup, DiskId, FeatureLevel, GroupName, NodeId, Rejection, Replica, State, VmId};
 
 const KEEP_OLD_VOLUME: &str =
     "to keep its old content, attach it to a VM, and run `blixard vm recover VM --from disk`";
@@ -222,7 +222,9 @@ impl State {
         for disk in disks {
             let is_out_of_reach = self.is_out_of_reach(disk, node, reachable);
             let copies = self.nodes_with_copy(disk);
-            let at_hand = self.nodes_with_copy_at_hand(disk, reachable);
+            let mut at_hand = self.nodes_with_copy_at_hand(disk, reachable);
+            // Old files count once their node has made a replica of them. Until then, they may be gone with their pool.
+            at_hand.retain(|other| self.replica(disk, *other).is_some_and(Replica::is_whole));
             let is_only = at_hand.iter().all(|other| *other == node);
             // The state does not know which copy is the newest, so each copy within reach counts.
             if !is_out_of_reach || !(is_only || reachable.contains(&node)) {

@@ -69,7 +69,7 @@ impl World {
             return Ok(());
         }
         if advice.contains("--from disk") {
-            self.keep_old_volume();
+            self.keep_old_volume(disk);
             return Ok(());
         }
         if !advice.contains("continues from") {
@@ -103,15 +103,17 @@ impl World {
         }
     }
 
-    /// Attaches the volume to the first VM or to a new one, and recovers that VM.
-    fn keep_old_volume(&mut self) {
-        let mut number = 1;
-        if !self.state.vms.contains_key(&vm_id(number)) {
-            number = VMS + 1;
-            self.take(Step::Create(number));
-            self.settle();
-        }
+    /// Attaches a volume to a new VM, and recovers that VM.
+    fn keep_old_volume(&mut self, volume: DiskId) {
+        let number = VMS + 1;
+        self.take(Step::Create(number));
+        self.settle();
         self.take(Step::Attach(number));
+        if self.state.storage.volumes[&volume].vm.is_none() {
+            // The host of that VM lacks the pool.
+            self.take(Step::SetPoolOfVolume(false));
+            self.take(Step::Attach(number));
+        }
         self.settle();
         self.bring_back(vm_id(number), Choice::Best);
     }

@@ -922,3 +922,42 @@ fn a_doubtful_replica_of_a_volume_is_named_while_a_dead_host_has_old_files() {
         Recover(1, Choice::Empty),
     ]);
 }
+
+#[test]
+fn a_removal_does_not_rely_on_old_files_that_their_host_has_yet_to_read() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        AddPool(3),
+        SetPool(1, true),
+        SetHa(1, true),
+        Settle,
+        HostOfDies(1),
+        Settle,
+        HostOfDies(1),
+        Settle,
+        PoolReturnsOld(3),
+        PoolReturnsOld(2),
+        Returns(2),
+        Lead,
+        Remove(1),
+    ]);
+}
+
+#[test]
+fn a_replica_that_returns_as_the_disk_that_it_once_was_can_be_used() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetHa(1, true),
+        Settle,
+        PoolsAreSaved,
+        HostOfDies(1),
+        Settle,
+        HostOfDies(1),
+        Returns(1),
+        Settle,
+        PoolReturnsOld(1),
+    ]);
+}

@@ -102,6 +102,10 @@ impl Oracle {
     }
 
     pub(super) fn record_write(&mut self, disk: DiskId, before: Content, after: Content) {
+        // All empty disks have the content 0, which must not make them relatives.
+        if before != 0 {
+            self.parents.insert(after, before);
+        }
         if self.is_given_up(disk) {
             return;
         }
@@ -111,10 +115,6 @@ impl Oracle {
         }
         if self.mixtures.contains(&before) {
             self.report("a guest on a mixture", format!("disk {disk}"));
-        }
-        // All empty disks have the content 0, which must not make them relatives.
-        if before != 0 {
-            self.parents.insert(after, before);
         }
         self.branches.entry(disk).or_default().push(after);
     }
@@ -543,6 +543,15 @@ impl World {
         }
     }
 
+    /// Returns true if a copy has the newest content. If a user has chosen an older copy that then could not be used, a
+    /// later one lacks nothing either.
+    pub(super) fn lacks_nothing(&self, disk: DiskId, content: Content) -> bool {
+        self.oracle.newest(disk).is_some_and(|newest| {
+            newest == content
+                || self.state.is_outdated(disk) && self.oracle.descends_from(content, newest)
+        })
+    }
+
     /// Compares the age of a replica, and its claim to have all data, with its content.
     fn false_claim(&self, group: &DiskGroup, node: NodeId) -> Option<(&'static str, String)> {
         let point = self.point_on(node, group)?;
@@ -552,7 +561,7 @@ impl World {
         for disk in &group.disks {
             let content = self.hosts[&node].replicas[&disk.id].content;
             let detail = || format!("disk {} on node {node}", disk.id);
-            if has_all_data && self.oracle.newest(disk.id) != Some(content) {
+            if has_all_data && !self.lacks_nothing(disk.id, content) {
                 return Some(("a false \"has all data\"", detail()));
             }
         }

@@ -177,9 +177,9 @@ impl World {
         else {
             return;
         };
-        let Some(newest) = self.oracle.newest(first) else {
+        if self.oracle.newest(first).is_none() {
             return;
-        };
+        }
         let mut best = None;
         for candidate in &options.candidates {
             if candidate.recovery.is_err() {
@@ -189,7 +189,7 @@ impl World {
             let Some(content) = self.content_in(&candidate.place, vm, first) else {
                 return self.oracle.report("a missing copy is offered", detail);
             };
-            if candidate.loss == Loss::Nothing && content != newest {
+            if candidate.loss == Loss::Nothing && !self.lacks_nothing(first, content) {
                 return self.oracle.report("a false \"loses nothing\"", detail);
             }
             let common = self.oracle.last_common_write(first, content);
