@@ -1,15 +1,16 @@
 //! What this node knows of the replicas of its own VMs and volumes. It is in memory, and the next confirmation of a
 //! replica restores it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use blixard_api::ReplicaView;
+use blixard_core::steps::PointInfo;
 use blixard_core::{
-    BlobHash, DiskGroup, DiskId, NodeId, PointId, Replica, State, StorageReport, UnixMs, VmId,
+    BlobHash, DiskGroup, DiskId, NodeId, PointId, Replica, State, StorageReport, PointMark, VmId,
 };
 use blixard_repository::Progress;
 use blixard_runtime::{clock, tasks};
@@ -26,40 +27,65 @@ const REFRESH_EVERY: Duration = Duration::from_millis(500);
 /// A replica has fallen behind when it is older than twice the RPO and this time, which covers a restart of a node.
 const BEHIND_MARGIN_MS: u64 = 10_000;
 
-/// What this node knows of a replica.
+/// Points of a replica whose instants the source remembers. The news of a point may arrive after the next has begun.
+const SENT_POINTS_MAX: usize = 2;
+
+/// What this node knows of a replica. Its times are those since the boot, so that no change of the clock affects them.
 struct Receiver {
     news: News,
-    /// Last time at which the replica lacked nothing, if it has a point.
-    current_at: Option<UnixMs>,
+    /// The last points that this node has sent, each with its instant.
+    sent: VecDeque<(PointMark, u64)>,
+    /// Instant of the replica's point, if this node has just sent that point.
+    point_ms: Option<u64>,
+    /// A time, and the age that the replica had then.
+    last_age: Option<(u64, u64)>,
     /// Last time at which the first copy made progress, or at which this node began to wait for the replica.
-    heard_at: UnixMs,
+    heard_ms: u64,
     progress: Option<Progress>,
     /// Held while a point for it is read.
     turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+fn now_ms() -> u64 {
+    clock::uptime().ms
 }
 
 impl Receiver {
     fn new() -> Self {
         Self {
             news: News::default(),
-            current_at: None,
-            heard_at: clock::now(),
+            sent: VecDeque::new(),
+            point_ms: None,
+            last_age: None,
+            heard_ms: now_ms(),
             progress: None,
             turn: Arc::default(),
         }
     }
 
+    /// Records that the replica has another point. That may be an older one, which has returned with its pool.
+    fn change_point(&mut self, point: Option<PointInfo>) {
+        self.point_ms = None;
+        self.last_age = None;
+        let Some(point) = point else { return };
+
+        let sent = self.sent.iter().find(|(mark, _)| *mark == point.mark);
+        self.point_ms = sent.map(|(_, ms)| *ms);
+        self.last_age = Some(match self.point_ms {
+            Some(ms) => (ms, 0),
+            // Only the time of day describes a point from before the start of this node.
+            None => (now_ms(), clock::now().since_ms(point.at)),
+        });
+    }
+
     /// Returns the time for which the replica has lacked writes, if its point is known.
     fn age_ms(&mut self, version: Option<BlobHash>) -> Option<u64> {
-        let point = self.news.point?;
-        let now = clock::now();
-        let current_at = if point.is_current(version) {
-            now
-        } else {
-            point.at.max(self.current_at.unwrap_or(point.at))
-        };
-        self.current_at = Some(current_at);
-        Some(now.since_ms(current_at))
+        let now_ms = now_ms();
+        if self.news.point?.is_current(version) {
+            self.last_age = Some((now_ms, 0));
+        }
+        let (at_ms, age_ms) = self.last_age?;
+        Some(age_ms + now_ms.saturating_sub(at_ms))
     }
 }
 
@@ -132,6 +158,14 @@ impl Receivers {
         turn.lock_owned().await
     }
 
+    /// Records that a point for a replica is about to be taken.
+    pub(super) fn note_sent(&self, group: DiskId, node: NodeId, mark: PointMark) {
+        self.with(group, node, |receiver| {
+            receiver.sent.push_front((mark, now_ms()));
+            receiver.sent.truncate(SENT_POINTS_MAX);
+        });
+    }
+
     /// Records the progress of the point that is read for a replica.
     pub(super) fn set_progress(&self, group: DiskId, node: NodeId, progress: Option<Progress>) {
         self.with(group, node, |receiver| receiver.progress = progress);
@@ -143,12 +177,11 @@ impl Receivers {
         raft.read(|state| served_group(state, group, *me, node))?;
         self.with(group, node, |receiver| {
             if !news.has_failed {
-                receiver.heard_at = clock::now();
+                receiver.heard_ms = now_ms();
             }
-            // The pool of the replica may have returned with older content.
             let mark_of = |news: &News| news.point.map(|point| point.mark);
             if mark_of(&news) != mark_of(&receiver.news) {
-                receiver.current_at = None;
+                receiver.change_point(news.point);
             }
             receiver.news = news;
         });
@@ -167,12 +200,9 @@ impl Receivers {
     pub(crate) async fn refresh(&self, vm: VmId) {
         let Context { raft, peers, .. } = &*self.context;
         let group = DiskId::of_vm(vm);
-        let asked_at = clock::now();
+        let asked_ms = now_ms();
         let wait_for = async |node| {
-            while self
-                .with(group, node, |it| it.news.point)
-                .is_none_or(|point| point.at <= asked_at)
-            {
+            while self.with(group, node, |receiver| receiver.point_ms) <= Some(asked_ms) {
                 let request = Request::Refresh { group };
                 if peers.ask::<()>(node, &request, WATCH_EVERY).await.is_err() {
                     return;
@@ -250,7 +280,7 @@ impl Receivers {
     /// Reports the replicas of an own group that fall behind, and those that catch up.
     pub(crate) async fn watch(&self, group: DiskId) -> Infallible {
         let context = &self.context;
-        let started_at = clock::now();
+        let started_ms = now_ms();
         loop {
             // The watches of all groups wake their thread together.
             tokio::time::sleep(WATCH_EVERY - Duration::from_secs(1) + tasks::until_next_second())
@@ -259,7 +289,7 @@ impl Receivers {
                 continue;
             };
             for (replica, state) in &listed.replicas {
-                let is_behind = self.is_behind(&listed, *replica, *state, started_at);
+                let is_behind = self.is_behind(&listed, *replica, *state, started_ms);
                 if is_behind != state.is_behind() {
                     let replica = *replica;
                     context
@@ -280,14 +310,14 @@ impl Receivers {
         listed: &Listed,
         node: NodeId,
         replica: Replica,
-        watched_since: UnixMs,
+        watched_since_ms: u64,
     ) -> bool {
         let rpo_ms = listed.group.rpo.ms();
         self.with(listed.group.id, node, |receiver| {
-            let silent_ms = clock::now().since_ms(receiver.heard_at);
+            let silent_ms = now_ms().saturating_sub(receiver.heard_ms);
             let age_ms = receiver.age_ms(listed.version).unwrap_or(silent_ms);
             if !replica.is_behind() {
-                let watched_ms = clock::now().since_ms(watched_since);
+                let watched_ms = now_ms().saturating_sub(watched_since_ms);
                 return age_ms.min(watched_ms) > 2 * rpo_ms + BEHIND_MARGIN_MS;
             }
             let gets_first_copy = !replica.is_whole() && receiver.progress.is_some();

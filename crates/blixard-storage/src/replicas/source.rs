@@ -114,6 +114,9 @@ pub(crate) async fn send_point(
     }
     let turn = receivers.turn(group, node).await;
     let planned = plan_point(context, wanted, node).await;
+    if let Ok(planned) = &planned {
+        receivers.note_sent(group, node, planned.info.mark);
+    }
     let head = planned.as_ref().map(|planned| StampedPoint {
         info: planned.info,
         stamps: planned.pending.stamps.clone(),
