@@ -171,12 +171,20 @@ impl Queries {
     }
 }
 
+/// Returns false only for a replica that is known to be incomplete. Its pool may be unavailable, or may have returned
+/// from before its first stamp.
+fn may_be_intact(context: &Context, disk: DiskId) -> bool {
+    match (context.files.copy_of(disk), context.files.stamps(disk)) {
+        (Ok(None), Ok(found)) => found.has_lost_its_stamp(),
+        _ => true,
+    }
+}
+
 fn own_copies(context: &Context) -> io::Result<BTreeSet<DiskId>> {
     // A folder that moves meanwhile must not be missed, so the places are read in the order in which it moves.
     let mut disks = context.trash.originals()?;
     for (place, disk) in context.files.stored_disks() {
-        // A replica in an unavailable pool may be intact.
-        if place == Place::Replicas && !matches!(context.files.copy_of(disk), Ok(None)) {
+        if place == Place::Replicas && may_be_intact(context, disk) {
             disks.insert(disk);
         }
     }

@@ -73,6 +73,8 @@ struct World {
     slots: [NodeId; NODES as usize],
     /// The backups on the target.
     backups: BTreeMap<PointId, Backup>,
+    /// The disks in the pools of removed hosts, as those pools describe them.
+    orphans: Vec<pools::Orphan>,
     oracle: Oracle,
     /// The true time. Each write has its own, which also names the content that it leaves.
     now_ms: u64,
@@ -110,6 +112,7 @@ impl World {
             hosts: hosts.collect(),
             slots: [1, 2, 3].map(NodeId),
             backups: BTreeMap::new(),
+            orphans: Vec::new(),
             state,
             oracle: Oracle::default(),
             // A clock may be weeks behind.

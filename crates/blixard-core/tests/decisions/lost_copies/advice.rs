@@ -40,6 +40,11 @@ impl World {
         for disk in Vec::from_iter(self.oracle.branches.keys().rev().copied()) {
             self.recover(disk);
         }
+        for disk in std::mem::take(&mut self.oracle.found) {
+            if self.state.vm_with_disk(disk).is_some() {
+                self.recover(disk);
+            }
+        }
         // A VM without any copy can still start on its image.
         for vm in Vec::from_iter(self.state.vms.keys().copied()) {
             let own = DiskId::of_vm(vm);

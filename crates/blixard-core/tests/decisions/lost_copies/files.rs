@@ -95,7 +95,17 @@ impl World {
         if file.place == Place::Gone || self.state.is_purged(disk) {
             return;
         }
-        let owner = self.state.owner_of(disk);
+        self.add_to_trash(node, disk, file, self.state.owner_of(disk), is_forgotten);
+    }
+
+    pub(super) fn add_to_trash(
+        &mut self,
+        node: NodeId,
+        disk: DiskId,
+        file: File,
+        owner: Option<DiskOwner>,
+        is_forgotten: bool,
+    ) {
         let entry = Trashed {
             disk,
             owner: owner.map(|owner| self.state.owner_of_copy(owner, file.stamps.stamp())),

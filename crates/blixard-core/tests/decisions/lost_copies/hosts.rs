@@ -66,7 +66,7 @@ impl Host {
         let replicas = self
             .replicas
             .iter()
-            .filter(|(_, file)| self.is_in_failed_pool(file) || file.replica().is_some());
+            .filter(|(_, file)| self.is_in_failed_pool(file) || file.replica().is_some() || file.stamps.has_lost_its_stamp());
         let in_use = self.disks.keys().chain(replicas.map(|(disk, _)| disk));
         let trashed = self.trash.values().map(|entry| entry.disk);
         in_use.copied().chain(trashed).collect()

@@ -37,6 +37,8 @@ pub(super) struct Oracle {
     restored_ms: BTreeMap<DiskId, u64>,
     /// Files of detached volumes that a user has left behind in a failover. They count as part of the trash.
     left_volumes: BTreeSet<(NodeId, DiskId)>,
+    /// Disks that were lost, until a pool without its host brought a copy.
+    pub(super) found: BTreeSet<DiskId>,
     /// Disks that a user has deleted.
     given_up: BTreeSet<DiskId>,
     /// Snapshots and saved guests that must not be lost.
@@ -117,6 +119,13 @@ impl Oracle {
             self.report("a guest on a mixture", format!("disk {disk}"));
         }
         self.branches.entry(disk).or_default().push(after);
+    }
+
+    /// Notes that a copy has turned up. A disk that had none left must now be usable again.
+    pub(super) fn expect_found(&mut self, disk: DiskId) {
+        if !self.is_given_up(disk) && self.newest(disk).is_none() {
+            self.found.insert(disk);
+        }
     }
 
     /// Makes an earlier content of a disk its newest.

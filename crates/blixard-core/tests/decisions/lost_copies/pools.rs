@@ -5,7 +5,9 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::copies::DiskUse;
-use blixard_core::{Change, CopyKind, DiskId, DiskLocation, NodeId, PoolChange, PoolName, VmId};
+use blixard_core::{
+    Change, CopyKind, DiskId, DiskLocation, DiskOwner, NodeId, PoolChange, PoolName, VmId,
+};
 
 use super::World;
 use super::files::File;
@@ -32,6 +34,13 @@ pub(super) struct PoolImage {
     files: BTreeMap<u64, File>,
     /// Disks that a guest had open.
     open: BTreeSet<DiskId>,
+}
+
+/// A disk in a pool that has outlived its host.
+pub(super) struct Orphan {
+    disk: DiskId,
+    file: File,
+    owner: DiskOwner,
 }
 
 impl Host {
@@ -206,6 +215,47 @@ impl World {
             self.expect_loss_without_trace(node, disk);
         }
         self.set_failure_of_pool(node, false);
+    }
+
+    /// Returns the disks that the pool of a host describes. A disk has a description from its first stamp on.
+    pub(super) fn describe_pool(&self, node: NodeId) -> Vec<Orphan> {
+        let mut orphans = Vec::new();
+        let Some(host) = self.hosts.get(&node) else {
+            return orphans;
+        };
+        for (disk, file) in host.disks.iter().chain(&host.replicas) {
+            if file.place == Place::Pool
+                && file.stamps.beside.is_some()
+                && let Some(owner) = self.state.owner_of(*disk)
+            {
+                orphans.push(Orphan {
+                    disk: *disk,
+                    file: file.clone(),
+                    owner,
+                });
+            }
+        }
+        orphans
+    }
+
+    /// Adds the pools of the removed hosts to a host, whose trash gets their disks.
+    pub(super) fn adopt_pools(&mut self, node: NodeId) {
+        self.add_pool(node);
+        if !self.is_up(node) || !self.has_pool(node) || self.hosts[&node].has_failed_pool {
+            return;
+        }
+        for Orphan {
+            disk,
+            mut file,
+            owner,
+        } in std::mem::take(&mut self.orphans)
+        {
+            // The data directory is gone with its host.
+            file.stamps.noted = None;
+            file.recorded = None;
+            self.oracle.expect_found(disk);
+            self.add_to_trash(node, disk, file, Some(owner), true);
+        }
     }
 
     /// Lets a pool fail or return. The guests that use a failed pool end.

@@ -186,7 +186,8 @@ impl Step {
         match self {
             Self::Dies(_) => vec![Self::WeekPasses],
             Self::HostOfDies(_) => vec![Self::ReturnsWithoutRtc(host)],
-            Self::ForceRemove(_) => vec![Self::Settle, Self::Start(1)],
+            Self::ForceRemove(1) => vec![Self::Settle, Self::Start(1), Self::AdoptsPools(2)],
+            Self::ForceRemove(_) => vec![Self::AdoptsPools(1)],
             _ => Vec::new(),
         }
     }
@@ -347,6 +348,7 @@ impl Step {
             88 => Self::WeekPasses,
             89 => Self::DelaysReports(host),
             90 => Self::ReportsArrive,
+            91 => Self::AdoptsPools(host),
             _ => Self::Returns(host),
         }
     }

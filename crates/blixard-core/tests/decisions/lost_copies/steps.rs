@@ -121,6 +121,8 @@ pub(super) enum Step {
     /// The pool fails, and the admin brings its copy back.
     PoolReturnsOld(u8),
     PoolReturnsEmpty(u8),
+    /// The host gets the pools of the removed hosts.
+    AdoptsPools(u8),
     Fills(u8),
     Frees(u8),
     /// The dead hosts stay away for more than ten minutes.
@@ -322,6 +324,7 @@ impl World {
             }
             Step::PoolReturnsOld(host) => self.replace_pool(node(host), false),
             Step::PoolReturnsEmpty(host) => self.replace_pool(node(host), true),
+            Step::AdoptsPools(host) => self.adopt_pools(node(host)),
             Step::WeekPasses => self.pass_time(WEEK_MS),
             Step::PoolFails(host) => self.set_failure_of_pool(node(host), true),
             Step::PoolReturns(host) => self.set_failure_of_pool(node(host), false),
@@ -674,7 +677,9 @@ impl World {
         let losses = self
             .state
             .losses_of_removal(node, &self.up_nodes(), &on_host);
+        let orphans = self.describe_pool(node);
         if self.ask(Change::RemoveNode { node, force }) {
+            self.orphans.extend(orphans);
             // The user has accepted these losses, even if a dropped replica turns up later.
             let is_named = |vm: &VmId| {
                 let name = format!("VM vm{}", vm.0[0]);
