@@ -200,3 +200,15 @@ impl State {
         expired
     }
 }
+
+impl BackupPolicy {
+    /// Returns how many scheduled backups with these times the retention deletes after the next one.
+    #[doc(hidden)]
+    pub fn count_expiring(&self, mut times: Vec<UnixMs>, now: UnixMs) -> usize {
+        let last = times.iter().max();
+        let next = last.map_or(now, |last| self.every.next_after(*last).max(now));
+        times.push(next);
+        times.sort_by_key(|at| std::cmp::Reverse(*at));
+        self.keep.expired_of(self.every, &times, next).len()
+    }
+}

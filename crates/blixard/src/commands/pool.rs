@@ -159,8 +159,7 @@ fn describe_found(found: &blixard_api::FoundDisks) -> String {
     let mut text = String::new();
     if !found.taken.is_empty() {
         text += &format!(
-            "The pool has found {}. `blixard vm recover NAME` brings a VM back. For a VM or volume that this cluster does \
-             not know, run `blixard trash restore NAME`.\n",
+            "The pool has found {}. `blixard vm recover NAME` brings a VM back. For a volume without a VM, run `blixard trash restore NAME`.\n",
             output::list(&found.taken)
         );
     }

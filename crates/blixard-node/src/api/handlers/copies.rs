@@ -7,10 +7,9 @@ use blixard_core::copies::{
 };
 use blixard_core::{BackupRestore, FeatureLevel, OperationId, RestoreSource, Vm, VmName};
 
-use super::restores;
+use super::{found, restores};
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
-use crate::api::messages::faults::no_vm;
 use crate::api::messages::request::{Freshness, Path, new_id};
 use crate::api::messages::response::Json;
 use crate::api::services::operation_view;
@@ -39,7 +38,10 @@ pub(crate) async fn recover(
     }
 
     let vm = raft.read(|state| state.vm_named(&name).cloned());
-    let vm = vm.ok_or_else(|| no_vm(&name))?;
+    let Some(vm) = vm else {
+        let recovered = found::recover(&server, context, &access, &name, &request);
+        return recovered.await.map(Json);
+    };
     if raft.read(|state| state.level) < FeatureLevel::FIFTH {
         return Err(conflict(format!(
             "a recovery needs release 0.5.0 on all nodes: upgrade them, or run `blixard vm failover {name}`"

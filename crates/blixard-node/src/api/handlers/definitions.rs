@@ -89,6 +89,8 @@ pub(crate) async fn put(
     Body(context, request): Body<PutDefinition>,
 ) -> Result<Json<DefinedView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
+    let schedule = request.definition.backup.as_ref();
+    let retention_note = server.retention_note(&access, &name, schedule).await;
     let mut defined = match prepare_put(&server, context, &access, &name, request).await? {
         Put::Answered(defined) => *defined,
         Put::Write(change, remarks) => {
@@ -97,6 +99,13 @@ pub(crate) async fn put(
             remarks.complete(&server, answer)?
         }
     };
+    let mut differences = defined.differences.iter_mut();
+    if let Some(note) = retention_note
+        && let Some(difference) =
+            differences.find(|difference| difference.property.starts_with("backup"))
+    {
+        difference.note = Some(note);
+    }
     hide_crossing_rules(&mut defined.definition, &access);
     Ok(Json(defined))
 }

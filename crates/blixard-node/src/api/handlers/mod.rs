@@ -19,6 +19,7 @@ pub(super) mod doctor;
 pub(super) mod documents;
 pub(crate) mod downloads;
 pub(super) mod events;
+mod found;
 pub(super) mod guests;
 pub(super) mod images;
 pub(crate) mod imports;

@@ -42,7 +42,7 @@ pub(crate) async fn list(
 }
 
 /// Returns the entries that a caller sees. With a name or an id, it may be one of any of the caller's projects.
-async fn gather_for(server: &Server, access: &Access, named: Option<&str>) -> TrashView {
+pub(super) async fn gather_for(server: &Server, access: &Access, named: Option<&str>) -> TrashView {
     let is_visible = |disk: &TrashedDisk| match disk.name.as_deref().map(ProjectName::of_name) {
         Some(project) if named.is_some() => access.may_use(project),
         Some(project) => access.lists(project),
@@ -237,10 +237,22 @@ pub(crate) async fn restore(
     })
     .await;
     let view = gather_for(&server, &access, Some(&request.entry)).await;
+    restore_from(&server, context, &view, &request)
+        .await
+        .map(Json)
+}
+
+/// Restores the entry among these that a request means.
+pub(super) async fn restore_from(
+    server: &Server,
+    context: RequestContext,
+    view: &TrashView,
+    request: &RestoreFromTrash,
+) -> Result<RestoredView, Fault> {
     let raft = &server.inner.raft;
     let exists = |disk| raft.read(|state| state.original_of(disk)) != Original::Deleted;
     let (entry, disk) =
-        choose(&view, &request.entry, exists).ok_or_else(|| no_entry(&request.entry, &view))?;
+        choose(view, &request.entry, exists).ok_or_else(|| no_entry(&request.entry, view))?;
 
     let items = server
         .inner
@@ -251,7 +263,7 @@ pub(crate) async fn restore(
     let items = items
         .map_err(|error| conflict(format!("read the trash of node {}: {error}", entry.node)))?;
     let item = items.iter().find(|item| item.disk == disk);
-    let item = item.ok_or_else(|| no_entry(&request.entry, &view))?;
+    let item = item.ok_or_else(|| no_entry(&request.entry, view))?;
 
     let mut restoration = Restoration::new(
         disk,
@@ -267,12 +279,12 @@ pub(crate) async fn restore(
             .filter(|it| *it != disk)
             .collect();
         restoration.from = raft.read(|state| state.node_of_disk(disk));
-        silent_node = check_present_node(&server, &restoration).await?;
+        silent_node = check_present_node(server, &restoration).await?;
 
         let is_lost = silent_node.is_some() || restoration.from.is_none();
         if is_lost && request.entry != entry.id.to_string() {
             let stamps = Vec::from_iter(entry.disks.iter().filter_map(|disk| disk.stamp.clone()));
-            check_replicas(&server, &restoration, &stamps).await?;
+            check_replicas(server, &restoration, &stamps).await?;
         }
     } else {
         let mut owner = item.owner.clone().ok_or_else(|| {
@@ -319,12 +331,9 @@ pub(crate) async fn restore(
         let change = Change::Trash(TrashChange::Restore(Box::new(restoration)));
         server.change(context, change).await?;
         // If this takes longer, the status of the VM says why.
-        wait_while(&server, |state| {
-            state.storage.promotions.contains_key(&disk)
-        })
-        .await;
+        wait_while(server, |state| state.storage.promotions.contains_key(&disk)).await;
     }
-    Ok(Json(answer))
+    Ok(answer)
 }
 
 /// Chooses the VM or volume of this name that went to the trash last, and its entry with the newest content.

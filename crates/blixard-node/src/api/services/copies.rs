@@ -116,7 +116,11 @@ impl Server {
         found
     }
 
-    async fn backups_of(&self, vm: &Vm, name: &TargetName) -> Result<Vec<Backup>, String> {
+    pub(super) async fn backups_of(
+        &self,
+        vm: &Vm,
+        name: &TargetName,
+    ) -> Result<Vec<Backup>, String> {
         let target = self.inner.raft.read(|state| state.target(name).cloned());
         let target = target.map_err(|rejection| rejection.to_string())?;
         let id = vm.id;

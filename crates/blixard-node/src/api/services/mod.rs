@@ -8,6 +8,7 @@ pub(super) mod operation_view;
 pub(super) mod outage;
 pub(super) mod peer_client;
 mod relay;
+mod retention;
 pub(super) mod sign_in;
 pub(super) mod targets;
 mod updates;

@@ -102,11 +102,13 @@ impl Arguments {
         request.is_confirmed = true;
         let mut follower = Follower::start(client).await?;
         let mut begun = client.recover_vm(name, &request).await?;
-        let (Some(limit), Some(operation)) = (self.waiting.limit(), &begun.operation) else {
+        let Some(limit) = self.waiting.limit() else {
             return self.output.show(&begun, accepted, names_of);
         };
         // A restore may take hours, so the time limit is only for the start.
-        begun.operation = Some(follower.until_success(&operation.id.into()).await?);
+        if let Some(operation) = &begun.operation {
+            begun.operation = Some(follower.until_success(&operation.id.into()).await?);
+        }
 
         let vm = client.vm(name).await?;
         let wait = Wait {

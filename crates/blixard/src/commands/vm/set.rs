@@ -56,8 +56,8 @@ pub(in crate::commands) struct Set {
     /// The name of the VM.
     #[arg(value_name = "NAME")]
     name: VmName,
-    /// Update a stopped container to this image or reference. It keeps its name, address and volumes. Its root disk
-    /// goes to the trash, with the snapshots.
+    /// Update a stopped container to this image or reference. It keeps its address, volumes, snapshots and backups.
+    /// Its root disk goes to the trash.
     #[arg(long, value_name = "NAME")]
     image: Option<ImageArgument>,
     /// Set the number of virtual processors.

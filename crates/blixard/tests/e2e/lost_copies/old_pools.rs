@@ -270,9 +270,12 @@ fn the_pool_of_a_lost_host_brings_its_vm_back_on_another_host() {
 #[test]
 fn a_new_cluster_takes_the_disks_of_a_pool_only_on_request() {
     let mut first = Bench::with_pools("--replicas 0");
+    first.ok("volume create data --size 1M --pool tank");
+    first.ok("volume attach data db");
     first.ok("vm stop db --force");
     let count = first.count("db");
-    first.await_description(1, "db");
+    first.await_description(1, r#""volumes":["data"]"#);
+    first.await_description(1, r#""volume":"#);
     first.kill_host(1);
 
     let second = Bench::start();
@@ -285,6 +288,9 @@ fn a_new_cluster_takes_the_disks_of_a_pool_only_on_request() {
         "pool add tank {} --host 1 --adopt",
         as_text(&path)
     ));
-    second.ok("trash restore db --yes");
-    assert_eq!(second.count("db"), count);
+    second.run("vm recover db").ends_with(2);
+    second.ok("vm recover db --yes");
+    assert!(second.count("db") >= count);
+    let volume = second.run("volume show data -o json").ends_with(0).json();
+    assert_eq!(volume["vm"], "db");
 }

@@ -176,3 +176,55 @@ fn a_backup_under_a_clock_that_is_ahead_is_not_the_newest_for_ever() {
     bench.ok("backup restore db --yes");
     assert_eq!(bench.count("db"), late);
 }
+
+#[test]
+fn only_a_change_of_the_retention_reaches_back_and_says_how_far() {
+    let bench = Bench::start();
+    bench.add_target();
+    bench.create("db", "--backup nas --every 10s --keep all");
+    eventually("two backups", || {
+        (bench.backup_ids().len() > 1).then_some(())
+    });
+    bench.ok("vm set db --unset backup");
+    let earlier = bench.backup_ids();
+
+    // A schedule that begins again leaves the earlier backups alone.
+    let answer = bench.ok("vm set db --backup nas --every 10s --keep 1");
+    assert!(!answer.contains("deletes"), "{answer}");
+    let later = eventually("a later backup", || {
+        bench
+            .backup_ids()
+            .into_iter()
+            .find(|id| !earlier.contains(id))
+    });
+    eventually("its expiry", || {
+        (!bench.backup_ids().contains(&later)).then_some(())
+    });
+    let left = bench.backup_ids();
+    assert!(earlier.iter().all(|id| left.contains(id)), "{left:?}");
+
+    let answer = bench.ok("vm set db --keep 2");
+    assert!(
+        answer.contains("the next scheduled backup deletes up to"),
+        "{answer}"
+    );
+    eventually("the retention", || {
+        (bench.backup_ids().len() == 2).then_some(())
+    });
+}
+
+#[test]
+fn a_clock_that_is_set_back_does_not_make_an_old_replica_look_recent() {
+    let mut bench = Bench::planned();
+    let clock = Clock::set(&bench.cluster, "+0d\n");
+    bench.cluster.spawn_with(1, &[], &clock.environment());
+    bench.cluster.wait_ready(1);
+    bench.start_other_hosts();
+    bench.create("db", "--replicas 1");
+    let age_ms = |vm: &serde_json::Value| vm["replica_status"][0]["age_ms"].as_u64();
+    bench.await_vm("db", "copied", |vm| age_ms(vm).is_some());
+
+    bench.kill_host(2);
+    bench.cluster.env.write("clock", "-1h\n");
+    bench.await_vm("db", "known to have an old replica", |vm| age_ms(vm) > Some(4000));
+}
