@@ -537,7 +537,7 @@ impl ReplicaFiles {
             // The trash keeps the replica with its last point, because the pool may return.
             _ => self.noted_point(disk)?,
         };
-        let point = point.filter(|_| is_at_rest);
+        let point = if is_at_rest { point } else { None };
         let disposal = Disposal {
             reason,
             occasion: point.map(|point| point.mark.into()),

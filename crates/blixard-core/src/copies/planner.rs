@@ -440,7 +440,7 @@ impl Planner<'_> {
         let stamp = content.disks[&first].as_ref();
         // The copies of earlier releases have only the time of day. A disk has no time but that of its own stamp.
         let has_only_time = stamp.is_none() && !matches!(place, CopyPlace::Disk(_));
-        let unstamped_at = content.at.filter(|_| has_only_time);
+        let unstamped_at = if has_only_time { content.at } else { None };
         let lacking = self.lacking_disks(content).count();
         // A VM continues without a volume only if no copy with that volume is as new.
         (

@@ -35,7 +35,10 @@ impl State {
 
     /// Refuses the start of a VM that would run on an old or empty disk.
     pub(crate) fn check_has_its_data(&self, id: VmId) -> Checked {
-        let Some(vm) = self.vms.get(&id).filter(|_| self.has_stamps()) else {
+        if !self.has_stamps() {
+            return Ok(());
+        }
+        let Some(vm) = self.vms.get(&id) else {
             return Ok(());
         };
         // A VM that waits for a failover starts with it.
@@ -68,7 +71,10 @@ impl State {
         let is_empty = next == Some(&JobTask::Restore(RestoreSource::Empty));
         let needs_image = !(is_empty && self.is_container(vm));
         let image = self.images.get(&self.image_of_restore(vm));
-        if let Some(image) = image.filter(|image| needs_image && image.holders.is_empty()) {
+        if let Some(image) = image
+            && needs_image
+            && image.holders.is_empty()
+        {
             let image = &image.name;
             return Err(format!(
                 "no node has image {image} any more: import it again, or restore a backup, which has it"

@@ -12,7 +12,8 @@ impl State {
         node: Option<NodeId>,
     ) -> Option<String> {
         let mut pools = self.pools.all().map(|pool| &pool.definition);
-        let exists = pools.any(|it| it.name == *pool && node.is_none_or(|node| it.node == node));
+        let exists =
+            pools.any(|known| known.name == *pool && node.is_none_or(|node| known.node == node));
         if exists || pool.is_default() {
             return None;
         }
@@ -29,7 +30,8 @@ impl State {
         let mut notes = Vec::from_iter(self.replace_missing_pool(&mut vm.pool, node));
         vm.hardware.devices.retain(|name| {
             let mut devices = self.devices.named(name);
-            let exists = devices.any(|it| node.is_none_or(|node| it.definition.node == node));
+            let exists =
+                devices.any(|device| node.is_none_or(|node| device.definition.node == node));
             if !exists {
                 notes.push(format!("device {name} is gone, so the VM no longer has it"));
             }

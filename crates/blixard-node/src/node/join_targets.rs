@@ -67,11 +67,16 @@ pub(super) async fn add_present_addresses(
     let answers = answers.into_iter().flatten().flatten();
     for (_, nodes) in answers.filter(|(theirs, _)| *theirs == cluster) {
         for node in nodes {
-            let Some(member) = members.iter_mut().find(|it| it.endpoint == node.endpoint) else {
+            let Some(member) = members
+                .iter_mut()
+                .find(|member| member.endpoint == node.endpoint)
+            else {
                 continue;
             };
             let recorded = std::mem::replace(&mut member.addresses, node.addresses);
-            member.addresses.retain(|it| !recorded.contains(it));
+            member
+                .addresses
+                .retain(|address| !recorded.contains(address));
             member.addresses.truncate(ADDRESSES_MAX / 2);
             member.addresses.extend(recorded);
         }

@@ -35,7 +35,7 @@ impl Work<'_> {
         self.replace_disks(job, origins, &mut pieces)?;
 
         // Another VM is a new instance for cloud-init, which installs that VM's own authority.
-        let login = manifest.vm.login.filter(|_| is_own);
+        let login = if is_own { manifest.vm.login } else { None };
         Ok(JobResult::Restored(login.map(|login| {
             self.context
                 .raft

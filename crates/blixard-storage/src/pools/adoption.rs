@@ -42,9 +42,10 @@ fn disks_in(pool: &Path) -> io::Result<Vec<FoundDisk>> {
             continue;
         };
         let name = folder.file_name().and_then(|name| name.to_str());
-        let Some(name) = name.filter(|_| folder.join(DISK_FILE).is_file()) else {
+        let Some(name) = name else { continue };
+        if !folder.join(DISK_FILE).is_file() {
             continue;
-        };
+        }
         let json = stamp_file::read_note(&folder)?;
         let file = json.and_then(|json| serde_json::from_slice::<StampFile>(&json).ok());
         found.push(FoundDisk {

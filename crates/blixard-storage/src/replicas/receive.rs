@@ -322,7 +322,9 @@ fn write_directly(
     let files = &context.files;
     let target = disk.target.as_ref();
     let has_file = target.is_some_and(|target| files.has_content(target.disk()));
-    if let Some(target) = target.filter(|_| has_file) {
+    if let Some(target) = target
+        && has_file
+    {
         files.begin_change(target)?;
     }
     let written = context.driver.write_stored(&disk.file, content);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use blixard_api::ReplicaView;
 use blixard_core::steps::PointInfo;
 use blixard_core::{
-    BlobHash, DiskGroup, DiskId, NodeId, PointId, Replica, State, StorageReport, PointMark, VmId,
+    BlobHash, DiskGroup, DiskId, NodeId, PointId, PointMark, Replica, State, StorageReport, VmId,
 };
 use blixard_repository::Progress;
 use blixard_runtime::{clock, tasks};

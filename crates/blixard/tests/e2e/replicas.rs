@@ -49,7 +49,7 @@ impl Guest {
         let copied = files(&self.cluster.data_dir(node).join("vms/replicas"));
         copied.iter().any(|file| {
             let is_record = file.ends_with("replica.json") || file.ends_with("stamp.json");
-            file.extension().is_some_and(|it| it == "json") && !is_record
+            file.extension().is_some_and(|ending| ending == "json") && !is_record
         })
     }
 

@@ -71,7 +71,9 @@ impl State {
         }
         let set_aside = self.nodes_set_aside(now);
         let moves = self.moves(&self.loads(None), vms, open, (now, &set_aside), &copy);
-        let steps = moves.into_iter().map(|it| self.step_of_eviction(it, now));
+        let steps = moves
+            .into_iter()
+            .map(|planned| self.step_of_eviction(planned, now));
         steps.flatten().collect()
     }
 

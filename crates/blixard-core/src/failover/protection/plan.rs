@@ -334,7 +334,9 @@ impl State {
                     .filter(|_| is_open(&node))
                     .ok_or("it is lost")?;
                 let mut disks = self.disks_of_guest(vm.id).into_iter();
-                if let Some(obstacle) = disks.find_map(|it| self.pools.obstacle_of_copy(node, it)) {
+                if let Some(obstacle) =
+                    disks.find_map(|disk| self.pools.obstacle_of_copy(node, disk))
+                {
                     return Err(obstacle);
                 }
                 let fit = self

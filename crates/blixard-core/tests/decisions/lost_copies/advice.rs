@@ -54,8 +54,8 @@ impl World {
         }
         for (id, vm) in self.oracle.snapshots.clone() {
             let is_kept = |host: &Host| {
-                let mut forgotten = host.trash.values().filter(|it| it.is_forgotten);
-                forgotten.any(|it| it.file.snapshots.contains_key(&id))
+                let mut forgotten = host.trash.values().filter(|entry| entry.is_forgotten);
+                forgotten.any(|entry| entry.file.snapshots.contains_key(&id))
             };
             if !self.listed_snapshots(vm).contains(&id) && !self.hosts.values().any(is_kept) {
                 let detail = format!("snapshot {id} of VM {vm}");
@@ -87,7 +87,7 @@ impl World {
         }
         let mut result = self.fail_over(disk);
         // A node whose pool has failed still answers.
-        if result.as_ref().is_err_and(|it| asks_for_stop(it)) {
+        if result.as_ref().is_err_and(|refusal| asks_for_stop(refusal)) {
             self.stop(vm);
             self.settle();
             result = self.fail_over(disk);
@@ -126,7 +126,10 @@ impl World {
     fn follow_advice_on_trash(&mut self, disk: DiskId) -> Result<(), String> {
         self.detach_everywhere(disk);
         let mut result = self.restore_from_trash(disk);
-        if result.as_ref().is_err_and(|it| it.contains("by its id")) {
+        if result
+            .as_ref()
+            .is_err_and(|refusal| refusal.contains("by its id"))
+        {
             result = self
                 .fail_over(disk)
                 .or_else(|_| self.restore_entry(disk, true));
@@ -150,7 +153,10 @@ impl World {
     /// Follows the advice for a disk, and gives up its pool if a refusal names that. Then lets the cluster work.
     fn follow_advice_with_pools(&mut self, disk: DiskId) -> Result<(), String> {
         let mut result = self.follow_advice(disk);
-        if result.as_ref().is_err_and(|it| it.contains("pool fast")) {
+        if result
+            .as_ref()
+            .is_err_and(|refusal| refusal.contains("pool fast"))
+        {
             self.leave_pool(disk.owning_vm());
             result = self.follow_advice(disk);
         }

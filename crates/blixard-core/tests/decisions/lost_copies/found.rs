@@ -961,3 +961,20 @@ fn a_replica_that_returns_as_the_disk_that_it_once_was_can_be_used() {
         PoolReturnsOld(1),
     ]);
 }
+
+#[test]
+fn a_removal_spares_a_replica_that_has_returned_from_before_the_upgrade() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetHa(1, true),
+        Settle,
+        PoolsAreSaved,
+        Upgrade,
+        PoolReturnsEmpty(1),
+        PoolReturnsOld(2),
+        Settle,
+        Remove(2),
+    ]);
+}

@@ -63,10 +63,11 @@ pub(super) fn ids_of(group: &DiskGroup) -> Vec<DiskId> {
 impl Host {
     /// Returns the answer of its node to the question for its copies.
     pub(super) fn intact_copies(&self) -> BTreeSet<DiskId> {
-        let replicas = self
-            .replicas
-            .iter()
-            .filter(|(_, file)| self.is_in_failed_pool(file) || file.replica().is_some() || file.stamps.has_lost_its_stamp());
+        let replicas = self.replicas.iter().filter(|(_, file)| {
+            self.is_in_failed_pool(file)
+                || file.replica().is_some()
+                || file.stamps.has_lost_its_stamp()
+        });
         let in_use = self.disks.keys().chain(replicas.map(|(disk, _)| disk));
         let trashed = self.trash.values().map(|entry| entry.disk);
         in_use.copied().chain(trashed).collect()

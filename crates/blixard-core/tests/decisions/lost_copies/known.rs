@@ -373,6 +373,17 @@ fn the_image_follows_a_root_disk_whose_update_was_cancelled_too_late() {
 }
 
 #[test]
+fn a_vm_comes_back_from_a_replica_whose_host_lacks_its_new_pool() {
+    let mut world = World::after(&[Create(1), SetReplicas(1, 1), Settle, AddPool(1)]);
+    world.then(&[SetPool(1, true), Settle, Stop(1), Settle]);
+    let newest = world.newest(own());
+
+    world.then(&[Dies(1), Settle, Recover(1, Choice::Best), Settle]);
+    assert!(world.runs_with(own(), newest));
+    world.finish();
+}
+
+#[test]
 fn a_stopped_vm_starts_on_a_replica_that_has_all_data_however_old() {
     let mut world = World::after(&[Create(1), SetHa(1, true), Settle, Stop(1), Settle]);
     let newest = world.newest(own());

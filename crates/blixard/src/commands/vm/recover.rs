@@ -78,7 +78,9 @@ impl Arguments {
         request.stays_off = stays_off;
         request.from = self.empty.then(|| "empty".to_owned());
         let mut plan = client.recover_vm(name, &request).await?;
-        if let Some(from) = self.from.as_ref().filter(|_| plan.problem.is_some()) {
+        if let Some(from) = &self.from
+            && plan.problem.is_some()
+        {
             request.from = Some(find(&plan, from)?.id.clone());
             plan = client.recover_vm(name, &request).await?;
         }

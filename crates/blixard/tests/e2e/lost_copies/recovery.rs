@@ -226,5 +226,7 @@ fn a_clock_that_is_set_back_does_not_make_an_old_replica_look_recent() {
 
     bench.kill_host(2);
     bench.cluster.env.write("clock", "-1h\n");
-    bench.await_vm("db", "known to have an old replica", |vm| age_ms(vm) > Some(4000));
+    bench.await_vm("db", "known to have an old replica", |vm| {
+        age_ms(vm) > Some(4000)
+    });
 }

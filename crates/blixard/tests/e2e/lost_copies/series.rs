@@ -46,12 +46,16 @@ fn run_cluster(seed: u64, vms: usize) {
 
     for step in 0..STEPS {
         if random.below(3) > 0 {
-            for_each(&mut sequences, |it| it.take_step(&bench, faults.dead));
+            for_each(&mut sequences, |sequence| {
+                sequence.take_step(&bench, faults.dead)
+            });
             continue;
         }
         let fault = faults.change(&mut bench, &mut random);
         let note = format!("step {step}: {fault}");
-        sequences.iter_mut().for_each(|it| it.note(&note));
+        sequences
+            .iter_mut()
+            .for_each(|sequence| sequence.note(&note));
     }
 
     // A VM needs a host with its pool. After the return of an old pool, the dead host may have the only copy.
@@ -69,16 +73,18 @@ fn run_cluster(seed: u64, vms: usize) {
         eventually_within(RECOVERY_TIMEOUT, "the removal", || {
             matches!(bench.run(&line).code, 0 | 5).then_some(())
         });
-        sequences.iter_mut().for_each(|it| it.note(&line));
+        sequences
+            .iter_mut()
+            .for_each(|sequence| sequence.note(&line));
     }
-    for_each(&mut sequences, |it| it.recover(&bench, dead));
+    for_each(&mut sequences, |sequence| sequence.recover(&bench, dead));
 
     // A removed host has taken its snapshots with it, and an old pool lacks the later ones.
     if removed.is_none() && !faults.has_old_pool {
         if let Some(host) = dead {
             bench.start_host(host);
         }
-        for_each(&mut sequences, |it| it.await_snapshots(&bench));
+        for_each(&mut sequences, |sequence| sequence.await_snapshots(&bench));
     }
 }
 
