@@ -6,7 +6,7 @@ use blixard_hypervisor::{BaseDisk, Launch, VmState};
 use blixard_runtime::tasks;
 
 use super::Agent;
-use super::launch::{ImageFiles, LaunchNumbers, describe, image_files, image_places, volume_of};
+use super::launch::{ImageFiles, LaunchNumbers, describe, image_files, image_paths, volume_of};
 
 const NO_IMAGE: &str = "the node is fetching the VM's image";
 const NOT_HERE: &str = "the VM is not on this node";
@@ -36,7 +36,7 @@ impl Agent {
     /// Describes a VM that is to get an empty root disk on an image. The node need not have that image yet.
     pub fn describe_empty_disk_on(&self, id: VmId, image: ImageId) -> Result<Launch, &'static str> {
         let manifest = self.manifest_of(image).ok_or(NO_IMAGE)?;
-        self.describe_with_all_volumes(id, image_places(&self.inner.images, &manifest))
+        self.describe_with_all_volumes(id, image_paths(&self.inner.images, &manifest))
     }
 
     fn image_of(&self, id: VmId) -> Option<ImageId> {

@@ -36,7 +36,7 @@ pub(super) struct ImageFiles {
 }
 
 /// Returns the paths that the files of an image have once it is complete.
-pub(super) fn image_places(images: &Images, manifest: &Manifest) -> ImageFiles {
+pub(super) fn image_paths(images: &Images, manifest: &Manifest) -> ImageFiles {
     let kernel = match manifest {
         Manifest::Kernel {
             kernel,

@@ -96,6 +96,7 @@ impl State {
                         is_evicted: false,
                     },
                 );
+                self.reread_stamps_of_unheard_guest(id);
             }
             AvailabilityChange::Unprotect(id) => drop(
                 self.availability

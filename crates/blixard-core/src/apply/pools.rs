@@ -131,8 +131,7 @@ impl State {
         for disk in Vec::from_iter(self.pools.located_on(node)) {
             let is_own = self.node_of_disk(disk) == Some(node);
             if is_own && self.pools.obstacle_of_copy(node, disk).is_some() {
-                self.reread_stamp(disk);
-                self.set_promotion_interrupted(disk, true);
+                self.reread_stamp_in_pool(disk);
             }
         }
     }
@@ -141,8 +140,7 @@ impl State {
     pub(super) fn reread_stamps_in_pools(&mut self, node: NodeId) {
         for disk in Vec::from_iter(self.pools.located_on(node)) {
             if self.node_of_disk(disk) == Some(node) {
-                self.reread_stamp(disk);
-                self.set_promotion_interrupted(disk, true);
+                self.reread_stamp_in_pool(disk);
             }
         }
     }

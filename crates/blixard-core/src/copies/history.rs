@@ -193,8 +193,8 @@ impl State {
         occasion: Occasion,
     ) -> Stamp {
         let mut stamp = self.begin_branch(disk, origin, replaced, occasion);
-        if stamp.image.is_some() {
-            stamp.image = Some(image);
+        if stamp.image().is_some() {
+            stamp.set_image(Some(image));
         }
         stamp
     }
@@ -212,7 +212,7 @@ impl State {
         let number = highest.unwrap_or(0).saturating_add(1);
 
         let mut stamp = Stamp::new(disk, number, occasion.branch, occasion.at);
-        stamp.image = self.image_for_stamp(disk, origin);
+        stamp.set_image(self.image_for_stamp(disk, origin));
         if let Some(origin) = origin {
             stamp.descend_from(origin);
         }
@@ -381,6 +381,28 @@ impl State {
     pub(crate) fn reread_stamp(&mut self, disk: DiskId) {
         if self.own_copy(disk) == Some(OwnCopy::Current) {
             self.set_own_copy(disk, OwnCopy::Unread);
+        }
+    }
+
+    /// Does the same after a pool was out of sight. The pool may now have another copy than a user has accepted.
+    pub(crate) fn reread_stamp_in_pool(&mut self, disk: DiskId) {
+        if self.own_copy(disk) == Some(OwnCopy::Accepted) {
+            self.set_own_copy(disk, OwnCopy::Outdated);
+        }
+        self.reread_stamp(disk);
+        self.set_promotion_interrupted(disk, true);
+    }
+
+    /// Has a node read the closed stamps of a VM that has just become protected. A closed stamp of such a VM proves
+    /// that no guest has written, but an unprotected guest may have begun without a report.
+    pub(crate) fn reread_stamps_of_unheard_guest(&mut self, vm: VmId) {
+        if !self.vms[&vm].may_have_guest() {
+            return;
+        }
+        for disk in self.disks_of_guest(vm) {
+            if self.head_of(disk).is_some_and(|head| !head.is_open()) {
+                self.reread_stamp(disk);
+            }
         }
     }
 

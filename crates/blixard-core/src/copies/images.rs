@@ -12,7 +12,7 @@ use crate::{DiskId, DiskOwner, ImageId, NodeId, Snapshot, State, Vm, VmId};
 impl State {
     /// Returns the image below the copy of a VM's own disk that has this stamp, or none.
     pub fn image_below(&self, vm: &Vm, stamp: Option<&Stamp>) -> ImageId {
-        let stamped = stamp.and_then(|stamp| stamp.image);
+        let stamped = stamp.and_then(Stamp::image);
         let first = self.storage.first_images.get(&vm.id).copied();
         stamped.or(first).unwrap_or(vm.image())
     }
@@ -145,7 +145,7 @@ impl State {
     /// Returns the owner of a disk as it was at the instant of a copy, as far as its image is concerned.
     pub fn owner_of_copy(&self, mut owner: DiskOwner, stamp: Option<&Stamp>) -> DiskOwner {
         if let DiskOwner::Vm(vm) = &mut owner
-            && let Some(id) = stamp.and_then(|stamp| stamp.image).or(vm.first_image)
+            && let Some(id) = stamp.and_then(Stamp::image).or(vm.first_image)
             && id != vm.image
         {
             vm.first_image.get_or_insert(vm.image);

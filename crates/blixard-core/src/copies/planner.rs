@@ -15,6 +15,9 @@ use crate::{
     RestoreSource, State, TargetName, UnixMs, Vm,
 };
 
+/// Nodes whose reasons a user reads when no node can write a backup.
+const REFUSALS_MAX: usize = 3;
+
 /// Place of a copy. Of two copies with equal content, the earlier variant is the better one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -150,6 +153,13 @@ impl State {
         }
         if let Some(failure) = self.failure_of_pool(node, disk) {
             return Some(format!("is on node {node}, where {failure}"));
+        }
+        if let Some(group) = self.disk_group(disk)
+            && let Some(failure) = self.obstacle_of_promotion(&group)
+        {
+            return Some(format!(
+                "waits on node {node} for a detached volume, but {failure}"
+            ));
         }
         if self.has_lost_its_point(disk, node) {
             return Some(format!(
@@ -390,9 +400,10 @@ impl State {
     /// Returns a key that sorts the copies of a disk from the worst to the best. The best has the most writes of those
     /// that have led to the disk's last known content.
     pub fn rank_of_copy(&self, disk: DiskId, stamp: Option<&Stamp>) -> CopyRank {
-        let common = match self.head_of(disk) {
-            Some(head) => stamp.and_then(|stamp| stamp.last_in_common(head)),
-            None => stamp.map(Stamp::order),
+        let common = match (stamp, self.head_of(disk)) {
+            (Some(stamp), Some(head)) if stamp.is_behind(head) => stamp.last_in_common(head),
+            // The node of the disk was lost before it had reported this content.
+            _ => stamp.map(Stamp::order),
         };
         (common, stamp.map(Stamp::order))
     }
@@ -593,15 +604,20 @@ impl Planner<'_> {
             volumes: self.volume_sources(content, others),
             starts: true,
         };
-        let mut first_refusal = None;
+        let mut refusals = Vec::new();
         for node in node.map_or_else(|| self.nodes_for_restore(), |node| vec![node]) {
             recovery.node = node;
             match self.state.check_recovery(&recovery) {
                 Ok(()) => return Ok(recovery),
-                Err(rejection) => first_refusal.get_or_insert(rejection.to_string()),
-            };
+                Err(rejection) => refusals.push(rejection.to_string()),
+            }
         }
-        Err(first_refusal.unwrap_or_else(|| "no node that runs VMs answers".to_owned()))
+        if refusals.is_empty() {
+            return Err("no node that runs VMs answers".to_owned());
+        }
+        refusals.dedup();
+        refusals.truncate(REFUSALS_MAX);
+        Err(refusals.join("; "))
     }
 
     /// Returns the nodes that could write a backup, the best first.

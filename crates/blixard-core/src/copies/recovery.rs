@@ -90,7 +90,10 @@ impl State {
                 ));
             }
         }
-        Ok(())
+        match self.way_to_awaited_volume(id, &self.nodes_in_reach()) {
+            Some(obstacle) if self.has_stamps() => Err(obstacle),
+            _ => Ok(()),
+        }
     }
 
     /// Checks all of a recovery that does not depend on whether the VM's guest has ended.
@@ -131,6 +134,9 @@ impl State {
                 }
                 self.check_can_run(vm, &self.definition(vm), node)
             }
+            RecoverySource::Trash(_) if !self.is_disk_made(vm.id) => impossible(format!(
+                "VM {name} has no disk of its own yet: detach the volume, and run `blixard trash restore`"
+            )),
             RecoverySource::Trash(entry) => {
                 self.check_promotion_id((*entry).into())?;
                 let volumes = Vec::from_iter(recovery.volumes_of_copy());

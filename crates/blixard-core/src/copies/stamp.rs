@@ -61,7 +61,7 @@ pub struct Stamp {
     pub(crate) at: UnixMs,
     /// Image below the root disk of a container. An update gives the disk another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) image: Option<ImageId>,
+    image: Option<Box<ImageId>>,
 }
 
 /// Stamp of one disk in a snapshot or backup.
@@ -157,6 +157,15 @@ impl Stamp {
     /// Returns the time of day at which the disk had this position.
     pub fn at(&self) -> UnixMs {
         self.at
+    }
+
+    pub(super) fn image(&self) -> Option<ImageId> {
+        self.image.as_deref().copied()
+    }
+
+    /// Most stamps have no image, and the box keeps them small.
+    pub(super) fn set_image(&mut self, image: Option<ImageId>) {
+        self.image = image.map(Box::new);
     }
 
     /// Returns true if a guest may have written to the copy since it got this stamp.

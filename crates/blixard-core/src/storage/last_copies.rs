@@ -251,7 +251,11 @@ impl State {
     fn vms_with_files_left_on(&self, node: NodeId) -> BTreeSet<&crate::VmName> {
         let salvages = self.storage.salvages.values();
         salvages
-            .filter(|salvage| salvage.at.node == node)
+            .filter(|salvage| {
+                // Any replica may have the last copy of a snapshot that its VM has yet to get back.
+                let has_replica = self.replica(DiskId::of_vm(salvage.vm), node).is_some();
+                salvage.at.node == node || salvage.name.is_some() && has_replica
+            })
             .filter_map(|salvage| Some(&self.vms.get(&salvage.vm)?.name))
             .collect()
     }
@@ -443,14 +447,16 @@ impl State {
             let command = group.name.command("failover");
             steps.push(format!("{command} looks for a copy on node {node}"));
         }
-        if self.is_outdated(group.id) {
+        let can_read =
+            |node| reachable.contains(&node) && self.failure_of_pool(node, group.id).is_none();
+        if self.is_outdated(group.id) && group.node.is_some_and(can_read) {
             steps.push(KEEP_OLD_VOLUME.to_owned());
         }
         (self.has_stamps() && !steps.is_empty()).then(|| steps.join("; "))
     }
 
     /// Returns the failure of a pool for which the promotion of a group waits, because a disk has left the group since.
-    fn obstacle_of_promotion(&self, group: &DiskGroup) -> Option<String> {
+    pub(crate) fn obstacle_of_promotion(&self, group: &DiskGroup) -> Option<String> {
         let promotion = self.promotion_of(group)?;
         let promotions = self.storage.promotions.iter();
         promotions
@@ -490,7 +496,11 @@ impl State {
     }
 
     /// Returns the next step for a VM that waits for a volume, if a node that is not `reachable` or a pool is the cause.
-    fn way_to_awaited_volume(&self, vm: VmId, reachable: &BTreeSet<NodeId>) -> Option<String> {
+    pub(crate) fn way_to_awaited_volume(
+        &self,
+        vm: VmId,
+        reachable: &BTreeSet<NodeId>,
+    ) -> Option<String> {
         let volume = self.awaited_volume(vm)?;
         let name = &volume.definition.name;
         let (id, _) = self.volume_named(name).ok()?;

@@ -20,7 +20,7 @@
 //! recovery.rs    `blixard vm recover`
 //! oracle.rs      the expectations
 //! advice.rs      the end of each sequence, which follows the product's advice
-//! found.rs       fixed sequences that long runs have found
+//! found.rs       fixed sequences that long runs have found; found_with_pools.rs has those with pools
 //! known.rs       fixed sequences on which release 0.4.0 loses data, and the search for them without stamps
 //! ```
 //!
@@ -32,6 +32,7 @@ mod clocks;
 mod duties;
 mod files;
 mod found;
+mod found_with_pools;
 mod hosts;
 mod jobs;
 mod known;

@@ -80,6 +80,7 @@ fn a_snapshot_or_backup_brings_back_image_root_and_volume() {
     assert!(bench.export_has(" --snapshot before", "one"));
 
     bench.ok("vm snapshot restore db before --restart");
+    bench.ok("vm start db");
     assert_eq!(bench.exec(SHOW), "one\nfirst\nfirst\n");
     assert_eq!(bench.vm()["image"], old["image"]);
 

@@ -227,7 +227,12 @@ impl World {
             let advice = advice.unwrap_or_default();
             if advice.contains("vm recover") {
                 refusal = self.recover_vm(vm, choice).err();
-                if let Some(refusal) = &refusal {
+                if refusal
+                    .as_ref()
+                    .is_some_and(|refusal| refusal.contains("turn its host off"))
+                {
+                    self.take(Step::HostOfDies(vm.0[0]));
+                } else if let Some(refusal) = &refusal {
                     if advice.contains("continues from") && choice == Choice::Best {
                         let detail = format!("{advice}, but {refusal}");
                         return self.oracle.report("advice that does not work", detail);

@@ -213,7 +213,7 @@ impl World {
         if !host
             .trash
             .get(&entry)
-            .is_some_and(|entry| host.can_read(&entry.file))
+            .is_some_and(|entry| !host.is_in_failed_pool(&entry.file))
         {
             return false;
         }

@@ -24,6 +24,8 @@ pub(super) struct Oracle {
     pub(super) finding: Option<Finding>,
     /// For each disk that must not be lost: all contents that have led to its newest, which comes last.
     pub(super) branches: BTreeMap<DiskId, Vec<Content>>,
+    /// Newest contents that commands have passed over since the last write to each disk.
+    passed_over: BTreeMap<DiskId, Vec<Content>>,
     /// Content before each write.
     parents: BTreeMap<Content, Content>,
     /// Contents that changes have left on a replica for which they were not computed.
@@ -118,6 +120,7 @@ impl Oracle {
         if self.mixtures.contains(&before) {
             self.report("a guest on a mixture", format!("disk {disk}"));
         }
+        self.passed_over.remove(&disk);
         self.branches.entry(disk).or_default().push(after);
     }
 
@@ -130,6 +133,8 @@ impl Oracle {
 
     /// Makes an earlier content of a disk its newest.
     fn continue_from(&mut self, disk: DiskId, content: Content) {
+        let newest = self.newest(disk);
+        self.passed_over.entry(disk).or_default().extend(newest);
         let mut branch = Vec::from_iter(self.lineage(content));
         branch.reverse();
         self.branches.insert(disk, branch);
@@ -139,7 +144,10 @@ impl Oracle {
 impl Host {
     /// Returns the contents of the intact copies of a disk, also those in the trash.
     pub(super) fn copies(&self, disk: DiskId) -> impl Iterator<Item = Content> {
-        let trashed = self.trash.values().filter(move |it| it.disk == disk);
+        let trashed = self
+            .trash
+            .values()
+            .filter(move |entry| entry.disk == disk && entry.file.place != Place::Gone);
         self.copies_in_use(disk)
             .chain(trashed.map(|it| it.file.content))
     }
@@ -389,7 +397,9 @@ impl World {
         };
         let mut others = self.hosts.iter().filter(|(other, _)| **other != node);
         let is_only = others.all(|(_, other)| other.copies_in_use(disk).next().is_none());
-        if is_only && self.oracle.is_on_present_branch(disk, file.content) {
+        // A user has chosen another copy for this node. The trash keeps the replica.
+        let is_chosen = self.state.node_of_disk(disk) == Some(node);
+        if is_only && !is_chosen && self.oracle.is_on_present_branch(disk, file.content) {
             let detail = format!("disk {disk} on node {node}");
             self.oracle
                 .report("a replica in a failed pool is given up", detail);
@@ -491,7 +501,10 @@ impl World {
         for disk in Vec::from_iter(self.oracle.branches.keys().copied()) {
             let has_copy = |host: &Host| host.copies(disk).next().is_some();
             let is_left = self.oracle.left_volumes.contains(&(node, disk));
-            let had_copy = removed.copies_in_use(disk).next().is_some();
+            // No command can use such a replica, and only its own node knows of it.
+            let replica = removed.replicas.get(&disk);
+            let is_unknown = removed.is_dead && replica.is_some_and(|file| file.has_lost_its_point);
+            let had_copy = removed.copies_in_use(disk).next().is_some() && !is_unknown;
             let is_last = had_copy && !self.any_live_host(has_copy);
             let best_left = self
                 .live_hosts()
@@ -552,13 +565,12 @@ impl World {
         }
     }
 
-    /// Returns true if a copy has the newest content. If a user has chosen an older copy that then could not be used, a
-    /// later one lacks nothing either.
+    /// Returns true if a copy has the newest content. If a user has chosen another copy that then could not be used, the
+    /// content from before that choice lacks nothing either.
     pub(super) fn lacks_nothing(&self, disk: DiskId, content: Content) -> bool {
-        self.oracle.newest(disk).is_some_and(|newest| {
-            newest == content
-                || self.state.is_outdated(disk) && self.oracle.descends_from(content, newest)
-        })
+        let mut passed_over = self.oracle.passed_over.get(&disk).into_iter().flatten();
+        self.oracle.newest(disk) == Some(content)
+            || self.state.is_outdated(disk) && passed_over.any(|earlier| *earlier == content)
     }
 
     /// Compares the age of a replica, and its claim to have all data, with its content.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::copies::DiskUse;
 use blixard_core::{
-    Change, CopyKind, DiskId, DiskLocation, DiskOwner, NodeId, PoolChange, PoolName, VmId,
+    Change, CopyKind, DiskId, DiskLocation, DiskOwner, NodeId, PointId, PoolChange, PoolName, VmId,
 };
 
 use super::World;
@@ -56,8 +56,9 @@ impl Host {
             .filter(|file| file.place == Place::Pool)
     }
 
-    /// Replaces the content of the pool. The notes and records in the data directory stay.
-    fn replace_pool(&mut self, image: &PoolImage) {
+    /// Replaces the content of the pool. The notes and records in the data directory stay. An entry of the trash
+    /// without a file matters only if it is being `restored`.
+    fn replace_pool(&mut self, image: &PoolImage, restored: &[PointId]) {
         for file in self.files_in_pool() {
             let Some(old) = image.files.get(&file.inode) else {
                 *file = File {
@@ -74,7 +75,7 @@ impl Host {
             file.has_lost_its_point = file.stamps.beside.is_none() && file.stamps.noted.is_some();
         }
         self.trash
-            .retain(|_, entry| entry.file.place != Place::Gone);
+            .retain(|id, entry| entry.file.place != Place::Gone || restored.contains(id));
     }
 
     pub(super) fn can_read(&self, file: &File) -> bool {
@@ -114,6 +115,11 @@ pub(super) fn pool_name(is_fast: bool) -> PoolName {
 }
 
 impl World {
+    pub(super) fn promotion_ids(&self) -> Vec<PointId> {
+        let promotions = self.state.storage.promotions.values();
+        promotions.map(|promotion| promotion.id).collect()
+    }
+
     fn has_pool(&self, node: NodeId) -> bool {
         self.state.pools.get(node, &fast()).is_some()
     }
@@ -173,9 +179,10 @@ impl World {
         if !self.is_up(node) || !self.ask(pools::remove(node, has_failed)) || !has_failed {
             return;
         }
+        let restored = self.promotion_ids();
         let host = self.host(node);
         host.has_failed_pool = false;
-        host.replace_pool(&PoolImage::default());
+        host.replace_pool(&PoolImage::default(), &restored);
         self.expect_loss_of_pool();
     }
 
@@ -209,7 +216,8 @@ impl World {
         if !is_empty {
             image = self.hosts[&node].pool_image.clone();
         }
-        self.host(node).replace_pool(&image);
+        let restored = self.promotion_ids();
+        self.host(node).replace_pool(&image, &restored);
         self.expect_loss_of_pool();
         for disk in image.open {
             self.expect_loss_without_trace(node, disk);

@@ -218,7 +218,9 @@ impl World {
             self.run_agent(node);
             self.run_agent(node);
             if self.state.has_guest_to_stop(&self.state.vms[&id]) {
-                return Err("the guest has not ended yet".to_owned());
+                // Only the guest of a move whose promotion waits for a pool gets no stop.
+                assert!(self.state.moves.active.contains_key(&id));
+                return Err("the guest has not ended yet: turn its host off".to_owned());
             }
         }
         let group = self.state.group_for_failover(DiskId::of_vm(id));

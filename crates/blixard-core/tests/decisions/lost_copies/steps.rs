@@ -507,7 +507,7 @@ impl World {
     fn empty_trash(&mut self) {
         let mut deleted = Vec::new();
         for node in self.up_nodes() {
-            let restored = Vec::from_iter(self.state.storage.promotions.values().map(|it| it.id));
+            let restored = self.promotion_ids();
             let entries = self
                 .host(node)
                 .trash
@@ -599,6 +599,12 @@ impl World {
             // The refusal to change a suspended VM names this command.
             if self.state.moves.suspended.contains_key(&vm) {
                 self.stop(vm);
+            }
+            // A restore on a dead host ends only in this way.
+            let running = self.state.operations.running();
+            let of_vm = running.filter(|operation| operation.vm_id() == Some(vm));
+            for id in Vec::from_iter(of_vm.map(|operation| operation.id)) {
+                self.ask(Change::Operation(id, OperationChange::Cancel));
             }
             self.detach_from(vm);
             self.settle();
