@@ -156,6 +156,8 @@ impl State {
     /// Orders the job of an update, or changes the image at once if the VM needs no job.
     pub(super) fn begin_update(&mut self, vm: VmId, job: Option<Job>, image: ImageId) {
         let Some(job) = job else {
+            // Its first disk will have no stamp either, and lies on the new image.
+            self.storage.first_images.remove(&vm);
             return self.pin_image(vm, image);
         };
         let id = job.id;
