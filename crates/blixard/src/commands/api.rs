@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
@@ -99,6 +99,13 @@ impl Drop for SocketFile<'_> {
 }
 
 async fn on_socket(client: &Client, path: &Path) -> anyhow::Result<()> {
+    // A file of any other kind refuses a connection too, and would count as left behind.
+    if let Ok(facts) = path.symlink_metadata()
+        && !facts.file_type().is_socket()
+    {
+        let problem = format!("{} exists, and is not a socket", path.display());
+        bail!(Failure::usage(problem).next_step("name a new file"));
+    }
     if UnixStream::connect(path)
         .await
         .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)

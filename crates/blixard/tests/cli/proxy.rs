@@ -70,6 +70,17 @@ fn send(mut stream: impl Read + Write, request: &str, headers: &str, body: &str)
 }
 
 #[test]
+fn a_file_that_is_not_a_socket_stays() {
+    let env = TestEnv::new();
+    let _node = env.node();
+    let notes = env.write("notes.txt", "mine");
+
+    let refusal = env.run(&["api", "proxy", "--socket", "notes.txt"]);
+    assert!(refusal.ends_with(2).stderr.contains("is not a socket"));
+    assert_eq!(std::fs::read_to_string(notes).unwrap(), "mine");
+}
+
+#[test]
 fn a_loopback_port_requires_the_token() {
     let env = TestEnv::new();
     let _node = env.node();
