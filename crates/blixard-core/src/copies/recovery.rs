@@ -4,8 +4,7 @@ use super::record::{Recovery, RecoverySource, VolumeSource};
 use crate::limits::{Checked, impossible};
 use crate::storage::space::Space;
 use crate::{
-    DiskGroup, DiskId, JobTask, NodeId, Original, Rejection, Replica, RestoreSource, State, Vm,
-    VmId,
+    DiskGroup, DiskId, JobTask, NodeId, Original, Rejection, RestoreSource, State, Vm, VmId,
 };
 
 #[doc(hidden)]
@@ -173,7 +172,15 @@ impl State {
     /// after a pool has gone back, each disk of a group is complete, although they are not from one instant.
     pub(super) fn check_replica_is_usable(&self, disk: DiskId, node: NodeId) -> Checked {
         let name = self.name_of_disk(disk).ok_or(Rejection::UnknownVm)?;
-        if !self.replica(disk, node).is_some_and(Replica::is_wanted) {
+        // A restore on the node of a replica drops that replica, and may then fail. The node keeps the replica for as long
+        // as it has a snapshot that its VM has yet to get.
+        let mut salvages = self.storage.salvages.values();
+        let is_kept = self.node_of_disk(disk) == Some(node)
+            && salvages.any(|salvage| DiskId::of_vm(salvage.vm) == disk && salvage.at.node == node);
+        if !self
+            .replica(disk, node)
+            .is_some_and(|replica| replica.is_wanted() || is_kept)
+        {
             return impossible(format!("node {node} has no replica of {name}"));
         }
         match self.pools.obstacle_of_copy(node, disk) {

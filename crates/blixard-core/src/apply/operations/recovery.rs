@@ -116,7 +116,10 @@ impl State {
                 }
                 VolumeSource::SameCopy | VolumeSource::Detached => continue,
             };
-            if self.replica(disk, node) == Some(Replica::Copying) {
+            if matches!(
+                self.replica(disk, node),
+                Some(Replica::Copying | Replica::Dropped)
+            ) {
                 self.set_replica(disk, node, Replica::Whole);
             }
         }

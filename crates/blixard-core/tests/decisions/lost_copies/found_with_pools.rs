@@ -737,3 +737,25 @@ fn no_advice_names_an_old_volume_on_a_dead_host() {
         HostOfDies(1),
     ]);
 }
+
+#[test]
+fn a_replica_that_a_failed_restore_has_dropped_can_be_used() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        AddPool(3),
+        SetPool(1, true),
+        Attach(1),
+        SetPoolOfVolume(true),
+        SetReplicas(1, 1),
+        Settle,
+        Dies(1),
+        FailOver(1),
+        Settle,
+        HostOfDies(1),
+        Returns(1),
+        Settle,
+        Recover(1, Choice::Empty),
+        PoolReturnsOld(3),
+    ]);
+}
