@@ -26,6 +26,7 @@
 //!
 //! `BLIXARD_SEED=n` runs one seed alone. A failure prints the shortest sequence that was found for each finding, and for
 //! one seed also each command of that sequence.
+#![allow(clippy::print_stdout, reason = "the trace of one seed is for people")]
 
 mod advice;
 mod clocks;

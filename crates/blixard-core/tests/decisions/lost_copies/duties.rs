@@ -210,11 +210,8 @@ impl World {
 
     fn take_from_trash(&mut self, node: NodeId, entry: PointId) -> bool {
         let host = &self.hosts[&node];
-        if !host
-            .trash
-            .get(&entry)
-            .is_some_and(|entry| !host.is_in_failed_pool(&entry.file))
-        {
+        let found = host.trash.get(&entry);
+        if found.is_none_or(|entry| host.is_in_failed_pool(&entry.file)) {
             return false;
         }
         let Some(Trashed { disk, mut file, .. }) = self.host(node).trash.remove(&entry) else {
