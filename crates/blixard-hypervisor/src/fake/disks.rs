@@ -9,6 +9,7 @@ use crate::folder::DISK_FILE;
 use crate::launch::{Launch, Volume};
 use crate::point::{GuestActivity, Piece, StoredDisk, Tracking};
 use crate::pools::MoveProgress;
+use crate::root::write_as_stopped;
 
 impl DiskControl for FakeDriver {
     fn has_disk(&self, vm: &str) -> bool {
@@ -108,9 +109,26 @@ impl DiskControl for FakeDriver {
 
     fn restore_point(
         &self,
-        _launch: &Launch,
-        _pieces: &mut dyn Iterator<Item = io::Result<Piece>>,
+        launch: &Launch,
+        pieces: &mut dyn Iterator<Item = io::Result<Piece>>,
     ) -> Result<(), GuestError> {
-        Err(GuestError::Unsupported)
+        // Its disks have no content, so it can only give a VM an empty one, as for the update of a container.
+        let is_empty_disk = matches!(pieces.next(), Some(Ok(Piece::Disk { bytes: 0, .. })))
+            && pieces.next().is_none();
+        let root = &self.shared.root;
+        let Some(folder) = root.folder(&launch.vm) else {
+            return Err(GuestError::Unsupported);
+        };
+        if !is_empty_disk {
+            return Err(GuestError::Unsupported);
+        }
+
+        Ok(self.shared.change(&launch.vm, || {
+            folder.create()?;
+            if !matches!(folder.launch(), Ok(Some(_))) {
+                write_as_stopped(&folder, launch)?;
+            }
+            std::fs::write(folder.path().join(DISK_FILE), [])
+        })?)
     }
 }

@@ -60,8 +60,11 @@ impl Work<'_> {
         let context = self.context;
         let disk = DiskId::of_vm(self.vm);
         let file = context.stamps.folder_of(disk).join(DISK_FILE);
+        // The fake driver has disks without a file, which get no stamp.
+        let is_fake = context.driver.has_disk(&self.vm.to_string())
+            && context.raft.read(|state| state.head_of(disk).is_none());
         let mut found = None;
-        if context.pools.exists(&file)? {
+        if context.pools.exists(&file)? || is_fake {
             found = Some(context.stamps.read(disk)?);
         }
         let checked = context
