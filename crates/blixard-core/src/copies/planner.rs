@@ -474,7 +474,12 @@ impl Planner<'_> {
         if id == self.vm.image() {
             return None;
         }
-        Some(self.state.images.get(&id)?.name.clone())
+        Some(
+            self.state
+                .image_as_in(self.vm.name.project(), id)?
+                .name
+                .clone(),
+        )
     }
 
     fn is_at_hand(&self, disk: DiskId) -> bool {

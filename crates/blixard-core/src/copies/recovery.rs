@@ -69,7 +69,7 @@ impl State {
         // A container whose image is lost gets another one by an update, which needs a root disk to replace.
         let is_empty = next == Some(&JobTask::Restore(RestoreSource::Empty));
         let needs_image = !(is_empty && self.is_container(vm));
-        let image = self.images.get(&self.image_of_restore(vm));
+        let image = self.image_as_in(vm.name.project(), self.image_of_restore(vm));
         if let Some(image) = image
             && needs_image
             && image.holders.is_empty()

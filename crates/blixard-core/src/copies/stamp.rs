@@ -236,12 +236,14 @@ impl Stamp {
 
     /// Returns true if this copy equals another, or was reached from it by the guest's writes alone.
     pub fn contains(&self, other: &Self) -> bool {
-        self.reach_on(other.branch) >= Some(other.position)
+        // One failover or restore gives the same branch to all disks of a VM.
+        self.disk == other.disk && self.reach_on(other.branch) >= Some(other.position)
     }
 
     /// Returns true if this copy contains another, or if a user has replaced the other on the way here.
     pub(super) fn supersedes(&self, other: &Self) -> bool {
-        self.contains(other) || reach(&self.replaced, other.branch) >= Some(other.position)
+        let has_replaced = reach(&self.replaced, other.branch) >= Some(other.position);
+        self.contains(other) || self.disk == other.disk && has_replaced
     }
 
     /// Returns true if the disk has been at a later place than this copy, or has left its branch.
@@ -315,6 +317,20 @@ mod tests {
         assert!(!later.contains(&at_position(&first, 8)));
         assert!(!later.supersedes(&at_position(&first, 10)));
         assert_eq!(at_position(&first, 8).last_in_common(&later), Some((1, 2)));
+    }
+
+    #[test]
+    fn a_copy_of_another_disk_is_unrelated_also_on_the_same_branch() {
+        let mut own = at_position(&branch(2), 8);
+        own.replace(&branch(1));
+        for number in [1, 2] {
+            let volume = Stamp {
+                disk: DiskId([2; 16]),
+                ..branch(number)
+            };
+            assert!(own.supersedes(&branch(number)));
+            assert!(!own.contains(&volume) && !own.supersedes(&volume));
+        }
     }
 
     #[test]

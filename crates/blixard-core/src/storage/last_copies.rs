@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::copies::OwnCopy;
 use crate::limits::{Checked, listed};
 use crate::{DiskGroup, DiskId, FeatureLevel, GroupName, NodeId, Rejection, Replica, State, VmId};
 
@@ -247,6 +248,23 @@ impl State {
         needed
     }
 
+    /// Returns a disk that may turn out to be older than its copy on a `reachable` node, as after the return of a pool.
+    fn unread_disk_with_copy_on(
+        &self,
+        node: NodeId,
+        reachable: &BTreeSet<NodeId>,
+    ) -> Option<GroupName> {
+        let mut disks = self.disks_on(node).into_iter();
+        let unread = disks.find(|disk| {
+            self.own_copy(*disk) == Some(OwnCopy::Unread)
+                && self.node_of_disk(*disk) != Some(node)
+                && self
+                    .nodes_with_copy_at_hand(*disk, reachable)
+                    .contains(&node)
+        })?;
+        self.name_of_disk(unread)
+    }
+
     /// Returns the VMs for which a node keeps last writes or snapshots from before a failover.
     fn vms_with_files_left_on(&self, node: NodeId) -> BTreeSet<&crate::VmName> {
         let salvages = self.storage.salvages.values();
@@ -279,6 +297,11 @@ impl State {
                 "node {node} has {description} of {}: run {} first, or add --force",
                 listed(alike.map(|it| &it.of)),
                 first.command()
+            )));
+        }
+        if let Some(of) = self.unread_disk_with_copy_on(node, reachable) {
+            return Err(Rejection::Impossible(format!(
+                "node {node} has a copy of {of}, whose own node has yet to check the disk: try again in a moment, or add --force"
             )));
         }
         // A node that is lost cannot hand them over, and its removal is the usual end of a failover.
@@ -450,7 +473,11 @@ impl State {
         let can_read =
             |node| reachable.contains(&node) && self.failure_of_pool(node, group.id).is_none();
         if self.is_outdated(group.id) && group.node.is_some_and(can_read) {
-            steps.push(KEEP_OLD_VOLUME.to_owned());
+            let mut step = KEEP_OLD_VOLUME.to_owned();
+            if self.storage.volumes.get(&group.id)?.vm.is_some() {
+                step += &format!(", after {}", group.name.command("detach"));
+            }
+            steps.push(step);
         }
         (self.has_stamps() && !steps.is_empty()).then(|| steps.join("; "))
     }

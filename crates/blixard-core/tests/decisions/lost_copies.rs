@@ -20,7 +20,7 @@
 //! recovery.rs    `blixard vm recover`
 //! oracle.rs      the expectations
 //! advice.rs      the end of each sequence, which follows the product's advice
-//! found.rs       fixed sequences that long runs have found; found_with_pools.rs has those with pools
+//! found.rs       fixed sequences that long runs have found; found_with_*.rs have those with pools
 //! known.rs       fixed sequences on which release 0.4.0 loses data, and the search for them without stamps
 //! ```
 //!
@@ -33,6 +33,7 @@ mod clocks;
 mod duties;
 mod files;
 mod found;
+mod found_with_old_pools;
 mod found_with_pools;
 mod hosts;
 mod jobs;

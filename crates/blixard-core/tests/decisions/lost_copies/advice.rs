@@ -74,6 +74,9 @@ impl World {
             return Ok(());
         }
         if advice.contains("--from disk") {
+            if advice.contains("volume detach") {
+                self.detach_everywhere(disk);
+            }
             self.keep_old_volume(disk);
             return Ok(());
         }

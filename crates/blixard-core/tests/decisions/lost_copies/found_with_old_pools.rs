@@ -1,0 +1,60 @@
+//! Sequences in which long runs have found faults after a pool had returned with old content.
+
+use super::found::check;
+use super::recovery::Choice;
+use super::steps::Step::*;
+
+#[test]
+fn the_backup_of_a_volume_does_not_stand_in_for_that_of_a_lost_disk() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        Attach(1),
+        SetHa(1, true),
+        Settle,
+        HostOfDies(1),
+        Settle,
+        BackupIsDue(1, 1),
+        PoolReturnsOld(2),
+        Recover(1, Choice::Empty),
+        Settle,
+        BackupIsDue(1, 1),
+    ]);
+}
+
+#[test]
+fn a_removal_waits_until_a_returned_pool_is_read() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetHa(1, true),
+        Settle,
+        PoolsAreSaved,
+        Dies(1),
+        Settle,
+        Returns(1),
+        Settle,
+        PoolReturnsOld(2),
+        Remove(1),
+    ]);
+}
+
+#[test]
+fn the_advice_for_an_old_volume_knows_that_a_vm_has_it() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        AddPool(3),
+        Attach(1),
+        SetPoolOfVolume(true),
+        SetReplicas(1, 1),
+        Settle,
+        PoolsAreSaved,
+        Settle,
+        HostOfDies(1),
+        Recover(1, Choice::Empty),
+        PoolReturnsOld(2),
+    ]);
+}
