@@ -44,6 +44,8 @@ fn an_interrupted_move_leaves_one_guest_and_nothing_else() {
                 cluster.cut(node, Cut::BothWays);
                 std::thread::sleep(Duration::from_millis(random.below(8_000)));
                 cluster.heal(node);
+                // A move to a node that the leader has not heard again is rightly refused.
+                cluster.wait_complete();
             }
         }
         println!(
