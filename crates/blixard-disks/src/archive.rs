@@ -279,7 +279,35 @@ impl Archive {
 
 /// Decodes a descriptor. Bytes of an unknown encoding, as in its comments, do not matter.
 pub(super) fn decode(text: &[u8]) -> String {
+    // An editor that converts a file to UTF-8 leaves its declaration as it is.
+    if str::from_utf8(text).is_err()
+        && let Some(encoding) = declared_encoding(text)
+    {
+        return encoding.decode(text).0.into_owned();
+    }
     blixard_core::decode_text(text).unwrap_or_else(|| String::from_utf8_lossy(text).into_owned())
+}
+
+/// Returns the encoding that a `.vmx` file, the descriptor of a VMDK or an XML document declares.
+fn declared_encoding(text: &[u8]) -> Option<&'static encoding_rs::Encoding> {
+    let lossy = String::from_utf8_lossy(text).to_ascii_lowercase();
+    let declaration = lossy.split(['\r', '\n']).map(str::trim).find_map(|line| {
+        match line.strip_prefix("<?xml ") {
+            Some(attributes) => Some(attributes.split_once("encoding")?.1),
+            None => line.trim_start_matches('.').strip_prefix("encoding"),
+        }
+    })?;
+    let label = declaration.split(['"', '\'']).nth(1)?;
+    // VMware names some encodings by their code pages.
+    let label = match label {
+        "windows-936" | "windows-936-2000" => "gbk",
+        "windows-949-2000" => "euc-kr",
+        "windows-950" => "big5",
+        other => other,
+    };
+    // The declaration was readable as ASCII, so the file is not in UTF-16. UTF-8 has failed already.
+    let encoding = encoding_rs::Encoding::for_label(label.as_bytes())?;
+    (encoding.is_ascii_compatible() && encoding != encoding_rs::UTF_8).then_some(encoding)
 }
 
 /// Opens a regular file below a folder. Fails for a name or a link that leads out of the folder.

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use blixard_runtime::damage::read_bounded;
-use blixard_runtime::text::decode_text;
+use blixard_runtime::text::{decode_text, with_line_feeds};
 use reqwest::header::{
     AUTHORIZATION, CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING,
 };
@@ -15,7 +15,10 @@ use super::unquoted;
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 fn read_text(path: &Path) -> anyhow::Result<String> {
-    decode_text(&read_bounded(path, FILE_BYTES_MAX)?).context("it is not text: save it as UTF-8")
+    let text = decode_text(&read_bounded(path, FILE_BYTES_MAX)?);
+    Ok(with_line_feeds(
+        &text.context("it is not text: save it as UTF-8")?,
+    ))
 }
 
 /// Reads a file with one header a line, as `Name: value`. Skips empty lines and comments.

@@ -83,6 +83,26 @@ fn normal_port(text: &str) -> Option<String> {
     is_valid.then(|| text.to_owned())
 }
 
+impl UsbPort {
+    /// Checks that Linux can give a port this name. The state may have ports from before this check.
+    ///
+    /// # Errors
+    /// When a number is 0, or begins with 0.
+    #[doc(hidden)]
+    pub fn check_can_match(&self) -> crate::limits::Checked {
+        if !self
+            .0
+            .split(['-', '.'])
+            .any(|number| number.starts_with('0'))
+        {
+            return Ok(());
+        }
+        crate::limits::invalid(format!(
+            "no USB port is named {self}, because their numbers never begin with 0: copy it from `blixard device list --host HOST`"
+        ))
+    }
+}
+
 fn normal_address(text: &str) -> Option<String> {
     let (slot, function) = text.split_once('.')?;
     let (domain, bus, device) = match slot.splitn(4, ':').collect::<Vec<_>>()[..] {

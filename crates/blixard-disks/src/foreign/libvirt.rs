@@ -123,14 +123,17 @@ fn read_firmware(domain: &Element, vm: &mut ForeignVm) {
     let keys = features
         .filter(|it| it.attribute("name") == Some("enrolled-keys"))
         .find_map(|it| it.attribute("enabled"));
-    let template = domain
-        .attribute_at("os/nvram", "template")
-        .unwrap_or_default();
-    let has_keys = keys.map_or(
-        template.contains(".ms.") || template.contains("secboot"),
-        |enabled| enabled == "yes",
-    );
-    vm.hardware.secure_boot = has_keys.then_some(true);
+    let has_keys = match (keys, domain.attribute_at("os/nvram", "template")) {
+        (Some(enabled), _) => Some(enabled == "yes"),
+        (None, Some(template)) => Some(template.contains(".ms.") || template.contains("secboot")),
+        // libvirt then takes the variables that belong to the loader.
+        (None, None) if loader.contains(".ms.") || loader.contains("-ms-") => Some(true),
+        (None, None) => None,
+    };
+    if has_keys.is_none() && domain.attribute_at("os/loader", "secure") == Some("yes") {
+        vm.lose("Secure Boot, if its variables had keys: --secure-boot turns it on");
+    }
+    vm.hardware.secure_boot = has_keys.filter(|has_keys| *has_keys);
     domain.dismiss_all("os/firmware os/nvram");
 }
 

@@ -85,6 +85,7 @@ pub struct ForeignDisk {
 impl ForeignVm {
     /// Parses a description in any of the formats.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        let text = &text.replace("\r\n", "\n").replace('\r', "\n");
         let mut vm = if text.trim_start().starts_with('<') {
             let root = xml::parse(text)?;
             let mut vm = match root.name.as_str() {

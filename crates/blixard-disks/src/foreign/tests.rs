@@ -591,3 +591,89 @@ fn the_disk_with_a_system_boots_unless_a_user_or_the_description_names_another()
             .contains("data.vmdk, system.vmdk")
     );
 }
+
+fn ovf_with_disk(second_disk: &str) -> String {
+    let item = |id: &str| {
+        format!(
+            "<Item><ResourceType>17</ResourceType><HostResource>ovf:/disk/{id}</HostResource></Item>"
+        )
+    };
+    format!(
+        "<Envelope><References><File id='f' href='a.vmdk'/></References>\
+         <DiskSection><Disk diskId='a' fileRef='f' parentRef=''/>{second_disk}</DiskSection>\
+         <VirtualSystem><VirtualHardwareSection>{}{}</VirtualHardwareSection></VirtualSystem></Envelope>",
+        item("a"),
+        item("b")
+    )
+}
+
+#[test]
+fn an_empty_reference_to_a_file_means_an_empty_disk() {
+    let disk = "<Disk diskId='b' capacity='4' capacityAllocationUnits='byte * 2^30' fileRef=''/>";
+    let vm = ForeignVm::parse(&ovf_with_disk(disk)).unwrap();
+    assert_eq!(
+        (&vm.disks[1].file, vm.disks[1].bytes),
+        (&None, Some(4 << 30))
+    );
+}
+
+#[test]
+fn a_description_is_read_in_the_encoding_that_it_declares() {
+    let vmx = |encoding: &str, name: &[u8]| {
+        let head = format!(
+            ".encoding = \"{encoding}\"\rconfig.version = \"8\"\rsata0:0.present = \"TRUE\"\r"
+        );
+        [
+            head.as_bytes(),
+            b"sata0:0.fileName = \"",
+            name,
+            b".vmdk\"\r",
+        ]
+        .concat()
+    };
+    let xml = |name: &[u8]| {
+        let head =
+            b"<?xml version='1.0' encoding='windows-1251'?><domain><devices><disk><source file='";
+        [head, name, b".vmdk'/></disk></devices></domain>"].concat()
+    };
+    for (bytes, expected) in [
+        (vmx("GBK", b"\xd3\xca\xbc\xfe"), "邮件"),
+        (vmx("Shift_JIS", b"\x83\x5c"), "ソ"),
+        (vmx("windows-1252", b"5\x80"), "5€"),
+        (vmx("GBK", "邮件".as_bytes()), "邮件"),
+        (xml(b"\xe4\xe0"), "да"),
+    ] {
+        let vm = ForeignVm::parse(&crate::archive::decode(&bytes)).unwrap();
+        assert_eq!(vm.disks[0].file, Some(format!("{expected}.vmdk")));
+    }
+}
+
+#[test]
+fn secure_boot_is_kept_or_listed() {
+    let read = |os: &str| {
+        let disk = "<devices><disk><source file='a.img'/></disk></devices>";
+        let vm = ForeignVm::parse(&format!("<domain><os>{os}</os>{disk}</domain>")).unwrap();
+        let is_listed = vm
+            .not_kept
+            .iter()
+            .any(|what| what.starts_with("Secure Boot"));
+        (vm.hardware.secure_boot, is_listed)
+    };
+    let loader = |file: &str| format!("<loader secure='yes' type='pflash'>/{file}</loader>");
+    let without_keys = loader("OVMF_CODE_4M.ms.fd") + "<nvram template='/OVMF_VARS_4M.fd'/>";
+
+    assert_eq!(read(&loader("OVMF_CODE_4M.ms.fd")), (Some(true), false));
+    assert_eq!(read(&loader("OVMF_CODE.secboot.fd")), (None, true));
+    assert_eq!(read(&without_keys), (None, false));
+}
+
+#[test]
+fn lines_of_a_vmx_file_that_have_no_effect_are_listed() {
+    let text = "config.version = \"8\"\nmemsize = \"512\"\nnumvcpus 4\nMemSize = \"1024\"\n\
+                sata0:0.present = \"TRUE\"\nsata0:0.fileName = \"a.vmdk\"\n";
+    let expected = [
+        "line 3, which is no setting",
+        "line 2, whose value line 4 replaces",
+    ];
+    assert_eq!(ForeignVm::parse(text).unwrap().not_kept, expected);
+}

@@ -136,7 +136,31 @@ pub(super) fn read(text: &str) -> Result<ForeignVm, String> {
         vm.lose("its saved memory: resume it in VMware and shut it down, or its disks are as after a power loss");
     }
     report_the_rest(&settings, &mut vm);
+    report_ignored_lines(text, &mut vm);
     Ok(vm)
+}
+
+/// Lists the lines that are no settings, and those whose value a later line replaces.
+fn report_ignored_lines(text: &str, vm: &mut ForeignVm) {
+    let mut seen = BTreeMap::new();
+    for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let Some((key, value)) = line.split_once('=') else {
+            vm.lose(format!("line {number}, which is no setting"));
+            continue;
+        };
+        let value = unquoted(value.trim());
+        if let Some((earlier, first)) =
+            seen.insert(key.trim().to_lowercase(), (number, value.clone()))
+            && first != value
+        {
+            vm.lose(format!(
+                "line {earlier}, whose value line {number} replaces"
+            ));
+        }
+    }
 }
 
 fn report_the_rest(settings: &Settings, vm: &mut ForeignVm) {

@@ -23,10 +23,11 @@ pub(super) struct Element {
 }
 
 impl Element {
+    /// Returns the value of an attribute. Some programs write an empty one where they mean none.
     pub(super) fn attribute(&self, name: &str) -> Option<&str> {
         self.attributes
             .iter()
-            .find(|(own, _)| own == name)
+            .find(|(own, value)| own == name && !value.is_empty())
             .map(|(_, value)| value.as_str())
     }
 

@@ -205,7 +205,7 @@ fn found_table(devices: &[FoundDeviceView]) -> String {
             usable = format!("no ({})", before + 1);
         }
         table.row([
-            &if found.pci.is_some() { "pci" } else { "usb" },
+            &if found.port.is_some() { "usb" } else { "pci" },
             &address_of(found),
             &found.ids,
             &output::list(&found.serial),

@@ -127,6 +127,15 @@ impl Schedule {
         length_s as u64 * 1000
     }
 
+    /// Returns its time of day as `HH:MM`, if it has one and no zone. That time is in UTC.
+    #[doc(hidden)]
+    pub fn time_in_utc(self) -> Option<String> {
+        let time_s = self.offset_s % DAY_S;
+        let hours = time_s / HOUR_S;
+        let minutes = time_s % HOUR_S / MINUTE_S;
+        (time_s > 0 && self.zone.is_none()).then(|| format!("{hours:02}:{minutes:02}"))
+    }
+
     /// Returns the lowest feature level whose releases can read its text.
     pub(crate) fn level(self) -> FeatureLevel {
         if self.cycle == Cycle::Month || self.offset_s >= DAY_S || self.zone.is_some() {

@@ -23,12 +23,28 @@ pub(crate) async fn change(
     Body(context, change): Body<LabelChange>,
 ) -> Result<Json<()>, Fault> {
     if let Some(name) = change.new_name() {
+        refuse_unusable_name(name)?;
         refuse_taken_name(&server, node, name)?;
     }
     server
         .change(context, Change::LabelNode(node, change))
         .await?;
     Ok(Json(()))
+}
+
+/// Refuses a name that no command could use, because it has another meaning wherever a host is named.
+fn refuse_unusable_name(name: &str) -> Result<(), Fault> {
+    let digits = name.strip_prefix(['-', '+']).unwrap_or(name);
+    let meaning = if name.eq_ignore_ascii_case("all") {
+        "all hosts"
+    } else if !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        "the number of a node"
+    } else {
+        return Ok(());
+    };
+    let text =
+        format!("{name} means {meaning}, so no host can be called by it: choose another name");
+    Err(Fault::new(FaultKind::Conflict, text))
 }
 
 /// Refuses the name of another node, in any letter case, because both would then appear only by their numbers.

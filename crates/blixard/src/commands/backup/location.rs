@@ -138,7 +138,10 @@ fn read_text(path: &Path) -> anyhow::Result<String> {
 pub(in crate::commands) fn read_certificates(path: &Path) -> anyhow::Result<String> {
     let mut certificates = String::new();
     let mut is_inside = false;
-    for line in read_text(path)?.lines().map(str::trim) {
+    for line in blixard_runtime::text::with_line_feeds(&read_text(path)?)
+        .lines()
+        .map(str::trim)
+    {
         is_inside |= line == "-----BEGIN CERTIFICATE-----";
         if is_inside {
             certificates += line;

@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use anyhow::Context;
 use blixard_core::{VmDefinition, VolumeName};
+use blixard_runtime::text::with_line_feeds;
 use clap::Args;
 
 use super::seed_file;
@@ -73,10 +74,20 @@ fn variable_of(text: &str) -> Result<(String, String), &'static str> {
     Ok((name.to_owned(), value))
 }
 
+/// Returns a warning if a value has a placeholder that a shell or Compose would replace. It quotes no part of the value.
+pub(in crate::commands) fn warning_about_placeholder(name: &str, value: &str) -> Option<String> {
+    let (_, rest) = value.split_once("${")?;
+    rest.contains('}').then(|| {
+        format!(
+            "the variable {name} has a ${{...}}, which is not replaced: the workload gets that text"
+        )
+    })
+}
+
 /// Reads a file by the rules of Docker: a value is the rest of its line, with all quotes and blanks.
 fn read_lines(text: &str, path: &Path) -> Result<Variables, Failure> {
     let mut variables = Variables::new();
-    for (number, line) in (1..).zip(text.lines()) {
+    for (number, line) in (1..).zip(with_line_feeds(text).lines()) {
         let line = line.trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;
@@ -91,6 +102,9 @@ fn read_lines(text: &str, path: &Path) -> Result<Variables, Failure> {
             output::note(&format!(
                 "warning: {place}: the quotes are a part of the value, as under Docker"
             ));
+        }
+        if let Some(warning) = warning_about_placeholder(&name, &value) {
+            output::note(&format!("warning: {place}: {}", output::clean(&warning)));
         }
         variables.insert(name, value);
     }
@@ -151,6 +165,16 @@ mod tests {
         let expected = [("A", "\"last\""), ("B", "x=y "), ("C", ""), ("PATH", &path)];
         let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
         assert_eq!(read, Variables::from(expected));
+    }
+
+    #[test]
+    fn each_kind_of_line_end_separates_variables() {
+        for end in ["\n", "\r\n", "\r"] {
+            let read = read_lines(&["# note", "A=1", "B=2", ""].join(end), "db.env".as_ref());
+            let expected =
+                [("A", "1"), ("B", "2")].map(|(name, value)| (name.into(), value.into()));
+            assert_eq!(read.unwrap(), Variables::from(expected), "{end:?}");
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 
 use crate::failure::Failure;
-use crate::support::values;
+use crate::support::{output, values};
 
 #[derive(Debug, Default, PartialEq, Args)]
 pub(in crate::commands) struct PolicyFlags {
@@ -54,7 +54,28 @@ fn schedule_or_never(text: &str) -> Result<Verifications, String> {
     text.parse().map(|schedule| Verifications(Some(schedule)))
 }
 
+/// Says that the time of a schedule without a zone is in UTC.
+fn remark_on_zone(schedule: Schedule) -> Option<String> {
+    let time = schedule.time_in_utc()?;
+    Some(format!(
+        "{schedule} is at {time} UTC; for local time, add a zone, as in \"{schedule} Europe/Berlin\""
+    ))
+}
+
 impl PolicyFlags {
+    /// Prints a note for each schedule whose time may be taken for local time.
+    pub(in crate::commands) fn note_zones(&self) {
+        let verifications = self
+            .verify_every
+            .and_then(|Verifications(schedule)| schedule);
+        let snapshots = self.snapshots.map(|policy| policy.every);
+        for schedule in [self.every, verifications, snapshots].into_iter().flatten() {
+            if let Some(remark) = remark_on_zone(schedule) {
+                output::note(&format!("note: {remark}"));
+            }
+        }
+    }
+
     /// Sets the settings of a VM whose flags were given.
     pub(super) fn edit_vm(&self, vm: &mut VmDefinition) -> anyhow::Result<()> {
         vm.ha = self.ha.unwrap_or(vm.ha);

@@ -177,6 +177,7 @@ impl Properties {
 
     /// Reads and checks the files that the flags name.
     pub(super) fn read(&self) -> anyhow::Result<Edits<'_>> {
+        self.policy_flags().note_zones();
         let mut files = FirstBoot::default();
         files.user_data = self
             .user_data

@@ -35,6 +35,7 @@ pub(super) fn read(value: &str) -> anyhow::Result<Vec<String>> {
     } else {
         (value, seed_file::read(value.as_ref())?)
     };
+    let text = blixard_runtime::text::with_line_feeds(&text);
     if text.lines().any(begins_private_key) {
         let is_openssh_file = !is_text && !text.contains("PuTTY");
         let example = if is_openssh_file {
