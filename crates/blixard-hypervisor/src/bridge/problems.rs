@@ -117,15 +117,69 @@ fn filter_problem(bridge: &Link) -> Option<Problem> {
     if reads("/proc/thread-self/net/ip_tables_names", "filter") {
         rules += &run("iptables-legacy", "iptables", &["-S"], "").unwrap_or_default();
     }
-    let has_exception = rules
-        .split([' ', '"', '\n'])
-        .any(|word| word == name || word == "physdev");
-    (stops_forwarding(&rules) && !has_exception).then(|| {
+    (stops_forwarding(&rules) && !forwards_frames_of(&rules, name)).then(|| {
         Problem::new(
             format!("the host's firewall drops the frames that cross bridge {name}, as Docker and firewalld set it up"),
             format!("`iptables -I FORWARD -i {name} -o {name} -j ACCEPT`, or with firewalld `firewall-cmd --zone=trusted --change-interface={name}`"),
         )
     })
+}
+
+/// Returns each rule of a listing of `nft` or `iptables -S`, with its table and its chain.
+fn rules_by_chain(listing: &str) -> Vec<((&str, &str), &str)> {
+    let mut rules = Vec::new();
+    let mut table = "";
+    let mut chain = "";
+    for line in listing.lines().map(str::trim) {
+        match line.split_once(' ') {
+            Some(("table", _)) => table = line,
+            Some(("chain", rest)) => chain = rest.trim_end_matches([' ', '{']),
+            Some(("-A", rest)) => {
+                let (chain, rule) = rest.split_once(' ').unwrap_or((rest, ""));
+                rules.push((("iptables", chain), rule));
+            }
+            _ => rules.push(((table, chain), line)),
+        }
+    }
+    rules
+}
+
+/// Returns true if a rule accepts the frames that cross a bridge. A rule for the host's own input does not.
+fn forwards_frames_of(listing: &str, bridge: &str) -> bool {
+    let rules = rules_by_chain(listing);
+    let mut chains = vec![("iptables", "FORWARD")];
+    chains.extend(
+        rules
+            .iter()
+            .filter(|(_, rule)| rule.contains("hook forward"))
+            .map(|(chain, _)| *chain),
+    );
+
+    // The list grows by each chain to which one of its chains jumps.
+    let mut next = 0;
+    while let Some((table, name)) = chains.get(next).copied() {
+        next += 1;
+        for (_, rule) in rules.iter().filter(|(chain, _)| *chain == (table, name)) {
+            let words = Vec::from_iter(rule.split([' ', '"', ',']).filter(|word| !word.is_empty()));
+            let jump = words
+                .windows(2)
+                .find(|pair| ["jump", "goto", "-j", "-g"].contains(&pair[0]));
+            let target = jump.map(|pair| pair[1]);
+            let accepts = words.contains(&"accept")
+                || target.is_some_and(|target| target == "ACCEPT" || target.ends_with("trusted"));
+            if accepts
+                && words
+                    .iter()
+                    .any(|word| *word == bridge || word.eq_ignore_ascii_case("physdev"))
+            {
+                return true;
+            }
+            if let Some(target) = target.filter(|target| !chains.contains(&(table, target))) {
+                chains.push((table, target));
+            }
+        }
+    }
+    false
 }
 
 /// Returns true if a forward chain, as `nft` or `iptables -S` list it, stops each packet that no rule accepts.
@@ -178,5 +232,33 @@ mod tests {
             "-A FORWARD -j REJECT --reject-with icmp-host-prohibited"
         ));
         assert!(!stops_forwarding("-A FORWARD -i virbr0 -j REJECT"));
+    }
+
+    #[test]
+    fn only_a_rule_that_accepts_forwarded_frames_is_an_exception() {
+        let nft = |input: &str, below_forward: &str| {
+            let listing = format!(
+                "table ip filter {{\nchain in {{\ntype filter hook input priority 0;\n{input}\n}}\n\
+                 chain fwd {{\ntype filter hook forward priority 0; policy drop;\ncounter jump user\n}}\n\
+                 chain user {{\n{below_forward}\njump fwd\n}}\n}}"
+            );
+            forwards_frames_of(&listing, "br0")
+        };
+        assert!(!nft("iifname \"br0\" accept", ""));
+        assert!(!nft("", "iifname \"br0\" goto filter_FWD_public"));
+        assert!(!nft("", "iifname \"br01\" accept"));
+        assert!(nft("", "iifname \"br0\" oifname \"br0\" accept"));
+        assert!(nft(
+            "",
+            "iifname { \"br0\", \"br1\" } goto filter_FWD_trusted"
+        ));
+
+        let iptables =
+            |rule: &str| forwards_frames_of(&format!("-A FORWARD -j DOCKER-USER\n{rule}"), "br0");
+        assert!(!iptables("-A INPUT -i br0 -j ACCEPT"));
+        assert!(iptables("-A DOCKER-USER -i br0 -j ACCEPT"));
+        assert!(iptables(
+            "-A FORWARD -m physdev --physdev-is-bridged -j ACCEPT"
+        ));
     }
 }
