@@ -5,8 +5,11 @@ Release: 1
 Summary: Virtual machines on a cluster of Linux hosts anywhere
 License: MIT OR Apache-2.0
 Requires: iproute, nftables, qemu-img, qemu-kvm-core
+# QEMU has these devices as modules. The RHEL family and Fedora give their packages different names.
+Requires: (qemu-kvm-device-usb-host or qemu-device-usb-host)
 Recommends: bzip2, ca-certificates, openssh-clients, swtpm, xz, zstd
 %ifarch aarch64
+Requires: (qemu-kvm-device-display-virtio-gpu-pci or qemu-device-display-virtio-gpu-pci)
 Recommends: edk2-aarch64
 %else
 Recommends: edk2-ovmf

@@ -155,7 +155,9 @@ pub use fake::{FakeDriver, FakeScript};
 pub use guest::{GuestFacts, TunnelEnd};
 pub use hardware::{DiskLimits, LaunchHardware};
 pub use host::watchdog::{Watchdog, is_shutting_down};
-pub use host::{HostFacts, limits_advice, probe, probe_kvm, probe_limits, restore_limits};
+pub use host::{
+    HostFacts, limits_advice, probe, probe_kvm, probe_limits, restore_limits, stop_guests_with_host,
+};
 pub use launch::{Disk, Kernel, Lan, Launch, NetworkCard, Volume};
 pub use log::{LOG_FILE_BYTES_MAX, LogChunk, LogPosition, LogSpan};
 pub use migration::{Departure, GuestDescription};

@@ -16,7 +16,12 @@ use rustix::io::FdFlags;
 
 /// Starts a guard for a vm's folder, in a new session. The guard reports on its standard output.
 #[allow(unsafe_code)]
-pub(crate) fn spawn_guard(command: &[OsString], dir: &Path, stderr: File) -> io::Result<Child> {
+pub(crate) fn spawn_guard(
+    command: &[OsString],
+    dir: &Path,
+    stderr: File,
+    cores: Option<&[usize]>,
+) -> io::Result<Child> {
     let (program, arguments) = split(command)?;
     let mut guard = Command::new(program);
     guard
@@ -25,11 +30,23 @@ pub(crate) fn spawn_guard(command: &[OsString], dir: &Path, stderr: File) -> io:
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(stderr);
-    // SAFETY: setsid is a plain system call; nothing allocates or locks between fork and exec. The call happens there
+    let affinity = cores.map(|cores| {
+        let mut set = rustix::thread::CpuSet::new();
+        let known = cores
+            .iter()
+            .filter(|core| **core < rustix::thread::CpuSet::MAX_CPU);
+        known.for_each(|core| set.set(*core));
+        set
+    });
+    // SAFETY: both are plain system calls; nothing allocates or locks between fork and exec. The call happens there
     // instead of in the guard's `main`, so that a signal to this process's group can never reach the guard.
     unsafe {
-        guard.pre_exec(|| {
+        guard.pre_exec(move || {
             nix::unistd::setsid()?;
+            if let Some(set) = &affinity {
+                // An admin may have confined the node to other cores, which then are the better choice.
+                let _ = rustix::thread::sched_setaffinity(None, set);
+            }
             Ok(())
         });
     }

@@ -168,13 +168,17 @@ impl Agent {
             failures.retain(|name, _| is_used(name));
             failures.clone()
         };
-        let changed = move || {
+        let changed = move |driver: &dyn blixard_hypervisor::VmDriver| {
+            let has_usb = named.iter().any(|(device, _)| !device.is_pci());
+            let usb_obstacle = if has_usb { driver.usb_obstacle() } else { None };
             let mut problems = BTreeMap::new();
             let mut has_changed = false;
             for (device, _) in &named {
                 let name = &device.definition.name;
-                let problem = HostDevices::default()
-                    .problem_of(device)
+                let problem = usb_obstacle
+                    .clone()
+                    .filter(|_| !device.is_pci())
+                    .or_else(|| HostDevices::default().problem_of(device))
                     .or(failures.get(name).cloned());
                 let problem =
                     problem.map(|it| it[..it.floor_char_boundary(REASON_BYTES_MAX)].to_owned());
@@ -184,7 +188,7 @@ impl Agent {
             has_changed.then_some(problems)
         };
 
-        if let Some(problems) = self.blocking(move |_| changed()).await {
+        if let Some(problems) = self.blocking(changed).await {
             let node = self.inner.me;
             let change = Change::Device(DeviceChange::Report(node, problems));
             // After a failure, the next round reports again.

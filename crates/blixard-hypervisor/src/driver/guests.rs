@@ -64,6 +64,11 @@ pub trait GuestControl {
         devices: &[DeviceDefinition],
     ) -> Result<BTreeMap<DeviceName, String>, GuestError>;
 
+    /// Returns the reason why no guest of this driver can get a USB device.
+    fn usb_obstacle(&self) -> Option<String> {
+        None
+    }
+
     /// Gives the PCI devices that launches have taken back to the host, except these and those that a guest has.
     fn return_pci_devices(&self, kept: &BTreeSet<PciAddress>) -> std::io::Result<()>;
 

@@ -275,7 +275,11 @@ pub(super) fn advice() -> &'static str {
     let has_controllers = own_group().is_ok_and(|(mount, _)| check_controllers(&mount).is_ok());
     let is_delegated = delegated_parent().is_ok_and(|parent| check_controllers(&parent).is_ok());
 
-    if !has_controllers {
+    // The firmware of a Raspberry Pi adds `cgroup_disable=memory` by itself.
+    let model = std::fs::read_to_string("/proc/device-tree/model").unwrap_or_default();
+    if !has_controllers && model.starts_with("Raspberry Pi") {
+        "add `cgroup_enable=memory` to the line in /boot/firmware/cmdline.txt, and reboot"
+    } else if !has_controllers {
         "boot the host with version 2 control groups and their cpu and memory controllers: remove \
          `systemd.unified_cgroup_hierarchy=0` and `cgroup_disable=` from the kernel's command line; a container needs \
          both controllers from its host"

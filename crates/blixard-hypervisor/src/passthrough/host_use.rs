@@ -1,17 +1,17 @@
-//! Finds the disks and network cards behind a device that the host itself uses.
+//! Finds the disks, network cards and video cards behind a device that the host itself uses.
 
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::libc;
 use nix::sys::socket::SockaddrStorage;
 
-use super::sysfs::{ALLOW_ADVICE, HostDevices, names_in};
+use super::sysfs::{ALLOW_ADVICE, HostDevices, attribute, names_in};
 
 impl HostDevices {
-    /// Checks that the host uses no disk and no network card behind a device.
+    /// Checks that the host uses no disk, network card or video card behind a device.
     pub(super) fn check_unused(&self, device: &Path) -> io::Result<()> {
         let device = fs::canonicalize(device)?;
         for disk in self.behind(&device, "class/block") {
@@ -28,7 +28,49 @@ impl HostDevices {
                 )));
             }
         }
+        if let Some(program) = self.user_of(&self.video_files(&device)) {
+            return Err(io::Error::other(format!(
+                "the host's program {program} uses its video card: first end that program"
+            )));
+        }
         Ok(())
+    }
+
+    /// Returns the files through which programs use a video card.
+    fn video_files(&self, device: &Path) -> Vec<PathBuf> {
+        let names = self.behind(device, "class/drm");
+        let mut files = Vec::from_iter(names.iter().map(|name| self.dev("dri").join(name)));
+        // NVIDIA's driver has files of its own.
+        let cards = self.root.join("proc/driver/nvidia/gpus");
+        let description = cards
+            .join(device.file_name().unwrap_or_default())
+            .join("information");
+        for line in fs::read_to_string(description).unwrap_or_default().lines() {
+            if let Some(number) = line.strip_prefix("Device Minor:") {
+                files.push(self.dev(&format!("nvidia{}", number.trim())));
+            }
+        }
+        files
+    }
+
+    /// Returns the name of a process that has one of some files open. The service sees the files of only some processes.
+    fn user_of(&self, files: &[PathBuf]) -> Option<String> {
+        if files.is_empty() {
+            return None;
+        }
+        let processes = self.root.join("proc");
+        let mut ids = names_in(&processes)
+            .into_iter()
+            .filter(|name| name.parse::<u32>().is_ok());
+        ids.find_map(|id| {
+            let process = processes.join(&id);
+            let descriptors = process.join("fd");
+            let mut targets = names_in(&descriptors)
+                .into_iter()
+                .filter_map(|number| fs::read_link(descriptors.join(number)).ok());
+            targets.find(|target| files.contains(target))?;
+            Some(format!("{} (process {id})", attribute(&process, "comm")?))
+        })
     }
 
     /// Returns the members of a class that are behind a device.

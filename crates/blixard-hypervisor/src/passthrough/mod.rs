@@ -2,12 +2,14 @@
 //!
 //! ```text
 //! sysfs.rs      reads the kernel's description of devices
-//! host_use.rs   finds the disks and network cards that the host itself uses
+//! host_use.rs   finds the disks, network cards and video cards that the host itself uses
 //! usb.rs        finds and opens USB devices
 //! pci.rs        finds IOMMU groups
+//! addresses.rs  finds the addresses that a guest needs for PCI devices
 //! vfio.rs       takes a group from the host's drivers, and gives it back
 //! ```
 
+mod addresses;
 mod host_use;
 mod pci;
 mod sysfs;
@@ -18,6 +20,7 @@ use std::io;
 
 use blixard_core::{Device, DeviceDefinition, PciGroup};
 
+pub(crate) use addresses::PciNeeds;
 pub use sysfs::{FoundDevice, HostDevices};
 pub(crate) use usb::UsbDevice;
 pub(crate) use vfio::Vfio;

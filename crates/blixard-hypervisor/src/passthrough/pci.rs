@@ -1,7 +1,7 @@
 //! Finds the PCI devices of this host, and their IOMMU groups.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use blixard_core::{DeviceIds, PciAddress, PciGroup};
 use rustix::fs::Access;
@@ -46,12 +46,25 @@ impl HostDevices {
     }
 
     fn ids_of(&self, address: &PciAddress) -> Option<DeviceIds> {
-        let [vendor, product] =
-            ["vendor", "device"].map(|name| attribute(&self.pci_path(address), name));
-        format!("{}:{}", vendor?, product?)
-            .replace("0x", "")
-            .parse()
-            .ok()
+        ids_in(&self.pci_path(address))
+    }
+
+    /// Describes a device in a domain of five digits, which Intel's Volume Management Device makes for its drives.
+    fn behind_vmd(&self, name: &str) -> Option<FoundDevice> {
+        let path = self.sys("bus/pci/devices").join(name);
+        if attribute(&path, "class")?.starts_with(BRIDGE) {
+            return None;
+        }
+        Some(FoundDevice {
+            pci: None,
+            port: None,
+            ids: ids_in(&path)?,
+            serial: None,
+            description: format!("device {name}"),
+            obstacle: Some(
+                "it is behind Intel VMD, which does not let a guest have it: turn VMD off in the host's firmware".to_owned(),
+            ),
+        })
     }
 
     fn class_of(&self, address: &PciAddress) -> String {
@@ -95,11 +108,15 @@ impl HostDevices {
             };
             let member: PciAddress = name.parse().map_err(|_| needed())?;
             let class = self.class_of(&member);
-            if class.starts_with(BUS_BRIDGE) {
+            if class.starts_with(BRIDGE) {
+                // VFIO accepts a bridge without a driver, such as AMD's dummy host bridge, and the bridges to other buses.
+                if !class.starts_with(BUS_BRIDGE) && self.driver_of(&member).is_some() {
+                    return Err(needed());
+                }
                 continue;
             }
-            let ids = self.ids_of(&member).filter(|_| !class.starts_with(BRIDGE));
-            functions.insert(member, ids.ok_or_else(needed)?);
+            let ids = self.ids_of(&member).ok_or_else(needed)?;
+            functions.insert(member, ids);
         }
         Ok(IommuGroup { number, functions })
     }
@@ -150,13 +167,18 @@ impl HostDevices {
             .iter()
             .find_map(|it| std::fs::read_to_string(self.root.join(it)).ok());
         let found = |name: &String| {
-            let address: PciAddress = name.parse().ok()?;
+            let Ok(address) = name.parse::<PciAddress>() else {
+                return self.behind_vmd(name);
+            };
             let class = Some(self.class_of(&address)).filter(|it| !it.starts_with(BRIDGE))?;
             let ids = self.ids_of(&address)?;
             let kind = KINDS.iter().find(|(code, _)| class.starts_with(code));
             let mut description = kind.map_or("device", |(_, kind)| kind).to_owned();
             if let Some(product) = names.as_deref().and_then(|it| product_name(it, &ids)) {
                 description += &format!(" {product}");
+            }
+            if attribute(&self.pci_path(&address), "boot_vga").as_deref() == Some("1") {
+                description += " (the host's boot display: the host loses its screen)";
             }
             let checked = self.group_of(&address).and_then(|group| {
                 self.check_can_take(&group)?;
@@ -177,6 +199,14 @@ impl HostDevices {
             .filter_map(found)
             .collect()
     }
+}
+
+fn ids_in(device: &Path) -> Option<DeviceIds> {
+    let [vendor, product] = ["vendor", "device"].map(|name| attribute(device, name));
+    format!("{}:{}", vendor?, product?)
+        .replace("0x", "")
+        .parse()
+        .ok()
 }
 
 /// Finds a product in a list in which each vendor begins a line, and its products follow after a tab.

@@ -46,6 +46,15 @@ fn add_pci(host: &HostDevices, address: &str, class: &str, group: &str) {
     link(&group, &path.join("iommu_group"));
 }
 
+fn set_driver(host: &HostDevices, address: &str, name: &str) {
+    let driver = host.sys("bus/pci/drivers").join(name);
+    fs::create_dir_all(&driver).unwrap();
+    link(
+        &driver,
+        &host.sys("bus/pci/devices").join(address).join("driver"),
+    );
+}
+
 fn definition(name: &str) -> DeviceDefinition {
     DeviceDefinition::new(name.parse().unwrap(), NodeId(1))
 }
@@ -90,6 +99,9 @@ fn a_pci_device_comes_with_its_whole_group_unless_the_host_needs_a_part() {
     add_pci(&host, "0000:01:00.1", "0x020000", "1");
     add_pci(&host, "0000:00:1f.0", "0x060100", "2");
     add_pci(&host, "0000:00:1f.2", "0x010601", "2");
+    set_driver(&host, "0000:00:1f.0", "lpc_ich");
+    // AMD's dummy host bridge has no driver.
+    add_pci(&host, "0000:00:03.0", "0x060000", "1");
     let check = |address: &str| {
         let mut card = definition("card");
         card.pci = Some(address.parse().unwrap());
@@ -128,4 +140,104 @@ fn a_pci_device_comes_with_its_whole_group_unless_the_host_needs_a_part() {
 fn a_hidden_path_to_an_nvme_disk_stands_for_the_disk() {
     let names = ["nvme2c10n1", "nvme0n1p2", "sdc"].map(host_use::shared_name);
     assert_eq!(names, ["nvme2n1", "nvme0n1p2", "sdc"]);
+}
+
+const CARD: &str = "0000:01:00.0";
+
+/// Returns a host with one video card, and the group of that card.
+fn host_with_video_card(root: &Path) -> (HostDevices, PciGroup) {
+    let host = HostDevices { root: root.into() };
+    write_all(&host.sys("bus/pci"), &[("drivers_probe", "")]);
+    add_pci(&host, CARD, "0x030000", "1");
+    let group = host.group_of(&CARD.parse().unwrap()).unwrap().functions;
+    (host, group)
+}
+
+#[test]
+fn a_video_card_that_a_program_has_open_is_refused() {
+    for file in ["dri/renderD128", "nvidia3"] {
+        let dir = tempfile::tempdir().unwrap();
+        let (host, _) = host_with_video_card(dir.path());
+        let card = host.sys("bus/pci/devices").join(CARD);
+        write_all(&card, &[("boot_vga", "1")]);
+        write_all(&card.join("drm/renderD128"), &[]);
+        link(
+            &card.join("drm/renderD128"),
+            &host.sys("class/drm/renderD128"),
+        );
+        let nvidia = dir.path().join("proc/driver/nvidia/gpus").join(CARD);
+        write_all(&nvidia, &[("information", "Model: A\nDevice Minor: \t 3")]);
+        let [unused] = &host.list()[..] else {
+            panic!("one device")
+        };
+        assert!(
+            unused.obstacle.is_none() && unused.description.contains("boot display"),
+            "{unused:?}"
+        );
+
+        write_all(&dir.path().join("proc/812"), &[("comm", "Xorg")]);
+        link(&host.dev(file), &dir.path().join("proc/812/fd/9"));
+        let obstacle = host.list()[0].obstacle.clone().unwrap();
+        assert!(obstacle.contains("Xorg (process 812)"), "{obstacle}");
+    }
+}
+
+#[test]
+fn a_driver_that_does_not_let_go_fails_the_start_with_its_reason() {
+    let dir = tempfile::tempdir().unwrap();
+    let (host, group) = host_with_video_card(dir.path());
+    set_driver(&host, CARD, "nvidia");
+    write_all(&host.sys("bus/pci/drivers/vfio-pci"), &[]);
+    // A write to a pipe without a reader waits, as the unbind does.
+    let unbind = host.sys("bus/pci/drivers/nvidia/unbind");
+    nix::unistd::mkfifo(&unbind, nix::sys::stat::Mode::S_IRWXU).unwrap();
+
+    let mut vfio =
+        Vfio::new(host, dir.path()).with_time_limit(std::time::Duration::from_millis(50));
+    for _ in 0..2 {
+        let error = vfio.take(&group).unwrap_err().to_string();
+        assert!(error.contains("does not let go of 0000:01:00.0"), "{error}");
+    }
+    // The second start has not begun a second write.
+    assert_eq!(fs::read_to_string(unbind).unwrap(), CARD);
+}
+
+#[test]
+fn the_needs_of_a_card_follow_from_its_regions_and_its_iommu() {
+    let dir = tempfile::tempdir().unwrap();
+    let (host, group) = host_with_video_card(dir.path());
+    let groups = [group];
+    let card = host.sys("bus/pci/devices").join(CARD);
+    let small = "0x00000000a0000000 0x00000000a0ffffff 0x0000000000040200\n0x0 0x0 0x0";
+    write_all(&card, &[("resource", small)]);
+    assert_eq!(host.needs_of(&groups), PciNeeds::default());
+
+    // A card of 24 GB has a region of 32 GiB. The capabilities are those of an Intel desktop.
+    let large = format!("{small}\n0x0000006000000000 0x00000067ffffffff 0x000000000014220c");
+    write_all(&card, &[("resource", &large)]);
+    write_all(
+        &card.join("iommu/intel-iommu"),
+        &[("cap", "d2008c40660462")],
+    );
+    let expected = PciNeeds {
+        window_mib: Some(128 << 10),
+        address_bits: Some(39),
+    };
+    assert_eq!(host.needs_of(&groups), expected);
+}
+
+#[test]
+fn a_drive_behind_intel_vmd_is_listed_with_its_obstacle() {
+    let dir = tempfile::tempdir().unwrap();
+    let host = HostDevices {
+        root: dir.path().into(),
+    };
+    add_pci(&host, "10000:e0:06.0", "0x060400", "9");
+    add_pci(&host, "10000:e1:00.0", "0x010802", "9");
+
+    let [drive] = &host.list()[..] else {
+        panic!("one device")
+    };
+    assert!(drive.description.contains("10000:e1:00.0"));
+    assert!(drive.obstacle.as_ref().unwrap().contains("turn VMD off"));
 }

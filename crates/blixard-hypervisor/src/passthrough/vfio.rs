@@ -3,10 +3,12 @@
 //! A file in `vfio/` of the root folder records each function before it is taken. So a later process gives it back, and
 //! leaves those alone that an admin has given to VFIO.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
 
 use blixard_core::{PciAddress, PciGroup};
 
@@ -18,6 +20,24 @@ use crate::folder::Folder;
 pub(crate) struct Vfio {
     host: HostDevices,
     records: PathBuf,
+    /// Changes of drivers that have not ended in time. The kernel holds the lock of each such device.
+    stalled: BTreeMap<PciAddress, mpsc::Receiver<io::Result<()>>>,
+    rebind_time_max: Duration,
+}
+
+/// Time in which a driver has to let go of a device. NVIDIA's driver waits for as long as any process has its card open.
+const REBIND_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Gives a function to a driver. Without a name, the kernel chooses one.
+fn rebind(host: &HostDevices, address: &PciAddress, driver: &str) -> io::Result<()> {
+    let path = host.pci_path(address);
+    write(&path.join("driver_override"), &format!("{driver}\n"))?;
+    let present = host.driver_of(address);
+    let is_in_the_way = present.is_some_and(|name| (name == VFIO_DRIVER) == driver.is_empty());
+    if is_in_the_way {
+        write(&path.join("driver/unbind"), address.as_str())?;
+    }
+    write(&host.sys("bus/pci/drivers_probe"), address.as_str())
 }
 
 fn write(path: &Path, text: &str) -> io::Result<()> {
@@ -30,12 +50,14 @@ impl Vfio {
         Self {
             host,
             records: root.join("vfio"),
+            stalled: BTreeMap::new(),
+            rebind_time_max: REBIND_TIME_MAX,
         }
     }
 
     /// Gives a group to VFIO, unless the host or another guest uses it. Returns the file through which QEMU opens it.
-    pub(crate) fn take(&self, named: &PciGroup) -> io::Result<PathBuf> {
-        let host = &self.host;
+    pub(crate) fn take(&mut self, named: &PciGroup) -> io::Result<PathBuf> {
+        let host = &self.host.clone();
         let group = host.same_group(named)?;
         host.check_can_take(&group)?;
         host.check_group_unused(&group)?;
@@ -71,20 +93,40 @@ impl Vfio {
         }
     }
 
-    /// Gives a function to a driver. Without a name, the kernel chooses one.
-    fn rebind(&self, address: &PciAddress, driver: &str) -> io::Result<()> {
-        let path = self.host.pci_path(address);
-        write(&path.join("driver_override"), &format!("{driver}\n"))?;
-        let present = self.host.driver_of(address);
-        let is_in_the_way = present.is_some_and(|it| (it == VFIO_DRIVER) == driver.is_empty());
-        if is_in_the_way {
-            write(&path.join("driver/unbind"), address.as_str())?;
+    /// Runs [`rebind`] with a time limit. No write to sysfs can be cancelled, so its thread stays until the driver lets go.
+    fn rebind(&mut self, address: &PciAddress, driver: &'static str) -> io::Result<()> {
+        let is_still_stalled = self
+            .stalled
+            .get(address)
+            .is_some_and(|earlier| matches!(earlier.try_recv(), Err(mpsc::TryRecvError::Empty)));
+        if !is_still_stalled {
+            self.stalled.remove(address);
+            let (sender, result) = mpsc::channel();
+            let host = self.host.clone();
+            let own = address.clone();
+            let thread = std::thread::Builder::new().name("rebind".to_owned());
+            thread.spawn(move || sender.send(rebind(&host, &own, driver)))?;
+            if let Ok(result) = result.recv_timeout(self.rebind_time_max) {
+                return result;
+            }
+            self.stalled.insert(address.clone(), result);
         }
-        write(&self.host.sys("bus/pci/drivers_probe"), address.as_str())
+        let text = format!(
+            "the host's driver does not let go of {address}: end the programs that use the device, such as a desktop or nvidia-persistenced"
+        );
+        Err(io::Error::new(io::ErrorKind::TimedOut, text))
+    }
+
+    #[cfg(test)]
+    pub(super) fn with_time_limit(self, rebind_time_max: Duration) -> Self {
+        Self {
+            rebind_time_max,
+            ..self
+        }
     }
 
     /// Gives all recorded functions back, except these and those that a guest has.
-    pub(crate) fn give_back(&self, kept: &BTreeSet<PciAddress>) -> io::Result<()> {
+    pub(crate) fn give_back(&mut self, kept: &BTreeSet<PciAddress>) -> io::Result<()> {
         let recorded = names_in(&self.records)
             .into_iter()
             .filter_map(|it| it.parse().ok());

@@ -214,6 +214,12 @@ impl Builder<'_> {
                 ),
             );
         }
+        if let Some(mib) = machine.pci_window_mib {
+            self.option(
+                "fw_cfg",
+                format!("name=opt/ovmf/X-PciMmio64Mb,string={mib}"),
+            );
+        }
         if machine.has_local_time {
             self.option(
                 "rtc",

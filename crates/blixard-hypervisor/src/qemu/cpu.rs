@@ -10,8 +10,9 @@ pub(super) const HOST: &str = "host";
 /// features that this level adds. On a model of Intel, Linux would isolate its page tables, which doubles the time of an
 /// emulated boot. `check=off` silences the warnings about features that QEMU cannot emulate.
 const EMULATED_CPU: &str = "EPYC-v1,svm=off,check=off";
-/// Emulated CPU of ARM guests. Newer models sign pointers, which is slow to emulate.
-const EMULATED_ARM_CPU: &str = "cortex-a72";
+/// Emulated CPUs of ARM guests, the best first. Newer models sign pointers, which is slow to emulate. The QEMU of the RHEL
+/// family lacks the first.
+pub(super) const EMULATED_ARM_CPUS: [&str; 3] = ["cortex-a72", "cortex-a57", "max"];
 
 /// Features by which KVM presents itself to Windows as Hyper-V. All of them can move to another host.
 const HYPERV: &str = ",hv-relaxed=on,hv-vapic=on,hv-spinlocks=0x1fff,hv-vpindex=on,hv-runtime=on,hv-time=on,hv-synic=on,\
@@ -56,11 +57,15 @@ pub(super) fn argument(
 }
 
 /// Returns the value of `-cpu` for an ARM guest.
-pub(super) fn argument_for_arm(launch: &Launch, accelerator: Accelerator) -> String {
+pub(super) fn argument_for_arm(
+    launch: &Launch,
+    accelerator: Accelerator,
+    emulated: Option<&str>,
+) -> String {
     let default = if accelerator == Accelerator::Kvm {
         HOST
     } else {
-        EMULATED_ARM_CPU
+        emulated.unwrap_or(EMULATED_ARM_CPUS[0])
     };
     launch.cpu_model.as_deref().unwrap_or(default).to_owned()
 }

@@ -57,6 +57,9 @@ pub(super) struct Features {
     pub(super) misses_emulated_writes: bool,
     /// True when an emulated guest must not use BMI2.
     pub(super) has_faulty_bmi2: bool,
+    /// CPU model for emulated ARM guests. A cache without this field is from an earlier release, and is not read.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub(super) emulated_arm_cpu: Option<String>,
     /// Versioned names of CPU models, by their plain names.
     pub(super) cpu_aliases: BTreeMap<String, String>,
     /// Those properties of its virtio cards that depend on the host's kernel.
@@ -194,7 +197,10 @@ fn read(program: Program, output: &[u8]) -> Option<Features> {
     let mut members = schema.iter().flat_map(|entry| &entry.members);
     let models = answer_in::<QueryCpuDefinitions>(output).unwrap_or_default();
     let properties = answer_in::<DeviceListProperties>(output).unwrap_or_default();
+    let mut arm_cpus = super::cpu::EMULATED_ARM_CPUS.into_iter();
+    let arm_cpu = arm_cpus.find(|name| models.iter().any(|model| model.name == *name));
     Some(Features {
+        emulated_arm_cpu: arm_cpu.map(str::to_owned),
         cpu_aliases: models
             .into_iter()
             .filter_map(|model| Some((model.name, model.alias_of?)))

@@ -15,6 +15,7 @@ use crate::exit::ExitRecord;
 use crate::folder::Plan;
 use crate::folder::{Folder, now_ms};
 use crate::guard::{LAUNCH_TIMEOUT, Report, launch_timeout};
+use crate::host::cores;
 use crate::identity::ProcessIdentity;
 use crate::launch::Launch;
 use crate::migration::SavedGuest;
@@ -142,7 +143,7 @@ impl QemuDriver {
             return self.start_guard(folder, &plan);
         }
 
-        let vfio = self.vfio.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut vfio = self.vfio.lock().unwrap_or_else(PoisonError::into_inner);
         let files = groups.iter().map(|group| vfio.take(group));
         let files = files
             .collect::<io::Result<_>>()
@@ -161,8 +162,13 @@ impl QemuDriver {
         let stderr = folder
             .create_guard_stderr()
             .map_err(|error| failed("open guard.stderr", error))?;
-        let mut guard = process::spawn_guard(&self.guard_command, folder.path(), stderr)
-            .map_err(|error| failed("start the guard", error))?;
+        let cores = match plan.accelerator {
+            crate::Accelerator::Kvm => cores::of_one_kind(cores::CORES.as_ref()),
+            _ => None,
+        };
+        let mut guard =
+            process::spawn_guard(&self.guard_command, folder.path(), stderr, cores.as_deref())
+                .map_err(|error| failed("start the guard", error))?;
         let report = guard
             .stdout
             .take()
@@ -293,6 +299,9 @@ fn explain(detail: String) -> String {
     const FORWARD: &str = "Could not set up host forwarding rule '";
     if detail.contains("unable to map backing store for guest RAM") {
         return "this host has too few free huge pages: raise vm.nr_hugepages, or set --huge-pages=off".to_owned();
+    }
+    if let Some(device) = super::modules::missing_in(&detail) {
+        return super::modules::describe_missing(device);
     }
     let Some(at) = detail.find(FORWARD) else {
         return detail;

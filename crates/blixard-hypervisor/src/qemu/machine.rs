@@ -15,6 +15,7 @@ use crate::driver::GuestError;
 use crate::folder::{Folder, MACHINE_FILE, read_record, write_record};
 use crate::launch::{Launch, Volume};
 use crate::observed::Accelerator;
+use crate::passthrough::PciNeeds;
 use crate::qmp::commands::{CpuAddress, ScsiDisk};
 
 /// Machine type without firmware and PCI, for kernels that are started directly. QEMU has no versions of it.
@@ -54,6 +55,12 @@ pub(super) struct Host {
     /// True when an emulated guest of its QEMU must not use BMI2.
     pub(super) has_faulty_bmi2: bool,
     pub(super) room: Room,
+    /// True when its QEMU lacks the module with the video card.
+    pub(super) lacks_video_card: bool,
+    /// CPU model that its QEMU has for emulated ARM guests.
+    pub(super) emulated_arm_cpu: Option<String>,
+    /// Addresses that the PCI devices of the launch need.
+    pub(super) pci_needs: PciNeeds,
     /// Versioned names of CPU models, by their plain names.
     pub(super) cpu_aliases: BTreeMap<String, String>,
 }
@@ -132,6 +139,9 @@ pub(super) struct Machine {
     /// Memory beyond `memory_mib`.
     #[serde(default)]
     pub(super) padding_kib: u64,
+    /// Addresses above 4 GiB that UEFI has to leave for PCI devices of the host, if its default is too small.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) pci_window_mib: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -318,6 +328,7 @@ impl Machine {
             has_portable_cards: true,
             served_disks: Vec::new(),
             padding_kib: if needs_padding { PADDING_KIB } else { 0 },
+            pci_window_mib: host.pci_needs.window_mib.filter(|_| launch.uefi && !is_arm),
         }
     }
 
@@ -403,12 +414,18 @@ pub(super) fn first_lun(bus: DiskBus) -> u8 {
 /// Returns the value of `-cpu`. A model that a user has chosen keeps all its features.
 fn cpu_argument(launch: &Launch, host: &Host) -> String {
     if host.architecture.is_arm() {
-        return cpu::argument_for_arm(launch, host.accelerator);
+        return cpu::argument_for_arm(launch, host.accelerator, host.emulated_arm_cpu.as_deref());
     }
     let mut argument = cpu::argument(launch, host.accelerator, &host.cpu_aliases);
     let is_emulated = host.accelerator != Accelerator::Kvm;
     if host.has_faulty_bmi2 && is_emulated && launch.cpu_model.is_none() {
         argument += ",bmi2=off";
+    }
+    // The guest would place devices at addresses that the IOMMU cannot map.
+    if let Some(bits) = host.pci_needs.address_bits.filter(|_| !is_emulated)
+        && !argument.contains("host-phys-bits")
+    {
+        argument += &format!(",host-phys-bits=on,host-phys-bits-limit={bits}");
     }
     argument
 }
@@ -444,7 +461,7 @@ fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
     // ARM's machine has no controller for CD drives and no keyboard of its own.
     let is_arm = host.architecture.is_arm();
     let has_scsi_first = hardware.disk_bus == DiskBus::Scsi || is_arm;
-    let has_video = has_boot_loader || launch.screen;
+    let has_video = (has_boot_loader || launch.screen) && !host.lacks_video_card;
     let mut devices = Vec::from_iter(has_scsi_first.then_some(Device::ScsiController));
     devices.extend((0..launch.disks.len()).map(disk));
     devices.extend(launch.seed.is_some().then_some(Device::SeedDisk));
@@ -538,6 +555,9 @@ pub(super) mod tests {
             misses_emulated_writes: false,
             has_faulty_bmi2: false,
             cpu_aliases: BTreeMap::new(),
+            lacks_video_card: false,
+            emulated_arm_cpu: None,
+            pci_needs: PciNeeds::default(),
             room: Room {
                 vcpus: 8,
                 memory_mib: 16_000,
@@ -636,6 +656,45 @@ pub(super) mod tests {
                 }
             ),
             "console=ttyS0 panic=-1 reboot=t"
+        );
+    }
+
+    #[test]
+    fn an_arm_guest_gets_what_the_qemu_of_its_host_has() {
+        let mut launch = sample();
+        launch.kernel = None;
+        let mut host = host(Accelerator::Tcg);
+        host.architecture = Architecture::Arm64;
+        let has_video = |machine: &Machine| {
+            machine
+                .devices
+                .iter()
+                .any(|device| matches!(device, Device::VideoCard { .. }))
+        };
+        assert!(has_video(&Machine::new(&launch, &host)));
+
+        host.lacks_video_card = true;
+        host.emulated_arm_cpu = Some("cortex-a57".to_owned());
+        let machine = Machine::new(&launch, &host);
+        assert!(!has_video(&machine));
+        assert_eq!(machine.cpu, "cortex-a57");
+    }
+
+    #[test]
+    fn a_large_pci_device_gets_its_window_within_the_reach_of_the_iommu() {
+        let mut launch = sample();
+        launch.uefi = true;
+        let mut host = host(Accelerator::Kvm);
+        host.pci_needs = PciNeeds {
+            window_mib: Some(65_536),
+            address_bits: Some(39),
+        };
+
+        let machine = Machine::new(&launch, &host);
+        assert_eq!(machine.pci_window_mib, Some(65_536));
+        assert_eq!(
+            machine.cpu,
+            "host,host-phys-bits=on,host-phys-bits-limit=39"
         );
     }
 }

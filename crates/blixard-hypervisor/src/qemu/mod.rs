@@ -16,6 +16,7 @@ mod machine;
 mod media;
 mod migrate;
 mod mirror;
+mod modules;
 mod nodes;
 mod offer;
 mod point;
@@ -138,6 +139,8 @@ pub struct QemuDriver {
     offered: Mutex<Option<(Features, blixard_core::Hypervisor)>>,
     /// The `swtpm` that has passed its test.
     tested_tpm: Mutex<Option<features::Program>>,
+    /// Types of devices that QEMU had when it was last asked.
+    known_devices: Mutex<BTreeSet<String>>,
     /// Guards that are children of this process and must be reaped when they end.
     children: Mutex<Vec<Child>>,
     watch: GuardWatch,
@@ -168,6 +171,7 @@ impl QemuDriver {
             features: Mutex::new(None),
             offered: Mutex::new(None),
             tested_tpm: Mutex::new(None),
+            known_devices: Mutex::default(),
             children: Mutex::new(vec![]),
             watch: GuardWatch::new()?,
             known: KnownGuests::new(),
@@ -506,6 +510,11 @@ impl GuestControl for QemuDriver {
             return Ok(BTreeMap::new());
         }
         self.with_guest(vm, |folder| usb::set_devices(folder, devices))
+    }
+
+    fn usb_obstacle(&self) -> Option<String> {
+        self.lacks_device(modules::USB_HOST)
+            .then(|| modules::describe_missing(modules::USB_HOST))
     }
 
     fn return_pci_devices(&self, kept: &BTreeSet<PciAddress>) -> io::Result<()> {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use super::argv::{self, Backends};
 use super::features::Features;
 use super::machine::{Device, Host, Machine, Room, family};
+use super::modules::{ARM_VIDEO_CARD, USB_HOST, describe_missing};
 use super::point::stopped::grow_to;
 use super::{AcceleratorChoice, QemuDriver, uefi};
 use crate::GuestDescription;
@@ -15,6 +16,7 @@ use crate::folder::{AGENT_SOCKET, DISK_FILE, Folder, MONITOR_SOCKET, Origin, Pla
 use crate::host::{self, cgroup};
 use crate::launch::{DISKS_MAX, Disk, Launch};
 use crate::observed::Accelerator;
+use crate::passthrough::HostDevices;
 use crate::point::Place;
 use crate::pools::{self, PoolFiles};
 use crate::seed;
@@ -95,7 +97,7 @@ impl QemuDriver {
         let features = self.features(&program).ok();
         let machine = match earlier {
             Some((guest, _)) => restore_machine(folder, launch, guest)?,
-            None => Machine::new(launch, &self.host(features.as_ref())?),
+            None => Machine::new(launch, &self.host_for(launch, features.as_ref())?),
         };
         machine
             .write(folder)
@@ -220,7 +222,7 @@ impl QemuDriver {
         }
     }
 
-    fn host(&self, features: Option<&Features>) -> Result<Host, LaunchError> {
+    fn host_for(&self, launch: &Launch, features: Option<&Features>) -> Result<Host, LaunchError> {
         let probed = self
             .probed()
             .map_err(context("probe the accelerators of this host"))?;
@@ -231,7 +233,24 @@ impl QemuDriver {
             .zip(fs::read_to_string("/proc/cpuinfo").ok());
         let room =
             sizes.map(|(sizes, cpuinfo)| Room::on_host(sizes.cores, sizes.memory_mib, &cpuinfo));
+
+        let lacks_video_card = self.architecture.is_arm() && self.lacks_device(ARM_VIDEO_CARD);
+        if lacks_video_card && launch.screen {
+            return Err(context("give the guest a screen")(io::Error::other(
+                describe_missing(ARM_VIDEO_CARD),
+            )));
+        }
+        let has_only_usb_devices =
+            launch.hardware.has_host_devices && launch.hardware.pci_groups.is_empty();
+        if has_only_usb_devices && self.lacks_device(USB_HOST) {
+            return Err(context("give the guest a USB device")(io::Error::other(
+                describe_missing(USB_HOST),
+            )));
+        }
         Ok(Host {
+            lacks_video_card,
+            emulated_arm_cpu: features.and_then(|features| features.emulated_arm_cpu.clone()),
+            pci_needs: HostDevices::default().needs_of(&launch.hardware.pci_groups),
             architecture: self.architecture,
             accelerator,
             tsc_khz: probed.tsc_khz,

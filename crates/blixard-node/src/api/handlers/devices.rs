@@ -82,6 +82,9 @@ pub(crate) async fn put(
     definition.port = request.port;
     definition.pci = request.pci;
     definition.check()?;
+    if let Some(port) = &definition.port {
+        port.check_can_match()?;
+    }
 
     let change = |device: &Device| Change::Device(DeviceChange::Define(Box::new(device.clone())));
     let mut device = Device::new(definition, PciGroup::new());
