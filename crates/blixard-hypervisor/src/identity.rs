@@ -66,7 +66,16 @@ impl ProcessIdentity {
 impl ProcessHandle {
     /// Sends SIGKILL. Succeeds for a process that has ended.
     pub(crate) fn kill(&self) -> io::Result<()> {
-        match pidfd_send_signal(&self.0, Signal::KILL) {
+        self.send(Signal::KILL)
+    }
+
+    /// Sends SIGTERM. Succeeds for a process that has ended.
+    pub(crate) fn terminate(&self) -> io::Result<()> {
+        self.send(Signal::TERM)
+    }
+
+    fn send(&self, signal: Signal) -> io::Result<()> {
+        match pidfd_send_signal(&self.0, signal) {
             Ok(()) | Err(Errno::SRCH) => Ok(()),
             Err(error) => Err(error.into()),
         }

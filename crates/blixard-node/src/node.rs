@@ -281,6 +281,12 @@ impl Node {
             core.transfer_leadership().await;
         }
         core.close().await;
+        // No agent runs any more, so none takes the end of these guests for a failure.
+        let vms = data.path().join(VMS_DIR);
+        let _ = blixard_runtime::tasks::blocking(move || {
+            blixard_hypervisor::stop_guests_with_host(&vms)
+        })
+        .await;
         tracing::info!(data_dir = %data.path().display(), "stopped");
         logs.close();
     }

@@ -1,6 +1,7 @@
 //! Facts about this host: sizes, clock, accelerator, control groups.
 
 pub(crate) mod cgroup;
+pub(crate) mod cores;
 pub(crate) mod kvm;
 #[cfg(target_arch = "x86_64")]
 mod tsc;
@@ -15,6 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::folder::{Folder, read_record, write_record};
 use crate::identity::boot_id;
+
+/// Time in which guests shut down or are saved with their host. Each guard has a shorter limit for a shutdown.
+const GUESTS_STOP_TIME_MAX: Duration = Duration::from_secs(150);
 
 /// Time for which a failed KVM test stays valid. The cause may pass, such as a lack of memory.
 const FAILURE_COUNTS: Duration = Duration::from_secs(600);
@@ -112,6 +116,28 @@ pub fn restore_limits(root: &Path) -> Result<(), String> {
         restored = restored.and(cgroup::restore(&group, &launch));
     }
     restored
+}
+
+/// Ends the guests of a [`QemuDriver`](crate::QemuDriver) with this `root` if the host shuts down, and waits for them.
+///
+/// The service manager would send their guards the same signal, but only after it has stopped the network and unmounted
+/// the pools on it.
+pub fn stop_guests_with_host(root: &Path) {
+    let folders = std::fs::read_dir(root).into_iter().flatten().flatten();
+    let records = folders.filter_map(|entry| Folder::new(entry.path()).guard().ok()?);
+    let guards = Vec::from_iter(records.filter_map(|record| record.guard.open()));
+    if guards.is_empty() || !watchdog::is_shutting_down() {
+        return;
+    }
+
+    // Whatever fails here, the service manager's own signals follow.
+    for guard in &guards {
+        let _ = guard.terminate();
+    }
+    let deadline = Instant::now() + GUESTS_STOP_TIME_MAX;
+    for guard in &guards {
+        let _ = guard.wait(deadline.saturating_duration_since(Instant::now()));
+    }
 }
 
 fn memory_mib(meminfo: &str) -> Option<u64> {
