@@ -27,6 +27,9 @@ pub struct PoolView {
     /// Disks of earlier pools. Only the answer to the addition of a pool has this, if it has found any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub found: Option<FoundDisks>,
+    /// Doubt about its folder. Only the answer to the addition of a pool has this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 impl PoolView {
@@ -41,6 +44,7 @@ impl PoolView {
             name: name.clone(),
             node,
             found: None,
+            warning: None,
             path: pool.map(|it| it.definition.path.clone()),
             size_mib: pool.map_or(member.capacity.physical.disk_mib, |it| it.status.size_mib),
             free_mib: pool.map(|it| it.status.free_mib),

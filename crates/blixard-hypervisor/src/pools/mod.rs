@@ -27,7 +27,10 @@ use std::path::{Path, PathBuf};
 use blixard_core::POOL_FOLDER_PREFIX;
 
 pub use links::{links_into, pools_at, relink};
-pub use mounts::{FileSystemSpace, check_is_mounted, create_pool, space_of, test_pool};
+pub use mounts::{
+    FileSystemSpace, check_is_mounted, check_new_pool, create_pool, is_on_root_file_system,
+    space_of, test_pool,
+};
 
 /// Receiver of the bytes that are copied, and of all bytes. An error ends the copy.
 pub type MoveProgress<'a> = &'a mut dyn FnMut(u64, u64) -> io::Result<()>;

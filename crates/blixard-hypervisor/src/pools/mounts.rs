@@ -35,6 +35,12 @@ pub fn space_of(folder: &Path) -> io::Result<FileSystemSpace> {
     })
 }
 
+/// Returns true if a folder is on the file system of `/`. So is the mount point of a disk or dataset that is not mounted.
+pub fn is_on_root_file_system(folder: &Path) -> io::Result<bool> {
+    use std::os::unix::fs::MetadataExt;
+    Ok(folder.metadata()?.dev() == Path::new("/").metadata()?.dev())
+}
+
 /// Checks that a pool takes a write. A pool that is only full passes.
 pub fn test_pool(folder: &Path) -> io::Result<()> {
     let path = folder.join(TEST_FILE);
@@ -59,8 +65,8 @@ pub fn test_pool(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Creates the folder of a new pool, and the folder above it. The one above that must exist.
-pub fn create_pool(folder: &Path, root: &Path) -> io::Result<()> {
+/// Checks that the folder of a new pool can be created, as far as that shows without a write.
+pub fn check_new_pool(folder: &Path, root: &Path) -> io::Result<()> {
     let path = parent_of(folder);
     let real = real_path(path)?;
     if real.starts_with(fs::canonicalize(root)?) {
@@ -71,7 +77,22 @@ pub fn create_pool(folder: &Path, root: &Path) -> io::Result<()> {
     }
     check_is_mounted(&real)?;
 
-    for new in [path, folder] {
+    let existing = if real.exists() {
+        &real
+    } else {
+        parent_of(&real)
+    };
+    if !existing.is_dir() {
+        return Err(cannot_create(folder, &io::ErrorKind::NotADirectory.into()));
+    }
+    nix::unistd::access(existing, nix::unistd::AccessFlags::W_OK)
+        .map_err(|error| cannot_create(path, &error.into()))
+}
+
+/// Creates the folder of a new pool, and the folder above it. The one above that must exist.
+pub fn create_pool(folder: &Path, root: &Path) -> io::Result<()> {
+    check_new_pool(folder, root)?;
+    for new in [parent_of(folder), folder] {
         match DirBuilder::new().mode(0o700).create(new) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             Err(error) => return Err(cannot_create(new, &error)),

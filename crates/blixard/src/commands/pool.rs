@@ -145,6 +145,9 @@ async fn add(
 ) -> anyhow::Result<()> {
     let view = client.put_pool(host, name, request).await?;
     let view = view.ok_or_else(|| POOLS.missing(name.as_str()))?;
+    if let Some(warning) = &view.warning {
+        output::note(&format!("warning: {}", output::clean(warning)));
+    }
     let text = |view: &PoolView| {
         let size = output::mebibytes(view.size_mib);
         let found = view.found.as_ref().map(describe_found).unwrap_or_default();

@@ -54,6 +54,12 @@ pub(crate) async fn put(
         raft.read(|state| Ok::<_, Rejection>(state.check_pool(&pool.definition)?.cloned()))?;
     let view = || raft.read(|state| PoolView::of(state, me, &name));
     if request.dry_run {
+        if known.is_none() {
+            let folder = PathBuf::from(pool.folder());
+            let data_dir = server.inner.host_checks.data_dir.clone();
+            let check = move || pools::check_new_pool(&folder, &data_dir);
+            in_folder(&server, &pool.definition, check).await?;
+        }
         return Ok(Json(view()));
     }
 
@@ -76,6 +82,15 @@ pub(crate) async fn put(
         let adopt = move || worker.adopt(&folder, request.adopt);
         let found = in_folder(&server, &pool.definition, adopt).await?;
         view.found = (found != FoundDisks::default()).then_some(found);
+
+        let folder = PathBuf::from(pool.folder());
+        let is_on_root = move || pools::is_on_root_file_system(&folder);
+        if in_folder(&server, &pool.definition, is_on_root).await? {
+            view.warning = Some(format!(
+                "{} is on the root file system; if a disk or dataset belongs there, remove the pool, mount that, and add the pool again",
+                pool.definition.path
+            ));
+        }
     }
     Ok(Json(view))
 }

@@ -5,7 +5,7 @@ mod backup_status;
 mod cards;
 mod cd;
 pub(super) mod console;
-mod container_flags;
+pub(super) mod container_flags;
 mod copy;
 mod create;
 mod equipment;
@@ -30,6 +30,7 @@ pub(super) mod ssh;
 mod ssh_keys;
 pub(super) mod terminal;
 pub(super) mod text;
+mod trash_room;
 mod user_data;
 mod vnc;
 pub(super) mod wait;
@@ -454,6 +455,9 @@ async fn delete(
         .map(describe)
         .collect();
     if !disks.is_empty() {
+        if !purge {
+            trash_room::warn(client, &vms).await;
+        }
         let disks = disks.join(", ");
         let question = if purge {
             format!("This erases the disk of {disks}. Delete?")
