@@ -114,11 +114,26 @@
         echo "blixard: $1 has the verified release $version"
     }
 
+    # Another apt-get may hold the lock of the lists, as on a host's first boot, and apt does not wait for that lock.
+    update_lists() {
+        deadline=$(($(date +%s) + 300))
+        until errors=$(as_root env LC_ALL=C apt-get --quiet update 2>&1); do
+            case $errors in
+            *"Could not get lock"*)
+                [ "$(date +%s)" -lt "$deadline" ] || fail "another program has held the lock of apt for 5 minutes: $errors"
+                sleep 2
+                ;;
+            # A server that fails may be one that Blixard does not need.
+            *) echo "$errors" >&2 && return ;;
+            esac
+        done
+    }
+
     install_file() {
         case $1 in
         *.deb)
-            # A new host has no lists of packages yet. A server that fails may be one that Blixard does not need.
-            as_root apt-get --quiet update || true
+            # A new host has no lists of packages yet.
+            update_lists
             # The admin's settings and other packages stay. A second installation of this version repairs the first one.
             as_root env DEBIAN_FRONTEND=noninteractive apt-get --option=DPkg::Lock::Timeout=300 \
                 --option=Dpkg::Options::=--force-confold install --yes --no-remove --reinstall "$work/$1"

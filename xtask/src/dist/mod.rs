@@ -10,6 +10,8 @@ pub(crate) mod package;
 mod portable;
 mod release;
 mod rpm;
+#[cfg(test)]
+mod script_tests;
 mod tarball;
 
 use crate::cluster::{self, Profile};

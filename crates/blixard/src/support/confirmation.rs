@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal};
 
 use anyhow::{Context, bail};
 use clap::Args;
+use rustix::termios::{self, LocalModes, OptionalActions};
 
 use super::output;
 use crate::failure::{Exit, Failure};
@@ -16,8 +17,28 @@ pub(crate) struct Confirmation {
     yes: bool,
 }
 
-fn has_terminal() -> bool {
+pub(crate) fn has_terminal() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Reads a line from the terminal without showing it.
+pub(crate) async fn ask_secret(prompt: &str) -> anyhow::Result<String> {
+    let usual = termios::tcgetattr(io::stdin()).context("read the mode of the terminal")?;
+    let mut hidden = usual.clone();
+    hidden.local_modes.remove(LocalModes::ECHO);
+    // Ctrl-C must not leave the terminal without its echo.
+    let interrupted = super::interrupt::listen()?;
+    termios::tcsetattr(io::stdin(), OptionalActions::Flush, &hidden)?;
+    output::note(&output::clean(prompt));
+
+    let read = tokio::task::spawn_blocking(|| io::stdin().lines().next().transpose());
+    let line = tokio::select! {
+        line = read => Some(line),
+        () = interrupted => None,
+    };
+    termios::tcsetattr(io::stdin(), OptionalActions::Now, &usual)?;
+    let line = line.ok_or_else(|| Failure::new(Exit::Interrupted, "interrupted"))?;
+    Ok(line?.context("read the password")?.unwrap_or_default())
 }
 
 impl Confirmation {

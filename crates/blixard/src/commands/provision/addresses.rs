@@ -100,14 +100,6 @@ pub(super) async fn is_reachable(cluster: ClusterId, peer: &PeerAddress) -> bool
     matches!(tokio::time::timeout(PROBE_TIME_MAX, probe).await, Ok(Ok(_)))
 }
 
-/// Names the ports at which a node listens.
-pub(super) fn port_text(peer: &PeerAddress) -> String {
-    match peer.addresses.first() {
-        Some(address) => format!("UDP port {}", address.port()),
-        None => "the UDP port of the setting `bind`".to_owned(),
-    }
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

@@ -10,7 +10,7 @@ use clap::Args;
 use futures::StreamExt;
 use serde::Serialize;
 
-use super::{Destination, Destinations, Machine, ReleaseFlag, Software, addresses};
+use super::{Destination, Destinations, Machine, ReleaseFlag, Software, SshFlags, addresses};
 use crate::failure::{Exit, Failure, next_step_of};
 use crate::support::connect::NodeAddress;
 use crate::support::contexts::{ContextFile, ContextName, Entry};
@@ -25,6 +25,8 @@ const TICKET_TTL_MS: u64 = 60 * 60 * 1000;
 /// Flags for the installation on a new host.
 #[derive(Debug, Args)]
 struct Setup {
+    #[command(flatten)]
+    ssh: SshFlags,
     #[command(flatten)]
     release: ReleaseFlag,
     /// Do not prove the host with a tiny guest first. Use it for a host that will run no VMs.
@@ -126,7 +128,7 @@ impl Creation {
         let software = self.setup.release.software()?;
         let contexts = ContextFile::require()?;
         let existing = contexts.read()?.contexts.remove(&self.name);
-        let mut machine = Machine::connect(self.destination.clone()).await?;
+        let mut machine = Machine::connect(self.destination.with(&self.setup.ssh)).await?;
         self.check(&machine, existing.as_ref(), &software)?;
 
         let created = self.create(&mut machine, &software).await;
@@ -151,7 +153,7 @@ impl Creation {
                 "the cluster runs on {}, but this computer does not reach it",
                 self.destination
             );
-            let port = addresses::port_text(&member.address);
+            let port = machine.port_to_open(&member.address);
             bail!(Failure::new(Exit::Unreachable, message).next_step(format!(
                 "open {port} of that host in its firewall, and in that of its provider or router"
             )));
@@ -271,6 +273,7 @@ impl Addition {
     ) -> anyhow::Result<Vec<Machine>> {
         let mut machines: Vec<Machine> = Vec::new();
         for destination in &self.destinations {
+            let destination = &destination.with(&self.setup.ssh);
             if machines.iter().any(|it| it.destination() == destination) {
                 continue;
             }
@@ -304,7 +307,7 @@ impl Addition {
         if !addresses::is_reachable(node.cluster_id, &member.address).await {
             machine.note(&format!(
                 "this computer reaches it only through other hosts; for a direct path, open its {}",
-                addresses::port_text(&member.address)
+                machine.port_to_open(&member.address)
             ));
         }
         note_indirect_paths(client, machine, &member).await;
@@ -384,7 +387,7 @@ async fn note_indirect_paths(client: &Client, machine: &Machine, member: &Member
         if count > 0 {
             machine.note(&format!(
                 "it reaches {count} of the hosts through {way}; for direct paths, open its {}",
-                addresses::port_text(&member.address)
+                machine.port_to_open(&member.address)
             ));
         }
     }

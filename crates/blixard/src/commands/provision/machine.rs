@@ -6,11 +6,12 @@ use std::fmt::Write as _;
 use anyhow::{Context, bail};
 use blixard_api::{Checkup, Finding};
 use blixard_core::EndpointId;
-use blixard_transport::{Registry, Ticket};
+use blixard_transport::{PeerAddress, Registry, Ticket};
 use tokio::io::AsyncRead;
 
+use super::destination::Destination;
 use super::software::{Payload, Software};
-use super::ssh::{Connection, Destination};
+use super::ssh::{Connection, enclosed};
 use crate::failure::{Exit, Failure};
 use crate::support::output;
 
@@ -31,6 +32,8 @@ pub(crate) struct Machine {
     connection: Connection,
     architecture: String,
     installation: Option<Installation>,
+    /// Name of the firewall that is active.
+    firewall: Option<String>,
     /// True if its settings name a cluster to join.
     pub(super) has_join_setting: bool,
     /// Its node, if one has ever entered a cluster.
@@ -46,6 +49,7 @@ impl Machine {
                 connection: Connection::open(destination).await?,
                 architecture: String::new(),
                 installation: None,
+                firewall: None,
                 has_join_setting: false,
                 node: None,
             };
@@ -63,6 +67,20 @@ impl Machine {
         self.connection.host_name().await
     }
 
+    /// Names the port of a node, with the command that opens it in the firewall of this host.
+    pub(super) fn port_to_open(&self, peer: &PeerAddress) -> String {
+        let Some(port) = peer.addresses.first().map(std::net::SocketAddr::port) else {
+            return "UDP port of the setting `bind`".to_owned();
+        };
+        match self.firewall.as_deref() {
+            Some("firewalld") => format!(
+                "UDP port {port} (there: `firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload`)"
+            ),
+            Some("ufw") => format!("UDP port {port} (there: `ufw allow {port}/udp`)"),
+            _ => format!("UDP port {port}"),
+        }
+    }
+
     /// Prints a line of progress.
     pub(crate) fn note(&self, text: &str) {
         output::note(&format!("{}: {text}", self.destination()));
@@ -77,6 +95,7 @@ impl Machine {
             version: take("version").unwrap_or_default(),
             kill_mode: take("kill_mode").unwrap_or_default(),
         });
+        self.firewall = take("firewall");
         self.has_join_setting = take("joins").is_some();
         self.node = match take("registry") {
             Some(text) => Some(Registry::decode(text.as_bytes()).context("read its registry")?),
@@ -248,8 +267,7 @@ fn script(step: &str, variables: &[(&str, &str)]) -> String {
         let quoted = value.replace('\'', r"'\''");
         writeln!(script, "{name}='{quoted}'").expect("a string takes any text");
     }
-    // A script that is cut off lacks the last brace, and so does nothing.
-    format!("{{\n{script}{STEPS}\n{step}\n}} </dev/null\n")
+    enclosed(&format!("{script}{STEPS}\n{step}"))
 }
 
 fn facts(output: &str) -> BTreeMap<String, String> {

@@ -27,9 +27,9 @@ fail() {
     exit 1
 }
 
-# The login shell may print other lines.
+# The login may print other text, also without the end of its line.
 fact() {
-    printf 'blixard-fact %s %s\n' "$1" "$2"
+    printf '\nblixard-fact %s %s\n' "$1" "$2"
 }
 
 unit() {
@@ -73,6 +73,11 @@ inspect() {
         fact prefix "$prefix"
         fact version "$("$program" --version 2>/dev/null | cut -d ' ' -f 2)"
         fact kill_mode "$(unit KillMode)"
+    fi
+    if systemctl --quiet is-active firewalld 2>/dev/null; then
+        fact firewall firewalld
+    elif LC_ALL=C ufw status 2>/dev/null | grep -q '^Status: active'; then
+        fact firewall ufw
     fi
     if grep -Eqs '^[[:space:]]*(join|peers)[[:space:]]*=' "$settings"; then
         fact joins yes

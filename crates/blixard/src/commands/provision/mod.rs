@@ -5,14 +5,15 @@
 //! skips what is done.
 
 mod addresses;
+mod destination;
 mod destinations;
 mod join;
 mod machine;
 mod software;
 mod ssh;
 
+pub(super) use destination::{Destination, SshFlags};
 pub(super) use destinations::Destinations;
 pub(super) use join::{Addition, Creation};
 pub(super) use machine::Machine;
 pub(super) use software::{ReleaseFlag, Software};
-pub(super) use ssh::Destination;

@@ -1,21 +1,19 @@
 //! Runs commands as root on another host, through the system's ssh. So the user's keys, jump hosts and known hosts apply.
 
-use std::fmt;
 use std::fs::Permissions;
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::PermissionsExt;
-use std::process::Stdio;
-use std::str::FromStr;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
-use serde::Serialize;
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 
+use super::destination::Destination;
 use crate::failure::{Exit, Failure, exit_of};
-use crate::support::output;
+use crate::support::{confirmation, output};
 
 const OPTIONS: [&str; 7] = [
     // All commands share one connection, so ssh asks for a password only once.
@@ -35,43 +33,38 @@ const COMMAND_TIME_MAX: Duration = Duration::from_secs(30 * 60);
 /// Most output of one command.
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 /// Size of the end of a command's errors that the user sees.
-const ERROR_BYTES_MAX: u64 = 4096;
-const DESTINATION_BYTES_MAX: usize = 512;
-
-/// A host as ssh takes it, such as `ada@attic` or `ssh://root@rack:2222`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Destination(String);
-
-impl FromStr for Destination {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "@.:_-+%/[]".contains(c);
-        // ssh would take a leading hyphen for an option.
-        let has_option = text.split('@').any(|part| part.starts_with('-'));
-        if text.is_empty()
-            || text.len() > DESTINATION_BYTES_MAX
-            || has_option
-            || !text.chars().all(is_plain)
-        {
-            return Err("name a host as for ssh, as in root@rack or ssh://ada@attic:2222");
-        }
-        Ok(Self(text.to_owned()))
-    }
-}
-
-impl fmt::Display for Destination {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
+const ERROR_BYTES_MAX: usize = 4096;
+/// Lines around the errors of a script. The host's login may print anything before and after them.
+const SCRIPT_BEGINS: &str = "blixard-script-begins";
+const SCRIPT_ENDS: &str = "blixard-script-ends";
+/// Beginning of the line with the id of the user.
+const USER_MARK: &str = "blixard-user ";
+/// Attempts that a user has for the password of sudo.
+const PASSWORD_TRIES_MAX: usize = 3;
+/// Lines of a host's own words that an error shows.
+const WORDS_LINES_MAX: usize = 5;
 
 /// A login on a host, as root or as a user who may use sudo.
 pub(super) struct Connection {
     pub(super) destination: Destination,
     /// Folder with the socket of the shared connection.
     folder: TempDir,
-    needs_sudo: bool,
+    way_to_root: WayToRoot,
+}
+
+enum WayToRoot {
+    IsRoot,
+    Sudo,
+    SudoWithPassword(String),
+}
+
+/// Result of a command on a host.
+struct Ended {
+    status: ExitStatus,
+    /// Result of sending its input. A command that fails also stops reading, so its own error says more.
+    sent: std::io::Result<()>,
+    output: String,
+    errors: Vec<String>,
 }
 
 impl Connection {
@@ -85,25 +78,60 @@ impl Connection {
         let mut connection = Self {
             destination,
             folder,
-            needs_sudo: false,
+            way_to_root: WayToRoot::IsRoot,
         };
 
-        // The login shell may print a greeting first.
-        let user = connection.run("id -u", tokio::io::empty()).await?;
-        if user.lines().last() == Some("0") {
-            return Ok(connection);
+        if connection.user_id().await? != "0" {
+            connection.become_root().await?;
+        }
+        Ok(connection)
+    }
+
+    /// Returns the id of the user of the login. A login that runs no commands fails with its own words.
+    async fn user_id(&self) -> anyhow::Result<String> {
+        let script = enclosed(&format!("printf '\\n{USER_MARK}%s\\n' \"$(id -u)\""));
+        let mut ended = self.execute("sh -s", script.as_bytes()).await?;
+        let mut lines = ended.output.lines();
+        if let Some(id) = lines.find_map(|line| line.strip_prefix(USER_MARK)) {
+            return Ok(id.trim().to_owned());
         }
 
-        connection.needs_sudo = true;
-        match connection.run("true", tokio::io::empty()).await {
-            Ok(_) => Ok(connection),
-            Err(error) if exit_of(&error) == Exit::Unreachable => Err(error),
-            Err(error) => {
-                let failure = Failure::new(Exit::Refused, format!("become root: {error:#}"));
-                let next_step = "log in as root, or as a user who may use sudo without a password";
-                Err(failure.next_step(next_step).into())
-            }
+        // The banner of the server is among the errors, and a forced command prints to the output.
+        let words = last_lines(&ended.output, WORDS_LINES_MAX);
+        if words.is_empty() && !ended.status.success() {
+            return Err(self.failure(ended));
         }
+        if words.is_empty() {
+            ended.errors.push("its login runs no commands".to_owned());
+            return Err(self.failure(ended));
+        }
+        let message = format!("its login runs no commands, and says: {}", words.join(" "));
+        let next_step = "log in as the user that the host names, or as one with a shell";
+        Err(Failure::new(Exit::Refused, message)
+            .next_step(next_step)
+            .into())
+    }
+
+    /// Finds out whether sudo needs a password, and asks for that on a terminal.
+    async fn become_root(&mut self) -> anyhow::Result<()> {
+        self.way_to_root = WayToRoot::Sudo;
+        for tries in 0.. {
+            let error = match self.run("sh -c true", tokio::io::empty()).await {
+                Ok(_) => break,
+                Err(error) if exit_of(&error) == Exit::Unreachable => return Err(error),
+                Err(error) => error,
+            };
+            let wants_password = format!("{error:#}").contains("password");
+            if !wants_password || tries == PASSWORD_TRIES_MAX || !confirmation::has_terminal() {
+                let failure = Failure::new(Exit::Refused, format!("become root: {error:#}"));
+                let next_step = "log in as root, or as a user who may use sudo; a password of sudo needs a terminal";
+                return Err(failure.next_step(next_step).into());
+            }
+            let prompt = format!("password of sudo on {}:", self.destination);
+            self.way_to_root =
+                WayToRoot::SudoWithPassword(confirmation::ask_secret(&prompt).await?);
+        }
+        Ok(())
     }
 
     fn ssh(&self) -> Command {
@@ -113,6 +141,7 @@ impl Connection {
         }
         ssh.args(["-T", "-S"])
             .arg(self.folder.path().join("socket"));
+        ssh.args(self.destination.options());
         ssh.kill_on_drop(true);
         ssh
     }
@@ -124,13 +153,58 @@ impl Connection {
     pub(super) async fn run(
         &self,
         command: &str,
-        mut input: impl AsyncRead + Unpin,
+        input: impl AsyncRead + Unpin,
     ) -> anyhow::Result<String> {
+        // The language of the host must not hide the word "password" in the errors of sudo.
+        let (sudo, first_line) = match &self.way_to_root {
+            WayToRoot::IsRoot => ("", String::new()),
+            WayToRoot::Sudo => ("env LC_ALL=C sudo -n ", String::new()),
+            // With -k, sudo always reads the line, so the command never gets it.
+            WayToRoot::SudoWithPassword(password) => {
+                ("env LC_ALL=C sudo -k -S -p '' ", format!("{password}\n"))
+            }
+        };
+        let input = tokio::io::AsyncReadExt::chain(first_line.as_bytes(), input);
+        let ended = self.execute(&format!("{sudo}{command}"), input).await?;
+        if !ended.status.success() {
+            return Err(self.failure(ended));
+        }
+        ended.sent.context("send data to the host")?;
+        Ok(ended.output)
+    }
+
+    fn failure(
+        &self,
+        Ended {
+            status, mut errors, ..
+        }: Ended,
+    ) -> anyhow::Error {
+        let message = errors.pop();
+        let message = message.unwrap_or_else(|| format!("ssh has ended with {status}"));
+        for line in errors {
+            output::note(&format!("{}: {line}", self.destination));
+        }
+        if status.code() != Some(SSH_FAILED) {
+            return anyhow::anyhow!(message);
+        }
+        let next_step = format!(
+            "check that `{}` logs you in",
+            self.destination.command_line()
+        );
+        Failure::new(Exit::Unreachable, message)
+            .next_step(next_step)
+            .into()
+    }
+
+    async fn execute(
+        &self,
+        command: &str,
+        mut input: impl AsyncRead + Unpin,
+    ) -> anyhow::Result<Ended> {
         // The process of the shared connection may keep a pipe open after the command has ended.
         let errors = tempfile::tempfile_in(self.folder.path()).context("create a file for ssh")?;
-        let sudo = if self.needs_sudo { "sudo -n " } else { "" };
         let mut ssh = self.ssh();
-        ssh.args(["--", &self.destination.0, &format!("{sudo}{command}")]);
+        ssh.args(["--", self.destination.host(), command]);
         ssh.stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(errors.try_clone()?);
@@ -156,31 +230,20 @@ impl Connection {
             return Err(Failure::new(Exit::WaitFailed, message).into());
         };
 
-        // A command that fails also stops reading, so its own error says more.
         let status = status.context("wait for ssh")?;
-        if !status.success() {
-            let mut lines = last_errors(errors).context("read the errors of ssh")?;
-            let message = lines.pop();
-            let message = message.unwrap_or_else(|| format!("ssh has ended with {status}"));
-            for line in lines {
-                output::note(&format!("{}: {line}", self.destination));
-            }
-            if status.code() == Some(SSH_FAILED) {
-                let next_step = format!("check that `ssh {}` logs you in", self.destination);
-                let failure = Failure::new(Exit::Unreachable, message);
-                return Err(failure.next_step(next_step).into());
-            }
-            anyhow::bail!(message);
-        }
-        sent.context("send data to the host")?;
         let received = received.context("read the output of ssh")?;
-        Ok(String::from_utf8_lossy(&received).into_owned())
+        Ok(Ended {
+            status,
+            sent: sent.map(drop),
+            output: String::from_utf8_lossy(&received).into_owned(),
+            errors: last_errors(errors).context("read the errors of ssh")?,
+        })
     }
 
     /// Returns the name or address to which ssh connects, after the aliases of its configuration.
     pub(super) async fn host_name(&self) -> Option<String> {
         let mut ssh = self.ssh();
-        ssh.args(["-G", "--", &self.destination.0]);
+        ssh.args(["-G", "--", self.destination.host()]);
         let settings = ssh.output().await.ok()?.stdout;
         let settings = String::from_utf8_lossy(&settings);
         let mut names = settings
@@ -193,20 +256,42 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         let mut ssh = self.ssh().into_std();
-        ssh.args(["-O", "exit", "--", &self.destination.0]);
+        ssh.args(["-O", "exit", "--", self.destination.host()]);
         // If this fails, the connection ends by itself after a minute.
         let _ = ssh.stdin(Stdio::null()).stderr(Stdio::null()).status();
     }
 }
 
-/// Returns the last lines of a file of errors, in a form that cannot control the user's terminal.
+/// Returns a script whose errors can be told from those of the login. If it is cut off, it lacks its last brace, and so
+/// does nothing.
+pub(super) fn enclosed(script: &str) -> String {
+    format!(
+        "{{\nprintf '\\n{SCRIPT_BEGINS}\\n' >&2\n(\n{script}\n)\nstatus=$?\nprintf '\\n{SCRIPT_ENDS}\\n' >&2\nexit $status\n}} </dev/null\n"
+    )
+}
+
+/// Returns the last lines of a file of errors. Of a script's errors, it returns only those of the script itself.
 fn last_errors(mut file: std::fs::File) -> std::io::Result<Vec<String>> {
-    let start = file.metadata()?.len().saturating_sub(ERROR_BYTES_MAX);
+    let start = file.metadata()?.len().saturating_sub(OUTPUT_BYTES_MAX);
     file.seek(SeekFrom::Start(start))?;
     let mut bytes = Vec::new();
-    file.take(ERROR_BYTES_MAX).read_to_end(&mut bytes)?;
+    file.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes)?;
 
     let text = String::from_utf8_lossy(&bytes);
-    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    Ok(lines.map(output::clean).collect())
+    let text = text
+        .split_once(SCRIPT_BEGINS)
+        .map_or(&*text, |(_, own)| own);
+    let text = text.rsplit_once(SCRIPT_ENDS).map_or(text, |(own, _)| own);
+    Ok(last_lines(text, usize::MAX))
+}
+
+/// Returns the last lines of a text, in a form that cannot control the user's terminal.
+fn last_lines(text: &str, count_max: usize) -> Vec<String> {
+    let start = text.ceil_char_boundary(text.len().saturating_sub(ERROR_BYTES_MAX));
+    let lines = text[start..]
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty());
+    let mut lines = Vec::from_iter(lines.map(output::clean));
+    lines.split_off(lines.len().saturating_sub(count_max))
 }

@@ -14,7 +14,7 @@ use futures::StreamExt;
 use serde::Serialize;
 
 use super::level::LevelStatus;
-use super::provision::{Destination, ReleaseFlag};
+use super::provision::{Destination, ReleaseFlag, SshFlags};
 use super::status;
 use crate::support::confirmation::Confirmation;
 use crate::support::hosts;
@@ -34,6 +34,8 @@ pub(super) struct Upgrade {
     /// Log in to these hosts, named as for ssh. Default: as an earlier `host init`, `host add` or upgrade of yours did.
     #[arg(long, value_name = "[USER@]HOST", num_args = 1.., requires = "apply")]
     ssh: Vec<Destination>,
+    #[command(flatten)]
+    ssh_flags: SshFlags,
     #[command(flatten)]
     release: ReleaseFlag,
     #[command(flatten)]

@@ -9,7 +9,7 @@ use blixard_core::{NodeId, Release};
 use serde::Serialize;
 
 use super::{Step, Upgrade, dependent_vms, steps};
-use crate::commands::provision::{Destination, Destinations, Machine, Software};
+use crate::commands::provision::{Destination, Destinations, Machine, Software, SshFlags};
 use crate::failure::{Exit, Failure, exit_of};
 use crate::support::{hosts, output};
 
@@ -28,7 +28,7 @@ pub(super) async fn run(client: &Client, upgrade: Upgrade) -> anyhow::Result<()>
     let software = upgrade.release.software()?;
     let cluster = client.cluster_without_digest(false).await?;
     let outdated = outdated_nodes(cluster.nodes, &software)?;
-    let mut machines = connect(&outdated, &upgrade.ssh).await?;
+    let mut machines = connect(&outdated, &upgrade.ssh, &upgrade.ssh_flags).await?;
     for machine in machines.values() {
         machine.check_upgrade(&software)?;
     }
@@ -120,6 +120,7 @@ fn outdated_nodes(mut nodes: Vec<NodeView>, software: &Software) -> Result<Vec<N
 async fn connect(
     nodes: &[NodeView],
     given: &[Destination],
+    flags: &SshFlags,
 ) -> anyhow::Result<BTreeMap<NodeId, Machine>> {
     let remembered = Destinations::locate()?;
     // A name may lead to another host than before, so the key of the host's node decides.
@@ -130,6 +131,7 @@ async fn connect(
 
     let mut machines = BTreeMap::new();
     for destination in given {
+        let destination = &destination.with(flags);
         let machine = Machine::connect(destination.clone()).await?;
         if let Some(registry) = &machine.node {
             remembered.save(registry.endpoint_id, destination)?;
@@ -145,6 +147,12 @@ async fn connect(
         }
         let Some(destination) = remembered.get(node.endpoint_id)? else {
             continue;
+        };
+        let has_flags = *flags != SshFlags::default();
+        let destination = if has_flags {
+            destination.with(flags)
+        } else {
+            destination
         };
         let machine = Machine::connect(destination).await?;
         if node_of(&machine).is_some_and(|found| found.id == node.id) {
