@@ -19,6 +19,10 @@ use blixard_runtime::private_file::write_private;
 const FILE_BYTES_MAX: u64 = 4 << 20;
 /// File with the node's membership.
 const MEMBERSHIP_FILE: &str = "node.json";
+/// File that a node creates before any other.
+const LOCK_FILE: &str = "lock";
+/// Subfolders in which a node deletes files that it does not expect.
+const CLEANED_FOLDERS: [&str; 4] = ["documents", "images", "raft.fresh", "router"];
 
 /// Membership of this node in a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +38,24 @@ pub(crate) struct Membership {
 /// Subfolders that only the node's user can access, even if the data directory itself was created with wider
 /// permissions. The node passes hypervisors the files that they need.
 const PRIVATE_FOLDERS: [&str; 3] = ["raft", "images", "documents"];
+
+/// Refuses a directory that no node has used, if a node would delete or hide files of its user there.
+fn check_has_no_foreign_files(dir: &Path) -> anyhow::Result<()> {
+    if dir.join(LOCK_FILE).exists() || dir.join("node.key").exists() {
+        return Ok(());
+    }
+    for folder in CLEANED_FOLDERS.map(|name| dir.join(name)) {
+        // The folder may be the mount point of an empty file system.
+        let mut entries = std::fs::read_dir(&folder).into_iter().flatten().flatten();
+        if entries.any(|entry| entry.file_name() != "lost+found") {
+            bail!(
+                "{} has files that no node has written: choose an empty data directory",
+                folder.display()
+            );
+        }
+    }
+    Ok(())
+}
 
 fn restrict_folders(dir: &Path) -> anyhow::Result<()> {
     for path in PRIVATE_FOLDERS.map(|folder| dir.join(folder)) {
@@ -96,6 +118,7 @@ impl DataDir {
             let real = path.canonicalize().or_else(|_| std::path::absolute(path))?;
             blixard_hypervisor::pools::check_is_mounted(&real)
                 .with_context(|| format!("open the data directory {}", path.display()))?;
+            check_has_no_foreign_files(path)?;
         }
 
         // Other users have no access, because the state contains the user data for cloud-init.
@@ -104,7 +127,7 @@ impl DataDir {
         let path = path
             .canonicalize()
             .with_context(|| format!("find the data directory {}", path.display()))?;
-        let file = path.join("lock");
+        let file = path.join(LOCK_FILE);
         let file = File::options()
             .create(true)
             .append(true)

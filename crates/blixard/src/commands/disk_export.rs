@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use blixard_api::{Client, ImageView, VmView};
 use blixard_core::{DiskFormat, SnapshotName, VmName, VolumeName};
-use blixard_disks::{FirmwareFiles, Piece};
+use blixard_disks::{FirmwareFile, FirmwareFiles, Piece};
 use blixard_repository::{Progress, stream};
 use clap::Args;
 use futures::StreamExt;
@@ -22,6 +22,7 @@ use crate::support::files;
 use crate::support::interrupt;
 use crate::support::output::{self, Output};
 use crate::support::progress::NodeBar;
+use crate::support::replacement::folder_of;
 
 /// Arguments of `blixard vm export-disk`.
 #[derive(Debug, Args)]
@@ -50,16 +51,20 @@ pub(super) async fn run(client: &Client, args: ExportDisk) -> anyhow::Result<()>
         volume,
         output,
     } = args;
-    if files::is_stdio(&file) || file.symlink_metadata().is_ok() {
-        let problem = if files::is_stdio(&file) {
-            "a qcow2 file cannot be written to a pipe"
-        } else {
-            "it exists already"
-        };
-        bail!(
-            Failure::usage(format!("{}: {problem}", file.display())).next_step("name a new file")
-        );
+    if files::is_stdio(&file) {
+        let failure = Failure::usage("-: a qcow2 file cannot be written to a pipe");
+        bail!(failure.next_step("name a new file"));
     }
+    let firmware_paths = FirmwareFile::ALL
+        .iter()
+        .map(|kind| firmware_path(&file, *kind));
+    for path in firmware_paths.chain([file.clone()]).rev() {
+        if path.symlink_metadata().is_ok() {
+            let failure = Failure::usage(format!("{}: it exists already", path.display()));
+            bail!(failure.next_step("name a new file"));
+        }
+    }
+
     let vm = client.vm(&name).await?;
     let firmware = until_interrupted(export(
         client,
@@ -71,19 +76,17 @@ pub(super) async fn run(client: &Client, args: ExportDisk) -> anyhow::Result<()>
 
     let mut written = vec![file.clone()];
     for (kind, content) in firmware {
-        let mut path = file.clone().into_os_string();
-        path.push(format!(".{}", kind.name()));
+        let path = firmware_path(&file, kind);
         // The state of a TPM has the guest's secrets.
         let created = File::options()
             .write(true)
-            .create(true)
-            .truncate(true)
+            .create_new(true)
             .mode(0o600)
             .open(&path);
         created
             .and_then(|mut file| file.write_all(&content))
             .with_context(|| format!("write {}", path.display()))?;
-        written.push(path.into());
+        written.push(path);
     }
     let names: Vec<String> = written
         .iter()
@@ -95,6 +98,13 @@ pub(super) async fn run(client: &Client, args: ExportDisk) -> anyhow::Result<()>
         |_| text,
         |_| names.clone(),
     )
+}
+
+/// Returns the path of a firmware file beside an exported disk.
+fn firmware_path(disk: &Path, kind: FirmwareFile) -> PathBuf {
+    let mut path = disk.as_os_str().to_owned();
+    path.push(format!(".{}", kind.name()));
+    path.into()
 }
 
 /// Ends work at Ctrl-C, so that it removes its temporary files.
@@ -115,10 +125,7 @@ pub(super) async fn export(
     (snapshot, volume): (Option<&SnapshotName>, Option<&VolumeName>),
     path: &Path,
 ) -> anyhow::Result<FirmwareFiles> {
-    let folder = path
-        .parent()
-        .filter(|folder| !folder.as_os_str().is_empty())
-        .unwrap_or(Path::new("."));
+    let folder = folder_of(path);
     let file = NamedTempFile::new_in(folder)
         .with_context(|| format!("create a file in {}", folder.display()))?;
     let mut earlier_image = None;
@@ -133,7 +140,8 @@ pub(super) async fn export(
         None
     } else {
         let image = earlier_image.as_ref().unwrap_or(&vm.image);
-        raw_image(client, &client.image(image).await?, folder).await?
+        let reader = &super::image::client_for(client, &vm.name);
+        raw_image(reader, &reader.image(image).await?, folder).await?
     };
 
     let frames = match (snapshot, &earlier_image) {

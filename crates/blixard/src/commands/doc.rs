@@ -1,7 +1,6 @@
 //! `blixard doc`: documents, which hold configuration and other small values on every node of the cluster.
 
 mod export;
-mod replacement;
 
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
@@ -14,15 +13,16 @@ use blixard_sharing::documents::DocumentTicket;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures::{StreamExt, pin_mut};
-use replacement::Replacement;
 
 use super::fetch::ticket_argument;
 use super::share::show_ticket;
 use crate::failure::Failure;
+use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
 use crate::support::files;
 use crate::support::listing;
 use crate::support::output::{self, Output, OutputOrFile, Table};
+use crate::support::replacement::{self, Replacement};
 use crate::support::values::{self, Ttl};
 
 /// Commands of `blixard doc`.
@@ -100,9 +100,11 @@ pub(super) enum Verb {
     Get {
         #[command(flatten)]
         key: KeyName,
-        /// The file to write. Default, and for -: standard output.
+        /// The file to write or replace. Default, and for -: standard output.
         #[arg(value_name = "FILE")]
         file: Option<PathBuf>,
+        #[command(flatten)]
+        confirmation: Confirmation,
         #[command(flatten)]
         output: OutputOrFile,
     },
@@ -152,6 +154,8 @@ pub(super) enum Verb {
         /// The folder. It is created if it does not exist. Existing files of the same names are replaced.
         #[arg(value_name = "FOLDER")]
         folder: PathBuf,
+        #[command(flatten)]
+        confirmation: Confirmation,
         #[command(flatten)]
         output: Output,
     },
@@ -286,6 +290,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Get {
             key: KeyName { document, key },
             file,
+            confirmation,
             output,
         } => {
             let (file, output) = output.with(file)?;
@@ -293,7 +298,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             let value = node
                 .ask(async |client| Ok(client.value(&document, &key).await?))
                 .await?;
-            write_value(&value, &file)?;
+            write_value(&value, &file, confirmation).await?;
             output.show_written(&file, value.len() as u64)
         }
         Verb::Set {
@@ -339,10 +344,13 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Export {
             keys,
             folder,
+            confirmation,
             output,
         } => {
-            node.ask(async |client| export::export(client, &keys, &folder, output).await)
-                .await
+            node.ask(async |client| {
+                export::export(client, &keys, &folder, confirmation, output).await
+            })
+            .await
         }
     }
 }
@@ -429,9 +437,10 @@ fn read_value(file: &Path) -> anyhow::Result<Bytes> {
 }
 
 /// Prints a value, or writes it to a file.
-fn write_value(value: &[u8], file: &Path) -> anyhow::Result<()> {
+async fn write_value(value: &[u8], file: &Path, confirmation: Confirmation) -> anyhow::Result<()> {
     if !files::is_stdio(file) {
-        return replacement::commit(&[Replacement::write(value, file)?]);
+        let target = replacement::named_file(file, confirmation).await?;
+        return replacement::commit(vec![Replacement::write(value, &target)?]);
     }
     // Another user may have written the value, so control characters in it must not reach this user's terminal.
     let is_text = |text: &str| {

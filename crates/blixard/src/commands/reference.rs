@@ -1,11 +1,19 @@
 //! `blixard man`: writes the reference of the commands from the definition of the command line.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{Args, Command};
 use clap_mangen::Man;
+
+use crate::support::replacement;
+
+const INDEX_TITLE: &str = "# Commands";
+
+/// Content of each file, by its name.
+type Pages = BTreeMap<String, Vec<u8>>;
 
 /// Arguments of `blixard man`.
 #[derive(Debug, Args)]
@@ -23,13 +31,35 @@ pub(super) fn write(mut command: Command, arguments: &Arguments) -> anyhow::Resu
     // A page for `help` would be useless.
     command = command.disable_help_subcommand(true);
     command.build();
+    let mut pages = Pages::new();
+    if arguments.markdown {
+        add_markdown(&mut pages, &command);
+    } else {
+        add_manual_pages(&mut pages, &command)?;
+    }
+
     let dir = &arguments.dir;
-    std::fs::create_dir_all(dir)
-        .and_then(|()| match arguments.markdown {
-            true => write_markdown(&command, dir),
-            false => write_manual_pages(&command, dir),
-        })
-        .with_context(|| format!("write manual pages to {}", dir.display()))
+    for name in pages.keys() {
+        replacement::check_is_own(&dir.join(name), is_page)?;
+    }
+    let failure = || format!("write manual pages to {}", dir.display());
+    std::fs::create_dir_all(dir).with_context(failure)?;
+    for (name, content) in pages {
+        std::fs::write(dir.join(name), content).with_context(failure)?;
+    }
+    Ok(())
+}
+
+/// Returns true for a page that this command has written, in any release.
+fn is_page(content: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(content);
+    let mut lines = text.lines();
+    let first = lines.next().unwrap_or_default();
+    if first == INDEX_TITLE || first.starts_with("# blixard ") {
+        return lines.nth(1) == Some("```text");
+    }
+    text.lines()
+        .any(|line| line.starts_with(".TH ") && line.contains("\"Blixard "))
 }
 
 fn shown_below(command: &Command) -> impl Iterator<Item = &Command> {
@@ -38,24 +68,23 @@ fn shown_below(command: &Command) -> impl Iterator<Item = &Command> {
         .filter(|inner| !inner.is_hide_set())
 }
 
-fn write_manual_pages(command: &Command, dir: &Path) -> std::io::Result<()> {
-    Man::new(command.clone())
+fn add_manual_pages(pages: &mut Pages, command: &Command) -> std::io::Result<()> {
+    let page = Man::new(command.clone())
         .source(format!("Blixard {}", env!("CARGO_PKG_VERSION")))
-        .manual("Blixard")
-        .generate_to(dir)?;
-    shown_below(command).try_for_each(|inner| write_manual_pages(inner, dir))
+        .manual("Blixard");
+    page.render(pages.entry(page.get_filename()).or_default())?;
+    shown_below(command).try_for_each(|inner| add_manual_pages(pages, inner))
 }
 
-fn write_markdown(program: &Command, dir: &Path) -> std::io::Result<()> {
+fn add_markdown(pages: &mut Pages, program: &Command) {
     let help = program.clone().render_long_help();
-    let index = format!("# Commands\n\n```text\n{help}```\n");
-    std::fs::write(dir.join("index.md"), index)?;
+    let index = format!("{INDEX_TITLE}\n\n```text\n{help}```\n");
+    pages.insert("index.md".to_owned(), index.into());
     for group in shown_below(program) {
         let mut page = String::new();
         add_section(&mut page, group, "#");
-        std::fs::write(dir.join(format!("{}.md", group.get_name())), page)?;
+        pages.insert(format!("{}.md", group.get_name()), page.into());
     }
-    Ok(())
 }
 
 fn add_section(page: &mut String, command: &Command, level: &str) {

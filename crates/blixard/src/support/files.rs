@@ -14,6 +14,7 @@ use tokio_util::io::ReaderStream;
 
 use super::output;
 use super::progress::{ByteBar, StatusLine};
+use super::replacement::{self, Replacement};
 use crate::failure::{Exit, Failure};
 use blixard_images::without_secrets;
 
@@ -199,32 +200,15 @@ impl Source {
 
 /// File or standard output that receives an image.
 pub(crate) enum Sink {
-    /// File that appears only when it is complete: `temporary` receives the bytes, and is renamed at the end.
-    File {
-        /// Receives the bytes.
-        file: File,
-        /// Path of `file`.
-        temporary: TemporaryFile,
-        /// Final path.
-        path: PathBuf,
-    },
+    /// File that appears only when it is complete.
+    File(Replacement, File),
     /// Standard output.
     Stdout,
 }
 
-/// Unfinished file, removed when this value is dropped.
-pub(crate) struct TemporaryFile(PathBuf);
-
-impl Drop for TemporaryFile {
-    fn drop(&mut self) {
-        // After the rename there is nothing to remove, and this fails.
-        let _ = std::fs::remove_file(&self.0);
-    }
-}
-
 impl Sink {
     /// Opens a file for writing, or standard output for `-`.
-    pub(crate) async fn open(path: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn open(path: &Path) -> anyhow::Result<Self> {
         if is_stdio(path) {
             if io::stdout().is_terminal() {
                 bail!(Failure::usage(
@@ -233,57 +217,35 @@ impl Sink {
             }
             return Ok(Self::Stdout);
         }
-        if path.is_dir() {
-            bail!(Failure::usage(format!(
-                "{} is a directory: name a file in it",
-                path.display()
-            )));
-        }
-        let mut temporary = path.as_os_str().to_owned();
-        temporary.push(".part");
-        let temporary = PathBuf::from(temporary);
-        let file = File::create(&temporary)
-            .await
-            .with_context(|| format!("create {}", temporary.display()))?;
-        Ok(Self::File {
-            file,
-            temporary: TemporaryFile(temporary),
-            path: path.to_owned(),
-        })
+        let (replacement, file) = Replacement::begin(path)?;
+        Ok(Self::File(replacement, file.into()))
     }
 
     /// Writes all of `content`. Fails if its length is not `bytes_expected`.
     pub(crate) async fn write_all(
-        self,
+        mut self,
         mut content: impl Stream<Item = io::Result<Bytes>> + Unpin,
         bytes_expected: u64,
         bar: &ByteBar,
     ) -> anyhow::Result<()> {
-        let (mut file, end) = match self {
-            Self::File {
-                file,
-                temporary,
-                path,
-            } => (Some(file), Some((temporary, path))),
-            Self::Stdout => (None, None),
-        };
         let mut bytes_done = 0;
         while let Some(chunk) = content.next().await {
             let chunk = chunk.context("receive the image")?;
             bytes_done += chunk.len() as u64;
             bar.add(chunk.len());
-            match &mut file {
-                Some(file) => file.write_all(&chunk).await.context("write the image")?,
-                None => tokio::task::spawn_blocking(move || output::print(&chunk)).await??,
+            match &mut self {
+                Self::File(_, file) => file.write_all(&chunk).await.context("write the image")?,
+                Self::Stdout => {
+                    tokio::task::spawn_blocking(move || output::print(&chunk)).await??
+                }
             }
         }
         if bytes_done != bytes_expected {
             bail!("the node sent {bytes_done} of {bytes_expected} bytes");
         }
-        if let (Some(file), Some((temporary, path))) = (file, end) {
-            file.sync_all().await.context("write the image")?;
-            std::fs::rename(&temporary.0, &path)
-                .with_context(|| format!("rename to {}", path.display()))?;
+        if let Self::File(replacement, mut file) = self {
+            file.flush().await.context("write the image")?;
+            tokio::task::spawn_blocking(|| replacement::commit(vec![replacement])).await??;
         }
         Ok(())
     }

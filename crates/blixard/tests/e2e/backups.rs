@@ -102,6 +102,10 @@ fn a_restore_takes_the_backup_of_the_right_cluster_and_vm() {
     let extract = format!("backup extract db {} --from {access}", as_text(&folder));
     let refusal = trial.0.env.run(&Vec::from_iter(extract.split_whitespace()));
     assert!(refusal.ends_with(6).stderr.contains(&newer));
+    std::fs::create_dir(&folder).unwrap();
+    let extract = extract.replacen(" db ", &format!(" {newer} "), 1);
+    let refusal = trial.0.env.run(&Vec::from_iter(extract.split_whitespace()));
+    assert!(refusal.ends_with(2).stderr.contains("exists already"));
 
     production.ok("vm rename db db-old");
     production.refuses("backup restore db", "is now db-old");

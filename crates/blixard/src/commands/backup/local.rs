@@ -84,10 +84,7 @@ pub(super) async fn extract(
                 .next_step("name a new folder")
         );
     }
-    let parent = folder
-        .parent()
-        .filter(|parent| !parent.as_os_str().is_empty())
-        .unwrap_or(Path::new("."));
+    let parent = crate::support::replacement::folder_of(folder);
     let temporary = tempfile::tempdir_in(parent)
         .with_context(|| format!("create a folder in {}", parent.display()))?;
     // Only the owner may read the data of a guest.

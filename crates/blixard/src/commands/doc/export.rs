@@ -9,10 +9,11 @@ use blixard_core::DocumentKey;
 use blixard_core::limits::DOCUMENT_VALUE_BYTES_MAX;
 use futures::{StreamExt, pin_mut};
 
-use super::replacement::{Replacement, commit};
 use super::{KeySelection, keys_of};
 use crate::failure::{Exit, Failure};
+use crate::support::confirmation::Confirmation;
 use crate::support::output::Output;
+use crate::support::replacement::{Replacement, commit};
 
 /// Maximum number of values that are fetched at the same time.
 const FETCHES_MAX: u64 = 16;
@@ -22,6 +23,7 @@ pub(super) async fn export(
     client: &Client,
     keys: &KeySelection,
     folder: &Path,
+    confirmation: Confirmation,
     output: Output,
 ) -> anyhow::Result<()> {
     let entries = client.entries(&keys.document, &keys.prefix, false).await?;
@@ -35,6 +37,10 @@ pub(super) async fn export(
         );
         bail!(Failure::new(Exit::Failure, message).next_step(next_step));
     }
+    if let Some(question) = question_about_files(&entries, folder) {
+        confirmation.ask(&question).await?;
+    }
+
     let interrupted = crate::support::interrupt::listen()?;
     std::fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     let document = &keys.document;
@@ -56,13 +62,24 @@ pub(super) async fn export(
         () = interrupted => Err(Failure::new(Exit::Interrupted, "the export was interrupted").into()),
     };
     // If a value cannot be fetched, or the user interrupts the export, those before it are still exported.
-    commit(&replacements)?;
+    commit(replacements)?;
     written?;
     let text = |entries: &Vec<EntryView>| match entries.len() {
         1 => format!("exported 1 key to {}\n", folder.display()),
         keys => format!("exported {keys} keys to {}\n", folder.display()),
     };
     output.show(&entries, text, |entries| keys_of(entries))
+}
+
+/// Returns a question if the export replaces files.
+fn question_about_files(entries: &[EntryView], folder: &Path) -> Option<String> {
+    let paths = entries.iter().map(|entry| folder.join(entry.key.as_str()));
+    let mut existing = paths.filter(|path| path.symlink_metadata().is_ok());
+    let first = existing.next()?;
+    Some(match existing.count() {
+        0 => format!("{} exists. Replace it?", first.display()),
+        more => format!("{} and {more} more exist. Replace them?", first.display()),
+    })
 }
 
 /// Returns the number of values of these lengths to fetch at the same time. Large values come one by one: each has to

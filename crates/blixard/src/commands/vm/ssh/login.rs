@@ -15,6 +15,9 @@ use super::arguments::{Access, DOMAIN, Destination};
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
 
+/// Part of the state folder that has a folder of logins for each choice of nodes.
+const FOLDERS: &str = "ssh";
+
 /// Settings of ssh that name a user's keys.
 const KEY_SETTINGS: [&str; 3] = ["identityfile", "certificatefile", "identityagent"];
 
@@ -91,7 +94,7 @@ pub(super) fn folder(node: &NodeAddress) -> anyhow::Result<PathBuf> {
             .next_step("set BLIXARD_STATE_DIR or HOME to a folder that you may write")
     })?;
     Ok(std::path::absolute(user.dir())?
-        .join("ssh")
+        .join(FOLDERS)
         .join(&choice[..16]))
 }
 
@@ -123,6 +126,12 @@ pub(in crate::commands::vm) async fn for_plain_ssh(
     named: Option<PathBuf>,
 ) -> anyhow::Result<()> {
     let folder = named.map_or_else(|| folder(node), Ok)?;
+    // The files of the folder are replaced.
+    if !folder.parent().is_some_and(|all| all.ends_with(FOLDERS)) {
+        let text = format!("{} is no folder of logins", folder.display());
+        let next_step = "write the configuration again with `blixard ssh-config`";
+        return Err(Failure::usage(text).next_step(next_step).into());
+    }
     node.ask(async |client| fetch_certificate(client, &folder, vm).await)
         .await
 }
