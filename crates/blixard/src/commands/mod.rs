@@ -67,8 +67,9 @@ use crate::support::connect::{self, NodeAddress};
 use crate::support::hosts::{self, UnknownHost};
 use crate::support::log;
 use crate::support::output::{self, Output};
+use crate::support::tips::with_tips;
 use crate::support::traces::Traces;
-use crate::support::usage::{exit_with, with_other_groups, without_harmful_tips};
+use crate::support::usage::{exit_with, without_harmful_tips};
 use futures::FutureExt;
 use tracing::Instrument;
 
@@ -389,8 +390,8 @@ fn try_parse() -> Result<Cli, clap::Error> {
     share::keep_path_argument(&mut words);
     let mut command = command();
     let matches = command
-        .try_get_matches_from_mut(words)
-        .map_err(|error| without_harmful_tips(with_other_groups(error, &command)))?;
+        .try_get_matches_from_mut(&words)
+        .map_err(|error| without_harmful_tips(with_tips(error, &command, &words)))?;
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
 
     let verbs = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());

@@ -4,42 +4,6 @@ use blixard_runtime::secret::without_tickets;
 
 use super::output;
 
-/// Returns the full command lines of all commands with this name, from all groups.
-fn verbs_named(command: &clap::Command, name: &str) -> Vec<String> {
-    let mut found = Vec::new();
-    for inner in command
-        .get_subcommands()
-        .filter(|inner| !inner.is_hide_set())
-    {
-        let path = format!("{} {}", command.get_name(), inner.get_name());
-        if inner.get_name() == name || inner.get_all_aliases().any(|alias| alias == name) {
-            found.push(path);
-        }
-        let deeper = verbs_named(inner, name).into_iter();
-        found.extend(deeper.map(|found| format!("{} {found}", command.get_name())));
-    }
-    found
-}
-
-/// Extends the error about an unknown command with the groups that have a command of that name.
-pub(crate) fn with_other_groups(mut error: clap::Error, command: &clap::Command) -> clap::Error {
-    use clap::error::{ContextKind, ContextValue};
-    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
-        return error;
-    };
-    let found = verbs_named(command, name);
-    if !found.is_empty() {
-        let tips = found
-            .into_iter()
-            .map(|path| format!("there is `{path}`").into());
-        error.insert(
-            ContextKind::Suggested,
-            ContextValue::StyledStrs(tips.collect()),
-        );
-    }
-    error
-}
-
 /// Commands that are never suggested for a word that only looks like them.
 const HARMFUL: [&str; 10] = [
     "cancel", "delete", "gc", "leave", "recover", "remove", "restart", "revoke", "rm", "stop",
