@@ -126,6 +126,8 @@ pub enum Tool {
     Umoci,
     /// `skopeo`: pushes them.
     Skopeo,
+    /// A second identity provider.
+    Glewlwyd,
 }
 
 /// Tools for the task `guest`.
@@ -342,6 +344,7 @@ impl Tool {
             Self::Registry => "docker-registry",
             Self::Umoci => "umoci",
             Self::Skopeo => "skopeo",
+            Self::Glewlwyd => "glewlwyd",
         }
     }
 
@@ -393,6 +396,8 @@ impl Tool {
             (Self::Registry, _) => "docker-registry",
             (Self::Umoci, _) => "umoci",
             (Self::Skopeo, _) => "skopeo",
+            (Self::Glewlwyd, Debian | Ubuntu) => "glewlwyd",
+            (Self::Glewlwyd, _) => return None,
             (Self::Npm, _) => "npm",
             (Self::Restic, _) => "restic",
             (Self::Pasta, _) => "passt",

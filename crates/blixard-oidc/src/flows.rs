@@ -1,11 +1,13 @@
 //! The flows by which a user signs in: the device flow for a terminal, and the code flow for a browser.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use data_encoding::BASE64URL_NOPAD;
 use reqwest::{RequestBuilder, Url};
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::issuer::call;
@@ -43,6 +45,26 @@ pub struct DeviceCode {
     pub verification_uri_complete: Option<String>,
     expires_in: u64,
     interval: Option<u64>,
+    /// Secret of PKCE, if the request for the code had its challenge.
+    #[serde(skip)]
+    verifier: Option<String>,
+}
+
+/// What an issuer says about a user or CI job.
+pub struct Proof {
+    /// The verified claims.
+    pub claims: Claims,
+    /// Reason why further claims may be missing.
+    pub withheld: Option<String>,
+}
+
+impl From<Claims> for Proof {
+    fn from(claims: Claims) -> Self {
+        Self {
+            claims,
+            withheld: None,
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -101,6 +123,21 @@ fn endpoint(url: Option<&String>, flow: &str) -> Result<Url, LoginError> {
     check_url(url.ok_or_else(missing)?)
 }
 
+fn encoded(text: &str) -> String {
+    form_urlencoded::byte_serialize(text.as_bytes()).collect()
+}
+
+/// Returns true for an answer that may mean a secret in the wrong place. Some issuers send no error of OAuth then.
+fn refuses_client(error: &LoginError) -> bool {
+    match error {
+        LoginError::Refused { code, .. } => {
+            ["invalid_client", "unauthorized_client"].contains(&code.as_str())
+        }
+        LoginError::Unusable(_) => true,
+        LoginError::Unreachable(_) | LoginError::BadToken(_) => false,
+    }
+}
+
 impl RelyingParty<'_> {
     fn scope(&self) -> String {
         let supported = &self.issuer.metadata.scopes_supported;
@@ -119,36 +156,89 @@ impl RelyingParty<'_> {
     }
 
     /// Returns a request with a form, in the name of the client.
-    fn post(&self, url: Url, fields: &[(&str, &str)]) -> RequestBuilder {
+    fn request(
+        &self,
+        url: Url,
+        fields: &[(&str, &str)],
+        is_secret_in_form: bool,
+    ) -> RequestBuilder {
         let mut request = self.issuer.http.post(url);
         let mut form = form_urlencoded::Serializer::new(String::new());
         form.extend_pairs(fields)
             .append_pair("client_id", self.client_id);
-        if let Some(secret) = self.client_secret {
-            let methods = &self.issuer.metadata.token_endpoint_auth_methods_supported;
-            if methods.is_empty() || methods.iter().any(|it| it == "client_secret_basic") {
-                let encoded = |text: &str| {
-                    String::from_iter(form_urlencoded::byte_serialize(text.as_bytes()))
-                };
-                request = request.basic_auth(encoded(self.client_id), Some(encoded(secret)));
-            } else {
-                form.append_pair("client_secret", secret);
+        match self.client_secret {
+            Some(secret) if is_secret_in_form => _ = form.append_pair("client_secret", secret),
+            Some(secret) => {
+                request = request.basic_auth(encoded(self.client_id), Some(encoded(secret)))
             }
+            None => {}
         }
         request
             .header("content-type", "application/x-www-form-urlencoded")
             .body(form.finish())
     }
 
-    /// Begins a device flow.
+    /// Sends a form in the name of the client. An issuer lists the ways to send a secret that any of its clients may use,
+    /// and each client may have only one of them. So a refusal of the client leads to the other way.
+    async fn post<T: DeserializeOwned>(
+        &self,
+        url: &Url,
+        fields: &[(&str, &str)],
+        what: &str,
+    ) -> Result<T, LoginError> {
+        let way = &self.issuer.takes_secret_in_form;
+        let is_in_form = way.load(Ordering::Relaxed);
+        let refusal = match call(self.request(url.clone(), fields, is_in_form), what).await {
+            Err(error) if self.client_secret.is_some() && refuses_client(&error) => error,
+            result => return result,
+        };
+        match call(self.request(url.clone(), fields, !is_in_form), what).await {
+            Err(error) if refuses_client(&error) => Err(refusal),
+            result => {
+                way.store(!is_in_form, Ordering::Relaxed);
+                result
+            }
+        }
+    }
+
+    /// Begins a device flow. `secret` is a random text for PKCE.
     ///
     /// # Errors
     /// When the issuer does not offer or refuses it.
-    pub async fn begin_device_flow(&self) -> Result<DeviceCode, LoginError> {
-        let url = self.issuer.metadata.device_authorization_endpoint.as_ref();
-        let request = self.post(endpoint(url, "device flow")?, &[("scope", &self.scope())]);
-        let mut code: DeviceCode = call(request, "a device code").await?;
+    pub async fn begin_device_flow(&self, secret: &str) -> Result<DeviceCode, LoginError> {
+        let metadata = &self.issuer.metadata;
+        let url = endpoint(
+            metadata.device_authorization_endpoint.as_ref(),
+            "device flow",
+        )?;
+        let mut methods = metadata.code_challenge_methods_supported.iter();
+        if methods.any(|method| method == "S256") {
+            // Keycloak demands PKCE here if the client does, while the standard of this flow does not know it.
+            match self.device_code(&url, Some(hash(secret))).await {
+                Err(LoginError::Refused { code, .. }) if code == "invalid_request" => {}
+                result => return result,
+            }
+        }
+        self.device_code(&url, None).await
+    }
+
+    async fn device_code(
+        &self,
+        url: &Url,
+        verifier: Option<String>,
+    ) -> Result<DeviceCode, LoginError> {
+        let scope = self.scope();
+        let challenge = verifier.as_deref().map(hash);
+        let mut fields = vec![("scope", scope.as_str())];
+        if let Some(challenge) = &challenge {
+            fields.extend([
+                ("code_challenge", challenge.as_str()),
+                ("code_challenge_method", "S256"),
+            ]);
+        }
+        let mut code: DeviceCode = self.post(url, &fields, "a device code").await?;
         code.user_code = quoted(&code.user_code);
+        code.verifier = verifier;
         Ok(code)
     }
 
@@ -156,11 +246,14 @@ impl RelyingParty<'_> {
     ///
     /// # Errors
     /// When the user refuses, or the code expires.
-    pub async fn await_device(&self, code: &DeviceCode) -> Result<Claims, LoginError> {
-        let fields = [
+    pub async fn await_device(&self, code: &DeviceCode) -> Result<Proof, LoginError> {
+        let mut fields = vec![
             ("grant_type", "urn:ietf:params:oauth:grant-type:device_code"),
             ("device_code", &code.device_code),
         ];
+        if let Some(verifier) = &code.verifier {
+            fields.push(("code_verifier", verifier));
+        }
         let deadline = Instant::now() + Duration::from_secs(code.expires_in.min(DEVICE_S_MAX));
         let mut wait_s = code.interval.unwrap_or(POLL_S).clamp(1, 60);
         while Instant::now() < deadline {
@@ -204,7 +297,7 @@ impl RelyingParty<'_> {
     ///
     /// # Errors
     /// When the issuer refuses the code, or its token belongs to another login.
-    pub async fn redeem(&self, flow: CodeFlow<'_>, code: &str) -> Result<Claims, LoginError> {
+    pub async fn redeem(&self, flow: CodeFlow<'_>, code: &str) -> Result<Proof, LoginError> {
         let fields = [
             ("grant_type", "authorization_code"),
             ("code", code),
@@ -220,17 +313,17 @@ impl RelyingParty<'_> {
             self.issuer.metadata.token_endpoint.as_ref(),
             "token endpoint",
         )?;
-        call(self.post(url, fields), "an ID token").await
+        self.post(&url, fields, "an ID token").await
     }
 
     /// Verifies the ID token, and adds the claims that the issuer gives only on request, as many do with groups.
-    async fn claims_of(&self, tokens: Tokens, nonce: Option<&str>) -> Result<Claims, LoginError> {
+    async fn claims_of(&self, tokens: Tokens, nonce: Option<&str>) -> Result<Proof, LoginError> {
         let token = Token::decode(&tokens.id_token)?;
         let mut claims = self.issuer.verify(token, self.client_id, nonce).await?;
         let (Some(url), Some(access)) =
             (&self.issuer.metadata.userinfo_endpoint, tokens.access_token)
         else {
-            return Ok(claims);
+            return Ok(claims.into());
         };
 
         let request = self.issuer.http.get(check_url(url)?).bearer_auth(access);
@@ -245,9 +338,18 @@ impl RelyingParty<'_> {
                     "the identity provider describes another user than the token".to_owned();
                 return Err(LoginError::BadToken(reason));
             }
-            // Rules only add roles, so fewer claims never give more.
-            Err(_) => {}
+            // The user would get a lower role than at the next attempt, and lose the others.
+            Err(LoginError::Unreachable(reason)) => {
+                return Err(LoginError::Unreachable(format!(
+                    "its endpoint userinfo: {reason}"
+                )));
+            }
+            // Some set-ups never allow this request, and have all claims in the token.
+            Err(error) => {
+                let withheld = Some(format!("the endpoint userinfo gives no claims ({error})"));
+                return Ok(Proof { claims, withheld });
+            }
         }
-        Ok(claims)
+        Ok(claims.into())
     }
 }

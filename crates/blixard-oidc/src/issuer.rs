@@ -1,8 +1,9 @@
 //! An issuer with its endpoints, and the requests to it.
 
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, SystemTime};
 
-use reqwest::{RequestBuilder, Url};
+use reqwest::{RequestBuilder, StatusCode, Url};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -27,6 +28,8 @@ pub(crate) struct Metadata {
     pub(crate) scopes_supported: Vec<String>,
     #[serde(default)]
     pub(crate) token_endpoint_auth_methods_supported: Vec<String>,
+    #[serde(default)]
+    pub(crate) code_challenge_methods_supported: Vec<String>,
 }
 
 /// Error of OAuth.
@@ -41,6 +44,8 @@ struct Refusal {
 pub struct Issuer {
     pub(crate) http: reqwest::Client,
     pub(crate) metadata: Metadata,
+    /// True if the next request has the client's secret in its form, and not in its header.
+    pub(crate) takes_secret_in_form: AtomicBool,
 }
 
 /// Parses the URL of an issuer or of one of its endpoints.
@@ -69,6 +74,10 @@ fn unreachable(error: reqwest::Error) -> LoginError {
     LoginError::Unreachable(Vec::from_iter(causes.map(ToString::to_string)).join(": "))
 }
 
+fn has_refusal(body: &[u8]) -> bool {
+    serde_json::from_slice::<Refusal>(body).is_ok()
+}
+
 /// Sends a request, and decodes the answer. `what` names the answer in errors.
 pub(crate) async fn call<T: DeserializeOwned>(
     request: RequestBuilder,
@@ -89,7 +98,7 @@ pub(crate) async fn call<T: DeserializeOwned>(
         body.extend_from_slice(&chunk);
     }
 
-    if status.is_server_error() {
+    if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS && !has_refusal(&body) {
         return Err(LoginError::Unreachable(format!("it answers {status}")));
     }
     if let Ok(refusal) = serde_json::from_slice::<Refusal>(&body) {
@@ -134,7 +143,14 @@ impl Issuer {
                 quoted(&metadata.issuer)
             )));
         }
-        Ok(Self { http, metadata })
+        // Dex lists both ways, and reads the secret of a device flow only from the form.
+        let mut methods = metadata.token_endpoint_auth_methods_supported.iter();
+        let takes_secret_in_form = methods.any(|method| method == "client_secret_post").into();
+        Ok(Self {
+            http,
+            metadata,
+            takes_secret_in_form,
+        })
     }
 
     /// Returns the URL of the issuer as its tokens have it.

@@ -9,7 +9,7 @@ mod flows;
 mod issuer;
 mod token;
 
-pub use flows::{CodeFlow, DeviceCode, RelyingParty};
+pub use flows::{CodeFlow, DeviceCode, Proof, RelyingParty};
 pub use issuer::{Issuer, check_url};
 pub use token::{Claims, Expected, KeySet, TOKEN_BYTES_MAX, Token};
 

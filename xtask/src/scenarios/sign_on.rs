@@ -1,4 +1,4 @@
-//! `cargo xtask sign-on`: tests single sign-on against a real identity provider, and keys that expire.
+//! `cargo xtask sign-on`: tests single sign-on against two real identity providers, and keys that expire.
 
 use super::{NODES, prepare, tiny_guest};
 use crate::setup::{self, Tool};
@@ -19,6 +19,7 @@ pub fn run() -> Result<()> {
         Tool::Ssh,
         Tool::Chromium,
         Tool::Chromedriver,
+        Tool::Glewlwyd,
     ];
     prepare(&[setup::BOOT, &tools].concat())?;
     let paths = [
@@ -27,6 +28,9 @@ pub fn run() -> Result<()> {
     ];
     let script = [NODES, BROWSER, include_str!("sign_on.sh")].concat();
     super::run("sign-on", &script, &paths)?;
+
+    let script = [NODES, BROWSER, include_str!("glewlwyd.sh")].concat();
+    super::run("glewlwyd", &script, &[])?;
 
     let script = [NODES, BROWSER, include_str!("expiry.sh")].concat();
     super::run("expiry", &script, &tiny_guest()?)

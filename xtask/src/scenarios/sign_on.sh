@@ -86,6 +86,7 @@ openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=l
     -addext subjectAltName=DNS:localhost -keyout provider.key -out provider.pem 2>/dev/null
 echo "$(openssl rand -hex 16)+/:%" | tee secrets >client-secret
 echo '{}' >changes.json
+: >traits
 start_provider RS256 token
 
 export BLIXARD_HYPERVISOR=fake
@@ -196,6 +197,43 @@ start_provider ES256 userinfo
 blixard sso set $issuer --client-id public --ca-file provider.pem
 both_flows_work laptop
 
+step "a failure of userinfo is named, and lowers no role"
+echo userinfo-down >traits
+fails 3 'userinfo' log_in laptop ada
+same "$(as laptop vm list -o name)" web.shop
+
+step "a login works with PKCE in the device flow, with a secret only in the form, and with a second client"
+echo pkce >traits
+log_in laptop ada
+echo form-only >traits
+blixard sso set $issuer --client-id form --secret-file client-secret --ca-file provider.pem
+both_flows_work form
+: >traits
+blixard sso set $issuer --client-id web --secret-file client-secret --ca-file provider.pem
+fails 4 'next:.*--device-client-id' as other login
+blixard sso set $issuer --client-id web --secret-file client-secret --device-client-id public --ca-file provider.pem
+both_flows_work second
+
+step "each reason for a missing role is named, and addresses match by their domain"
+by_address=$(blixard sso allow 'email=*@example.org' --role viewer -o name)
+echo '{"email": "Carl@Example.org", "email_verified": false}' >changes.json
+fails 4 'has not verified the address' log_in carl carl
+echo '{"_claim_names": {"groups": "src1"}}' >changes.json
+fails 4 'has left out the groups' log_in carl carl
+echo '{"email": "Carl@Example.org", "email_verified": true}' >changes.json
+log_in carl carl
+blixard sso delete "$by_address"
+fails 6 'anyone can get a token' \
+    blixard sso allow ref=refs/heads/main --role operator --issuer https://token.actions.githubusercontent.com
+
+step "a user who has left the last group loses the role at the next login, with each key"
+echo '{"groups": ["staff"]}' >changes.json
+fails 4 'no rule gives ada a role' log_in second ada
+is_refused second
+is_refused form
+echo '{}' >changes.json
+both_flows_work again
+
 step "a login keeps a permanent role, and its own roles end with their rule"
 blixard client grant "$(as desk client id -o name)" --role viewer --name desk
 grants_of desk >before
@@ -206,8 +244,8 @@ has 'signed in as desk: viewer, operator in shop' login.log
 cp own-cookies cookies
 same "$(session_status /session)" 200
 blixard sso delete "$rule"
-soon is_refused ada
-fails 4 'next: *your login may have ended: run `blixard login`' as laptop vm list
+soon is_refused again
+fails 4 'next: *your login may have ended: run `blixard login`' as again vm list
 soon session_has_ended
 grants_of desk | cmp before -
 same "$(as job vm list -o name)" web.shop

@@ -106,6 +106,12 @@ impl SignOnView {
         rules: Vec<RuleView>,
     ) -> Self {
         let secret = provider.as_mut().and_then(|it| it.client_secret.take());
+        if let Some(client) = provider
+            .as_mut()
+            .and_then(|provider| provider.device_client.as_mut())
+        {
+            client.secret = None;
+        }
         Self {
             provider,
             has_secret: secret.is_some(),

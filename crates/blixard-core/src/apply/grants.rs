@@ -230,6 +230,12 @@ impl State {
         limits::word("the client's name", name, WORD_CHARS_MAX)?;
         limits::text("the subject", &identity.subject, SIGN_ON_TEXT_BYTES_MAX)?;
         let mut grants = self.grants_for(sign_in, at);
+        let ends_earlier_roles =
+            self.level >= crate::FeatureLevel::FIFTH && self.is_of_user(sign_in);
+        if grants.is_empty() && ends_earlier_roles {
+            self.end_roles_without_reason(sign_in);
+            return Ok(Answer::Done);
+        }
         if grants.is_empty() {
             return Err(Rejection::NotAllowed(format!(
                 "no rule gives {name} a role: an admin adds one with `blixard sso allow`"
@@ -245,6 +251,9 @@ impl State {
         }
 
         let has_own_name = self.grants_of(*key).iter().any(|it| it.rule.is_none());
+        if ends_earlier_roles {
+            self.end_roles_without_reason(sign_in);
+        }
         self.make_room_for_login(*key, identity);
         let known = self.key_grants(*key, name, at);
         if !has_own_name {
@@ -253,6 +262,27 @@ impl State {
         known.grants = grants;
         known.identity = Some(identity.clone());
         Ok(Answer::Done)
+    }
+
+    /// Returns false for a CI job. The jobs of one subject differ in their claims, so one says nothing about another.
+    fn is_of_user(&self, sign_in: &SignIn) -> bool {
+        let provider = self.teams.provider.as_ref();
+        let mut rules = sign_in
+            .rules
+            .iter()
+            .filter_map(|id| self.teams.rules.get(id));
+        provider.is_some_and(|provider| provider.issuer == sign_in.identity.issuer)
+            && rules.all(|rule| rule.issuer.is_none())
+    }
+
+    /// Takes from all keys of a user the roles of the rules that the user's claims no longer match.
+    fn end_roles_without_reason(&mut self, sign_in: &SignIn) {
+        let rules = self.teams.rules.iter();
+        let ended = rules.filter(|(id, rule)| rule.issuer.is_none() && !sign_in.rules.contains(id));
+        let ended = Vec::from_iter(ended.map(|(id, _)| *id));
+        self.retain_grants(|identity, grant| {
+            identity != Some(&sign_in.identity) || grant.rule.is_none_or(|id| !ended.contains(&id))
+        });
     }
 
     /// Ends the oldest login of an identity that has too many. Each browser and each CI job has a key of its own.

@@ -49,7 +49,7 @@ impl State {
             {
                 self.revocation_events(*key)
             }
-            TeamChange::AddImage(added) => self.import_events(&added.image),
+            TeamChange::AddImage(added) => self.import_events(&self.for_catalog(&added.image)),
             TeamChange::RemoveImage(_, id)
                 if self
                     .teams

@@ -19,6 +19,7 @@ impl Change {
                 report: StorageReport::ImageOfCopy { .. },
                 ..
             } => FeatureLevel::FIFTH,
+            Self::Team(change) if change.needs_fifth_level() => FeatureLevel::FIFTH,
             _ if self.has_fifth_level_vm() => FeatureLevel::FIFTH,
             Self::Operation(_, OperationChange::Import(_, request)) if request.recovers => {
                 FeatureLevel::FIFTH

@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::claims;
 use crate::limits::{self, Checked, LABELS_MAX, SIGN_ON_TEXT_BYTES_MAX, SIGN_ON_TTL_S_MAX};
 use crate::{ClientRole, EndpointId, ProjectName, RuleId};
 
@@ -41,6 +42,28 @@ pub struct IdentityProvider {
     /// Certificates in PEM that replace the host's authorities for this issuer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificates: Option<String>,
+    /// Client for `blixard login`, at a provider whose clients have only one flow each.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_client: Option<DeviceClient>,
+}
+
+/// Second client at an identity provider, for the device flow.
+#[derive(Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct DeviceClient {
+    /// Id of the client.
+    pub id: String,
+    /// Its secret, unless it is a public one. The API never returns it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<String>,
+}
+
+impl DeviceClient {
+    /// Describes a client.
+    pub fn new(id: String, secret: Option<String>) -> Self {
+        Self { id, secret }
+    }
 }
 
 impl fmt::Debug for IdentityProvider {
@@ -59,6 +82,7 @@ impl IdentityProvider {
             scopes: Vec::new(),
             ttl_s: None,
             certificates: None,
+            device_client: None,
         }
     }
 
@@ -76,6 +100,12 @@ impl IdentityProvider {
         check_text("the id of the client", &self.client_id)?;
         if let Some(secret) = &self.client_secret {
             check_text("the secret of the client", secret)?;
+        }
+        if let Some(DeviceClient { id, secret }) = &self.device_client {
+            check_text("the id of the device client", id)?;
+            if let Some(secret) = secret {
+                check_text("the secret of the device client", secret)?;
+            }
         }
         limits::at_most("scopes", self.scopes.len(), LABELS_MAX)?;
         for scope in &self.scopes {
@@ -106,7 +136,8 @@ fn check_ttl(ttl_s: Option<u64>) -> Checked {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct SignOnRule {
-    /// Values that the claims must have or contain, such as `groups: shop`. A `*` at the end stands for any rest.
+    /// Values that the claims must have or contain, such as `groups: shop`. A `*` at the end stands for any rest,
+    /// and `*@example.org` for each address of a domain.
     pub claims: BTreeMap<String, String>,
     /// Role to give.
     pub role: ClientRole,
@@ -149,7 +180,40 @@ impl SignOnRule {
     pub fn matches(&self, claims: &Map<String, Value>) -> bool {
         self.claims
             .iter()
-            .all(|(name, wanted)| claim(claims, name).is_some_and(|it| has_value(it, wanted)))
+            .all(|(name, wanted)| claims::has(claims, name, wanted))
+    }
+
+    /// Checks a rule that an admin adds. `provider` is the issuer of the cluster's users. The state may have rules from
+    /// before these checks.
+    ///
+    /// # Errors
+    /// When the rule exceeds a limit, can never match, or would admit all the world.
+    #[doc(hidden)]
+    pub fn check_new(&self, provider: Option<&str>) -> Checked {
+        self.check()?;
+        for (name, value) in &self.claims {
+            claims::check_pattern(name, value)?;
+        }
+        match self.issuer.as_deref().or(provider) {
+            Some(issuer) => self.check_names_owner(issuer),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the rule does not admit any customer of an issuer that all the world uses.
+    ///
+    /// # Errors
+    /// With the claims that the rule could name.
+    #[doc(hidden)]
+    pub fn check_names_owner(&self, issuer: &str) -> Checked {
+        claims::check_names_owner(&self.claims, issuer)
+    }
+
+    /// Returns the reason why the rule cannot match, if the issuer has withheld or not verified a claim that it names.
+    #[doc(hidden)]
+    pub fn obstacle_in(&self, claims: &Map<String, Value>) -> Option<&'static str> {
+        let mut conditions = self.claims.iter();
+        conditions.find_map(|(name, wanted)| claims::obstacle(claims, name, wanted))
     }
 
     /// Returns the seconds for which its grants hold.
@@ -182,34 +246,6 @@ impl SignOnRule {
             );
         }
         check_ttl(self.ttl_s)
-    }
-}
-
-/// Returns a claim by its name, or by a path such as `realm_access.roles`.
-fn claim<'a>(claims: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
-    // At many providers, users enter their address themselves.
-    let is_unverified = |it: &Value| *it == false || *it == "false";
-    if name == "email" && claims.get("email_verified").is_some_and(is_unverified) {
-        return None;
-    }
-    if let Some(value) = claims.get(name) {
-        return Some(value);
-    }
-    let (first, rest) = name.split_once('.')?;
-    rest.split('.')
-        .try_fold(claims.get(first)?, |value, key| value.get(key))
-}
-
-fn has_value(value: &Value, wanted: &str) -> bool {
-    let fits = |text: &str| match wanted.strip_suffix('*') {
-        Some(start) => text.starts_with(start),
-        None => text == wanted,
-    };
-    match value {
-        Value::String(text) => fits(text),
-        Value::Bool(_) | Value::Number(_) => fits(&value.to_string()),
-        Value::Array(items) => items.iter().any(|item| has_value(item, wanted)),
-        Value::Null | Value::Object(_) => false,
     }
 }
 

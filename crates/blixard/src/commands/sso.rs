@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::bail;
 use blixard_api::user::UserState;
 use blixard_api::{Client, RuleView, SignOnView};
-use blixard_core::{ClientRole, IdentityProvider, RuleId, SignOnRule};
+use blixard_core::{ClientRole, DeviceClient, IdentityProvider, RuleId, SignOnRule};
 use blixard_runtime::text::decode_text;
 use clap::{Args, Subcommand};
 
@@ -78,6 +78,12 @@ pub(super) struct Provider {
     /// Read the secret of that client from this file, or from standard input for -. A public client has none.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
+    /// Use this second client for `blixard login`, if a client of the provider has only one flow, as at Google.
+    #[arg(long, value_name = "ID")]
+    device_client_id: Option<String>,
+    /// Read the secret of that second client from this file.
+    #[arg(long, value_name = "FILE", requires = "device_client_id")]
+    device_secret_file: Option<PathBuf>,
     /// Ask for this scope. May be repeated. Default: those of profile, email and groups that the provider has.
     #[arg(long, value_name = "SCOPE", value_delimiter = ',')]
     scope: Vec<String>,
@@ -94,7 +100,8 @@ pub(super) struct Provider {
 /// Arguments of `blixard sso allow`.
 #[derive(Debug, Args)]
 pub(super) struct Allow {
-    /// The claims that a token must have, all of them. A value may end with *.
+    /// The claims that a token must have, all of them. A value may end with *, and *@example.org is each address of a
+    /// domain.
     #[arg(value_name = "CLAIM=VALUE", required = true, value_parser = claim)]
     claims: Vec<(String, String)>,
     /// Give this role. With --project, it holds only in that project.
@@ -237,6 +244,11 @@ impl Provider {
             .secret_file
             .map(|path| read_word(&path, "--secret-file"));
         provider.client_secret = secret.transpose()?;
+        if let Some(id) = self.device_client_id {
+            let file = self.device_secret_file;
+            let secret = file.map(|path| read_word(&path, "--device-secret-file"));
+            provider.device_client = Some(DeviceClient::new(id, secret.transpose()?));
+        }
         provider.scopes = self.scope;
         provider.ttl_s = self.ttl.map(|ttl| ttl.as_secs());
         provider.certificates = self.ca_file.as_deref().map(read_certificates).transpose()?;
@@ -254,6 +266,9 @@ fn show_provider(view: &SignOnView, output: Output) -> anyhow::Result<()> {
         if let Some(provider) = &view.provider {
             table.row([&"client", &provider.client_id]);
             table.row([&"secret", &if view.has_secret { "set" } else { "none" }]);
+            if let Some(client) = &provider.device_client {
+                table.row([&"client for login", &client.id]);
+            }
             table.row([
                 &"a login holds",
                 &output::span(provider.login_ttl_s() * 1000),

@@ -22,7 +22,9 @@ use tokio::time::timeout;
 
 use crate::api::messages::body::Body;
 use crate::api::messages::response::{Json, streamed};
-use crate::api::services::sign_in::{fault_of, relying_party};
+use crate::api::services::sign_in::{
+    device_party, fault_of, fault_of_device_client, relying_party,
+};
 use crate::api::state::Server;
 use crate::dashboard::Dashboard;
 
@@ -128,8 +130,11 @@ async fn confirm_device(
     lines: &Lines,
 ) -> Result<ClientView, Fault> {
     let provider = server.identity_provider().await?;
-    let party = relying_party(&provider).await?;
-    let code = party.begin_device_flow().await.map_err(fault_of)?;
+    let party = device_party(&provider).await?;
+    let code = party
+        .begin_device_flow(&random_key()?.to_string())
+        .await
+        .map_err(fault_of_device_client)?;
 
     let mut prompt = SignInLine::default();
     let url = code.verification_uri_complete.as_ref();

@@ -68,6 +68,11 @@ pub(crate) async fn add_rule(
     if let Some(issuer) = &rule.issuer {
         check_url(issuer).map_err(|error| Fault::invalid_field("issuer", error))?;
     }
+    server.read_barrier(Freshness::default()).await?;
+    server.inner.raft.read(|state| {
+        let provider = state.teams.provider.as_ref();
+        rule.check_new(provider.map(|provider| provider.issuer.as_str()))
+    })?;
     let change = Change::Team(TeamChange::AddRule(rule.clone()));
     server.change(context, change).await?;
     Ok(Json(rule.into()))

@@ -1,12 +1,14 @@
 //! Turns the verified claims of a user or CI job into grants for a key.
 
+use std::collections::BTreeSet;
+
 use blixard_api::{ClientView, Fault, FaultKind};
 use blixard_core::limits::WORD_CHARS_MAX;
 use blixard_core::{
-    Actor, Change, Command, EndpointId, Identity, IdentityProvider, Rights, SignIn, State,
-    TeamChange,
+    Actor, Change, Command, EndpointId, FeatureLevel, Identity, IdentityProvider, Rights, RuleId,
+    SignIn, State, TeamChange,
 };
-use blixard_oidc::{Claims, Issuer, LoginError, RelyingParty, Token, quoted};
+use blixard_oidc::{Claims, Issuer, LoginError, Proof, RelyingParty, Token, quoted};
 use blixard_runtime::clock;
 
 use crate::api::state::{Server, copies};
@@ -46,6 +48,28 @@ pub(crate) fn fault_of(error: LoginError) -> Fault {
             Fault::new(FaultKind::Forbidden, error)
         }
     }
+}
+
+/// Describes a failure to begin a device flow. No user has taken part yet, so a refusal is about the client.
+pub(crate) fn fault_of_device_client(error: LoginError) -> Fault {
+    let is_refused = matches!(error, LoginError::Refused { .. });
+    let mut fault = fault_of(error);
+    if is_refused {
+        let next_step = "an admin checks the client's secret, allows it the device flow, or names a second client \
+                         with `blixard sso set --device-client-id`";
+        fault.next_step = Some(next_step.to_owned());
+    }
+    fault
+}
+
+/// Reads the description of the cluster's provider, for the client of the device flow.
+pub(crate) async fn device_party(provider: &IdentityProvider) -> Result<RelyingParty<'_>, Fault> {
+    let mut party = relying_party(provider).await?;
+    if let Some(client) = &provider.device_client {
+        party.client_id = &client.id;
+        party.client_secret = client.secret.as_deref();
+    }
+    Ok(party)
 }
 
 /// Reads the description of the cluster's provider.
@@ -119,47 +143,60 @@ impl Server {
         let issuer = Issuer::discover(&claimed, certificates.as_deref()).await;
         let issuer = issuer.map_err(fault_of)?;
         let claims = issuer.verify(token, &cluster.to_string(), None).await;
-        self.grant_by_rules(key, &claims.map_err(fault_of)?, Some(&claimed))
-            .await
+        let proof = Proof::from(claims.map_err(fault_of)?);
+        self.grant_by_rules(key, &proof, Some(&claimed)).await
     }
 
     /// Gives a key the roles of all rules that verified claims match. Only a CI job has `job_issuer`.
     pub(crate) async fn grant_by_rules(
         &self,
         key: EndpointId,
-        claims: &Claims,
+        proof: &Proof,
         job_issuer: Option<&String>,
     ) -> Result<ClientView, Fault> {
+        let claims = &proof.claims;
         let raft = &self.inner.raft;
         raft.barrier().await?;
-        let rules = raft.read(|state| {
-            let all = state.teams.rules.iter();
-            let matching =
-                all.filter(|(_, it)| it.issuer.as_ref() == job_issuer && it.matches(claims));
-            Vec::from_iter(matching.map(|(id, _)| *id))
-        });
+        let identity = Identity::new(text_of(claims, "iss"), text_of(claims, "sub"));
+        let matched = raft.read(|state| match_rules(state, claims, job_issuer));
+        let obstacle = matched.obstacle.or(proof.withheld.clone());
         let name = name_in(claims);
-        // This has no entry in the audit trail: any user of a public issuer could evict all others.
-        if rules.is_empty() {
-            let known = Vec::from_iter(claims.keys().map(String::as_str)).join(" ");
-            tracing::info!(
-                name,
-                claims = known,
-                "no rule of single sign-on matches a login"
-            );
-            let text =
-                format!("no rule gives {name} a role: an admin adds one with `blixard sso allow`");
-            return Err(Fault::new(FaultKind::Forbidden, text));
+        let sign_in = SignIn::new(key, name.clone(), identity, matched.rules);
+
+        if !sign_in.rules.is_empty() {
+            if let Some(obstacle) = obstacle {
+                tracing::warn!(name, obstacle, "a login may lack some of its roles");
+            }
+            self.record_sign_in(sign_in).await?;
+            let view = raft.read(|state| client_view(state, key));
+            return view
+                .ok_or_else(|| Fault::not_found("the login has ended right after it began"));
         }
 
-        let text = |claim: &str| {
-            claims
-                .get(claim)
-                .and_then(|it| it.as_str())
-                .unwrap_or_default()
+        let known = Vec::from_iter(claims.keys().map(String::as_str)).join(" ");
+        tracing::info!(
+            name,
+            claims = known,
+            "no rule of single sign-on matches a login"
+        );
+        // Any other refusal has no entry in the audit trail: each user of a public issuer could evict all others.
+        if job_issuer.is_none() && raft.read(|state| has_roles_to_end(state, &sign_in.identity)) {
+            self.record_sign_in(sign_in).await?;
+        }
+        let text = match obstacle {
+            Some(obstacle) => format!("{name} gets no role, because {obstacle}"),
+            None => {
+                format!("no rule gives {name} a role: an admin adds one with `blixard sso allow`")
+            }
         };
-        let identity = Identity::new(text("iss").to_owned(), text("sub").to_owned());
-        let sign_in = SignIn::new(key, name, identity, rules.into_iter().collect());
+        Err(Fault::new(FaultKind::Forbidden, text))
+    }
+
+    /// Records a login, and lets its result hold on this node. It may end roles of the user's other keys.
+    async fn record_sign_in(&self, sign_in: SignIn) -> Result<(), Fault> {
+        let raft = &self.inner.raft;
+        let mut keys = raft.read(|state| keys_of(state, &sign_in.identity));
+        keys.push(sign_in.key);
         let command = Command {
             request: None,
             at: clock::now(),
@@ -167,9 +204,55 @@ impl Server {
             change: Change::Team(TeamChange::SignIn(sign_in)),
         };
         raft.propose(&command).await??;
-
-        copies::update_client(raft, &self.inner.transport, key);
-        let view = raft.read(|state| client_view(state, key));
-        view.ok_or_else(|| Fault::not_found("the login has ended right after it began"))
+        for key in keys {
+            copies::update_client(raft, &self.inner.transport, key);
+        }
+        Ok(())
     }
+}
+
+fn text_of(claims: &Claims, name: &str) -> String {
+    let value = claims.get(name).and_then(|value| value.as_str());
+    value.unwrap_or_default().to_owned()
+}
+
+fn keys_of(state: &State, identity: &Identity) -> Vec<EndpointId> {
+    let keys = state.teams.keys.iter();
+    let own = keys.filter(|(_, grants)| grants.identity.as_ref() == Some(identity));
+    own.map(|(key, _)| *key).collect()
+}
+
+/// Returns true if a login without a matching rule takes roles away. Release 0.4.0 rejects such a command.
+fn has_roles_to_end(state: &State, identity: &Identity) -> bool {
+    state.level >= FeatureLevel::FIFTH && !keys_of(state, identity).is_empty()
+}
+
+/// Result of comparing claims with all rules.
+#[derive(Default)]
+struct Matched {
+    rules: BTreeSet<RuleId>,
+    /// Reason why a further rule does not count.
+    obstacle: Option<String>,
+}
+
+fn match_rules(state: &State, claims: &Claims, job_issuer: Option<&String>) -> Matched {
+    let mut matched = Matched::default();
+    let issuer = text_of(claims, "iss");
+    for (id, rule) in &state.teams.rules {
+        if rule.issuer.as_ref() != job_issuer {
+            continue;
+        }
+        if !rule.matches(claims) {
+            if let Some(obstacle) = rule.obstacle_in(claims) {
+                matched.obstacle = Some(obstacle.to_owned());
+            }
+            continue;
+        }
+        // An earlier release may have accepted the rule, or the cluster may have had another provider then.
+        match rule.check_names_owner(&issuer) {
+            Ok(()) => _ = matched.rules.insert(*id),
+            Err(reason) => matched.obstacle = Some(format!("rule {id} does not count: {reason}")),
+        }
+    }
+    matched
 }
