@@ -957,6 +957,10 @@ pub(crate) fn requests() -> Examples {
         ),
         ("vm_purge", head("POST /v1/vms/web/purge", "")),
         ("volume_purge", head("POST /v1/volumes/data/purge", "")),
+        (
+            "protections",
+            with_body("POST /v1/ended-protections", json!({ "removed_node": 3 })),
+        ),
         ("losses", head("GET /v1/nodes/3/losses", "")),
         ("what_if", head("GET /v1/cluster/what-if?lose=2,paris", "")),
         (

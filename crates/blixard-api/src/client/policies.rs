@@ -1,6 +1,6 @@
 //! Requests about policies.
 
-use blixard_core::PolicyName;
+use blixard_core::{PolicyName, Proposal};
 use http::Method;
 
 use super::{Client, ClientError};
@@ -38,6 +38,15 @@ impl Client {
     /// See [`ClientError`].
     pub async fn delete_policy(&self, name: &PolicyName) -> Result<(), ClientError> {
         self.call(Method::DELETE, &format!("/v1/policies/{name}"), None::<&()>)
+            .await
+    }
+
+    /// Returns a sentence for each protection that some changes would end, such as HA or scheduled backups.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn ended_protections(&self, proposal: &Proposal) -> Result<Vec<String>, ClientError> {
+        self.call(Method::POST, "/v1/ended-protections", Some(proposal))
             .await
     }
 }

@@ -10,7 +10,7 @@
 mod enforcer;
 mod eviction;
 mod grantor;
-mod plan;
+pub(super) mod plan;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -185,6 +185,7 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("POST", "/v1/vms/{name}/purge", Operator),
     ("POST", "/v1/volumes/{volume}/purge", Operator),
     ("GET", "/v1/nodes/{node}/losses", Viewer),
+    ("POST", "/v1/ended-protections", Viewer),
     ("GET", "/v1/policies", Viewer),
     ("GET", "/v1/policies/{policy}", Viewer),
     ("PUT", "/v1/policies/{policy}", Operator),

@@ -1,7 +1,7 @@
 //! `blixard cluster`: its quorum, its settings and its join tokens.
 
 use blixard_api::{Client, CreateToken, TokenView};
-use blixard_core::{NodeId, Settings, TokenId};
+use blixard_core::{NodeId, Proposal, Settings, TokenId};
 use blixard_transport::Domain;
 use clap::{Args, Subcommand};
 
@@ -20,6 +20,7 @@ use crate::support::connect::NodeAddress;
 use crate::support::hosts;
 use crate::support::listing;
 use crate::support::output::{self, Output, Table};
+use crate::support::protections;
 use crate::support::values::{self, Ttl, Uses};
 
 /// Commands of `blixard cluster`.
@@ -186,6 +187,8 @@ pub(super) struct Voters {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8))]
     count: Option<u8>,
     #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
     output: Output,
 }
 
@@ -260,9 +263,16 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 |view| vec![view.cluster_id],
             )
         }
-        Verb::Voters(Voters { count, output }) => {
+        Verb::Voters(Voters {
+            count,
+            confirmation,
+            output,
+        }) => {
             let mut view = client.cluster(false).await?;
             if let Some(voters) = count {
+                let mut proposal = Proposal::default();
+                proposal.voters = Some(voters);
+                protections::confirm(client, &proposal, confirmation, "Change the voters?").await?;
                 view = client
                     .change_settings(&Settings {
                         voters,
@@ -294,9 +304,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             confirmation,
             output,
         } => {
-            if force && confirmation.will_ask() {
-                host::ask_about_losses(client, client.own_node().await?, confirmation).await?;
-            }
+            host::confirm_removal(client, client.own_node().await?, force, confirmation).await?;
             if drain {
                 super::drain::drain(client, client.own_node().await?, false).await?;
             }

@@ -4,7 +4,7 @@ use blixard_api::{
     Client, ClientError, ClusterView, CordonView, FaultKind, LabelFilter, NodeState, NodeView,
     VmView,
 };
-use blixard_core::{LabelChange, NodeId};
+use blixard_core::{LabelChange, NodeId, Proposal};
 use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
 
@@ -16,7 +16,7 @@ use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
 use crate::support::output::{self, Output, Table};
 use crate::support::values::{self, Label};
-use crate::support::{hosts, listing};
+use crate::support::{hosts, listing, protections};
 
 /// Commands of `blixard host`.
 #[derive(Debug, Subcommand)]
@@ -31,7 +31,7 @@ After a failure, repeat the command: it continues with what is left.")]
     /// Add hosts to the cluster, over ssh. Installs Blixard and QEMU there.
     #[command(after_help = "Examples:
   blixard host add ada@attic root@cloud
-  blixard host add ssh://root@rack:2222 --release ./dist
+  blixard host add root@rack:2222 -i ~/.ssh/rack --release ./dist
 
 After a failure, repeat the command: it continues with what is left.")]
     Add(Addition),
@@ -311,9 +311,7 @@ impl Labelling {
 impl Removal {
     pub(super) async fn run(self, client: &Client) -> anyhow::Result<()> {
         let OfNode { node, output } = self.of;
-        if self.force && self.confirmation.will_ask() {
-            ask_about_losses(client, node, self.confirmation).await?;
-        }
+        confirm_removal(client, node, self.force, self.confirmation).await?;
         client.remove_node(node, self.force).await?;
         output.show(
             &serde_json::json!({ "removed": node }),
@@ -323,23 +321,24 @@ impl Removal {
     }
 }
 
-/// Names what the forced removal of a node gives up, and asks if that is anything.
-pub(super) async fn ask_about_losses(
+/// Names what the removal of a node ends or gives up, and asks if that is anything.
+pub(super) async fn confirm_removal(
     client: &Client,
     node: NodeId,
+    force: bool,
     confirmation: Confirmation,
 ) -> anyhow::Result<()> {
-    let losses = match client.losses_of_removal(node).await {
-        Err(error) if error.needs_upgrade() => {
-            vec![format!("All that only node {node} has is lost.")]
-        }
-        losses => losses?,
-    };
-    if losses.is_empty() {
-        return Ok(());
+    let mut losses = Vec::new();
+    if force && confirmation.will_ask() {
+        losses = match client.losses_of_removal(node).await {
+            Err(error) if error.needs_upgrade() => {
+                vec![format!("All that only node {node} has is lost.")]
+            }
+            losses => losses?,
+        };
     }
-    for loss in &losses {
-        output::note(&output::clean(loss));
-    }
-    confirmation.ask(&format!("Remove node {node}?")).await
+    let mut proposal = Proposal::default();
+    proposal.removed_node = Some(node);
+    losses.extend(protections::ended_by(client, &proposal).await?);
+    protections::confirm_losses(&losses, confirmation, &format!("Remove node {node}?")).await
 }

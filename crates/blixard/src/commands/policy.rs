@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 
 use blixard_api::{Client, PolicyView, PutPolicy};
-use blixard_core::{ErrorCode, Policy, PolicyName, PolicySetting};
+use blixard_core::{ErrorCode, Policy, PolicyName, PolicySetting, Proposal};
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::vm::policy_flags::PolicyFlags;
 use crate::failure::Failure;
+use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
-use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 use crate::support::values::{self, Label};
+use crate::support::{listing, protections};
 
 /// Most tries to change a policy that other clients change at the same time.
 const TRIES_MAX: usize = 10;
@@ -34,6 +35,8 @@ pub(super) enum Verb {
         /// Remove a setting before the other flags apply. May be repeated.
         #[arg(long, value_name = "FLAG")]
         unset: Vec<Unset>,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// List the policies, with the number of their VMs.
     #[command(after_help = "Examples:
@@ -56,6 +59,8 @@ pub(super) enum Verb {
         /// The names of the policies.
         #[arg(value_name = "NAME", required = true)]
         names: Vec<PolicyName>,
+        #[command(flatten)]
+        confirmation: Confirmation,
         #[command(flatten)]
         output: Output,
     },
@@ -108,6 +113,7 @@ impl Definition {
         let labels = self.selection().ok_or_else(|| {
             Failure::usage("the policy selects no VMs").next_step("add --label KEY=VALUE, or --all")
         })?;
+        self.settings.note_zones();
         let mut request = PutPolicy::new(Policy::new(self.name.clone(), labels));
         request.only_new = true;
         self.settings.edit_policy(&mut request.definition)?;
@@ -115,7 +121,13 @@ impl Definition {
     }
 
     /// Applies the flags to the present policy, and again if another client has changed that meanwhile.
-    async fn set(&self, client: &Client, unset: &[Unset]) -> anyhow::Result<PolicyView> {
+    async fn set(
+        &self,
+        client: &Client,
+        unset: &[Unset],
+        confirmation: Confirmation,
+    ) -> anyhow::Result<PolicyView> {
+        self.settings.note_zones();
         let mut tries = 1;
         loop {
             let read = client.policy(&self.name).await?;
@@ -123,6 +135,10 @@ impl Definition {
             unset.iter().for_each(|setting| setting.reset(&mut policy));
             policy.labels = self.selection().unwrap_or(policy.labels);
             self.settings.edit_policy(&mut policy)?;
+
+            let mut proposal = Proposal::default();
+            proposal.policies.push(policy.clone());
+            protections::confirm(client, &proposal, confirmation, "Change the policy?").await?;
 
             let mut request = PutPolicy::new(policy);
             request.revision = Some(read.revision);
@@ -143,7 +159,9 @@ fn show(view: &PolicyView, output: Output) -> anyhow::Result<()> {
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     node.ask(async |client| match verb {
         Verb::Add(definition) => show(&definition.add(client).await?, definition.output),
-        Verb::Set { definition, unset } => show(&definition.set(client, &unset).await?, definition.output),
+        Verb::Set { definition, unset, confirmation } => {
+            show(&definition.set(client, &unset, confirmation).await?, definition.output)
+        }
         Verb::List(output) => {
             let views = listing::sorted(client.policies().await?, |it| it.definition.name.as_str());
             output.show(
@@ -153,11 +171,16 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             )
         }
         Verb::Show { name, output } => show(&client.policy(&name).await?, output),
-        Verb::Delete { names, output } => {
+        Verb::Delete { names, confirmation, output } => {
+            let home = client.home_project().await?;
+            let mut proposal = Proposal::default();
+            proposal.deleted_policies = names.iter().map(|name| name.in_project(&home)).collect();
+            protections::confirm(client, &proposal, confirmation, "Delete?").await?;
+
             let delete = async |name: &PolicyName| {
                 client.delete_policy(name).await?;
                 let text = |_: &_| {
-                    format!("policy {name} is deleted; its VMs keep their replicas, backups and snapshots\n")
+                    format!("policy {name} is deleted; the replicas, backups and snapshots that exist stay\n")
                 };
                 output.show(name, text, |_| vec![name])
             };

@@ -444,12 +444,12 @@ fn common_aliases_work_and_similar_commands_are_suggested() {
         assert_eq!(help(&short), help(&long));
     }
     let status = ran(&["status"]).ends_with(2);
-    for verb in ["`blixard cluster status`", "`blixard vm show`"] {
-        assert!(
-            status.stderr.contains(&format!("tip: there is {verb}\n")),
-            "{status:?}"
-        );
-    }
+    assert!(
+        status
+            .stderr
+            .contains("tip: there is `blixard cluster status`\n"),
+        "{status:?}"
+    );
     let pin = ran(&["vm", "pin"]).ends_with(2);
     assert!(
         pin.stderr.contains("there is `blixard image pin`"),

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Voters below which the loss of a host can end the majority, so that a lease would only pause guests.
-const VOTERS_MIN: usize = 3;
+pub(in crate::failover) const VOTERS_MIN: usize = 3;
 /// A node is set aside while it was lost this often within this time.
 const SET_ASIDE_LOSSES: usize = 3;
 const SET_ASIDE_MS: u64 = 600_000;

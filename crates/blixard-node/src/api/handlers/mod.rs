@@ -37,6 +37,7 @@ pub(super) mod points;
 pub(super) mod policies;
 pub(super) mod pools;
 pub(super) mod projects;
+pub(crate) mod protections;
 pub(super) mod queue;
 pub(super) mod rate_limits;
 pub(super) mod reach;

@@ -21,8 +21,8 @@ use crate::api::handlers::{
     attachments, audit, backups, batches, cache, catalogs, changes, clients, cluster, compare,
     console, copies, defaults, definitions, devices, doctor, documents, events, guests, images,
     labels, leadership, logins, logs, monitoring, moves, network, notifications, operations, peers,
-    points, policies, pools, projects, queue, rate_limits, reach, recovery, relays, replicas,
-    restores, shares, sign_on, tokens, trash, vms, volumes, what_if,
+    points, policies, pools, projects, protections, queue, rate_limits, reach, recovery, relays,
+    replicas, restores, shares, sign_on, tokens, trash, vms, volumes, what_if,
 };
 use crate::api::messages::openapi::{bytes, json, lines, stream};
 use crate::api::services::forward::Subject::{Image, Leader, Node, Transfer, Vm};
@@ -949,6 +949,15 @@ pub(crate) fn table() -> Vec<Route> {
             "Say what the forced removal of a node would give up.",
             json::<Vec<String>>,
         ),
+        route(
+            Viewer,
+            Method::POST,
+            "/v1/ended-protections",
+            protections::ended,
+            "Say which protections some changes would end. Changes nothing.",
+            json::<Vec<String>>,
+        )
+        .scoped(Listed),
         route(Viewer, Method::GET, "/v1/policies", policies::list, "List the policies.", json::<Vec<PolicyView>>)
             .scoped(Listed),
         route(Viewer, Method::GET, "/v1/policies/{policy}", policies::show, "Show a policy.", json::<PolicyView>)

@@ -4,18 +4,19 @@ use anyhow::Context;
 use blixard_api::{AdjustedView, Client, ClientError, FaultKind, PutDefinition, VmView};
 use blixard_core::limits::NEW_VCPUS_MAX;
 use blixard_core::{
-    Allow, Applies, Difference, ImageName, Publication, RestartPolicy, VmChange, VmDefinition,
-    VmName, VmPhase,
+    Allow, Applies, Difference, ImageName, Proposal, Publication, RestartPolicy, VmChange,
+    VmDefinition, VmName, VmPhase,
 };
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use super::super::image::ImageArgument;
+use super::super::image::{self, ImageArgument};
 use super::properties::{Edits, Properties, ReleasedProperties};
 use crate::failure::Failure;
-use crate::support::hosts;
+use crate::support::confirmation::Confirmation;
 use crate::support::output::{self, Output};
 use crate::support::values;
+use crate::support::{hosts, protections};
 
 /// Most tries to change a definition that other clients change at the same time.
 const TRIES_MAX: usize = 10;
@@ -95,6 +96,8 @@ pub(in crate::commands) struct Set {
     /// Remove a variable of --env. May be repeated.
     #[arg(long = "remove-env", value_name = "VARIABLE")]
     removed_variables: Vec<String>,
+    #[command(flatten)]
+    confirmation: Confirmation,
     #[command(flatten)]
     output: Output,
     /// Give a container this command in place of its own.
@@ -183,6 +186,7 @@ impl Set {
         let Some(image) = &self.image else {
             return Ok(None);
         };
+        let client = &image::client_for(client, &self.name);
         let present = client.image(&client.vm(&self.name).await?.image).await?;
         let architecture = present.architecture.parse().ok();
         image.provide(client, architecture).await.map(Some)
@@ -200,6 +204,32 @@ impl Set {
         settings.env.retain(|name, _| !removed.contains(name));
     }
 
+    /// Names the protections that end with a label or a pin, and asks. A flag such as `--ha=off` names its own.
+    async fn confirm_side_effects(
+        &self,
+        client: &Client,
+        changes: &Changes<'_>,
+    ) -> anyhow::Result<()> {
+        let present = match client.definition(&self.name).await {
+            Err(error) if error.needs_upgrade() => return Ok(()),
+            view => view?.definition,
+        };
+        let mut edited = present.clone();
+        // The write reports a refusal.
+        if changes.released.edit(&mut edited).is_err()
+            || changes.edits.edit(&mut edited, false).is_err()
+        {
+            return Ok(());
+        }
+        if edited.labels == present.labels && edited.placement == present.placement {
+            return Ok(());
+        }
+
+        let mut proposal = Proposal::default();
+        proposal.definitions.push(protections::outline(&edited));
+        protections::confirm(client, &proposal, self.confirmation, "Change the VM?").await
+    }
+
     /// Changes the VM with one request. Returns it, and the differences that only a whole definition can make.
     async fn write(
         &self,
@@ -207,6 +237,9 @@ impl Set {
         changes: &Changes<'_>,
     ) -> anyhow::Result<(VmView, Vec<Difference>)> {
         if !self.needs_definition(&changes.edits) {
+            if !changes.released.labels.is_empty() {
+                self.confirm_side_effects(client, changes).await?;
+            }
             // This request needs no read before it, and works with nodes of release 0.2.0.
             return Ok((
                 client.change_vm(&self.name, &changes.released).await?,
@@ -214,6 +247,7 @@ impl Set {
             ));
         }
 
+        self.confirm_side_effects(client, changes).await?;
         let image = self.provide_image(client).await?;
         let mut read = client.definition(&self.name).await?;
         let mut tries = 1;

@@ -1,0 +1,42 @@
+//! Finds the protections that a plan ends.
+
+use blixard_api::Client;
+use blixard_core::Proposal;
+
+use super::plan::{Action, Plan};
+use crate::support::protections;
+
+/// Definitions in one request, which keeps it far below the largest body.
+const DEFINITIONS_PER_REQUEST: usize = 200;
+
+/// Returns a sentence for each protection that ends with the policies and the changed VMs of a plan.
+pub(super) async fn ended_by(client: &Client, plan: &Plan) -> anyhow::Result<Vec<String>> {
+    let mut changed = Vec::new();
+    for step in plan.vms.iter().filter(|step| step.action == Action::Change) {
+        if let Some((request, _)) = &step.request {
+            changed.push(protections::outline(&request.definition));
+        }
+    }
+    let mut proposal = Proposal::default();
+    proposal.policies = plan
+        .policies
+        .iter()
+        .map(|step| step.definition.clone())
+        .collect();
+    if changed.is_empty() && proposal.policies.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let mut sentences = Vec::new();
+    let mut parts = changed.chunks(DEFINITIONS_PER_REQUEST);
+    let first = parts.next().unwrap_or_default();
+    for part in [first].into_iter().chain(parts) {
+        proposal.definitions = part.to_vec();
+        for sentence in protections::ended_by(client, &proposal).await? {
+            if !sentences.contains(&sentence) {
+                sentences.push(sentence);
+            }
+        }
+    }
+    Ok(sentences)
+}
