@@ -19,6 +19,7 @@ mod grants;
 mod guests;
 mod history;
 mod hosts;
+mod image_names;
 mod images;
 mod level;
 mod logins;

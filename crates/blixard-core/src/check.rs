@@ -214,6 +214,17 @@ impl State {
             )?;
         }
 
+        for (id, names) in &teams.image_names {
+            for (project, name) in names {
+                let named = self.image_in(project.as_str(), name);
+                ensure(
+                    named.is_some_and(|image| image.id == *id)
+                        && teams.has_image(project.as_str(), *id),
+                    || format!("the name {name} of project {project} does not lead to image {id}"),
+                )?;
+            }
+        }
+
         for id in self.storage.first_images.keys() {
             ensure(self.vms.contains_key(id), || {
                 format!("the unknown VM {id} has a first image")

@@ -73,6 +73,7 @@ pub use failover::availability::{
     Availability, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, Lease,
     LeaseRequest, Permit, Protection,
 };
+pub use failover::endings::Proposal;
 pub use failover::plan::{FailoverPlan, ReplicaAnswer, ReplicaPoint};
 pub use failover::protection::{
     CopyAge, Enforcer, Grantor, GuardOrder, GuardStep, LeaderContacts, Move, ProtectionGap,
@@ -148,7 +149,7 @@ pub use storage::volume::{
 pub use team::grant::{KeyGrants, Rights, RoleGrant};
 pub use team::project::{PortRange, Project, ProjectUse};
 pub use team::record::{ProjectImage, TeamChange, Teams};
-pub use team::sign_on::{Identity, IdentityProvider, SignIn, SignOnRule};
+pub use team::sign_on::{DeviceClient, Identity, IdentityProvider, SignIn, SignOnRule};
 pub use vm::definition::{
     Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive,
     ContainerSettings, CpuModel, DefineVm, Definitions, Difference, DiskBus, DiskDefinition,

@@ -169,7 +169,7 @@ impl State {
             .get(&vm.id)
             .into_iter()
             .flat_map(|it| it.definition.hardware.cd_images());
-        let cds = drives.filter_map(|name| Some(self.image_named(name)?.id));
+        let cds = drives.filter_map(|name| Some(self.image_in(vm.name.project(), name)?.id));
         let next = self.storage.updates.get(&vm.id).map(|update| update.image);
         [vm.image()].into_iter().chain(next).chain(cds).chain(
             self.volumes_of(vm.id)

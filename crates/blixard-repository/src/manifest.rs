@@ -99,7 +99,7 @@ impl Subject {
     pub fn on_image(state: &State, vm: &Vm, image: ImageId) -> Option<Self> {
         let image = state.images.get(&image)?;
         let mut definition = state.definition(vm).into_owned();
-        definition.image = image.name.clone();
+        definition.image = state.name_of_image_in(vm.name.project(), image).clone();
         let inherited = state
             .backup_policy(vm)
             .filter(|_| state.definition(vm).backup.is_none());

@@ -49,7 +49,7 @@ impl Agent {
                 .then_some(Some(vm.image()));
             let listed = drives
                 .iter()
-                .map(|drive| Some(state.image_named(drive.image.as_ref()?)?.id));
+                .map(|drive| Some(state.image_in(vm.name.project(), drive.image.as_ref()?)?.id));
             Some(Vec::from_iter(listed.chain(own)))
         });
         let mut cds = Vec::new();

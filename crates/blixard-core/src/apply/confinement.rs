@@ -4,7 +4,7 @@
 
 use crate::limits::Checked;
 use crate::{
-    Image, ImageName, Network, Outbound, Project, ProjectName, Rejection, State, TargetName,
+    DiskId, Network, Outbound, PoolName, Project, ProjectName, Rejection, State, TargetName,
     VmDefinition, VmName,
 };
 
@@ -85,12 +85,6 @@ impl State {
         (!project.name.is_default()).then_some(project)
     }
 
-    /// Returns the image with this name, if a project may use it.
-    pub fn image_in(&self, project: &str, name: &ImageName) -> Option<&Image> {
-        let image = self.image_named(name)?;
-        self.teams.has_image(project, image.id).then_some(image)
-    }
-
     /// Checks that a project may use a target.
     ///
     /// # Errors
@@ -100,6 +94,21 @@ impl State {
             Some(project) => project.check_target(target),
             None => Ok(()),
         }
+    }
+
+    /// Checks that a project may put a disk into a pool. A pool that any project was granted is closed to the others.
+    /// Their disks stay in it.
+    pub(crate) fn check_pool_in(&self, project: &str, disk: DiskId, pool: &PoolName) -> Checked {
+        let Some(project) = self.restricted_project(project) else {
+            return Ok(());
+        };
+        let mut projects = self.teams.projects.values();
+        let is_open = !projects.any(|other| other.pools.contains(pool));
+        if is_open || project.pools.contains(pool) || self.pool_of_disk(disk).as_ref() == Some(pool)
+        {
+            return Ok(());
+        }
+        refuse(project, format!("pool {pool}"), format!("--pool {pool}"))
     }
 
     /// Gives the volumes of a definition the VM's project, and limits what its guest reaches outside.

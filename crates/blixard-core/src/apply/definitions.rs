@@ -60,7 +60,7 @@ impl State {
     pub fn invalid_field(&self, command: &DefineVm) -> Option<&'static str> {
         let before = self.vms.get(&command.id);
         let (image, definition, files) = self.completed(command, before).ok()?;
-        let invalid = check::definition(&definition, &files, image).err()?;
+        let invalid = check::definition(&definition, &files, &image).err()?;
         Some(invalid.field)
     }
 
@@ -163,7 +163,9 @@ impl State {
         check::definition(
             &definition,
             &files,
-            self.images.get(&image).ok_or(Rejection::UnknownImage)?,
+            &*self
+                .image_as_in(definition.name.project(), image)
+                .ok_or(Rejection::UnknownImage)?,
         )?;
         self.check_confinement(&definition)?;
         self.check_pin(&definition)?;
@@ -178,6 +180,11 @@ impl State {
         self.check_volumes(id, None, &definition)?;
         self.check_cards(id, &definition)?;
         self.check_cds(&definition)?;
+        self.check_pool_in(
+            definition.name.project(),
+            DiskId::of_vm(id),
+            &definition.pool,
+        )?;
         self.check_pool_of(DiskId::of_vm(id), &definition.pool)?;
         self.check_added_devices(&definition.hardware.devices, None)?;
         self.check_vm_quota(id, &definition)?;
@@ -196,8 +203,8 @@ impl State {
         check::definition(
             &definition,
             &files,
-            self.images
-                .get(&before.image())
+            &*self
+                .image_as_in(before.name.project(), before.image())
                 .ok_or(Rejection::UnknownImage)?,
         )?;
         self.check_confinement(&definition)?;
@@ -209,6 +216,11 @@ impl State {
         )?;
         self.check_cards(before.id, &definition)?;
         self.check_cds(&definition)?;
+        self.check_pool_in(
+            before.name.project(),
+            DiskId::of_vm(before.id),
+            &definition.pool,
+        )?;
         self.check_pool_of(DiskId::of_vm(before.id), &definition.pool)?;
         let present = self.definition(before);
         self.check_added_devices(
@@ -448,13 +460,22 @@ impl State {
         &self,
         command: &DefineVm,
         before: Option<&Vm>,
-    ) -> Result<(&Image, VmDefinition, Vec<ConfigFile>), Rejection> {
+    ) -> Result<(std::borrow::Cow<'_, Image>, VmDefinition, Vec<ConfigFile>), Rejection> {
         let mut definition = command.definition.clone();
-        let image = match before {
-            Some(vm) => self.images.get(&vm.image()),
-            None => self.image_in(definition.name.project(), &definition.image),
+        let project = definition.name.project();
+        let id = match before {
+            Some(vm) => Some(vm.image()),
+            None => self
+                .image_in(project, &definition.image)
+                .map(|image| image.id),
         };
+        let image = id.and_then(|id| self.image_as_in(project, id));
         let image = image.ok_or(Rejection::UnknownImage)?;
+        if let Some(vm) = before
+            && !self.is_other_image(vm, &definition.image)
+        {
+            definition.image.clone_from(&self.definition(vm).image);
+        }
 
         if definition.firmware == Some(crate::Firmware::Bios)
             && self.architecture_of_image(image.id).is_arm()

@@ -12,13 +12,16 @@ use crate::{
 impl State {
     /// Adds an image that all projects share, also one that only some have had.
     pub(super) fn add_image(&mut self, image: &Image, at: UnixMs) -> Outcome {
+        self.check_new_image(image)?;
+        if self.images.len() < IMAGES_MAX || self.images.contains_key(&image.id) {
+            self.make_way_for_shared(image);
+        }
         let answer = self.add_to_catalog(image, at)?;
         self.teams.image_projects.remove(&image.id);
         Ok(answer)
     }
 
-    /// Adds an image. The same content under the same name is one image: importing it again adds its holders.
-    pub(super) fn add_to_catalog(&mut self, image: &Image, at: UnixMs) -> Outcome {
+    fn check_new_image(&self, image: &Image) -> Checked {
         limits::image(image)?;
         if image.holders.is_empty() {
             return limits::invalid(format!("no node holds image {}", image.name));
@@ -30,6 +33,12 @@ impl State {
         {
             return Err(Rejection::UnknownNode(*node));
         }
+        Ok(())
+    }
+
+    /// Adds an image. The same content under the same name is one image: importing it again adds its holders.
+    pub(super) fn add_to_catalog(&mut self, image: &Image, at: UnixMs) -> Outcome {
+        self.check_new_image(image)?;
         if let Some(known) = self.images.get_mut(&image.id) {
             if known.name != image.name {
                 return Err(Rejection::ImageKnownAs(known.name.clone()));
@@ -133,17 +142,17 @@ impl State {
     ) -> Checked {
         let image = self.images.get(&id).ok_or(Rejection::UnknownImage)?;
         let users = self.vms_using(id).map(|vm| &vm.name);
-        let vms = listed(users.filter(|name| is_selected(name.project())));
-        if !vms.is_empty() {
+        let users = Vec::from_iter(users.filter(|name| is_selected(name.project())));
+        if let Some(first) = users.first() {
             return Err(Rejection::ImageInUse {
-                image: image.name.clone(),
-                vms,
+                image: self.name_of_image_in(first.project(), image).clone(),
+                vms: listed(users.into_iter()),
             });
         }
         let mut volumes = self.volumes_awaiting(id);
         if let Some(volume) = volumes.find(|it| is_selected(it.definition.name.project())) {
-            let image = &image.name;
             let volume = &volume.definition.name;
+            let image = self.name_of_image_in(volume.project(), image);
             return Err(Rejection::Impossible(format!(
                 "volume {volume} is not yet copied from image {image}: attach it to a VM, or delete it"
             )));
@@ -160,6 +169,7 @@ impl State {
         self.prefetches.remove(&id);
         self.starts.remove(&id);
         self.teams.image_projects.remove(&id);
+        self.teams.image_names.remove(&id);
     }
 
     /// Removes the prefetch of an image by a node, if there is one.

@@ -31,7 +31,8 @@ impl State {
             let has_allowances = !project.lans.is_empty()
                 || !project.targets.is_empty()
                 || !project.ports.is_empty()
-                || !project.devices.is_empty();
+                || !project.devices.is_empty()
+                || !project.pools.is_empty();
             if has_allowances || project.outbound != crate::Outbound::All {
                 return limits::invalid(
                     "project default may use all networks, ports, devices and targets: give it only limits, and outbound all"
@@ -49,6 +50,7 @@ impl State {
         )?;
         let present = self.teams.projects.get(name).map(|it| &it.devices);
         self.check_added_devices(&project.devices, present)?;
+        self.check_granted_pools(project)?;
         for lan in &project.lans {
             self.lan(lan)?;
         }
@@ -77,6 +79,26 @@ impl State {
         }
     }
 
+    /// Checks that each pool which a project is about to get exists.
+    fn check_granted_pools(&self, project: &Project) -> Checked {
+        limits::at_most("pools", project.pools.len(), limits::POOLS_PER_NODE_MAX)?;
+        let present = self.teams.projects.get(&project.name);
+        for pool in &project.pools {
+            if pool.is_default() {
+                return limits::invalid(
+                    "each project may use pool default: limit its use with --disk".to_owned(),
+                );
+            }
+            let is_kept = present.is_some_and(|present| present.pools.contains(pool));
+            if !is_kept && self.pools.all().all(|known| known.definition.name != *pool) {
+                return impossible(format!(
+                    "no host has a pool named {pool}: add it with `blixard pool add`"
+                ));
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn define_project(&mut self, project: &Project, is_new: bool) -> Outcome {
         self.check_project_definition(project, is_new)?;
         let projects = &mut self.teams.projects;
@@ -99,7 +121,7 @@ impl State {
         let volumes = volumes.filter(|volume| volume.project() == name.as_str());
         let images = self.teams.image_projects.iter();
         let images = images.filter(|(_, projects)| projects.contains(name));
-        let images = images.filter_map(|(id, _)| self.images.get(id));
+        let images = images.filter_map(|(id, _)| self.image_as_in(name.as_str(), *id));
         let objects = listed(
             vms.map(|vm| format!("VM {}", vm.name))
                 .chain(volumes.map(|volume| format!("volume {volume}")))
@@ -111,6 +133,9 @@ impl State {
 
         self.teams.projects.remove(name);
         self.policies.by_project.remove(name);
+        for image in Vec::from_iter(self.teams.image_names.keys().copied()) {
+            self.forget_name_in(name, image);
+        }
         self.teams
             .rules
             .retain(|_, rule| rule.project.as_ref() != Some(name));
@@ -139,30 +164,39 @@ impl State {
     pub(super) fn add_project_image(&mut self, added: &ProjectImage, at: UnixMs) -> Outcome {
         let ProjectImage { project, image, .. } = added;
         self.check_project(project)?;
+        if self.has_image_names() {
+            self.check_name_in(project.as_str(), image)?;
+        }
+        let listed = self.for_catalog(image);
         let Some(known) = self.images.get(&image.id) else {
-            let answer = self.add_image_for(image, added.mode, added.architecture, at)?;
+            let answer = self.add_image_for(&listed, added.mode, added.architecture, at)?;
             let projects = [project.clone()].into();
             self.teams.image_projects.insert(image.id, projects);
+            self.set_name_in(project, image.id, &image.name);
             return Ok(answer);
         };
 
-        if known.name != image.name && !self.teams.has_image(project.as_str(), image.id) {
+        let is_new_to_project = !self.teams.has_image(project.as_str(), image.id);
+        if known.name != listed.name && is_new_to_project {
             return impossible(
                 "another project has the same content under another name: ask an admin to import it for all projects"
                     .to_owned(),
             );
         }
         // Other projects rely on the boot mode and the architecture that the image has.
-        let answer = self.add_to_catalog(image, at)?;
-        if let Some(projects) = self.teams.image_projects.get_mut(&image.id) {
+        let answer = self.add_to_catalog(&listed, at)?;
+        if is_new_to_project {
+            let projects = self.teams.image_projects.entry(image.id).or_default();
             projects.insert(project.clone());
+            self.set_name_in(project, image.id, &image.name);
         }
         Ok(answer)
     }
 
     pub(super) fn remove_project_image(&mut self, project: &ProjectName, id: ImageId) -> Outcome {
         self.check_project(project)?;
-        let name = &self.images.get(&id).ok_or(Rejection::UnknownImage)?.name;
+        let image = self.images.get(&id).ok_or(Rejection::UnknownImage)?;
+        let name = self.name_of_image_in(project.as_str(), image);
         let Some(projects) = self.teams.image_projects.get(&id) else {
             return Err(Rejection::NotAllowed(format!(
                 "all projects share image {name}: an operator of the whole cluster can delete it, without --project"
@@ -179,6 +213,7 @@ impl State {
         if let Some(projects) = self.teams.image_projects.get_mut(&id) {
             projects.remove(project);
         }
+        self.forget_name_in(project, id);
         Ok(Answer::Done)
     }
 }

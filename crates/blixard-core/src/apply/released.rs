@@ -24,7 +24,7 @@ impl State {
             .get(&spec.image)
             .ok_or(Rejection::UnknownImage)?;
         let mut definition = VmDefinition::from_released(name, spec, &VmOptions::default());
-        definition.image = image.name.clone();
+        definition.image = self.name_of_image_in(name.project(), image).clone();
         self.complete_in_project(&mut definition);
 
         let record = self.new_record(id, definition, spec.image, spec.config_files.clone())?;

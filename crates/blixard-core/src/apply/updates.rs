@@ -46,14 +46,16 @@ impl State {
         };
         self.level >= FeatureLevel::FIFTH
             && self.is_container(vm)
-            && self.definition(vm).image != command.definition.image
+            && self.is_other_image(vm, &command.definition.image)
     }
 
     /// Checks and splits a command that gives a container another image.
     pub(super) fn update_steps(&self, command: &DefineVm) -> Result<UpdateSteps, Rejection> {
         let vm = self.vms.get(&command.id).ok_or(Rejection::UnknownVm)?;
-        let image = self.image_in(vm.name.project(), &command.definition.image);
-        let image = image.ok_or(Rejection::UnknownImage)?;
+        let project = vm.name.project();
+        let named = self.image_in(project, &command.definition.image);
+        let image = named.and_then(|image| self.image_as_in(project, image.id));
+        let image = &*image.ok_or(Rejection::UnknownImage)?;
         self.check_update(vm, image)?;
         let note = match command.successor {
             Some(successor) => {
@@ -256,7 +258,8 @@ impl State {
         let mut definition = self.definition(&vm).into_owned();
         let resize = self.pending_resize(&vm);
 
-        let image = &self.images[&image];
+        let image = self.image_as_in(vm.name.project(), image);
+        let image = &*image.expect("the image of a VM stays in the catalog");
         definition.image = image.name.clone();
         vm.pin_image(image);
         self.store(Record {

@@ -31,6 +31,7 @@ impl State {
         let VolumeDefinition { name, size, .. } = definition;
         check_definition(definition)?;
         self.check_project(&name.project_name())?;
+        self.check_pool_in(name.project(), id, &definition.pool)?;
         self.check_pool_of(id, &definition.pool)?;
         let Ok((known_id, known)) = self.volume_named(name) else {
             let is_taken =

@@ -46,7 +46,7 @@ impl State {
             return Ok(());
         }
         let name = &vm.name;
-        let image = match self.images.get(&id) {
+        let image = match self.image_as_in(name.project(), id) {
             Some(image) if self.teams.has_image(name.project(), id) => image,
             _ => {
                 let id = id.short();
@@ -109,7 +109,8 @@ impl State {
         for snapshot in &mut snapshots {
             let id = self.image_below(vm, snapshot.point.own_stamp());
             if id != vm.image() {
-                snapshot.image = self.images.get(&id).map(|image| image.name.clone());
+                let image = self.image_as_in(vm.name.project(), id);
+                snapshot.image = image.map(|image| image.name.clone());
             }
         }
         snapshots
@@ -150,7 +151,7 @@ impl State {
         {
             vm.first_image.get_or_insert(vm.image);
             vm.image = id;
-            if let Some(image) = self.images.get(&id) {
+            if let Some(image) = self.image_as_in(vm.definition.name.project(), id) {
                 vm.definition.image = image.name.clone();
             }
         }

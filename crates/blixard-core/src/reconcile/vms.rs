@@ -138,9 +138,9 @@ pub(super) fn reconcile_each(
                 let cds = definition
                     .hardware
                     .cd_images()
-                    .filter_map(|name| state.image_named(name));
+                    .filter_map(|name| Some((name, state.image_in(vm.name.project(), name)?)));
                 let awaited_cd = cds
-                    .map(|cd| (&cd.name, local.images.get(&cd.id)))
+                    .map(|(name, cd)| (name, local.images.get(&cd.id)))
                     .find(|(_, here)| *here != Some(&LocalImage::Complete));
                 let is_same_run = found.is_some_and(|found| found.run == vm.desired.run);
                 let mut context = VmContext {

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{DeviceName, LanName, Mebibytes, Outbound, ProjectName, TargetName, limits};
+use crate::{DeviceName, LanName, Mebibytes, Outbound, PoolName, ProjectName, TargetName, limits};
 
 /// Definition of a project. A limit without a value does not apply.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
@@ -50,6 +50,10 @@ pub struct Project {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[schemars(length(max = limits::DEVICES_PER_NODE_MAX), !skip_serializing_if)]
     pub devices: BTreeSet<DeviceName>,
+    /// Pools that it is granted. A pool that any project is granted takes no new disks of the other projects.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[schemars(length(max = limits::POOLS_PER_NODE_MAX), !skip_serializing_if)]
+    pub pools: BTreeSet<PoolName>,
 }
 
 fn default_outbound() -> Outbound {
@@ -70,6 +74,7 @@ impl Project {
             ports: BTreeSet::new(),
             outbound: default_outbound(),
             devices: BTreeSet::new(),
+            pools: BTreeSet::new(),
         }
     }
 
@@ -103,6 +108,7 @@ impl fmt::Display for Project {
             ("targets", list(&self.targets)),
             ("ports", list(&self.ports)),
             ("devices", list(&self.devices)),
+            ("pools", list(&self.pools)),
         ];
         for (key, value) in properties.iter().filter(|(_, value)| !value.is_empty()) {
             write!(f, "{key}={value} ")?;

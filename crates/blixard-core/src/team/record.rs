@@ -20,6 +20,9 @@ pub struct Teams {
     pub keys: BTreeMap<EndpointId, KeyGrants>,
     /// Projects that have imported an image. All projects share the images that are not here.
     pub image_projects: BTreeMap<ImageId, BTreeSet<ProjectName>>,
+    /// Names that projects have for an image, where those differ from its name in the catalog. From feature level 5 on.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) image_names: BTreeMap<ImageId, BTreeMap<ProjectName, crate::ImageName>>,
     /// Provider at which users sign in.
     pub provider: Option<IdentityProvider>,
     /// Rules of single sign-on.
@@ -86,6 +89,17 @@ pub struct ProjectImage {
 }
 
 impl TeamChange {
+    /// Returns true if release 0.4.0 cannot read the change.
+    pub(crate) fn needs_fifth_level(&self) -> bool {
+        match self {
+            Self::CreateProject(project) | Self::DefineProject(project) => {
+                !project.pools.is_empty()
+            }
+            Self::SetProvider(Some(provider)) => provider.device_client.is_some(),
+            _ => false,
+        }
+    }
+
     /// Returns the least role of a client that may request it, or `None` if only nodes may.
     pub(crate) fn least_role(&self) -> Option<ClientRole> {
         match self {

@@ -25,8 +25,11 @@ use crate::support::hosts;
 use crate::support::listing;
 use crate::support::output::{self, Output, OutputOrFile, Table};
 use crate::support::progress::ByteBar;
+use crate::support::replacement;
 use crate::support::values;
-pub(super) use import::{Purpose, import_entry, import_file, import_source, name_after, upload};
+pub(super) use import::{
+    Purpose, check_source, import_entry, import_file, import_source, name_after, upload,
+};
 pub(super) use library::library;
 pub(super) use pinned::ImageArgument;
 
@@ -174,7 +177,7 @@ The exit code is 13 while a copy is damaged and no other node has the content.")
         /// Select the part. Required for an image with several parts.
         #[arg(long, value_enum)]
         part: Option<PartName>,
-        /// The file to write, or - for standard output.
+        /// The file to write or replace, or - for standard output.
         #[arg(value_name = "FILE", required_unless_present = "format_or_file")]
         file: Option<PathBuf>,
         #[command(flatten)]
@@ -265,10 +268,8 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Export { name, part, file, output, confirmation } => {
             let (file, output) = output.with(file)?;
             let file = file.context("name the file to write")?;
-            if !files::is_stdio(&file) && file.is_file() {
-                confirmation.ask(&format!("{} exists. Replace it?", file.display())).await?;
-            }
-            let bytes = node.ask(async |client| export(client, &name, part, &file).await).await?;
+            let target = if files::is_stdio(&file) { file.clone() } else { replacement::named_file(&file, confirmation).await? };
+            let bytes = node.ask(async |client| export(client, &name, part, &target).await).await?;
             output.show_written(&file, bytes)
         }
     }
@@ -327,6 +328,16 @@ async fn export(
     Ok(content.bytes)
 }
 
+/// Returns a client that finds and imports images in the project of a VM. An admin's import without a project would
+/// give the image to all projects.
+pub(super) fn client_for(client: &Client, vm: &blixard_core::VmName) -> Client {
+    let project = vm.project_name();
+    if project.is_default() {
+        return client.clone();
+    }
+    client.clone().in_project(Some(&project))
+}
+
 /// Writes the part of an image that has this word to a file.
 pub(super) async fn download_part(
     client: &Client,
@@ -334,7 +345,7 @@ pub(super) async fn download_part(
     (word, part): (&str, Part),
     file: &Path,
 ) -> anyhow::Result<()> {
-    let sink = Sink::open(file).await?;
+    let sink = Sink::open(file)?;
     let stream = Box::pin(client.export_image(name, word).await?);
     let bar = ByteBar::start(&format!("{name} {word}"), Some(part.bytes));
     let written = sink.write_all(stream, part.bytes, &bar).await;

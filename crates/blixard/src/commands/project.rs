@@ -81,6 +81,9 @@ pub(super) struct Definition {
     /// Allow its VMs this device of a host. May be repeated.
     #[arg(long, value_name = "DEVICE")]
     device: Vec<blixard_core::DeviceName>,
+    /// Grant it this pool, which then takes no new disks of projects without that grant. May be repeated.
+    #[arg(long, value_name = "POOL")]
+    pool: Vec<blixard_core::PoolName>,
     /// Allow its VMs to publish at these ports of hosts, as in 8000-8099. May be repeated.
     #[arg(long, value_name = "PORT[-PORT]", value_delimiter = ',')]
     ports: Vec<PortRange>,
@@ -102,6 +105,7 @@ pub(super) enum Property {
     Lans,
     Targets,
     Devices,
+    Pools,
     Ports,
 }
 
@@ -115,6 +119,7 @@ impl Property {
             Self::Lans => project.lans.clear(),
             Self::Targets => project.targets.clear(),
             Self::Devices => project.devices.clear(),
+            Self::Pools => project.pools.clear(),
             Self::Ports => project.ports.clear(),
         }
     }
@@ -135,6 +140,7 @@ impl Definition {
         project.lans.extend(self.lan);
         project.targets.extend(self.target);
         project.devices.extend(self.device);
+        project.pools.extend(self.pool);
         project.ports.extend(self.ports);
         project.outbound = self.outbound.unwrap_or(project.outbound);
 
@@ -237,6 +243,7 @@ fn details(view: &ProjectView) -> String {
         table.row([&"LANs", &output::list(&project.lans)]);
         table.row([&"targets", &output::list(&project.targets)]);
         table.row([&"devices", &output::list(&project.devices)]);
+        table.row([&"pools", &output::list(&project.pools)]);
         table.row([&"ports", &output::list(&project.ports)]);
         table.row([&"outbound", &project.outbound]);
     }

@@ -17,6 +17,7 @@ mod downloads;
 mod first_boot;
 mod first_steps;
 mod flags;
+mod foreign_files;
 mod grammar;
 mod hosts;
 mod images;
@@ -34,6 +35,8 @@ mod pools;
 #[path = "../program/mod.rs"]
 #[allow(dead_code, reason = "each test program uses its own part of it")]
 mod program;
+mod project_images;
+mod protections;
 mod provider;
 mod provision;
 mod proxy;

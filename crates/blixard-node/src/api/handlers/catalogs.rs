@@ -3,6 +3,7 @@
 use axum::extract::State;
 use blixard_core::{AuditOperation, DocumentName, ImageName};
 
+use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
 use crate::api::messages::response::Json;
@@ -55,6 +56,7 @@ fn view(server: &Server, catalog: Catalog) -> CatalogView {
 
 pub(crate) async fn publish(
     State(server): State<Server>,
+    access: Access,
     Path(name): Path<ImageName>,
     Body(context, request): Body<PublishImage>,
 ) -> Result<Json<()>, Fault> {
@@ -68,10 +70,11 @@ pub(crate) async fn publish(
             "a note has at most {NOTE_CHARS_MAX} characters"
         )));
     }
-    let manifest = server
-        .inner
-        .raft
-        .read(|state| state.image_named(&name).map(|image| image.manifest.clone()));
+    let manifest = server.inner.raft.read(|state| {
+        access
+            .any_image(state, &name)
+            .map(|image| image.manifest.clone())
+    });
     let manifest = manifest.ok_or_else(|| crate::api::messages::faults::no_image(&name))?;
     server
         .inner

@@ -6,6 +6,7 @@ use blixard_core::{EndpointId, ImageName, Part};
 use http_body_util::{BodyExt, Limited};
 use serde::Deserialize;
 
+use crate::api::messages::access::Access;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
@@ -20,14 +21,15 @@ pub(crate) struct CompareQuery {
 
 pub(crate) async fn compare(
     State(server): State<Server>,
+    access: Access,
     context: RequestContext,
     Path(name): Path<ImageName>,
     Query(CompareQuery { base }): Query<CompareQuery>,
 ) -> Result<Json<ComparedView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let index = index_of(&server, context.caller.0, &name).await?;
+    let index = index_of(&server, &access, context.caller.0, &name).await?;
     let others = match &base {
-        Some(base) => vec![index_of(&server, context.caller.0, base).await?],
+        Some(base) => vec![index_of(&server, &access, context.caller.0, base).await?],
         None => Vec::new(),
     };
     let compared = tokio::task::spawn_blocking(move || index.compare(&others))
@@ -39,11 +41,12 @@ pub(crate) async fn compare(
 /// Returns the chunk index of an image's disk, from this node or from another holder of the image.
 async fn index_of(
     server: &Server,
+    access: &Access,
     client: EndpointId,
     name: &ImageName,
 ) -> Result<ChunkIndex, Fault> {
     let found = server.inner.raft.read(|state| {
-        let image = state.image_named(name)?;
+        let image = access.any_image(state, name)?;
         let holders = image
             .holders
             .iter()

@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use blixard_api::{DefaultsQuery, DefinedView, Fault, NewDefinition, PutDefinition};
-use blixard_core::{GuestSystem, ImageName, ImageNeeds, Manifest, Mebibytes, VmDefinition, VmName};
+use blixard_core::{GuestSystem, ImageNeeds, Manifest, Mebibytes, VmDefinition, VmName};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 use tokio::io::AsyncRead;
@@ -113,13 +113,17 @@ async fn needs_of(
     let mut needs = ImageNeeds::default();
     let image = server.inner.raft.read(|state| {
         let image = state.image_in(project?, &query.image)?;
-        Some((image.manifest.clone(), state.boot_mode_of_image(image.id)))
+        Some((
+            image.manifest.clone(),
+            state.boot_mode_of_image(image.id),
+            image.clone(),
+        ))
     });
     match image {
         // The library has only bootable disks, so a kernel has the name of an entry by chance.
-        Some((Manifest::Kernel { .. }, _)) => return needs,
-        Some((Manifest::Disk(disk), mode)) => {
-            let content = open_disk(server, context, &query.image);
+        Some((Manifest::Kernel { .. }, ..)) => return needs,
+        Some((Manifest::Disk(disk), mode, image)) => {
+            let content = open_disk(server, context, image);
             needs.virtual_bytes = disk.virtual_bytes;
             needs.is_cd = mode.cdrom
                 || query.cdrom
@@ -141,7 +145,7 @@ async fn needs_of(
 async fn open_disk(
     server: &Server,
     context: RequestContext,
-    image: &ImageName,
+    image: blixard_core::Image,
 ) -> Option<impl AsyncRead> {
     let response = images::read_part(server, context, image, "disk").await;
     let content = response.ok()?.into_body().into_data_stream();

@@ -119,7 +119,7 @@ pub(super) enum Put {
 
 /// What the check of a definition adds to the answer of its command.
 pub(super) struct Remarks {
-    warning: Option<&'static str>,
+    warnings: Vec<String>,
     /// Path of the field for which the definition is rejected.
     field: Option<String>,
     /// True if the definition is rejected, for a reason that the change of another VM can end.
@@ -142,7 +142,7 @@ impl Remarks {
             }
             _ => fault,
         })?;
-        defined.warnings.extend(self.warning.map(str::to_owned));
+        defined.warnings.extend(self.warnings);
         Ok(defined)
     }
 }
@@ -200,8 +200,12 @@ pub(super) async fn prepare_put(
     let may_become_valid = planned
         .as_ref()
         .is_err_and(|rejection| !matches!(rejection, blixard_core::Rejection::VmNameTaken(_)));
+    let mut warnings = Vec::from_iter(warning.map(str::to_owned));
+    if let (true, Ok(plan)) = (is_new, &planned) {
+        warnings.extend(raft.read(|state| warning_about_space(state, plan.definition())));
+    }
     let remarks = Remarks {
-        warning,
+        warnings,
         field,
         may_become_valid,
     };
@@ -222,6 +226,23 @@ pub(super) async fn prepare_put(
         defined
     });
     Ok(Put::Answered(Box::new(remarks.add_to(defined)?)))
+}
+
+/// Warns of a new disk that is larger than the free space of its pool on each host. Placement counts only the size of a
+/// pool and its disks, while other files may take its space.
+fn warning_about_space(state: &blixard_core::State, vm: &VmDefinition) -> Option<String> {
+    let pools = state
+        .pools
+        .all()
+        .filter(|pool| pool.definition.name == vm.pool);
+    let free_mib = pools.map(|pool| pool.status.free_mib).max()?;
+    let disk_mib = vm.disk_mib();
+    (disk_mib > free_mib).then(|| {
+        format!(
+            "pool {} has at most {free_mib} MiB free, and the disk can grow to {disk_mib} MiB: the guest pauses when the pool is full",
+            vm.pool
+        )
+    })
 }
 
 /// Checks that each new mount has its volume. The copy of a VM finds its volumes by their serial numbers instead.

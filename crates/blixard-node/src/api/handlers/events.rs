@@ -79,6 +79,7 @@ fn is_visible(state: &ClusterState, access: &Access, event: &Event, is_named: bo
     if let Some(image) = event.what.image().and_then(|name| state.image_named(name)) {
         // An earlier image of this name may have belonged to another project.
         return access.sees_image(state, image.id)
+            && (access.is_cluster_wide() || *access.name_of_image(state, image) == image.name)
             && (access.is_cluster_wide() || event.at >= image.added_at);
     }
     // The state of the hosts explains that of a project's VMs.

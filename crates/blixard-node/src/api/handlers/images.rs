@@ -443,7 +443,7 @@ fn view(
         .flatten();
     ImageView {
         id: image.id,
-        name: image.name.clone(),
+        name: access.name_of_image(state, image).clone(),
         kind: image.manifest.kind(),
         bytes: image.manifest.bytes(),
         manifest: image.manifest.clone(),
@@ -519,10 +519,7 @@ fn visible<'a>(
     access: &Access,
     name: &ImageName,
 ) -> Result<&'a Image, Fault> {
-    let image = state.image_named(name);
-    image
-        .filter(|it| access.sees_image(state, it.id))
-        .ok_or_else(|| no_image(name))
+    access.image(state, name).ok_or_else(|| no_image(name))
 }
 
 pub(crate) async fn delete(
@@ -564,25 +561,26 @@ pub(crate) async fn export(
     Path((name, wanted)): Path<(ImageName, String)>,
 ) -> Result<Response, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    server
+    let image = server
         .inner
         .raft
-        .read(|state| visible(state, &access, &name).map(drop))?;
-    read_part(&server, context, &name, &wanted).await
+        .read(|state| visible(state, &access, &name).cloned())?;
+    read_part(&server, context, Image { name, ..image }, &wanted).await
 }
 
 /// Reads a part of an image from this node, or from another that holds it.
 pub(super) async fn read_part(
     server: &Server,
     context: RequestContext,
-    name: &ImageName,
+    image: Image,
     wanted: &str,
 ) -> Result<Response, Fault> {
-    let manifest = server
-        .inner
-        .raft
-        .read(|state| state.image_named(name).map(|image| image.manifest.clone()));
-    let manifest = manifest.ok_or_else(|| no_image(name))?;
+    let Image {
+        name,
+        manifest,
+        holders,
+        ..
+    } = image;
     let part = match (&manifest, wanted) {
         (Manifest::Disk(disk), "disk") => Some(disk.part),
         (Manifest::Kernel { kernel, .. }, "kernel") => Some(*kernel),
@@ -601,10 +599,6 @@ pub(super) async fn read_part(
         return Ok(part_response(part, RawBody::from_stream(content)));
     }
     let holders = server.inner.raft.read(|state| {
-        let holders = state
-            .image_named(name)
-            .map(|image| image.holders.clone())
-            .unwrap_or_default();
         holders
             .iter()
             .filter_map(|node| state.nodes.get(node))

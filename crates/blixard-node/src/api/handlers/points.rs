@@ -189,7 +189,9 @@ fn check_image(
         None => vm.image(),
     };
     let is_expected = match expected {
-        Some(name) => state.image_named(name).is_some_and(|image| image.id == id),
+        Some(name) => state
+            .image_in(vm.name.project(), name)
+            .is_some_and(|image| image.id == id),
         None => id == vm.image(),
     };
     if is_expected {

@@ -171,16 +171,20 @@ pub(crate) async fn import_and_restore(
 fn missing_image(server: &Server, backup: &OpenBackup) -> Result<Option<ImageName>, Fault> {
     let subject = &backup.manifest.vm;
     let wanted = subject.definition().map_err(conflict)?.image;
+    let project = subject.name.project();
+    // Below feature level 5, the names of all projects are in one catalog.
+    let is_free = |state: &blixard_core::State| {
+        let named = match state.level < blixard_core::FeatureLevel::FIFTH {
+            true => state.image_named(&wanted),
+            false => state.image_in(project, &wanted),
+        };
+        named.is_none_or(|image| subject.has_image(&image.manifest))
+    };
     let name_in = |state: &blixard_core::State| match subject.image_in(state) {
         Some(image) if !image.holders.is_empty() => None,
         // The last copy was lost with a node. The import brings it back.
-        Some(image) => Some(image.name.clone()),
-        None if state
-            .image_named(&wanted)
-            .is_none_or(|it| subject.has_image(&it.manifest)) =>
-        {
-            Some(wanted)
-        }
+        Some(image) => Some(state.name_of_image_in(project, image).clone()),
+        None if is_free(state) => Some(wanted.clone()),
         None => Some(with_suffix(&wanted, &subject.image)),
     };
     Ok(server.inner.raft.read(name_in))
@@ -475,13 +479,15 @@ fn definition_for(
         .ok_or_else(|| conflict("the cluster lacks the image of the backup: import it first"))?;
     let mut definition = original_or_copy(state, subject, name, request)?;
     state.leave_out_missing(&mut definition, None);
-    definition.image = image.name.clone();
+    definition.image = state
+        .name_of_image_in(definition.name.project(), image)
+        .clone();
 
     let known = state.architecture_of_image(image.id);
     if known != subject.architecture {
         return Err(conflict(format!(
             "the backup is of a VM for {}, and the cluster has its image {} for {known}: delete that image first",
-            subject.architecture, image.name
+            subject.architecture, definition.image
         )));
     }
 

@@ -471,7 +471,9 @@ fn adapt(
             definition.image, entry.node, entry.id
         ))
     })?;
-    definition.image = image.name.clone();
+    definition.image = state
+        .name_of_image_in(definition.name.project(), image)
+        .clone();
     let project = definition.name.project();
     definition.volumes.retain(|name| {
         state

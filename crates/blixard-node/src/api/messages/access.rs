@@ -3,7 +3,9 @@
 use axum::extract::FromRequestParts;
 use blixard_api::headers::{ALL_PROJECTS, PROJECT_HEADER};
 use blixard_api::{Fault, FaultKind};
-use blixard_core::{ClientRole, ImageId, ProjectName, Rights, State, VmName, VolumeName};
+use blixard_core::{
+    ClientRole, Image, ImageId, ImageName, ProjectName, Rights, State, VmName, VolumeName,
+};
 use http::HeaderMap;
 use http::request::Parts;
 
@@ -141,6 +143,40 @@ impl Access {
             return Err(missing());
         }
         self.check_project(project)
+    }
+
+    /// Returns the name under which the caller knows an image that it sees.
+    pub(crate) fn name_of_image<'a>(&self, state: &'a State, image: &'a Image) -> &'a ImageName {
+        if self.choice == Choice::All && self.is_cluster_wide() {
+            return &image.name;
+        }
+        let owners = state
+            .teams
+            .image_projects
+            .get(&image.id)
+            .into_iter()
+            .flatten();
+        let listed = Vec::from_iter(owners.filter(|owner| self.lists(owner.as_str())));
+        let project = match listed.first() {
+            Some(first) if !listed.contains(&&self.home) => first,
+            _ => &self.home,
+        };
+        state.name_of_image_in(project.as_str(), image)
+    }
+
+    /// Returns the image that the caller sees under a name.
+    pub(crate) fn image<'a>(&self, state: &'a State, name: &ImageName) -> Option<&'a Image> {
+        let is_seen = |image: &&Image| self.sees_image(state, image.id);
+        let at_home = state.image_in(self.home.as_str(), name).filter(is_seen);
+        at_home.or_else(|| {
+            let mut seen = state.images.values().filter(is_seen);
+            seen.find(|image| self.name_of_image(state, image) == name)
+        })
+    }
+
+    /// Does the same for a route of the whole cluster, which also takes the name that the catalog has for any image.
+    pub(crate) fn any_image<'a>(&self, state: &'a State, name: &ImageName) -> Option<&'a Image> {
+        self.image(state, name).or_else(|| state.image_named(name))
     }
 
     /// Returns the full name of a VM that the caller may use.

@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 
 use super::outage::Source;
 use super::{peer_client, vm_lookup};
+use crate::api::messages::access::Access;
 use crate::api::messages::body;
 use crate::api::messages::extract::{Input, Operation};
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
@@ -70,12 +71,17 @@ impl Subject {
     }
 
     /// Returns the id of the image that a path names, even if the image was just added through another node.
-    async fn image_id(self, server: &Server, name: &ImageName) -> Result<ImageId, Fault> {
+    async fn image_id(
+        self,
+        server: &Server,
+        access: &Access,
+        name: &ImageName,
+    ) -> Result<ImageId, Fault> {
         let find = || {
             let known = server
                 .inner
                 .raft
-                .read(|state| state.image_named(name).map(|image| image.id));
+                .read(|state| access.any_image(state, name).map(|image| image.id));
             // Only the node that pulls an image from another cluster knows of it.
             let pulled = || {
                 server
@@ -230,7 +236,8 @@ async fn forward_to_node(
     let mut id = String::new();
     if matches!(subject, Subject::Image | Subject::Transfer) {
         let Path(name) = Path::<ImageName>::from_request_parts(&mut parts, &()).await?;
-        let image = subject.image_id(&server, &name).await?;
+        let access = Access::from_request_parts(&mut parts, &()).await?;
+        let image = subject.image_id(&server, &access, &name).await?;
         parts.extensions.insert(image);
         id = image.to_string();
     }

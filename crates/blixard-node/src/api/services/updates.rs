@@ -51,7 +51,7 @@ impl Server {
         let updated = self.inner.raft.read(|state| {
             let vm = state.vms.get(&command.id).filter(|_| !command.is_new)?;
             let image = &command.definition.image;
-            let is_update = state.is_container(vm) && state.definition(vm).image != *image;
+            let is_update = state.is_container(vm) && state.is_other_image(vm, image);
             let has_image = state.image_in(vm.name.project(), image).is_some();
             is_update.then(|| (has_image, vm.placement.map(|at| at.node)))
         });

@@ -278,6 +278,8 @@ async fn from_vm(node: &NodeAddress, vm: &VmName, mut import: Import) -> anyhow:
         .with_context(|| format!("create a folder in {}", scratch.display()))?;
 
     node.ask(async |client| {
+        // The disk of a project's VM stays in that project.
+        let client = &super::client_for(client, vm);
         if client
             .images()
             .await?
@@ -473,6 +475,27 @@ pub(in crate::commands) async fn import_entry(
     let remote = library().remote(name, &entry).await?;
     import_remote(client, name, &remote, Purpose::Boot).await?;
     Ok(entry)
+}
+
+/// Checks an origin of [`import_source`] without any download. Only a path that leads nowhere shows in this way.
+pub(in crate::commands) fn check_source(
+    source: &str,
+    checksum: Option<&str>,
+    folder: &Path,
+) -> anyhow::Result<()> {
+    let file = folder.join(source);
+    if file.is_file() && checksum.is_some() {
+        bail!(Failure::usage(
+            "a checksum is for downloads, and the disk is no URL"
+        ));
+    }
+    let is_reference = reference_of(source, checksum, folder)?.is_some();
+    // The names of the library are those of images, and have no slash.
+    let is_path = !is_reference && !source.contains("://") && source.parse::<ImageName>().is_err();
+    if is_path {
+        std::fs::File::open(&file).with_context(|| format!("open {}", file.display()))?;
+    }
+    Ok(())
 }
 
 /// Imports a disk from a URL, a registry, a name of the library, or a path that starts in `folder`.

@@ -29,6 +29,7 @@ const WAIT_DEFAULT: Duration = Duration::from_secs(300);
 pub(in crate::commands) enum Verb {
     /// Create a VM and start it. The scheduler chooses its host.
     #[command(after_help = "Examples:
+  blixard image import debian
   blixard vm create web --image debian --vcpus 2 --memory 1G --publish 8080:80/tcp
   blixard vm create db --image debian --disk 50G --ha --backup offsite
   blixard vm create web --image debian --ssh-key ~/.ssh/id_ed25519.pub --user-data cloud.yaml

@@ -69,7 +69,7 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
     };
     let vm = client.vm(&name).await?;
     let image = match cd {
-        Some(cd) => Some(image_of(client, &cd).await?),
+        Some(cd) => Some(image_of(&image::client_for(client, &name), &cd).await?),
         None => None,
     };
 

@@ -127,6 +127,13 @@ async fn created(
 ) -> anyhow::Result<VmView> {
     let error = match result {
         Ok(defined) => {
+            // The command has said itself what it has found in the user data.
+            let warnings = defined.iter().flat_map(|defined| &defined.warnings);
+            if request.definition.first_boot.user_data.is_none() {
+                warnings.for_each(|warning| {
+                    crate::support::output::note(&format!("warning: {warning}"))
+                });
+            }
             return defined
                 .and_then(|it| it.vm)
                 .context("the node's response has no VM");
@@ -135,8 +142,23 @@ async fn created(
     };
     match released::Requests::of(request).filter(|_| error.needs_upgrade()) {
         Some(requests) => requests.send(client).await,
-        None => Err(error.into()),
+        None => Err(with_tip_on_library(error.into(), &request.definition.image)),
     }
+}
+
+/// Names the command that downloads a missing image, if the library has one of that name.
+fn with_tip_on_library(error: anyhow::Error, image: &blixard_core::ImageName) -> anyhow::Error {
+    let code = blixard_api::ErrorCode::ImageNotFound;
+    let is_missing = error
+        .downcast_ref::<ClientError>()
+        .is_some_and(|error| error.code() == code);
+    if !is_missing || blixard_images::built_in_entry(image).is_none() {
+        return error;
+    }
+    let failure = Failure::new(crate::failure::Exit::NotFound, error).code(code);
+    failure
+        .next_step(format!("`blixard image import {image}` downloads it"))
+        .into()
 }
 
 impl Create {
@@ -154,6 +176,7 @@ impl Create {
         client: &Client,
         vms: &mut [PutDefinition],
     ) -> anyhow::Result<()> {
+        let client = &image::client_for(client, &self.name);
         if let Some(image) = &self.image {
             let name = image.provide(client, None).await?;
             vms.iter_mut()
@@ -170,7 +193,11 @@ impl Create {
         } else {
             None
         };
-        self.settings.complete(client, vms, entry.as_ref()).await
+        let completed = self.settings.complete(client, vms, entry.as_ref()).await;
+        completed.map_err(|error| match vms.first() {
+            Some(first) => with_tip_on_library(error, &first.definition.image),
+            None => error,
+        })
     }
 
     /// Builds the requests for each vm.

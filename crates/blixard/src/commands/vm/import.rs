@@ -192,6 +192,7 @@ impl Import {
         disks: &[PlannedDisk],
         files: &Arc<Mutex<ForeignFiles>>,
     ) -> anyhow::Result<VmView> {
+        let client = &image::client_for(client, &request.definition.name);
         check_names(client, &request.definition.name, disks).await?;
         self.settings
             .override_policies(client, std::slice::from_mut(request))

@@ -155,9 +155,10 @@ impl Run {
     }
 
     async fn start(&self, client: &Client, vm: &mut PutDefinition) -> anyhow::Result<Started> {
-        let image = self.image.provide(client, None).await?;
-        let entry = provide_image(client, &image).await?;
-        let is_container = client.image(&image).await?.manifest.is_container();
+        let importer = &image::client_for(client, &vm.definition.name);
+        let image = self.image.provide(importer, None).await?;
+        let entry = provide_image(importer, &image).await?;
+        let is_container = importer.image(&image).await?.manifest.is_container();
         vm.definition.image = image;
         self.adapt(&mut vm.definition, is_container)?;
         self.settings

@@ -1,0 +1,159 @@
+//! What belongs to a project stays there, and one project cannot block another.
+
+use crate::test_node::{CommandResult, Node, TestEnv, eventually};
+
+fn run(env: &TestEnv, line: &str) -> CommandResult {
+    env.run(&Vec::from_iter(line.split(' ')))
+}
+
+/// The key of an operator in one project.
+struct Team {
+    key: String,
+}
+
+impl Team {
+    fn new(env: &TestEnv, project: &str) -> Self {
+        eventually("the feature level of projects", || {
+            (run(env, &format!("project create {project}")).code == 0).then_some(())
+        });
+        let line = format!("client create {project} --role operator --project {project} --ttl 1h");
+        let key = run(env, &line).ends_with(0).stdout.trim().to_owned();
+        Self { key }
+    }
+
+    fn run(&self, env: &TestEnv, line: &str) -> CommandResult {
+        let mut command = env.command(&Vec::from_iter(line.split(' ')));
+        CommandResult::of(command.env("BLIXARD_KEY", &self.key).output().unwrap())
+    }
+
+    fn images(&self, env: &TestEnv) -> String {
+        self.run(env, "image list -o name")
+            .ends_with(0)
+            .stdout
+            .replace('\n', " ")
+    }
+
+    fn id_of(&self, env: &TestEnv, image: &str) -> serde_json::Value {
+        self.run(env, &format!("image show {image} -o json"))
+            .ends_with(0)
+            .json()["id"]
+            .clone()
+    }
+}
+
+fn two_teams(env: &TestEnv) -> (Node, Team, Team) {
+    let node = env.node();
+    for (name, seed) in [("one.raw", 1), ("two.raw", 2), ("three.raw", 3)] {
+        env.disk(name, seed);
+    }
+    (node, Team::new(env, "shop"), Team::new(env, "lab"))
+}
+
+#[test]
+fn each_project_has_its_own_names_for_images() {
+    let env = TestEnv::new();
+    let (_node, shop, lab) = two_teams(&env);
+
+    shop.run(&env, "image import --name app one.raw")
+        .ends_with(0);
+    lab.run(&env, "image import --name app two.raw")
+        .ends_with(0);
+    lab.run(&env, "image import --name mine one.raw")
+        .ends_with(0);
+    assert_eq!(
+        (shop.images(&env), lab.images(&env)),
+        ("app ".into(), "app mine ".into())
+    );
+    assert_ne!(shop.id_of(&env, "app"), lab.id_of(&env, "app"));
+    assert_eq!(shop.id_of(&env, "app"), lab.id_of(&env, "mine"));
+    assert_eq!(run(&env, "image list -o name").stdout.lines().count(), 2);
+
+    // A VM has the name that its project has, also through an export and its apply.
+    lab.run(&env, "vm create web --image mine --memory 64M")
+        .ends_with(0);
+    lab.run(&env, "vm create db --image app --memory 64M")
+        .ends_with(0);
+    let exported = lab.run(&env, "export").ends_with(0).stdout;
+    assert!(
+        exported.contains("image: mine\n") && exported.contains("image: app\n"),
+        "{exported}"
+    );
+    env.write("lab.yaml", &exported);
+    let applied = lab.run(&env, "apply -f lab.yaml").ends_with(0).stdout;
+    assert!(applied.contains("2 unchanged"), "{applied}");
+
+    // The VM of one project does not keep another from deleting its name.
+    shop.run(&env, "image delete app --yes").ends_with(0);
+    assert_eq!(
+        (shop.images(&env), lab.images(&env)),
+        (String::new(), "app mine ".into())
+    );
+
+    // No project keeps an admin from sharing a name, and each keeps what it has.
+    let own = lab.id_of(&env, "app");
+    run(&env, "image import --name app three.raw").ends_with(0);
+    assert_eq!(lab.id_of(&env, "app"), own);
+    assert_ne!(shop.id_of(&env, "app"), own);
+}
+
+#[test]
+fn an_image_that_an_admin_imports_for_a_project_stays_there() {
+    let env = TestEnv::new();
+    let (_node, shop, lab) = two_teams(&env);
+    env.write(
+        "lab.yaml",
+        "images: [{ name: secret, from: one.raw }]\nvms: [{ name: app.lab, image: secret, memory: 64M }]\n",
+    );
+    run(&env, "apply -f lab.yaml").ends_with(0);
+    env.write(
+        "old.vmx",
+        "virtualHW.version = \"19\"\ndisplayName = \"old\"\nmemsize = \"64\"\nide0:0.present = \"TRUE\"\nide0:0.fileName = \"two.raw\"\n",
+    );
+    run(&env, "vm import old.vmx --name old.lab").ends_with(0);
+
+    assert_eq!(lab.images(&env).split_whitespace().count(), 2);
+    assert_eq!(shop.images(&env), "");
+    shop.run(&env, "image export secret -o copy.raw")
+        .ends_with(5);
+    let applied = run(&env, "apply -f lab.yaml").ends_with(0).stdout;
+    assert!(applied.contains("1 unchanged"), "{applied}");
+}
+
+#[test]
+fn a_granted_pool_takes_no_disks_of_other_projects() {
+    let env = TestEnv::new();
+    let (_node, shop, lab) = two_teams(&env);
+    run(&env, "image import --name base one.raw").ends_with(0);
+    run(
+        &env,
+        &format!("pool add fast {} --host 1", env.path("fast").display()),
+    )
+    .ends_with(0);
+    shop.run(&env, "volume create early --size 8M --pool fast")
+        .ends_with(0);
+    shop.run(&env, "volume create data --size 8M").ends_with(0);
+    shop.run(&env, "vm create db --image base --memory 64M --no-start")
+        .ends_with(0);
+
+    run(&env, "project set lab --pool fast").ends_with(0);
+    env.write(
+        "shop.yaml",
+        "volumes: [{ name: late, size: 8M, pool: fast }]\n",
+    );
+    for line in [
+        "volume create late --size 8M --pool fast",
+        "volume move data --pool fast",
+        "vm create web --image base --memory 64M --pool fast",
+        "vm set db --pool fast",
+        "apply -f shop.yaml --dry-run",
+    ] {
+        let refused = shop.run(&env, line);
+        let has_next_step = refused
+            .stderr
+            .contains("blixard project set shop --pool fast");
+        assert!(refused.code != 0 && has_next_step, "{line}: {refused:?}");
+    }
+    shop.run(&env, "volume set early --size 16M").ends_with(0);
+    lab.run(&env, "volume create late --size 8M --pool fast")
+        .ends_with(0);
+}
