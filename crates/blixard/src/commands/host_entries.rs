@@ -1,6 +1,7 @@
 //! Pools and devices as `apply` and the provider describe them: with the name of their host.
 
 use blixard_api::{Client, PutDevice, PutPool};
+use blixard_core::limits::{DEVICES_PER_NODE_MAX, POOLS_PER_NODE_MAX};
 use blixard_core::{DeviceIds, DeviceName, NodeId, PciAddress, PoolName, UsbPort};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
@@ -16,6 +17,14 @@ pub(super) trait HostEntry:
 {
     /// Word for one such thing in messages.
     const NOUN: &str;
+    /// Most of them on one host.
+    const PER_HOST_MAX: usize;
+
+    /// Returns how many of them a node has now.
+    async fn count(client: &Client, node: NodeId) -> anyhow::Result<usize>;
+
+    /// Returns true if two entries of one host mean the same folder or device.
+    fn is_same_as(&self, other: &Self) -> bool;
 
     /// Returns its name and its host.
     fn key(&self) -> (&str, &str);
@@ -65,13 +74,24 @@ pub(super) struct DeviceEntry {
     pci: Option<PciAddress>,
 }
 
-async fn node_of(client: &Client, host: &str) -> anyhow::Result<NodeId> {
+pub(super) async fn node_of(client: &Client, host: &str) -> anyhow::Result<NodeId> {
     hosts::load(client).await?;
     Ok(hosts::parse(host).map_err(Failure::usage)?)
 }
 
 impl HostEntry for PoolEntry {
     const NOUN: &str = "pool";
+    const PER_HOST_MAX: usize = POOLS_PER_NODE_MAX;
+
+    async fn count(client: &Client, node: NodeId) -> anyhow::Result<usize> {
+        let pools = patiently(client, async |client| client.pools().await).await?;
+        let added = pools.iter().filter(|pool| !pool.name.is_default());
+        Ok(added.filter(|pool| pool.node == node).count())
+    }
+
+    fn is_same_as(&self, other: &Self) -> bool {
+        self.describes(other)
+    }
 
     fn key(&self) -> (&str, &str) {
         (self.name.as_str(), &self.host)
@@ -117,6 +137,20 @@ impl HostEntry for PoolEntry {
 
 impl HostEntry for DeviceEntry {
     const NOUN: &str = "device";
+    const PER_HOST_MAX: usize = DEVICES_PER_NODE_MAX;
+
+    async fn count(client: &Client, node: NodeId) -> anyhow::Result<usize> {
+        let devices = patiently(client, async |client| client.devices().await).await?;
+        let nodes = devices.iter().map(|device| device.definition.node);
+        Ok(nodes.filter(|own| *own == node).count())
+    }
+
+    fn is_same_as(&self, other: &Self) -> bool {
+        self.usb == other.usb
+            && self.serial == other.serial
+            && self.port == other.port
+            && self.pci == other.pci
+    }
 
     fn key(&self) -> (&str, &str) {
         (self.name.as_str(), &self.host)

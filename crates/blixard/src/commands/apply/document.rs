@@ -2,7 +2,6 @@
 
 use std::fmt;
 
-use blixard_api::first_boot::has_header;
 use blixard_core::{
     ClientRole, EndpointId, LanDefinition, Policy, Project, ProjectName, SignOnRule, VmDefinition,
     VolumeDefinition,
@@ -11,7 +10,6 @@ use schemars::JsonSchema;
 use serde::de::{self, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use serde_saphyr::Spanned;
-use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 
 use super::super::backup::AttachmentEntry;
 use super::super::host_entries::{DeviceEntry, PoolEntry};
@@ -50,6 +48,23 @@ pub(super) struct Document {
     pub(super) pools: Option<Vec<Spanned<PoolEntry>>>,
     pub(super) devices: Option<Vec<Spanned<DeviceEntry>>>,
     pub(super) attachments: Option<Vec<Spanned<AttachmentEntry>>>,
+}
+
+impl Document {
+    /// Returns true if the document has no list at all.
+    pub(super) fn is_empty(&self) -> bool {
+        self.images.is_none()
+            && self.networks.is_none()
+            && self.volumes.is_none()
+            && self.vms.is_none()
+            && self.policies.is_none()
+            && self.projects.is_none()
+            && self.grants.is_none()
+            && self.sso.is_none()
+            && self.pools.is_none()
+            && self.devices.is_none()
+            && self.attachments.is_none()
+    }
 }
 
 /// Role that a key must have. It does not end.
@@ -123,24 +138,4 @@ impl<'de> Visitor<'de> for Document {
         }
         Ok(self)
     }
-}
-
-/// Returns the first line of a script or cloud-config that `>` has joined with the next one. The text must be valid.
-pub(super) fn line_of_folded_script(text: &str) -> Option<usize> {
-    let lines: Vec<&str> = text.lines().collect();
-    for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
-        let Event::Scalar(value, ScalarStyle::Folded, ..) = event else {
-            continue;
-        };
-        let first = value.trim_start().lines().next().unwrap_or_default();
-        let line = span.start.line();
-        let written = lines
-            .get(line.saturating_sub(1))
-            .copied()
-            .unwrap_or_default();
-        if has_header(first) && first.trim() != written.trim() {
-            return Some(line);
-        }
-    }
-    None
 }

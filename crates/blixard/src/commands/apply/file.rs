@@ -13,15 +13,16 @@ use blixard_core::{
     ImageId, ImageName, LanDefinition, Policy, Project, ProjectName, SignOnRule, VmDefinition,
     VolumeDefinition,
 };
-use blixard_runtime::text::decode_text;
+use blixard_runtime::text::{decode_text, with_line_feeds};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_saphyr::{Location, Spanned};
 
 use super::super::backup::AttachmentEntry;
 use super::super::host_entries::{DeviceEntry, PoolEntry};
-use super::document::{Document, GrantEntry, line_of_folded_script};
+use super::document::{Document, GrantEntry};
 use super::names;
+use super::yaml::{self, UnknownTag, line_of_folded_script};
 use crate::failure::{Exit, Failure};
 use crate::support::{files, output};
 
@@ -124,6 +125,8 @@ pub(super) struct Source {
     pub(super) networks: Vec<Spanned<LanDefinition>>,
     pub(super) volumes: Vec<Spanned<VolumeDefinition>>,
     pub(super) vms: Vec<Spanned<VmDefinition>>,
+    /// False for a file without the key `vms`.
+    pub(super) lists_vms: bool,
     /// Number of tabs that were replaced at the start of each line.
     tabs: Vec<usize>,
     /// Content of the file, for a second reading with the names of the hosts.
@@ -197,6 +200,7 @@ impl Source {
             networks: Vec::new(),
             volumes: Vec::new(),
             vms: Vec::new(),
+            lists_vms: false,
             tabs,
             text: original.to_owned(),
         };
@@ -211,6 +215,7 @@ impl Source {
             );
         }
 
+        let text = yaml::with_empty_collections(&text).map_err(|tag| source.tag_error(&tag))?;
         let documents = serde_saphyr::from_multiple_with_options(&text, options_for(&text));
         let documents = documents.map_err(|error| source.syntax_error(&error, &text))?;
         source.add_documents(documents)?;
@@ -248,6 +253,18 @@ impl Source {
                 .iter()
                 .map(|it| (it.value.name.as_str(), it.referenced)),
         )?;
+        let mut granted = BTreeSet::new();
+        for Spanned {
+            value, referenced, ..
+        } in &self.grants
+        {
+            if !granted.insert((value.client, &value.project)) {
+                let place = self.position(*referenced);
+                bail!(Failure::usage(format!(
+                    "{place}: a second grant is for the same key and project"
+                )));
+            }
+        }
         self.check_unique(
             "VM",
             self.vms
@@ -259,11 +276,11 @@ impl Source {
 
     /// Joins the lists of all documents of the file.
     fn add_documents(&mut self, documents: Vec<Document>) -> anyhow::Result<()> {
-        // A file without the list would make `--prune` delete all its VMs.
-        if documents.iter().all(|document| document.vms.is_none()) {
+        if documents.iter().all(Document::is_empty) {
             let failure = Failure::usage(format!("{}:1:1: missing field `vms`", self.name));
             bail!(failure.next_step("`vms: []` describes no VMs"));
         }
+        self.lists_vms = documents.iter().any(|document| document.vms.is_some());
         for document in documents {
             if let Some(project) = document.project {
                 self.set_project(project)?;
@@ -280,6 +297,11 @@ impl Source {
             self.networks.extend(document.networks.unwrap_or_default());
             self.volumes.extend(document.volumes.unwrap_or_default());
             self.vms.extend(document.vms.unwrap_or_default());
+        }
+        for vm in &mut self.vms {
+            // YAML ends the text after `>` and `|` with a line feed.
+            let description = &mut vm.value.description;
+            description.truncate(description.trim_end_matches('\n').len());
         }
         Ok(())
     }
@@ -327,6 +349,13 @@ impl Source {
             .saturating_sub((tabs * (TAB.len() - 1)) as u64)
             .max(1);
         format!("{}:{}:{column}", self.name, at.line())
+    }
+
+    fn tag_error(&self, UnknownTag { name, line }: &UnknownTag) -> Failure {
+        let name = output::clean(&plain_reason(name));
+        Failure::usage(format!("{}:{line}: the tag {name} is unknown", self.name)).next_step(
+            "write the value itself, in quotes if it begins with `!`; nothing was changed",
+        )
     }
 
     fn syntax_error(&self, error: &serde_saphyr::Error, text: &str) -> Failure {
@@ -451,7 +480,7 @@ fn read_text(content: impl Read, name: &str) -> anyhow::Result<String> {
 /// Ends each line with `\n`, and replaces the tabs with which lines begin, which YAML forbids. Returns the number of
 /// tabs for each line, too.
 fn normalized(text: &str) -> (String, Vec<usize>) {
-    let text = text.replace("\r\n", "\n").replace('\r', "\n");
+    let text = with_line_feeds(text);
     let mut spaced = String::with_capacity(text.len());
     let mut counts = Vec::new();
     for line in text.split_inclusive('\n') {
@@ -516,280 +545,12 @@ pub(super) fn schema() -> String {
         .into_root_schema_for::<Plain>();
     let mut schema = schema.to_value();
     names::in_schema(&mut schema);
+    // An export always has `vms`, and a written file need not.
+    if let Some(fields) = schema.as_object_mut() {
+        fields.remove("required");
+    }
     serde_json::to_string_pretty(&schema).expect("a schema is JSON") + "\n"
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-
-    fn vms(text: &str) -> Vec<VmDefinition> {
-        Source::parse("c.yaml", text)
-            .unwrap()
-            .vms
-            .into_iter()
-            .map(|vm| vm.value)
-            .collect()
-    }
-
-    #[test]
-    fn a_file_may_be_written_in_many_ways() {
-        let plain = "vms:\n  - name: web\n    image: tiny\n    memory: 2G\n    firmware: uefi\n    labels: {v: '1.10'}\n    \
-                     network_cards:\n      - publish: ['22:22/tcp']\n    first_boot:\n      user_data: |\n        #!/bin/sh\n";
-        let expected = vms(plain);
-        assert_eq!(
-            (expected[0].memory.0, expected[0].labels["v"].as_str()),
-            (2048, "1.10")
-        );
-        for other in [
-            plain.replace('\n', "\r\n"),
-            format!("# VMs\n{plain}")
-                .replace("    ", "\t\t")
-                .replace('\n', "\r"),
-            plain.replace("    ", "\t\t").replace("\n  -", "\n\t-"),
-            plain
-                .replace("2G", "2048 MiB")
-                .replace("uefi", "UEFI")
-                .replace("'1.10'", "1.10"),
-            plain.replace("'22:22/tcp'", "22:22"),
-            plain.replace("/tcp", "/TCP")
-                + "    vcpus: 1\n    restart: On-Failure\n    screen: no\n",
-            format!("---\n# VMs\n{plain}...\n"),
-            serde_json::json!({ "vms": expected }).to_string(),
-        ] {
-            assert_eq!(vms(&other), expected, "{other}");
-        }
-
-        let shared = vms("vms:\n- &web {name: a, image: tiny, vcpus: 2}\n- <<: *web\n  name: b\n");
-        assert_eq!((shared[1].name.as_str(), shared[1].vcpus), ("b", 2));
-    }
-
-    #[test]
-    fn a_file_may_have_extensions_and_several_documents() {
-        let names = |text: &str| {
-            Vec::from_iter(
-                vms(text)
-                    .iter()
-                    .map(|vm| format!("{} {}", vm.name, vm.vcpus)),
-            )
-        };
-        let extended = "x-small: &small {image: tiny, vcpus: 2}\nvms:\n- {<<: *small, name: a}\n";
-        assert_eq!(names(extended), ["a 2"]);
-        assert_eq!(names(&format!("{extended}---\n")), ["a 2"]);
-        let several = format!("project: p\n---\n{extended}---\nvms: [{{name: b, image: tiny}}]\n");
-        assert_eq!(names(&several), ["a 2", "b 1"]);
-
-        let script = "vms:\n- name: a\n  image: tiny\n  first_boot:\n    user_data: >\n      #cloud-config\n      hostname: a\n";
-        let shared = "x-data: &data >-\n  #!/bin/sh\n  reboot\nvms: [{name: a, image: tiny, first_boot: {user_data: *data}}]";
-        for (text, expected) in [
-            (script, "c.yaml:6: `>` joins the lines"),
-            (shared, "c.yaml:2: `>` joins the lines"),
-            (
-                &format!("{extended}---\n{extended}"),
-                "c.yaml:7:3: a second VM is named a",
-            ),
-            (
-                &format!("{several}project: q"),
-                "c.yaml:8:10: an earlier document has another project",
-            ),
-            (
-                &format!("vms: []\nproject: {}", "p".repeat(1 << 20)),
-                "c.yaml:2:10: a project has at most",
-            ),
-            ("vms: []\n---\nvm: []", "c.yaml:3:1: unknown field `vm`"),
-            ("x-vms: []", "c.yaml:1:1: missing field `vms`"),
-        ] {
-            let refusal = Source::parse("c.yaml", text).unwrap_err().to_string();
-            assert!(
-                refusal.starts_with(expected) && refusal.len() < 200,
-                "{refusal:.300}"
-            );
-        }
-        let described = format!(
-            "{}  description: >\n    #1 of\n    two\n",
-            script.replace('>', "|")
-        );
-        assert_eq!(vms(&described)[0].description.trim(), "#1 of two");
-    }
-
-    #[test]
-    fn errors_name_line_and_column_and_show_no_other_line() {
-        let start = "vms:\n- first_boot: {user_data: hunter2}\n  name: web\n  image: tiny\n";
-        for (rest, expected) in [
-            (
-                "  memory: 2048\n",
-                "c.yaml:5:11: \"2048\" is not a size: expected a number with a unit",
-            ),
-            ("\tmemory: lots\n", "c.yaml:5:10: \"lots\" is not a size"),
-            ("  Memory: 2G\n", "c.yaml:5:3: unknown field `Memory`"),
-            ("  vcpus: many\n", "c.yaml:5:10: expected a whole number"),
-            ("  vcpus: 2.0\n", "c.yaml:5:10: expected a whole number"),
-            (
-                "- db\n",
-                "c.yaml:5:3: expected entries of the form `key: value`",
-            ),
-            ("  name: db\n", "c.yaml:5:3: duplicate"),
-            (
-                "  network_cards:\n  - publish:\n    - 80:80\n    - http\n",
-                "c.yaml:8:7: \"http\" is not a published port",
-            ),
-            (
-                "- name: DB\n  image: tiny\n",
-                "c.yaml:5:9: \"DB\" is not a vm name",
-            ),
-            (
-                "- name: web\n  image: tiny\n",
-                "c.yaml:5:3: a second VM is named web",
-            ),
-            ("- name: db\n", "missing field `image`"),
-            ("  labels: [\n", "c.yaml:"),
-            ("---\nvms: [\n", "c.yaml:"),
-        ] {
-            let error = Source::parse("c.yaml", &format!("{start}{rest}"))
-                .unwrap_err()
-                .to_string();
-            assert!(
-                error.contains(expected) && !error.contains("hunter2"),
-                "{rest}: {error}"
-            );
-        }
-        // A failed `blixard export > FILE` leaves such a file, with which `--prune` would delete all.
-        for empty in ["", "# VMs\n---\n", "project: shop\n", "vms:\n"] {
-            assert!(Source::parse("c.yaml", empty).is_err(), "{empty:?}");
-        }
-    }
-
-    #[test]
-    fn mistakes_that_are_hard_to_see_get_advice() {
-        for (text, advice) in [
-            ("project:\u{a0}shop\nvms: []\n", "no-break spaces"),
-            (
-                "vms:\n- name: web\n\u{a0}\u{a0}image: tiny\n",
-                "no-break spaces that indent line 3",
-            ),
-            (
-                "vms:\n- {name: \u{201c}web\u{201d}, image: tiny}\n",
-                "curly quotes",
-            ),
-            ("```yaml\nvms: []\n```\n", "Markdown"),
-            ("// VMs\n{\"vms\": []}\n", "comments with `#`"),
-        ] {
-            let error = Source::parse("c.yaml", text).unwrap_err();
-            assert!(
-                crate::failure::next_step_of(&error)
-                    .unwrap()
-                    .contains(advice),
-                "{text:?}: {error}"
-            );
-        }
-    }
-
-    #[test]
-    fn any_text_is_exported_so_that_it_is_read_back() {
-        let texts = [
-            "yes",
-            "1.10",
-            "~",
-            "",
-            " a ",
-            "a: b # c",
-            "a\r\nb\r\n",
-            "\ta\n\n\n",
-            " a\nb",
-            "a \n",
-            "\u{1b}\u{85}\u{2028}\0",
-        ];
-        for text in texts
-            .into_iter()
-            .map(str::to_owned)
-            .chain(["long ".repeat(100)])
-        {
-            let mut vm = VmDefinition::new("007".parse().unwrap(), "1e3".parse().unwrap());
-            vm.first_boot.user_data = Some(text.clone());
-            vm.labels.insert(text.clone(), text.clone());
-            let content = Plain {
-                projects: Vec::new(),
-                grants: Vec::new(),
-                sso: Vec::new(),
-                policies: Vec::new(),
-                pools: Vec::new(),
-                devices: Vec::new(),
-                attachments: Vec::new(),
-                project: None,
-                images: None,
-                networks: None,
-                volumes: None,
-                vms: vec![vm],
-            };
-            assert_eq!(vms(&encode(&content).unwrap()), content.vms, "{text:?}");
-        }
-    }
-
-    #[test]
-    fn aliases_cannot_multiply_a_file() {
-        let keys = format!("[{}]", vec!["k"; 3000].join(","));
-        let vms: String = (0..3000)
-            .map(|n| format!("- {{name: v{n}, image: i, first_boot: {{ssh_keys: *keys}}}}\n"))
-            .collect();
-        let text =
-            format!("vms:\n- {{name: a, image: i, first_boot: {{ssh_keys: &keys {keys}}}}}\n{vms}");
-        assert!(Source::parse("c.yaml", &text).is_err());
-    }
-
-    #[test]
-    fn many_vms_may_share_a_long_definition() {
-        let labels: String = (0..60).map(|n| format!("k{n}: v, ")).collect();
-        let others: String = (0..300)
-            .map(|n| format!("- {{<<: *a, name: v{n}}}\n"))
-            .collect();
-        assert_eq!(
-            vms(&format!(
-                "vms:\n- &a {{name: a, image: i, labels: {{{labels}}}}}\n{others}"
-            ))
-            .len(),
-            301
-        );
-    }
-
-    #[test]
-    fn oversized_content_is_refused_with_its_position_and_a_short_reason() {
-        // Each entry merges the one before it nine times, so the last one has more than 100,000 values.
-        let entry = |n: usize| {
-            format!(
-                "- &a{n} {{<<: [{}], name: v{n}}}\n",
-                format!("*a{},", n - 1).repeat(9)
-            )
-        };
-        let nested_aliases = format!(
-            "vms:\n- &a0 {{name: a, image: i}}\n{}",
-            (1..=5).map(entry).collect::<String>()
-        );
-        for (text, position) in [
-            (nested_aliases, "c.yaml:"),
-            ("vms: &a [*a]\n".to_owned(), "c.yaml:1:10: "),
-            (format!("vms:\n- {}", "{<<: ".repeat(10_000)), "c.yaml:2:"),
-            (format!("vms:\n- {}x\n", "? ".repeat(10_000)), "c.yaml:2:"),
-            (format!("vms: {}", "[".repeat(10_000)), "c.yaml:1:"),
-            (
-                format!("vms:\n- ? {}\n  : 1\n", "x".repeat(10_000)),
-                "c.yaml:2:5: unknown field",
-            ),
-        ] {
-            let error = Source::parse("c.yaml", &text)
-                .map(drop)
-                .unwrap_err()
-                .to_string();
-            let has_line = error["c.yaml:".len()..].starts_with(|c: char| c.is_ascii_digit());
-            assert!(
-                error.starts_with(position) && has_line && error.len() < 2 * REASON_CHARS_MAX,
-                "{error}"
-            );
-        }
-
-        let endless = read_text(std::io::repeat(b'#'), "c.yaml")
-            .map(drop)
-            .unwrap_err();
-        assert_eq!(endless.to_string(), "c.yaml is larger than 32 MiB");
-    }
-}
+mod tests;

@@ -1,12 +1,17 @@
 //! Plans and writes the pools and devices of a file. They come before all that names them.
 
+use std::collections::BTreeMap;
+
 use anyhow::Context;
 use blixard_api::Client;
+use blixard_core::NodeId;
 use serde::Serialize;
 use serde_saphyr::Spanned;
 
-use super::super::host_entries::{DeviceEntry, HostEntry, PoolEntry};
+use super::super::host_entries::{DeviceEntry, HostEntry, PoolEntry, node_of};
+use super::check_count;
 use super::file::Source;
+use crate::failure::Failure;
 
 /// The pools and devices that have to be written.
 #[derive(Debug, Serialize)]
@@ -34,6 +39,8 @@ impl<Entry: HostEntry> HostStep<Entry> {
         entries: &[Spanned<Entry>],
     ) -> anyhow::Result<Vec<Self>> {
         let mut steps = Vec::new();
+        let mut listed = BTreeMap::<NodeId, Vec<&Entry>>::new();
+        let mut added = BTreeMap::<NodeId, usize>::new();
         for wanted in entries {
             let position = source.position(wanted.referenced);
             let mut step = Self {
@@ -42,16 +49,50 @@ impl<Entry: HostEntry> HostStep<Entry> {
                 position,
             };
             let (name, host) = wanted.value.key();
+            let node = node_of(client, host)
+                .await
+                .with_context(|| step.context())?;
+            let earlier = listed.entry(node).or_default();
+            step.check_is_unique(earlier)?;
+            earlier.push(&wanted.value);
+
             let present = Entry::read(client, name, host)
                 .await
                 .with_context(|| step.context())?;
             step.is_new = present.is_none();
             if present.is_none_or(|it| !wanted.value.describes(&it)) {
                 step.write(client, true).await?;
+                if step.is_new {
+                    // The node checks each entry alone.
+                    let count = added.entry(node).or_default();
+                    *count += 1;
+                    let total = Entry::count(client, node).await? + *count;
+                    let what = format!("{}s of one host", Entry::NOUN);
+                    check_count(total, Entry::PER_HOST_MAX, &what)
+                        .with_context(|| step.context())?;
+                }
                 steps.push(step);
             }
         }
         Ok(steps)
+    }
+
+    /// Checks that no earlier entry of the same host has the name, the folder or the device of this one.
+    fn check_is_unique(&self, earlier: &[&Entry]) -> Result<(), Failure> {
+        let noun = Entry::NOUN;
+        for other in earlier {
+            let name = other.key().0;
+            let problem = if name == self.entry.key().0 {
+                format!("a second {noun} of this host has that name")
+            } else if other.is_same_as(&self.entry) {
+                format!("it is the same {noun} as {name}")
+            } else {
+                continue;
+            };
+            let failure = Failure::usage(format!("{}: {problem}", self.context()));
+            return Err(failure.next_step("remove one of them; nothing was changed"));
+        }
+        Ok(())
     }
 
     fn subject(&self) -> String {

@@ -10,18 +10,22 @@ mod document;
 mod export;
 mod file;
 mod host_steps;
+mod images;
 mod names;
 mod networks;
 mod plan;
 mod policies;
+mod protections;
 mod teams;
 mod text;
 mod volumes;
 mod write;
+mod yaml;
 
 use std::path::PathBuf;
 
-use blixard_core::VmName;
+use blixard_api::ClientError;
+use blixard_core::{Rejection, VmName};
 use clap::Args;
 
 use super::vm::Waiting;
@@ -30,6 +34,7 @@ use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
 use crate::support::hosts;
 use crate::support::output::{self, Output};
+use crate::support::protections::confirm_losses;
 pub(super) use export::{Export, run as export};
 use file::Source;
 
@@ -68,6 +73,18 @@ pub(super) struct Apply {
     output: Output,
 }
 
+/// Checks that the new entries of a file stay within a limit together. A dry run checks only one of them.
+fn check_count(total: usize, limit: usize, what: &str) -> Result<(), ClientError> {
+    if total <= limit {
+        return Ok(());
+    }
+    let rejection = Rejection::LimitReached {
+        what: what.to_owned(),
+        limit: limit as u64,
+    };
+    Err(ClientError::Fault(rejection.into()))
+}
+
 pub(super) async fn run(node: NodeAddress, mut apply: Apply) -> anyhow::Result<()> {
     let Some(path) = &apply.file else {
         return output::print(file::schema().as_bytes());
@@ -77,6 +94,13 @@ pub(super) async fn run(node: NodeAddress, mut apply: Apply) -> anyhow::Result<(
         let failure = Failure::usage("--prune cannot tell which VMs standard input once made");
         return Err(failure
             .next_step("give the file a name with `project: NAME`")
+            .into());
+    }
+    // A mistyped key must not delete all VMs of the file.
+    if apply.prune && !source.lists_vms {
+        let failure = Failure::usage(format!("{}:1:1: missing field `vms`", source.name));
+        return Err(failure
+            .next_step("`vms: []` lets --prune delete all VMs of this file")
             .into());
     }
     if let Some(name) = apply.replace.iter().find(|name| {
@@ -109,6 +133,7 @@ pub(super) async fn run(node: NodeAddress, mut apply: Apply) -> anyhow::Result<(
                 .show(&plan, text::planned, plan::Plan::changed_names);
         }
 
+        confirm_losses(&plan.ended_protections, apply.confirmation, "Continue?").await?;
         if let Some(names) = plan.erased_names() {
             apply
                 .confirmation
@@ -122,7 +147,7 @@ pub(super) async fn run(node: NodeAddress, mut apply: Apply) -> anyhow::Result<(
             for step in &plan.policies {
                 step.write(client, false).await?;
             }
-            write::import_images(client, &source, &plan).await?;
+            images::import(client, &source, &home, &plan.imports).await?;
             volumes::write(client, &plan.volumes, false).await?;
             // The node can check the VMs of these projects, images, networks and volumes only now.
             plan.check_unchecked(client, &source).await?;

@@ -3,10 +3,12 @@
 use anyhow::Context;
 use blixard_api::{Client, LanView, PutLan};
 use blixard_core::LanDefinition;
+use blixard_core::limits::LANS_MAX;
 use serde::Serialize;
 
 use super::super::net::wait_for_bridge;
 use super::super::vm::retry::{RETRY_TIMEOUT, retry};
+use super::check_count;
 use super::file::Source;
 
 /// A LAN that has to be created or changed.
@@ -47,6 +49,8 @@ pub(super) async fn plan(client: &Client, source: &Source) -> anyhow::Result<Vec
             });
         }
     }
+    let added = steps.iter().filter(|step| step.is_new).count();
+    check_count(present.len() + added, LANS_MAX, "networks")?;
     write(client, &steps, true).await.map(|()| steps)
 }
 

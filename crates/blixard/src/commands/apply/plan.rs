@@ -6,17 +6,17 @@ use blixard_api::{
     Client, ClientError, DefinitionView, DeleteDefinition, Effect, ErrorCode, Fault, FaultKind,
     PutDefinition,
 };
-use blixard_core::{
-    Difference, ImageId, ImageName, LanName, ProjectName, VmDefinition, VmName, VolumeName,
-};
+use blixard_core::{Difference, ImageName, LanName, ProjectName, VmDefinition, VmName, VolumeName};
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde_saphyr::{Location, Spanned};
 
+use super::super::vm::container_flags::warning_about_placeholder;
 use super::super::vm::retry::patiently;
 use super::attachments::{self, AttachmentStep};
-use super::file::{ImageEntry, Source};
+use super::file::Source;
 use super::host_steps::HostSteps;
+use super::images::{self, Import};
 use super::networks::{self, NetworkStep};
 use super::policies::{self, PolicyStep};
 use super::teams::TeamSteps;
@@ -51,6 +51,9 @@ pub(super) struct Plan {
     pub(super) policies: Vec<PolicyStep>,
     /// Images to import.
     pub(super) images: Vec<ImageName>,
+    /// The same, once for each project that gets one.
+    #[serde(skip)]
+    pub(super) imports: Vec<Import>,
     /// LANs to create or change.
     pub(super) networks: Vec<NetworkStep>,
     /// Volumes to create or change.
@@ -62,6 +65,9 @@ pub(super) struct Plan {
     pub(super) attachments: Vec<AttachmentStep>,
     /// VMs that the file once made and no longer has, and that stay because `--prune` is not given.
     pub(super) left_over: Vec<VmName>,
+    /// A sentence for each protection that the changes end, such as HA.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) ended_protections: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -110,14 +116,16 @@ pub(super) async fn make(
         .into_iter()
         .map(|view| (view.definition.name.clone(), view))
         .collect();
-    let images = missing_images(client, source).await?;
+    let imports = images::missing(client, source, home).await?;
+    let mut images = Vec::from_iter(imports.iter().map(|import| import.name.clone()));
+    images.dedup();
 
     let step =
         |vm: &Spanned<VmDefinition>| Step::of(vm, present.remove(&vm.value.name), source, apply);
     let networks = networks::plan(everywhere, source).await?;
     let lans = Vec::from_iter(networks.iter().map(|step| &step.definition.name));
     let hosts = HostSteps::plan(everywhere, source).await?;
-    let teams = TeamSteps::plan(client, source, &lans, &hosts.device_names()).await?;
+    let teams = TeamSteps::plan(client, source, &lans, &hosts).await?;
     let mut plan = Plan {
         networks,
         volumes: volumes::plan(client, source, &images, &teams, &hosts.pool_names()).await?,
@@ -125,9 +133,11 @@ pub(super) async fn make(
         teams,
         hosts,
         images,
+        imports,
         vms: source.vms.iter().map(step).collect(),
         attachments: attachments::plan(client, source, home, &apply.replace).await?,
         left_over: Vec::new(),
+        ended_protections: Vec::new(),
     };
 
     let is_own = |view: &DefinitionView| {
@@ -189,61 +199,8 @@ pub(super) async fn make(
             return Err(Failure::new(Exit::Conflict, text).into());
         }
     }
+    plan.ended_protections = super::protections::ended_by(client, &plan).await?;
     Ok(plan)
-}
-
-/// Returns the images of the file that the cluster lacks. Fails for one that it has with another id, or cannot get.
-pub(super) async fn missing_images(
-    client: &Client,
-    source: &Source,
-) -> anyhow::Result<Vec<ImageName>> {
-    let list = async |client: &Client| client.images().await;
-    let present = match patiently(client, list).await {
-        // The file is going to create the chosen project, which then has only the shared images.
-        Err(error) if error.code() == ErrorCode::NotFound && !source.projects.is_empty() => {
-            patiently(
-                &client.clone().in_project(Some(&ProjectName::default())),
-                list,
-            )
-            .await?
-        }
-        present => present?,
-    };
-    let present: BTreeMap<ImageName, ImageId> = present
-        .into_iter()
-        .map(|image| (image.name, image.id))
-        .collect();
-
-    let mut missing = Vec::new();
-    for Spanned {
-        value: ImageEntry { name, id, from, .. },
-        referenced,
-        ..
-    } in &source.images
-    {
-        let place = source.position(*referenced);
-        match present.get(name) {
-            Some(found) if id.is_some_and(|id| id != *found) => {
-                let reason = format!(
-                    "{place}: image {name} of the cluster has other content, with the id {found}"
-                );
-                let next_step = "remove `id` to use that image, or give this one another name";
-                return Err(Failure::new(Exit::Conflict, reason)
-                    .next_step(next_step)
-                    .into());
-            }
-            Some(_) => {}
-            None if from.is_some() => missing.push(name.clone()),
-            None => {
-                let next_step = "add `from:` with a file, a URL or a name of `blixard image search`, or import it";
-                let reason = format!("{place}: the cluster has no image named {name}");
-                return Err(Failure::new(Exit::NotFound, reason)
-                    .next_step(next_step)
-                    .into());
-            }
-        }
-    }
-    Ok(missing)
 }
 
 impl Plan {
@@ -358,6 +315,9 @@ impl Step {
             _ => Action::Create,
         };
         let mut step = Self::new(name.clone(), action);
+        for (name, value) in &vm.value.container.env {
+            step.warnings.extend(warning_about_placeholder(name, value));
+        }
         let mut request = PutDefinition::new(vm.value.clone());
         request.start = !apply.no_start;
         request.unchecked_user_data = apply.no_check;

@@ -3,9 +3,11 @@
 use anyhow::Context;
 use blixard_api::{Client, PutPolicy};
 use blixard_core::Policy;
+use blixard_core::limits::POLICIES_PER_PROJECT_MAX;
 use serde::Serialize;
 
 use super::super::vm::retry::patiently;
+use super::check_count;
 use super::file::Source;
 use super::teams::TeamSteps;
 
@@ -25,7 +27,7 @@ pub(super) async fn plan(
     source: &Source,
     teams: &TeamSteps,
 ) -> anyhow::Result<Vec<PolicyStep>> {
-    let mut steps = Vec::new();
+    let mut steps = Vec::<PolicyStep>::new();
     if source.policies.is_empty() {
         return Ok(steps);
     }
@@ -43,6 +45,23 @@ pub(super) async fn plan(
         };
         if !teams.changes_project(step.definition.name.project()) {
             step.write(client, true).await?;
+        }
+        if step.is_new {
+            let project = step.definition.name.project();
+            let known = present.iter().map(|view| &view.definition);
+            let added = steps
+                .iter()
+                .filter(|step| step.is_new)
+                .map(|step| &step.definition);
+            let others = known
+                .chain(added)
+                .filter(|other| other.name.project() == project);
+            check_count(
+                others.count() + 1,
+                POLICIES_PER_PROJECT_MAX,
+                "policies of one project",
+            )
+            .with_context(|| step.position.clone())?;
         }
         steps.push(step);
     }

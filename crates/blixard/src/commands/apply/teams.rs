@@ -1,13 +1,14 @@
 //! Plans and writes the projects, grants and rules of single sign-on of a file. `--prune` never removes one.
 
 use anyhow::Context;
-use blixard_api::{Client, PutGrant, PutProject};
+use blixard_api::{Client, ClientError, PutGrant, PutProject};
 use blixard_core::{LanName, Project, SignOnRule};
 use serde::Serialize;
 
 use super::super::vm::retry::patiently;
 use super::document::GrantEntry;
 use super::file::Source;
+use super::host_steps::HostSteps;
 
 /// Projects, grants and rules that have to be written.
 #[derive(Debug, Default, Serialize)]
@@ -36,7 +37,7 @@ impl TeamSteps {
         client: &Client,
         source: &Source,
         missing: &[&LanName],
-        missing_devices: &[&str],
+        hosts: &HostSteps,
     ) -> anyhow::Result<Self> {
         let mut steps = Self::default();
         if !source.projects.is_empty() {
@@ -48,12 +49,14 @@ impl TeamSteps {
                     continue;
                 }
                 let step = TeamStep::new(source, wanted, known.is_none());
-                let lacks_device = step
-                    .entry
-                    .devices
-                    .iter()
-                    .any(|it| missing_devices.contains(&it.as_str()));
-                if !lacks_device && !missing.iter().any(|lan| step.entry.lans.contains(lan)) {
+                let project = &step.entry;
+                let mut devices = project.devices.iter();
+                let mut pools = project.pools.iter();
+                let awaits_others = devices
+                    .any(|name| hosts.device_names().contains(&name.as_str()))
+                    || pools.any(|name| hosts.pool_names().contains(&name.as_str()))
+                    || missing.iter().any(|lan| project.lans.contains(lan));
+                if !awaits_others {
                     step.write(client, true).await?;
                 }
                 steps.projects.push(step);
@@ -87,7 +90,16 @@ impl TeamSteps {
             let present = patiently(client, async |client| client.sign_on().await).await?;
             for wanted in &source.sso {
                 if present.rules.iter().all(|view| view.rule != wanted.value) {
-                    steps.sso.push(TeamStep::new(source, wanted, true));
+                    let step = TeamStep::new(source, wanted, true);
+                    let issuer = present
+                        .provider
+                        .as_ref()
+                        .map(|provider| provider.issuer.as_str());
+                    let checked = step.entry.check_new(issuer);
+                    checked
+                        .map_err(|rejection| ClientError::Fault(rejection.into()))
+                        .with_context(|| format!("{}: rule", step.position))?;
+                    steps.sso.push(step);
                 }
             }
         }

@@ -17,11 +17,12 @@ pub(super) fn planned(plan: &Plan) -> String {
         Action::Delete => "to delete with the disk",
         Action::None => "unchanged",
     };
-    describe(
-        plan,
-        ["to import", "to create", "to change", "to attach"],
-        |step| verb(step.action),
-    )
+    let verbs = ["to import", "to create", "to change", "to attach"];
+    let mut text = describe(plan, verbs, |step| verb(step.action));
+    for sentence in &plan.ended_protections {
+        text += &format!("warning: {}\n", output::clean(sentence));
+    }
+    text
 }
 
 /// Describes what was done of a plan.

@@ -8,63 +8,12 @@ use blixard_api::{
 };
 use blixard_core::VmId;
 
-use super::super::image;
 use super::super::vm::Waiting;
 use super::super::vm::retry::patiently;
 use super::super::vm::wait::{Goal, Wait};
 use super::attachments;
-use super::file::{ImageEntry, Source};
-use super::plan::{Action, Plan, Step, missing_images};
+use super::plan::{Action, Plan, Step};
 use crate::support::output;
-
-/// Imports the images of a plan, and checks their ids.
-pub(super) async fn import_images(
-    client: &Client,
-    source: &Source,
-    plan: &Plan,
-) -> anyhow::Result<()> {
-    for entry in source
-        .images
-        .iter()
-        .filter(|entry| plan.images.contains(&entry.value.name))
-    {
-        let ImageEntry {
-            name,
-            from: Some(from),
-            checksum,
-            ..
-        } = &entry.value
-        else {
-            continue;
-        };
-        let is_cd = source
-            .vms
-            .iter()
-            .any(|vm| vm.value.hardware.cd_images().any(|cd| cd == name));
-        let is_content = source
-            .volumes
-            .iter()
-            .any(|volume| volume.value.image.as_ref() == Some(name));
-        let purpose = if is_cd || is_content {
-            image::Purpose::Data
-        } else {
-            image::Purpose::Boot
-        };
-        let imported = image::import_source(
-            client,
-            name,
-            from,
-            checksum.as_deref(),
-            &source.folder,
-            purpose,
-        )
-        .await;
-        imported.with_context(|| {
-            format!("{}: import image {name}", source.position(entry.referenced))
-        })?;
-    }
-    missing_images(client, source).await.map(drop)
-}
 
 /// Writes the VMs, and then what is attached to them. Returns the waits that are left.
 pub(super) async fn vms_and_attachments(
