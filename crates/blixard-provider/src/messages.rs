@@ -76,6 +76,27 @@ pub(crate) struct Object {
 pub(crate) struct Block {
     #[prost(message, repeated, tag = "2")]
     pub(crate) attributes: Vec<Attribute>,
+    #[prost(message, repeated, tag = "3")]
+    pub(crate) blocks: Vec<NestedBlock>,
+}
+
+/// Block within a resource.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct NestedBlock {
+    #[prost(string, tag = "1")]
+    pub(crate) name: String,
+    #[prost(message, optional, tag = "2")]
+    pub(crate) block: Option<Block>,
+    #[prost(int32, tag = "3")]
+    pub(crate) nesting: i32,
+}
+
+/// Optional parts of the protocol that the provider has.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Capabilities {
+    /// True if OpenTofu is to ask for the plan of a deletion too.
+    #[prost(bool, tag = "1")]
+    pub(crate) plans_deletions: bool,
 }
 
 /// Schema of a resource.
@@ -94,6 +115,8 @@ pub(crate) struct SchemaResponse {
     pub(crate) resources: BTreeMap<String, Schema>,
     #[prost(btree_map = "string, message", tag = "3")]
     pub(crate) data_sources: BTreeMap<String, Schema>,
+    #[prost(message, optional, tag = "6")]
+    pub(crate) capabilities: Option<Capabilities>,
 }
 
 /// Request to configure the provider, to read a resource, or to read a data source.

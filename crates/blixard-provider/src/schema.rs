@@ -186,12 +186,31 @@ impl Value {
     }
 }
 
+/// Returns the schema of a resource. By a convention of all providers, `timeouts` is a block, written without `=`.
+fn block_of(attributes: &[Attribute]) -> messages::Block {
+    let mut block = messages::Block::default();
+    for attribute in attributes {
+        if attribute.name != "timeouts" {
+            block.attributes.push(attribute.message());
+            continue;
+        }
+        let mut limits = block_of(attribute.shape.attributes());
+        for limit in &mut limits.attributes {
+            limit.computed = false;
+        }
+        block.blocks.push(messages::NestedBlock {
+            name: attribute.name.clone(),
+            block: Some(limits),
+            nesting: messages::NESTING_SINGLE,
+        });
+    }
+    block
+}
+
 impl Schemas {
     pub(crate) fn message(&self) -> messages::SchemaResponse {
         let schema = |attributes: &Vec<Attribute>| messages::Schema {
-            block: Some(messages::Block {
-                attributes: attributes.iter().map(Attribute::message).collect(),
-            }),
+            block: Some(block_of(attributes)),
         };
         let by_name = |all: &BTreeMap<String, _>| {
             all.iter()
@@ -202,6 +221,9 @@ impl Schemas {
             provider: Some(schema(&self.provider)),
             resources: by_name(&self.resources),
             data_sources: by_name(&self.data_sources),
+            capabilities: Some(messages::Capabilities {
+                plans_deletions: true,
+            }),
         }
     }
 }

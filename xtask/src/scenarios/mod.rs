@@ -13,6 +13,7 @@ pub mod containers;
 mod machines;
 pub mod opentofu;
 pub mod sign_on;
+mod tofu_edits;
 pub mod tutorial;
 
 use crate::cluster::{self, Profile};

@@ -93,6 +93,7 @@ resource "blixard_project" "lab" {
   disk     = "1T"
   lans     = [blixard_network.office.name]
   targets  = ["vault"]
+  pools    = [blixard_pool.fast.name]
   ports    = ["9000-9099", "8000"]
   outbound = "none"
 }
@@ -223,7 +224,7 @@ echo 'nonsensitive(jsonencode(blixard_vm.full))' | "$TOFU" -chdir=all console >v
 grep -o '[a-z_]*\\":' vm.json | tr -d '\\":' | sort -u >attributes
 grep -qx disk_iops attributes
 # shellcheck disable=SC2013 # Each line is one word.
-for attribute in $(grep -vxE 'id|revision|full_name|address|phase' attributes); do
+for attribute in $(grep -vxE 'id|revision|full_name|address|phase|timeouts' attributes); do
     grep -q "\b$attribute *=" all/main.tf container/main.tf || { echo "no VM has $attribute" >&2; exit 1; }
 done
 
@@ -293,18 +294,18 @@ END
 edit 'blixard_volume.data.name' 'blixard_volume.data.name, blixard_volume.logs.name'
 apply
 blixard volume list | grep -q '^logs .* full'
-edit ', blixard_volume.logs.name' ''
-apply
 sed -i 's/name = "logs"/name = "cache"/; s/first.raw/second.raw/' all/more.tf
 edit 'name   = "spare"' 'name = "unused"'
 edit 'project = blixard_project.lab.name' 'ttl_s = 3600'
 tofu_exits 0 apply -auto-approve
-says '4 added, 0 changed, 4 destroyed'
+says '4 added, 1 changed, 4 destroyed'
 plan_is_empty
 same "$(names volume) $(names net)" "cache data office unused"
 blixard client list | grep -q 'ada .*operator for '
+edit ', blixard_volume.logs.name' ''
 rm all/more.tf
 apply
+same "$(names volume)" data
 
 step "another image needs -replace"
 old=$(vm_field renamed id)
@@ -312,20 +313,62 @@ edit 'image = data.blixard_image.base.name' 'image = blixard_image.os.name'
 tofu_exits 1 apply -auto-approve
 says '-replace'
 same "$(vm_field renamed id)" "$old"
+# A mistyped image fails the plan, also beside a change that the VM might wait for.
+edit 'image = blixard_image.os.name' 'image = "oss"'
+edit 'vms = 7' 'vms = 8'
+tofu_exits 1 apply -auto-approve -replace blixard_vm.plain
+says oss
+same "$(vm_field renamed id)" "$old"
+edit 'image = "oss"' 'image = blixard_image.os.name'
 apply -replace blixard_vm.plain
 [ "$(vm_field renamed id)" != "$old" ]
 
-step "a protected VM survives destroy, with its volume; without the protection, nothing is left"
+step "a protected VM fails the plan of a destroy; without the protection, nothing is left"
 edit 'protect          = false' 'protect = true'
 apply
 tofu_exits 1 destroy -auto-approve
 says 'locked\|protected'
-same "$(names vm) $(names volume) $(vm_field full id)" "full data $full"
+same "$(names vm) $(names volume) $(vm_field full id)" "full renamed data $full"
 edit 'protect = true' ''
 apply
 destroy
 same "$(names vm)$(names volume) $(names image) $(names project)" " base default"
 same "$(blixard net list | grep -c br0) $(blixard client list | grep -c ada)" "0 0"
+
+step "after each random edit and change by hand, one apply makes the cluster equal to the plan"
+configure edited </dev/null
+for number in $(seq "$(find "$EDITS_FOLDER" -name '*.tf' | wc -l)"); do
+    cp "$EDITS_FOLDER/$number.tf" edited/main.tf
+    echo "edit $number: $(head -n 1 edited/main.tf)"
+    # shellcheck disable=SC1090 # The test has generated this file.
+    . "$EDITS_FOLDER/$number.sh" >/dev/null
+    tofu_exits 0 plan -out saved
+    tofu_exits 0 apply saved
+    plan_is_empty
+    for vm in $(names vm); do
+        blixard vm show "$vm" -o json >vm.json
+        volumes=$(blixard volume list | awk -v vm="$vm" '{ for (i = 2; i <= NF; i++) if ($i == vm) print $1 }' | xargs)
+        echo "$vm $(vm_field "$vm" memory_mib) $(grep -c '"by": "hand"' vm.json) [$volumes]"
+    done >found
+    names volume >>found
+    diff "$EDITS_FOLDER/$number.expected" found
+done
+destroy
+
+step "ignore_changes = all keeps what another client has changed"
+configure ignoring <<END
+resource "blixard_vm" "kept" {
+  name   = "kept"
+  image  = "base"
+  memory = "128M"
+  lifecycle { ignore_changes = all }
+}
+END
+apply
+blixard vm set kept --memory 192M --label by=hand
+apply
+same "$(vm_field kept memory_mib)" 192
+destroy
 
 step "bad values fail the plan with a clear error"
 configure bad </dev/null
@@ -386,6 +429,11 @@ resource "blixard_vm" "db" {
   name  = "db"
   image = "base"
   ha    = true
+  timeouts {
+    create = "20m"
+    update = "1h30m"
+    delete = "20m"
+  }
 }
 END
 apply

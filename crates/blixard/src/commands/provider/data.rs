@@ -47,6 +47,7 @@ struct NodeData {
 
 pub(super) fn schemas() -> BTreeMap<String, Vec<Attribute>> {
     let by_name = |mut attributes: Vec<Attribute>| {
+        attributes.retain(|attribute| attribute.name != super::timeouts::NAME);
         for attribute in &mut attributes {
             attribute.change_all(&|it| it.mode = Mode::Computed);
             if attribute.name == "name" {

@@ -1,21 +1,39 @@
 //! `blixard provider`: the provider for OpenTofu and Terraform.
 //!
 //! ```text
-//! session.rs     answers the calls of one run of OpenTofu, in the same way for all kinds of resources
-//! resources.rs   the kinds, their attributes, and the requests for each
-//! vms.rs         those requests for VMs
-//! policies.rs    those for policies
-//! attachments.rs those for attachments
+//! session.rs          answers the calls of one run of OpenTofu, in the same way for all kinds of resources
+//! planning.rs         plans the change of a resource
+//! applying.rs         carries out that plan
+//! references.rs       what the steps of a plan need of each other
+//! retries.rs          lets a refused step wait for the steps beside it
+//! detachments.rs      lets one apply detach a volume and delete it
+//! refusals.rs         the next step after each refusal
+//! values.rs           combines configurations, plans and states
+//! timeouts.rs         the block `timeouts`
+//! resources.rs        the kinds, their attributes, and the requests for each
+//! vms.rs              those requests for VMs
+//! images.rs           those for images
+//! policies.rs         those for policies
+//! attachments.rs      those for attachments
 //! host_resources.rs   those for pools and devices
-//! data.rs        the data sources
+//! data.rs             the data sources
 //! ```
 
+mod applying;
 mod attachments;
 mod data;
+mod detachments;
 mod host_resources;
+mod images;
+mod planning;
 mod policies;
+mod references;
+mod refusals;
 mod resources;
+mod retries;
 mod session;
+mod timeouts;
+mod values;
 mod vms;
 
 use std::os::unix::fs::PermissionsExt;
@@ -28,6 +46,7 @@ use tokio::sync::mpsc;
 
 use crate::failure::Failure;
 use crate::support::output::{self, Output};
+use crate::support::replacement;
 use session::Session;
 
 /// Name under which configurations find the provider.
@@ -75,6 +94,7 @@ fn install(dir: Option<PathBuf>, output: Output) -> anyhow::Result<()> {
     let folder = plugins.join(format!("{SOURCE}/{VERSION}/{system}_{architecture}"));
     let path = folder.join("terraform-provider-blixard");
 
+    replacement::check_is_own(&path, |content| content == SCRIPT.as_bytes())?;
     let write = || {
         std::fs::create_dir_all(&folder)?;
         std::fs::write(&path, SCRIPT)?;

@@ -2,13 +2,15 @@
 //!
 //! A resource is JSON here: its definition in the form of the API, beside the attributes that only the provider sets.
 
+use std::time::Duration;
+
 use anyhow::Context;
 use blixard_api::{
     Client, ClientError, ClientView, ErrorCode, Fault, FaultKind, PutGrant, PutLan, PutProject,
     PutVolume,
 };
 use blixard_core::{
-    ClientRole, EndpointId, ImageName, LanDefinition, Policy, Project, ProjectName, VmDefinition,
+    ClientRole, EndpointId, LanDefinition, Policy, Project, ProjectName, VmDefinition,
     VolumeDefinition, VolumeName,
 };
 use blixard_provider::{Attribute, Mode, Value};
@@ -19,15 +21,14 @@ use serde_json::json;
 
 use super::super::backup::AttachmentEntry;
 use super::super::host_entries::{DeviceEntry, PoolEntry};
-use super::super::image::{Purpose, import_source};
 use super::super::vm::retry::patiently;
-use super::{attachments, host_resources, policies, vms};
+use super::{attachments, host_resources, images, policies, timeouts, vms};
 use crate::failure::{Exit, Failure};
 
 pub(super) type Json = serde_json::Value;
 
 /// Kind of a resource.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Resource {
     Vm,
     Volume,
@@ -41,6 +42,15 @@ pub(super) enum Resource {
     Attachment,
 }
 
+/// Way in which a write is run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Run {
+    /// The node only checks the write.
+    Dry,
+    /// The node carries the write out. `limit` is from the block `timeouts`.
+    Real { limit: Option<Duration> },
+}
+
 /// Result of a write, or of its dry run.
 #[derive(Default)]
 pub(super) struct Written {
@@ -50,21 +60,6 @@ pub(super) struct Written {
     pub(super) warnings: Vec<String>,
     /// Problem that came after the write.
     pub(super) later_problem: Option<String>,
-}
-
-/// Image to import.
-#[derive(JsonSchema, Serialize, Deserialize)]
-struct ImageSpec {
-    /// Name of the image.
-    name: ImageName,
-    /// Disk to import: a path, a URL, or a name that `blixard image search` lists.
-    from: String,
-    /// SHA-256 or SHA-512 hash of the download, or the URL of a list of hashes.
-    checksum: Option<String>,
-    /// True for a CD or disk that need not boot.
-    data: Option<bool>,
-    /// Project that gets the image. Without a value, that of the provider.
-    project: Option<ProjectName>,
 }
 
 /// Role of a key.
@@ -231,7 +226,11 @@ impl Resource {
                 computed_of::<VolumeStatus>(),
             ]
             .concat(),
-            Self::Image => attributes_of::<ImageSpec>(),
+            Self::Image => [
+                attributes_of::<images::ImageSpec>(),
+                computed_of::<images::Status>(),
+            ]
+            .concat(),
             Self::Network => attributes_of::<LanDefinition>(),
             Self::Project => attributes_of::<Project>(),
             Self::Grant => attributes_of::<GrantSpec>(),
@@ -244,7 +243,12 @@ impl Resource {
             ]
             .concat(),
         };
-        [own, computed_of::<Identifiers>()].concat()
+        [
+            own,
+            computed_of::<Identifiers>(),
+            vec![timeouts::attribute()],
+        ]
+        .concat()
     }
 
     /// Returns the attributes that matter only for a write, so that no node reports them.
@@ -362,15 +366,7 @@ impl Resource {
                 }
                 Ok(found.map(|view| volume_fields(&view, &stored["name"])))
             }
-            Self::Image => {
-                let name = decode(&stored["name"])?;
-                let client = &image_client(client, decode(&stored["project"])?);
-                let found =
-                    existing(patiently(client, async |client| client.image(&name).await).await)?;
-                let found =
-                    found.filter(|view| stored["id"].is_null() || stored["id"] == json!(view.id));
-                Ok(found.map(|view| fields_of(view.id, &json!({ "name": view.name }))))
-            }
+            Self::Image => images::read(client, stored).await,
             Self::Network => {
                 let all = patiently(client, async |client| client.lans().await).await?;
                 let found = all.iter().find(|view| stored["name"] == view.name.as_str());
@@ -401,10 +397,11 @@ impl Resource {
         client: &Client,
         wanted: &Json,
         stored: Option<&Json>,
-        dry_run: bool,
+        run: Run,
     ) -> anyhow::Result<Written> {
+        let dry_run = run == Run::Dry;
         let fields = match self {
-            Self::Vm => return vms::write(client, wanted, stored, dry_run).await,
+            Self::Vm => return vms::write(client, wanted, stored, run).await,
             Self::Volume => {
                 let client = volume_client(client, stored)?;
                 write_volume(&client, wanted, stored, dry_run).await?
@@ -419,7 +416,7 @@ impl Resource {
             }
             Self::Image => match stored {
                 Some(stored) => joined([stored.clone(), wanted.clone()]),
-                None => self.import_image(client, wanted, dry_run).await?,
+                None => images::create(client, wanted, dry_run).await?,
             },
             Self::Network => {
                 let lan: LanDefinition = decode(wanted)?;
@@ -456,39 +453,15 @@ impl Resource {
         })
     }
 
-    async fn import_image(
+    /// Deletes a resource. One that is gone already counts as deleted.
+    pub(super) async fn delete(
         self,
         client: &Client,
-        wanted: &Json,
-        dry_run: bool,
-    ) -> anyhow::Result<Json> {
-        let spec: ImageSpec = decode(wanted)?;
-        if dry_run {
-            return Ok(wanted.clone());
-        }
-        let purpose = if spec.data == Some(true) {
-            Purpose::Data
-        } else {
-            Purpose::Boot
-        };
-        let importer = image_client(client, spec.project);
-        import_source(
-            &importer,
-            &spec.name,
-            &spec.from,
-            spec.checksum.as_deref(),
-            ".".as_ref(),
-            purpose,
-        )
-        .await?;
-        let imported = self.read(client, wanted).await?;
-        imported.context("the image was deleted right after its import")
-    }
-
-    /// Deletes a resource. One that is gone already counts as deleted.
-    pub(super) async fn delete(self, client: &Client, stored: &Json) -> anyhow::Result<()> {
+        stored: &Json,
+        limit: Option<Duration>,
+    ) -> anyhow::Result<()> {
         let deleted = match self {
-            Self::Vm => return vms::delete(client, stored).await,
+            Self::Vm => return vms::delete(client, stored, limit).await,
             Self::Policy => return policies::delete(client, stored).await,
             Self::Attachment => return attachments::delete(client, stored).await,
             Self::Pool => return host_resources::delete::<PoolEntry>(client, stored).await,
@@ -502,15 +475,7 @@ impl Resource {
                 let client = &volume_client(client, Some(stored))?;
                 patiently(client, async |client| client.delete_volume(&name).await).await
             }
-            Self::Image => {
-                // Another image may have the name by now.
-                if self.read(client, stored).await?.is_none() {
-                    return Ok(());
-                }
-                let name = decode(&stored["name"])?;
-                let client = &image_client(client, decode(&stored["project"])?);
-                patiently(client, async |client| client.delete_image(&name).await).await
-            }
+            Self::Image => return images::delete(client, stored).await,
             Self::Network => {
                 let name = decode(&stored["name"])?;
                 patiently(client, async |client| client.delete_lan(&name).await).await
@@ -530,11 +495,6 @@ impl Resource {
         };
         Ok(existing(deleted).map(drop)?)
     }
-}
-
-fn image_client(client: &Client, project: Option<ProjectName>) -> Client {
-    let project = project.or(client.chosen_project());
-    client.clone().in_project(project.as_ref())
 }
 
 /// Returns a client in the project of a stored volume, which stays there when the provider gets another project.

@@ -12,14 +12,18 @@ use serde_json::json;
 use super::super::vm::retry::patiently;
 use super::super::vm::set::difference_text;
 use super::super::vm::wait::{Goal, Limit, Wait};
-use super::resources::{Json, Written, check_sees, decode, existing, joined};
+use super::resources::{Json, Run, Written, check_sees, decode, existing, joined};
 use crate::failure::Exit;
 
-/// Time for which an apply waits until a VM runs or is gone.
-const LIMIT: Limit = Limit {
-    time: Duration::from_secs(600),
-    exit: Exit::WaitFailed,
-};
+/// Time for which an apply waits until a VM runs or is gone, unless the block `timeouts` has another.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
+
+fn wait_limit(configured: Option<Duration>) -> Limit {
+    Limit {
+        time: configured.unwrap_or(WAIT_TIMEOUT),
+        exit: Exit::WaitFailed,
+    }
+}
 
 /// Attributes of a VM that matter only at its creation.
 #[derive(JsonSchema, Deserialize)]
@@ -95,7 +99,7 @@ pub(super) async fn write(
     client: &Client,
     wanted: &Json,
     stored: Option<&Json>,
-    dry_run: bool,
+    run: Run,
 ) -> anyhow::Result<Written> {
     let creation: Creation = decode(wanted)?;
     let mut definition = wanted.clone();
@@ -103,7 +107,7 @@ pub(super) async fn write(
         .as_object_mut()
         .map(|fields| fields.remove("start"));
     let mut request = PutDefinition::new(decode(&definition)?);
-    request.dry_run = dry_run;
+    request.dry_run = run == Run::Dry;
     request.start = creation.start.unwrap_or(true);
 
     let mut name = request.definition.name.clone();
@@ -136,12 +140,15 @@ pub(super) async fn write(
     let Some(mut vm) = defined.vm else {
         return Ok(written);
     };
-    if request.only_new && request.start {
+    if let Run::Real { limit } = run
+        && request.only_new
+        && request.start
+    {
         let wait = Wait {
             name: vm.name.clone(),
             id: vm.id,
             goal: Goal::Settled(vm.desired),
-            limit: LIMIT,
+            limit: wait_limit(limit),
         };
         match wait.run(&client).await {
             Ok(running) => vm = running.unwrap_or(vm),
@@ -152,7 +159,11 @@ pub(super) async fn write(
     Ok(written)
 }
 
-pub(super) async fn delete(client: &Client, stored: &Json) -> anyhow::Result<()> {
+pub(super) async fn delete(
+    client: &Client,
+    stored: &Json,
+    limit: Option<Duration>,
+) -> anyhow::Result<()> {
     let Some(view) = find(client, stored).await? else {
         return Ok(());
     };
@@ -174,7 +185,7 @@ pub(super) async fn delete(client: &Client, stored: &Json) -> anyhow::Result<()>
         name,
         id: view.id,
         goal: Goal::Gone,
-        limit: LIMIT,
+        limit: wait_limit(limit),
     };
     wait.run(client).await.map(drop)
 }

@@ -12,6 +12,7 @@
 
 mod plugin;
 mod process;
+mod promises;
 mod resources;
 mod tofu;
 mod values;

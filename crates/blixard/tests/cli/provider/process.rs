@@ -140,11 +140,13 @@ fn the_schemas_have_the_documented_arguments_and_hide_secrets() {
         ("blixard_pool", "host* name* path*"),
         (
             "blixard_project",
-            "devices disk lans memory name* outbound ports targets vcpus vms",
+            "devices disk lans memory name* outbound pools ports targets vcpus vms",
         ),
         ("blixard_volume", "image name* pool replicas size*"),
     ] {
-        assert_eq!(arguments(&provider.resources[kind]), expected, "{kind}");
+        let arguments = arguments(&provider.resources[kind]);
+        assert_eq!(arguments.replace(" timeouts", ""), expected, "{kind}");
+        assert!(arguments.contains(" timeouts"), "{kind}");
     }
     for (kind, expected) in [
         ("blixard_image", "name*"),

@@ -13,7 +13,7 @@ const IMAGE: &str = "blixard_image";
 const PROJECT: &str = "blixard_project";
 
 #[track_caller]
-fn run(env: &TestEnv, line: &str) -> CommandResult {
+pub(super) fn run(env: &TestEnv, line: &str) -> CommandResult {
     env.run(&Vec::from_iter(line.split(' '))).ends_with(0)
 }
 
@@ -25,7 +25,7 @@ fn list(env: &TestEnv, group: &str) -> Vec<Value> {
 }
 
 /// Starts a node that has the project `shop` and the image `base`.
-fn start_node(env: &TestEnv) -> Node {
+pub(super) fn start_node(env: &TestEnv) -> Node {
     let node = env.node();
     eventually("the feature level of projects", || {
         let created = env.run(&["project", "create", "shop"]);
@@ -39,7 +39,7 @@ fn start_node(env: &TestEnv) -> Node {
 }
 
 /// Returns a configuration with some attributes changed. Null removes an attribute.
-fn edited(config: &Value, edits: &Value) -> Value {
+pub(super) fn edited(config: &Value, edits: &Value) -> Value {
     let mut config = config.clone();
     for (name, value) in edits.as_object().unwrap() {
         config[name] = value.clone();
@@ -48,12 +48,15 @@ fn edited(config: &Value, edits: &Value) -> Value {
 }
 
 #[track_caller]
-fn assert_includes(actual: &Value, expected: &Value) {
+pub(super) fn assert_includes(actual: &Value, expected: &Value) {
     assert!(includes(actual, expected), "{actual}\nlacks {expected}");
 }
 
 #[track_caller]
-fn assert_fails<T: std::fmt::Debug>(result: Result<T, Diagnostic>, reason: &str) -> Diagnostic {
+pub(super) fn assert_fails<T: std::fmt::Debug>(
+    result: Result<T, Diagnostic>,
+    reason: &str,
+) -> Diagnostic {
     let error = result.unwrap_err();
     assert!(error.summary.contains(reason), "{error:?}");
     error
@@ -530,6 +533,11 @@ fn refusals_are_diagnostics_and_the_state_keeps_the_resource() {
         .unwrap();
     let waiting = edited(&vm, &json!({ "name": "web", "image": "os" }));
     tofu.planner.plan(VM, &Value::Null, &waiting).unwrap();
+    let mistyped = edited(&waiting, &json!({ "image": "oss" }));
+    assert_fails(tofu.planner.plan(VM, &Value::Null, &mistyped), "oss");
+    // The node would name only the first of two missing things.
+    let mistyped = edited(&waiting, &json!({ "volumes": ["dta"] }));
+    assert_fails(tofu.planner.plan(VM, &Value::Null, &mistyped), "dta");
 
     // An apply does not overwrite what another client has changed since the plan.
     let project = json!({ "name": "lab", "vms": 5 });
@@ -597,6 +605,7 @@ fn a_destroy_spares_another_resource_that_has_taken_the_name() {
 
         let plan = tofu.plan(kind, &config).unwrap();
         assert_eq!(plan.action, Action::Create, "{kind}");
+        assert!(plan.warnings.concat().contains("will fail"), "{plan:?}");
         tofu.delete(kind).unwrap();
         run(&env, &format!("{group} show own"));
 

@@ -63,7 +63,7 @@ pub(super) enum Action {
 #[derive(Debug)]
 pub(super) struct Plan {
     kind: String,
-    prior: Value,
+    pub(super) prior: Value,
     /// The configuration. A test fills in its unknown values before the apply.
     pub(super) config: Value,
     pub(super) planned: Value,
@@ -80,7 +80,11 @@ pub(super) struct Provider {
 }
 
 fn schema_of(message: &Message) -> Schema {
-    Schema::decode(&message.get(2).all(2))
+    let mut schema = Schema::decode(&message.get(2).all(2));
+    for block in message.get(2).all(3) {
+        schema.add_block(block.text(1), Schema::decode(&block.get(2).all(2)));
+    }
+    schema
 }
 
 fn schemas_of(entries: &[Message]) -> BTreeMap<String, Schema> {
@@ -280,6 +284,15 @@ impl Tofu {
             plan.planned
         );
         self.applier.apply(kind, state, &last.planned, &last.config)
+    }
+
+    /// Applies a plan as with `ignore_changes`: the plan has read other values than the configuration has.
+    pub(super) fn apply_ignoring(&mut self, plan: &Plan, config: &Value) -> Result<(), Diagnostic> {
+        let kind = &plan.kind;
+        self.state[kind] = plan.prior.clone();
+        let config = self.applier.resources[kind].complete(config);
+        self.applier
+            .apply(kind, &mut self.state[kind], &plan.planned, &config)
     }
 
     /// Plans and applies a configuration, and asserts that the next plan is empty. Returns the action.

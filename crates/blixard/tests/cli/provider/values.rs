@@ -120,6 +120,18 @@ impl Schema {
         schema
     }
 
+    /// Adds a block that a configuration may have once.
+    pub(super) fn add_block(&mut self, name: String, content: Self) {
+        let block = Attribute {
+            value_type: Type::Object(content),
+            is_required: false,
+            is_optional: true,
+            is_computed: false,
+            is_sensitive: false,
+        };
+        self.0.insert(name, block);
+    }
+
     /// Returns true if an object has exactly these attributes, each with its type.
     pub(super) fn admits(&self, value: &Value) -> bool {
         let Value::Object(fields) = value else {
