@@ -64,6 +64,7 @@ const OPEN: &[&str] = &[
     "GET /v1/trash",
     "POST /v1/trash/restore",
     "POST /v1/trash/empty",
+    "POST /v1/ended-protections",
     "GET /v1/policies",
     "GET /v1/pools",
     "GET /v1/devices",
