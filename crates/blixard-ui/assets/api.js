@@ -85,7 +85,7 @@ export async function call(...parts) {
  * @param {R} route
  * @param {ParametersOf<R>} [parameters]
  * @param {BodyOf<R>} [body]
- * @param {string} [project] Owner of an image that the request adds or deletes.
+ * @param {string} [project] Project whose names for images the request uses.
  * @returns {Promise<AnswerOf<R>>}
  */
 export const request = (route, parameters, body, project) =>

@@ -1,6 +1,7 @@
 // Names with a project, and the field that chooses one. The VM `web` of project `shop` is named `web.shop`.
 
 import { choice } from "./actions.js";
+import { request } from "./api.js";
 import { DEFAULT_PROJECT, loadProjects, may } from "./state.js";
 
 /** Attributes of an input for the name of a VM or volume. */
@@ -21,3 +22,15 @@ export async function loadOwnProjects() {
 
 /** Describes the choice of a project, unless there are none. @type {(names: string[], selected?: string) => Content} */
 export const projectChoice = (names, selected) => names.length > 0 && choice("Project", "project", names, selected);
+
+/**
+ * Returns the name that a project has for an image of a list. The list of an admin has the images of all projects.
+ * @type {(project: string, name: string, listed: Api["ImageView"][]) => Promise<string>}
+ */
+export async function imageNameIn(project, name, listed) {
+  const image = listed.find((it) => it.name === name);
+  if (!image || listed.every((it) => !it.projects?.length)) return name;
+  const own = (await request("GET /v1/images", undefined, undefined, project)).find(({ id }) => id === image.id);
+  if (!own) throw new Error(`The image ${name} belongs to another project than ${project}.`);
+  return own.name;
+}

@@ -15,7 +15,7 @@ import { ALL_PROJECTS, request } from "../api.js";
 import { h } from "../dom.js";
 import { mebibytes, withUnit } from "../format.js";
 import { runOperation } from "../operations.js";
-import { NAME, inProject, loadOwnProjects, projectChoice } from "../projects.js";
+import { NAME, imageNameIn, inProject, loadOwnProjects, projectChoice } from "../projects.js";
 import { hostName, projectOf, resource, vms } from "../state.js";
 import { natural, table } from "../table.js";
 import { failoverText } from "../vm/actions.js";
@@ -41,7 +41,8 @@ const attach = (volume, vm) =>
 
 /** @param {string} [vm] VM that gets the new volume. */
 export async function openVolumeForm(vm) {
-  const images = (await request("GET /v1/images")).flatMap(({ name, manifest }) => ("disk" in manifest ? [name] : []));
+  const listed = await request("GET /v1/images");
+  const images = listed.flatMap(({ name, manifest }) => ("disk" in manifest ? [name] : []));
   const projects = vm ? [] : await loadOwnProjects();
   openForm({
     title: vm ? `Add a volume to ${vm}` : "Create a volume",
@@ -61,9 +62,13 @@ export async function openVolumeForm(vm) {
         size,
         replicas: Number(replicas),
         pool: pool || undefined,
-        image: image || undefined,
         only_new: true,
       };
+      /** @param {boolean} isDryRun */
+      async function put(isDryRun) {
+        const content = image ? await imageNameIn(projectOf(volume), image, listed) : undefined;
+        await request("PUT /v1/volumes/{volume}", { volume }, { ...body, image: content, dry_run: isDryRun });
+      }
       const line = command(
         "volume",
         "create",
@@ -75,8 +80,8 @@ export async function openVolumeForm(vm) {
       );
       return {
         command: vm ? `${line} && ${command("volume", "attach", volume || "NAME", vm)}` : line,
-        check: () => request("PUT /v1/volumes/{volume}", { volume }, { ...body, dry_run: true }).then(() => null),
-        run: () => request("PUT /v1/volumes/{volume}", { volume }, body).then(() => vm && attach(volume, vm)),
+        check: () => put(true).then(() => null),
+        run: () => put(false).then(() => vm && attach(volume, vm)),
         done: `Volume ${volume} is created.`,
       };
     },

@@ -110,7 +110,8 @@ function ifHostIsLost(vm) {
 /** Loads the definition of a container's VM, or nothing for another kind of image. @param {string} name */
 async function loadContainer(name) {
   const view = await request("GET /v1/definitions/{name}", { name, stale: true });
-  const image = await request("GET /v1/images/{name}", { name: view.definition.image, stale: true });
+  const parameters = { name: view.definition.image, stale: true };
+  const image = await request("GET /v1/images/{name}", parameters, undefined, projectOf(name));
   return image.is_container ? view : undefined;
 }
 

@@ -7,7 +7,7 @@ import { openVolumeForm, volumeTable } from "../pages/volumes.js";
 import { h } from "../dom.js";
 import { MIB, bytes, duration, mebibytes, time } from "../format.js";
 import { announce, runOperation } from "../operations.js";
-import { resource, usageOfVms } from "../state.js";
+import { projectOf, resource, usageOfVms } from "../state.js";
 import { table } from "../table.js";
 import { badge, facts, hint, load, loaded, moment, nodeLink, nothingYet, progress, toolCard } from "../widgets.js";
 import { openCloneForm } from "./actions.js";
@@ -46,7 +46,8 @@ function changeCd(vm, index, image) {
 
 /** @type {(vm: Vm, index: number, isNew: boolean) => Promise<void>} */
 async function openCdForm(vm, index, isNew) {
-  const images = (await request("GET /v1/images")).filter(({ kind }) => kind === "disk").map(({ name }) => name);
+  const own = await request("GET /v1/images", undefined, undefined, projectOf(vm.name));
+  const images = own.filter(({ kind }) => kind === "disk").map(({ name }) => name);
   const text = ["The page Images adds an ISO.", isNew && " The guest gets a new drive at its next start."];
   openForm({
     title: "Insert a CD",

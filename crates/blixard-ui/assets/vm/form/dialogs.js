@@ -5,7 +5,7 @@ import { failureOf, needsUpgrade, request } from "../../api.js";
 import { h } from "../../dom.js";
 import { mebibytes, quote, sentence, withUnit } from "../../format.js";
 import { importImage, loadCatalog, openImportForm } from "../../imports.js";
-import { NAME, inProject, loadOwnProjects, projectChoice } from "../../projects.js";
+import { NAME, imageNameIn, inProject, loadOwnProjects, projectChoice } from "../../projects.js";
 import { hostName, hostWord, may, nodes, pause, projectOf } from "../../state.js";
 import { hint, hostChoices, told } from "../../widgets.js";
 import { listField, loadOffers } from "./lists.js";
@@ -252,6 +252,7 @@ export async function openCreateForm(wanted) {
 
       async function check() {
         if (isDownload) return [hint(`The image ${image} is downloaded first.`), warningList(pinWarnings(definition))];
+        definition.image = await imageNameIn(projectOf(name), image, images);
         const checked = request("PUT /v1/definitions/{name}", { name }, { ...body, dry_run: true });
         const warnings = await checked.then(
           (it) => [...it.warnings, ...pinWarnings(definition), ...roomWarnings(it.definition)],
@@ -264,6 +265,7 @@ export async function openCreateForm(wanted) {
         if (definition.ha && definition.placement?.node != null) throw new Error(pinWarnings(definition)[0]);
         if (isDownload && (await request("GET /v1/images")).every((it) => it.name !== image))
           await importImage(image, { source: image }, say, { project: owner });
+        definition.image = await imageNameIn(projectOf(name), image, images);
         try {
           await request("PUT /v1/definitions/{name}", { name }, body);
         } catch (error) {
