@@ -99,16 +99,23 @@ impl State {
     /// Checks that a project may put a disk into a pool. A pool that any project was granted is closed to the others.
     /// Their disks stay in it.
     pub(crate) fn check_pool_in(&self, project: &str, disk: DiskId, pool: &PoolName) -> Checked {
-        let Some(project) = self.restricted_project(project) else {
+        let Some(restricted) = self.restricted_project(project) else {
             return Ok(());
         };
-        let mut projects = self.teams.projects.values();
-        let is_open = !projects.any(|other| other.pools.contains(pool));
-        if is_open || project.pools.contains(pool) || self.pool_of_disk(disk).as_ref() == Some(pool)
-        {
+        if self.is_pool_open_to(project, pool) || self.pool_of_disk(disk).as_ref() == Some(pool) {
             return Ok(());
         }
-        refuse(project, format!("pool {pool}"), format!("--pool {pool}"))
+        refuse(restricted, format!("pool {pool}"), format!("--pool {pool}"))
+    }
+
+    /// Returns true if a pool takes new disks of a project.
+    pub(crate) fn is_pool_open_to(&self, project: &str, pool: &PoolName) -> bool {
+        let mut projects = self.teams.projects.values();
+        let is_reserved = projects.any(|other| other.pools.contains(pool));
+        !is_reserved
+            || self
+                .restricted_project(project)
+                .is_none_or(|own| own.pools.contains(pool))
     }
 
     /// Gives the volumes of a definition the VM's project, and limits what its guest reaches outside.

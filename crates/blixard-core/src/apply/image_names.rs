@@ -12,6 +12,21 @@ use crate::{FeatureLevel, Image, ImageId, ImageName, ProjectName, Rejection, Sta
 /// Characters of a wanted name that stay in a name which the catalog makes up.
 const STEM_CHARS_MAX: usize = 40;
 
+/// Returns the first free name of a series that begins with the name and the id of an image.
+fn made_up_name(image: &Image, is_free: impl Fn(&ImageName) -> bool) -> ImageName {
+    let stem = image.name.as_str();
+    let digits = image.id.short();
+    let mut names = (1..).filter_map(|number: u32| {
+        let name = match number {
+            1 => format!("{stem:.STEM_CHARS_MAX$}-{digits}"),
+            _ => format!("{stem:.STEM_CHARS_MAX$}-{digits}-{number}"),
+        };
+        name.parse::<ImageName>().ok()
+    });
+    let free = names.find(is_free);
+    free.expect("a cluster has fewer names than there are numbers")
+}
+
 impl State {
     /// Returns the image with this name, if a project may use it.
     pub fn image_in(&self, project: &str, name: &ImageName) -> Option<&Image> {
@@ -90,17 +105,7 @@ impl State {
     }
 
     fn unused_name(&self, image: &Image) -> ImageName {
-        let stem = image.name.as_str();
-        let digits = image.id.short();
-        let mut names = (1..).filter_map(|number: u32| {
-            let name = match number {
-                1 => format!("{stem:.STEM_CHARS_MAX$}-{digits}"),
-                _ => format!("{stem:.STEM_CHARS_MAX$}-{digits}-{number}"),
-            };
-            name.parse::<ImageName>().ok()
-        });
-        let unused = names.find(|name| self.image_named(name).is_none());
-        unused.expect("the catalog has fewer names than there are numbers")
+        made_up_name(image, |name| self.image_named(name).is_none())
     }
 
     /// Records the name that a project has for an image of the catalog.
@@ -142,6 +147,25 @@ impl State {
         }
         if is_known {
             self.rename_in_catalog(image.id, image.name.clone());
+        }
+    }
+
+    /// Makes up a name for a shared image in each project that has its name for another image. So the name that a project
+    /// has for an image always leads to that image.
+    pub(super) fn name_hidden_image(&mut self, image: &Image) {
+        let others = self.teams.image_names.values().flatten();
+        let hiding = others.filter(|(project, name)| {
+            let own = self.name_of_image_in(project.as_str(), image);
+            *name == own
+                && self
+                    .image_in(project.as_str(), own)
+                    .is_some_and(|named| named.id != image.id)
+        });
+        for project in Vec::from_iter(hiding.map(|(project, _)| project.clone())) {
+            let name = made_up_name(image, |name| {
+                self.image_in(project.as_str(), name).is_none()
+            });
+            self.set_name_in(&project, image.id, &name);
         }
     }
 

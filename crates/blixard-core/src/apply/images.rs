@@ -18,6 +18,7 @@ impl State {
         }
         let answer = self.add_to_catalog(image, at)?;
         self.teams.image_projects.remove(&image.id);
+        self.name_hidden_image(image);
         Ok(answer)
     }
 

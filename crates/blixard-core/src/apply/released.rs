@@ -51,8 +51,7 @@ impl State {
             return Err(Rejection::VmDeleting(before.name.clone()));
         }
         let image = self
-            .images
-            .get(&before.image())
+            .image_as_in(before.name.project(), before.image())
             .ok_or(Rejection::UnknownImage)?;
         let name = change.name.as_ref().unwrap_or(&before.name);
         before.name.check_same_project(name)?;
@@ -62,7 +61,7 @@ impl State {
         if (change.firmware.is_some() || change.cdrom.is_some())
             && image.manifest.kind() != ImageKind::Disk
         {
-            return limits::invalid(check::kernel_has_no_firmware(image));
+            return limits::invalid(check::kernel_has_no_firmware(&image));
         }
 
         let mut definition = self.definition(before).into_owned();

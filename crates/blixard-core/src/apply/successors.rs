@@ -38,7 +38,7 @@ impl State {
         let Update { successor, image } = self.storage.updates.remove(&id)?;
         let vm = self.vms.get(&id)?;
         let mut definition = self.definition(vm).into_owned();
-        definition.image = self.images.get(&image)?.name.clone();
+        definition.image = self.image_as_in(vm.name.project(), image)?.name.clone();
         let files = vm.config_files().to_vec();
         let taken = Successor {
             record: Record::new(successor, definition, image, files, vm.created_at),

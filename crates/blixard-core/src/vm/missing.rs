@@ -3,23 +3,29 @@
 use crate::{NodeId, PoolName, State, VmDefinition};
 
 impl State {
-    /// Replaces a pool that no host has, or that the only possible `node` lacks, by the default pool. Returns a sentence
-    /// that says so.
+    /// Replaces a pool that no host has, that the only possible `node` lacks, or that is closed to the project, by the
+    /// default pool. Returns a sentence that says so.
     #[doc(hidden)]
     pub fn replace_missing_pool(
         &self,
+        project: &str,
         pool: &mut PoolName,
         node: Option<NodeId>,
     ) -> Option<String> {
         let mut pools = self.pools.all().map(|pool| &pool.definition);
         let exists =
             pools.any(|known| known.name == *pool && node.is_none_or(|node| known.node == node));
-        if exists || pool.is_default() {
+        if pool.is_default() || exists && self.is_pool_open_to(project, pool) {
             return None;
         }
+        let reason = if exists {
+            "is reserved for other projects"
+        } else {
+            "is gone"
+        };
         let missing = std::mem::take(pool);
         Some(format!(
-            "pool {missing} is gone, so pool {pool} gets the disk"
+            "pool {missing} {reason}, so pool {pool} gets the disk"
         ))
     }
 
@@ -27,7 +33,8 @@ impl State {
     /// Returns a sentence for each.
     #[doc(hidden)]
     pub fn leave_out_missing(&self, vm: &mut VmDefinition, node: Option<NodeId>) -> Vec<String> {
-        let mut notes = Vec::from_iter(self.replace_missing_pool(&mut vm.pool, node));
+        let mut notes =
+            Vec::from_iter(self.replace_missing_pool(vm.name.project(), &mut vm.pool, node));
         vm.hardware.devices.retain(|name| {
             let mut devices = self.devices.named(name);
             let exists =

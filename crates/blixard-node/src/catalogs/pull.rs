@@ -143,9 +143,21 @@ impl Catalogs {
         let manifest = self.published_in(catalog, published).await?.manifest;
         let id = manifest.id();
         let (same, named) = self.inner.services.raft.read(|state| {
+            // From level 5 on, the images of projects make way for a shared one.
+            let is_in_the_way = |image: &&blixard_core::Image| {
+                state.level < blixard_core::FeatureLevel::FIFTH
+                    || !state.teams.image_projects.contains_key(&image.id)
+            };
             (
-                state.images.get(&id).map(|image| image.name.clone()),
-                state.image_named(name).map(|image| image.id),
+                state
+                    .images
+                    .get(&id)
+                    .filter(is_in_the_way)
+                    .map(|image| image.name.clone()),
+                state
+                    .image_named(name)
+                    .filter(is_in_the_way)
+                    .map(|image| image.id),
             )
         });
         match (same, named) {

@@ -93,7 +93,21 @@ fn each_project_has_its_own_names_for_images() {
     let own = lab.id_of(&env, "app");
     run(&env, "image import --name app three.raw").ends_with(0);
     assert_eq!(lab.id_of(&env, "app"), own);
-    assert_ne!(shop.id_of(&env, "app"), own);
+    let shared = shop.id_of(&env, "app");
+    assert_ne!(shared, own);
+
+    // The shared image then has another name in that project, which a restore of a backup relies on.
+    let names = lab.images(&env);
+    let other_name = names
+        .split(' ')
+        .find(|name| name.starts_with("app-"))
+        .unwrap();
+    assert_eq!(lab.id_of(&env, other_name), shared);
+
+    // An admin's export has the images of each VM's own project.
+    env.write("all.yaml", run(&env, "export").ends_with(0).stdout);
+    let applied = run(&env, "apply -f all.yaml").ends_with(0).stdout;
+    assert!(applied.contains("2 unchanged"), "{applied}");
 }
 
 #[test]

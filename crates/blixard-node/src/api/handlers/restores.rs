@@ -137,7 +137,7 @@ fn notes_on(
         Err(_) => Vec::new(),
     };
     for (serial, mut pool) in subject.volume_pools.clone() {
-        let note = state.replace_missing_pool(&mut pool, None);
+        let note = state.replace_missing_pool(subject.name.project(), &mut pool, None);
         notes.extend(note.map(|note| format!("{note} of volume {serial}")));
     }
     notes
@@ -349,7 +349,7 @@ async fn restore_vm(
     let definition = raft.read(|state| definition_for(state, &subject, name, request))?;
     let mut volume_pools = subject.volume_pools;
     for pool in volume_pools.values_mut() {
-        raft.read(|state| state.replace_missing_pool(pool, None));
+        raft.read(|state| state.replace_missing_pool(definition.name.project(), pool, None));
     }
     let vm = VmFromPoint {
         // A missing VM keeps its id, and so its MAC address and its identity for cloud-init.
@@ -482,6 +482,14 @@ fn definition_for(
     definition.image = state
         .name_of_image_in(definition.name.project(), image)
         .clone();
+
+    let named = state.image_in(definition.name.project(), &definition.image);
+    if named.is_some_and(|named| named.id != image.id) {
+        return Err(conflict(format!(
+            "the project's image {} is not that of the backup: import the image of the backup under another name",
+            definition.image
+        )));
+    }
 
     let known = state.architecture_of_image(image.id);
     if known != subject.architecture {

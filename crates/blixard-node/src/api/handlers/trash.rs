@@ -307,9 +307,11 @@ pub(super) async fn restore_from(
         let node = Some(entry.node);
         notes = raft.read(|state| match &mut owner {
             DiskOwner::Vm(vm) => state.leave_out_missing(&mut vm.definition, node),
-            DiskOwner::Volume(volume, _) => {
-                Vec::from_iter(state.replace_missing_pool(&mut volume.pool, node))
-            }
+            DiskOwner::Volume(volume, _) => Vec::from_iter(state.replace_missing_pool(
+                volume.name.project(),
+                &mut volume.pool,
+                node,
+            )),
         });
         restoration.owner = Some(owner);
     }

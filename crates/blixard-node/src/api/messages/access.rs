@@ -167,6 +167,13 @@ impl Access {
     /// Returns the image that the caller sees under a name.
     pub(crate) fn image<'a>(&self, state: &'a State, name: &ImageName) -> Option<&'a Image> {
         let is_seen = |image: &&Image| self.sees_image(state, image.id);
+        // The list of such a caller has the names of the catalog.
+        if self.choice == Choice::All
+            && self.is_cluster_wide()
+            && let Some(listed) = state.image_named(name)
+        {
+            return Some(listed);
+        }
         let at_home = state.image_in(self.home.as_str(), name).filter(is_seen);
         at_home.or_else(|| {
             let mut seen = state.images.values().filter(is_seen);

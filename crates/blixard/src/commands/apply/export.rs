@@ -1,10 +1,10 @@
 //! `blixard export`: prints the definitions of VMs as a file for `blixard apply`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
 use blixard_api::{Client, ClientError, DefinitionView, LanView, VolumeView};
-use blixard_core::{Policy, VmDefinition, VmName};
+use blixard_core::{ImageName, Policy, ProjectName, VmDefinition, VmName};
 use clap::Args;
 
 use super::super::vm::Labels;
@@ -24,11 +24,40 @@ pub(in crate::commands) struct Export {
     labels: Labels,
 }
 
+/// Returns the images that VMs use. A name that means another image in each of two projects gets no id.
+async fn images_of(client: &Client, views: &[DefinitionView]) -> anyhow::Result<Vec<ImageEntry>> {
+    let mut used = BTreeMap::<ProjectName, BTreeSet<&ImageName>>::new();
+    for view in views.iter().filter(|view| !view.deleting) {
+        let vm = &view.definition;
+        let names = used.entry(vm.name.project_name()).or_default();
+        names.extend(vm.hardware.cd_images().chain([&vm.image]));
+    }
+
+    let mut ids = BTreeMap::new();
+    for (project, names) in used {
+        for image in client.clone().in_project(Some(&project)).images().await? {
+            if names.contains(&image.name) {
+                let id = ids.entry(image.name).or_insert(Some(image.id));
+                *id = id.filter(|id| *id == image.id);
+            }
+        }
+    }
+    let entries = ids.into_iter().map(|(name, id)| ImageEntry {
+        name,
+        id,
+        from: None,
+        checksum: None,
+    });
+    Ok(entries.collect())
+}
+
 pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyhow::Result<()> {
     let read = async |client: &Client| {
+        let views = export.select(client).await?;
+        let images = images_of(client, &views).await?;
         Ok((
-            export.select(client).await?,
-            client.images().await?,
+            views,
+            images,
             or_none(client.lans().await)?,
             or_none(client.volumes().await)?,
             or_none(client.policies().await)?,
@@ -58,19 +87,6 @@ pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyho
     vms.iter_mut()
         .for_each(|vm| drop(vm.labels.remove(PROJECT_LABEL)));
 
-    let used: BTreeSet<_> = vms
-        .iter()
-        .flat_map(|vm| vm.hardware.cd_images().chain([&vm.image]))
-        .collect();
-    let images = images
-        .into_iter()
-        .filter(|image| used.contains(&image.name));
-    let images = images.map(|image| ImageEntry {
-        name: image.name,
-        id: Some(image.id),
-        from: None,
-        checksum: None,
-    });
     let is_everything = export.names.is_empty() && export.labels.filters.is_empty();
     volumes
         .retain(|volume| is_everything || vms.iter().any(|vm| vm.volumes.contains(&volume.name)));
@@ -93,7 +109,7 @@ pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyho
         devices: Vec::new(),
         attachments: Vec::new(),
         project: None,
-        images: Some(images.collect()),
+        images: Some(images),
         networks,
         volumes,
         vms,
