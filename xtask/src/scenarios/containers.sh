@@ -248,6 +248,22 @@ blixard vm start old-web
 same "$(blixard vm exec old-web -- cat /var/www/html/index.html)" second
 blixard vm stop old-web
 
+step "a private image that an admin pulls for the VM of a project stays in that project"
+echo secret >plain/file
+build private plain
+umoci config --image oci:private --config.cmd /file
+push oci:oci:private "docker://$registry/private"
+for project in lab shop; do
+    blixard project create $project
+    blixard client create $project --role operator --project $project --ttl 1h >$project.key
+done
+blixard vm create app.lab --image "$registry/private" --memory 256M --no-start
+in_project() { key=$(cat "$1.key") && shift && BLIXARD_KEY=$key "$PROGRAM" "$@"; }
+private=$(in_project lab image list -o name | grep '^private-')
+in_project lab image export "$private" own.raw --part root
+same "$(exit_code in_project shop image export "$private" foreign.raw --part root)" 5
+rm own.raw
+
 step "a containerDisk boots"
 # shellcheck disable=SC2153 # containers.rs sets DISK.
 mkdir -p enclosing/disk && cp "$DISK" enclosing/disk/tiny.qcow2

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
@@ -13,24 +14,52 @@ use crate::program::{CommandResult, TestEnv, as_text, eventually, free_address, 
 
 const ALL: [usize; 3] = [1, 2, WITNESS];
 
-#[test]
-fn a_guest_with_ha_gets_its_time_when_all_hosts_shut_down() {
-    /// Three times the length of a lease.
-    const SECONDS: u32 = 10;
-    let programs = tempfile::tempdir().unwrap();
-    let systemctl = programs.path().join("systemctl");
+/// Three times the length of a lease.
+const SECONDS: u32 = 10;
+
+/// Starts hosts whose service manager says that the host shuts down. `programs` gets that `systemctl`.
+fn hosts_that_shut_down(programs: &Path) -> Bench {
+    let systemctl = programs.join("systemctl");
     fs::write(&systemctl, "#!/bin/sh\necho stopping; exit 1\n").unwrap();
     fs::set_permissions(&systemctl, fs::Permissions::from_mode(0o755)).unwrap();
     let usual = std::env::var("PATH").unwrap();
-    let path = format!("{}:{usual}", as_text(programs.path()));
+    let path = format!("{}:{usual}", as_text(programs));
     let plan = Plan {
         environment: vec![("PATH", &*path.leak())].leak(),
         ..Plan::qemu(3)
     };
+
     let mut bench = Bench {
         cluster: Cluster::planned(plan),
     };
     bench.start_hosts();
+    bench
+}
+
+#[test]
+fn a_node_outlasts_its_guests_when_its_host_shuts_down() {
+    let programs = tempfile::tempdir().unwrap();
+    let mut bench = hosts_that_shut_down(programs.path());
+    bench.create("db", "");
+    let folder = bench.cluster.data_dir(1).join("vms").join(bench.id("db"));
+    let count = |bench: &Bench| bench.count_in(&folder.join("disk.qcow2"), "db");
+    let before = count(&bench).unwrap();
+
+    bench.cluster.signal(1, Signal::SIGTERM);
+
+    // The guest ignores the order to shut down. The host unmounts its pools only after the node has ended.
+    eventually("a guest that executes on", || {
+        count(&bench).filter(|seconds| *seconds >= before + SECONDS)
+    });
+    assert_eq!(bench.cluster.has_ended(1), None);
+    kill_guests(&bench.cluster.data_dir(1));
+    assert_eq!(bench.cluster.ends(1), Some(0));
+}
+
+#[test]
+fn a_guest_with_ha_gets_its_time_when_all_hosts_shut_down() {
+    let programs = tempfile::tempdir().unwrap();
+    let mut bench = hosts_that_shut_down(programs.path());
     bench.create("db", "--ha");
     bench.await_protection("db");
 
