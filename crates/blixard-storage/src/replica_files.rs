@@ -189,7 +189,12 @@ impl ReplicaFiles {
 
     /// Reads the stamps of a replica. Fails while its pool is unavailable.
     pub(crate) fn stamps(&self, disk: DiskId) -> io::Result<FoundStamps> {
-        stamps::read_in(&self.pools, &self.folder(Place::Replicas, disk))
+        self.stamps_in(&self.folder(Place::Replicas, disk))
+    }
+
+    /// Reads the stamps of the disk in any folder.
+    pub(crate) fn stamps_in(&self, folder: &Path) -> io::Result<FoundStamps> {
+        stamps::read_in(&self.pools, folder)
     }
 
     /// Returns the content that the file of a replica has, without its journals. Fails while its pool is unavailable.

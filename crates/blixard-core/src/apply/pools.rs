@@ -134,6 +134,7 @@ impl State {
                 self.reread_stamp_in_pool(disk);
             }
         }
+        self.interrupt_promotions(node, |pool| pool.status.problem.is_some());
     }
 
     /// Has a node read the stamps in all its pools again. No node has watched those pools while this one was away.
@@ -141,6 +142,20 @@ impl State {
         for disk in Vec::from_iter(self.pools.located_on(node)) {
             if self.node_of_disk(disk) == Some(node) {
                 self.reread_stamp_in_pool(disk);
+            }
+        }
+        self.interrupt_promotions(node, |_| true);
+    }
+
+    /// Records that the copies which a node has to promote may have changed with their pools. This also covers an entry
+    /// of the trash, whose location the node does not report.
+    fn interrupt_promotions(&mut self, node: NodeId, is_affected: impl Fn(&Pool) -> bool) {
+        for (disk, promotion) in self.storage.promotions.clone() {
+            let pool = self
+                .pool_of_disk(disk)
+                .and_then(|name| self.pools.get(node, &name));
+            if promotion.node == node && pool.is_some_and(&is_affected) {
+                self.set_promotion_interrupted(disk, true);
             }
         }
     }

@@ -4,7 +4,7 @@ use super::record::OwnCopy;
 use super::stamp::Stamp;
 use super::uptime::Uptime;
 use crate::steps::PointInfo;
-use crate::{BackupPolicy, DiskId, Point, State, UnixMs, VmId};
+use crate::{BackupPolicy, DiskId, Point, PointId, State, UnixMs, VmId};
 
 /// Decision about a replica that is to get a point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,18 +53,29 @@ impl PointInfo {
 
 #[doc(hidden)]
 impl State {
-    /// Decides whether the point `incoming` may overwrite a replica with the stamp `held`.
-    pub fn plan_overwrite(&self, held: Option<&Stamp>, incoming: &Stamp) -> Overwrite {
-        match held {
-            Some(held) if !incoming.supersedes(held) && !self.is_in_snapshot(held) => {
-                Overwrite::SetAside
-            }
-            _ => Overwrite::Allowed,
+    /// Decides whether the point `incoming` may overwrite a replica with the stamp `held`. The replica's folder has the
+    /// snapshots `in_folder`.
+    pub fn plan_overwrite(
+        &self,
+        held: Option<&Stamp>,
+        incoming: &Stamp,
+        in_folder: &[PointId],
+    ) -> Overwrite {
+        let Some(held) = held else {
+            return Overwrite::Allowed;
+        };
+        // Until the VM has collected the snapshot of its last writes, only the old node has that snapshot. The pool of
+        // the old node may have returned without the snapshot since the report.
+        let is_there = |snapshot: PointId| in_folder.contains(&snapshot);
+        if incoming.supersedes(held) || self.is_in_snapshot(held, is_there) {
+            return Overwrite::Allowed;
         }
+        Overwrite::SetAside
     }
 
-    /// Returns true if a snapshot that no schedule deletes has all content of a copy.
-    fn is_in_snapshot(&self, copy: &Stamp) -> bool {
+    /// Returns true if a snapshot that no schedule deletes has all content of a copy. A snapshot that the VM has not
+    /// collected yet counts if `is_there` accepts it.
+    fn is_in_snapshot(&self, copy: &Stamp, is_there: impl Fn(PointId) -> bool) -> bool {
         let vm = match self.storage.volumes.get(&copy.disk) {
             Some(volume) => volume.vm,
             None => Some(copy.disk.owning_vm()),
@@ -73,10 +84,11 @@ impl State {
         let listed = listed.filter(|snapshot| snapshot.schedule.is_none());
         let salvages = self.storage.salvages.values();
         let last_writes = salvages.filter(|salvage| salvage.name.is_none());
+        let uncollected = last_writes.filter_map(|salvage| salvage.saved.as_ref());
 
         listed
             .map(|snapshot| &snapshot.point)
-            .chain(last_writes.filter_map(|salvage| salvage.saved.as_ref()))
+            .chain(uncollected.filter(|point| is_there(point.id)))
             .flat_map(|point| &point.stamps)
             .any(|disk| disk.stamp.contains(copy))
     }
@@ -98,7 +110,8 @@ impl State {
             head if head.is_open() => &head.at_end_of_branch(),
             head => head,
         };
-        history.own == OwnCopy::Current && head.supersedes(copy) || self.is_in_snapshot(copy)
+        history.own == OwnCopy::Current && head.supersedes(copy)
+            || self.is_in_snapshot(copy, |_| true)
     }
 
     /// Returns true if each disk of a point is superseded by one of the `kept` points, or may expire without them.

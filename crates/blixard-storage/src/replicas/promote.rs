@@ -259,7 +259,14 @@ fn take_from_trash(
     // The first disk goes last, so that each attempt gives all disks the same point.
     for (item, folder) in items.iter().rev() {
         context.files.discard(item.disk, TrashReason::Dropped)?;
-        context.files.set_point_in(folder, Some(point))?;
+        // A new point would also renew the note, which alone shows that the entry has gone back with its pool.
+        let found = context.files.stamps_in(folder)?;
+        if context
+            .raft
+            .read(|state| state.is_as_chosen(item.disk, &found))
+        {
+            context.files.set_point_in(folder, Some(point))?;
+        }
 
         // The folder of the placement just before has the snapshots that the VM has made since the entry.
         let mut keeps_snapshots = false;

@@ -12,7 +12,7 @@ use blixard_api::TrashReason;
 use blixard_consensus::runner::HeldLocks;
 use blixard_core::copies::Overwrite;
 use blixard_core::steps::{PointInfo, ReplicaSource};
-use blixard_core::{DiskGroup, DiskId, GroupDisk, ImageId, Stamp, State};
+use blixard_core::{DiskGroup, DiskId, GroupDisk, ImageId, PointId, Stamp, State};
 use blixard_hypervisor::{FirmwareFile, Piece, Place, StoredDisk};
 use blixard_repository::{Progress, stream};
 use blixard_runtime::{clock, tasks};
@@ -191,6 +191,21 @@ fn check_image(
     Err(io::Error::other("the VM is changing its image"))
 }
 
+/// Returns true if a disk of a replica has writes that neither the incoming point nor a snapshot has.
+fn is_diverged(
+    context: &Context,
+    held: &[Stamp],
+    incoming: &[Stamp],
+    snapshots: &[PointId],
+) -> bool {
+    context.raft.read(|state| {
+        incoming.iter().any(|stamp| {
+            let held = stamp_of(held, stamp.disk());
+            state.plan_overwrite(held, stamp, snapshots) == Overwrite::SetAside
+        })
+    })
+}
+
 /// Moves the disks to the trash that have writes which no other copy is known to have. Fails then, so that the next
 /// attempt makes new files.
 fn set_aside_if_diverged(
@@ -199,14 +214,15 @@ fn set_aside_if_diverged(
     held: &[Stamp],
     incoming: &[Stamp],
 ) -> io::Result<()> {
-    let is_diverged = |stamp: &Stamp| {
-        let held = stamp_of(held, stamp.disk());
-        context.raft.read(|state| state.plan_overwrite(held, stamp)) == Overwrite::SetAside
-    };
-    if !incoming.iter().any(is_diverged) {
+    // Most points descend from the replica, so the folder of snapshots is read only if that can matter.
+    if !is_diverged(context, held, incoming, &[]) {
         return Ok(());
     }
     let snapshots = context.snapshots_in_replica(group)?.points()?;
+    if !is_diverged(context, held, incoming, &snapshots) {
+        return Ok(());
+    }
+
     let source = context
         .raft
         .read(|state| state.replica_source(group, context.me));

@@ -11,8 +11,8 @@ use crate::index_tables::VmSet;
 use crate::limits::EVENT_REASON_BYTES_MAX;
 use crate::vm::fit::Load;
 use crate::{
-    AvailabilityChange, DiskId, EventKind, NodeId, Placement, Power, Replica, ReplicaPoint, Rpo,
-    State, UnixMs, Vm, VmId,
+    AvailabilityChange, DiskGroup, DiskId, EventKind, NodeId, Placement, Power, Replica,
+    ReplicaPoint, Rpo, State, UnixMs, Vm, VmId,
 };
 
 /// Voters below which the loss of a host can end the majority, so that a lease would only pause guests.
@@ -75,6 +75,13 @@ impl CopyAge {
             rank: CopyRank::default(),
             is_complete: false,
         }
+    }
+
+    /// Returns true if the stamps show that this replica lacks no write which another replica has.
+    fn has_writes_of(self, other: Self) -> bool {
+        let (own_writes, _) = self.rank;
+        let (other_writes, _) = other.rank;
+        other_writes.is_some() && own_writes >= other_writes
     }
 
     /// Returns the reason why a VM may not fail over to this replica by itself.
@@ -327,13 +334,20 @@ impl State {
                 .and_then(|lease| lease.fenced_at);
             let fenced_ms = fenced_at.map_or(0, |at| now.since_ms(at));
 
+            let limit = definition.max_loss();
+            let copies = nodes.iter().filter_map(|node| copy(vm.id, *node));
+            let recent =
+                Vec::from_iter(copies.filter(|copy| copy.refusal(vm, limit, fenced_ms).is_none()));
+
             let choice = |node: NodeId| {
                 let member = self
                     .nodes
                     .get(&node)
                     .filter(|_| is_open(&node))
                     .ok_or("it is lost")?;
-                let mut disks = self.disks_of_guest(vm.id).into_iter();
+                // A volume that is being detached stays behind, so its pool does not matter.
+                let group = self.group_for_failover(DiskId::of_vm(vm.id));
+                let mut disks = group.iter().flat_map(DiskGroup::disk_ids);
                 if let Some(obstacle) =
                     disks.find_map(|disk| self.pools.obstacle_of_copy(node, disk))
                 {
@@ -347,8 +361,11 @@ impl State {
                 } else {
                     Some(copy(vm.id, node).ok_or("it reports no point")?)
                 };
-                let limit = definition.max_loss();
-                if let Some(refusal) = copy.and_then(|copy| copy.refusal(vm, limit, fenced_ms)) {
+                // The age of a replica may be unknown. It is recent enough if it has all writes of one that is.
+                if let Some(copy) = copy
+                    && let Some(refusal) = copy.refusal(vm, limit, fenced_ms)
+                    && !recent.iter().any(|other| copy.has_writes_of(*other))
+                {
                     return Err(refusal);
                 }
                 let age_ms = copy.map(|copy| copy.age_ms);

@@ -2,10 +2,10 @@
 
 use blixard_core::{Change, DiskId, NodeId, VmId};
 
-use super::World;
 use super::hosts::Host;
 use super::recovery::Choice;
 use super::steps::{Step, VMS};
+use super::{NODES, World};
 use crate::generator::vm_id;
 
 /// Commands after which a VM must run. A start may be the first to find a disk old, and a copy may lack a volume.
@@ -113,6 +113,10 @@ impl World {
 
     /// Attaches a volume to a new VM, and recovers that VM.
     fn keep_old_volume(&mut self, volume: DiskId) {
+        // The advice needs a new VM, which a drained host does not take.
+        for host in 1..=NODES {
+            self.take(Step::Uncordon(host));
+        }
         let number = VMS + 1;
         self.take(Step::Create(number));
         self.settle();

@@ -219,6 +219,7 @@ impl World {
         };
         let vm = disk.owning_vm();
         let epoch = self.state.vms.get(&vm).map(|vm| vm.epoch);
+        let is_as_chosen = self.state.is_as_chosen(disk, &file.stamps);
         let host = self.host(node);
         if host
             .vms
@@ -228,7 +229,9 @@ impl World {
         {
             file.snapshots = std::mem::take(&mut present.snapshots);
         }
-        file.set_point(Some(PointInfo::new(entry.into(), file.content_at())));
+        if is_as_chosen {
+            file.set_point(Some(PointInfo::new(entry.into(), file.content_at())));
+        }
         let in_the_way = host.replicas.insert(disk, file);
         self.discard(node, disk, in_the_way, false);
         true

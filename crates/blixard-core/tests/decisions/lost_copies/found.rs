@@ -359,3 +359,20 @@ fn a_replica_of_a_branch_that_was_never_reported_is_the_newest() {
         ForceRemove(3),
     ]);
 }
+
+#[test]
+fn a_replica_of_unknown_age_wins_over_a_recent_one_with_fewer_writes() {
+    check(&[
+        SetLabel(1, true),
+        SetPolicy(true, 2),
+        Settle,
+        HostOfWorks(1),
+        GuestEnds(1),
+        HostOfWorks(1),
+        Work(2),
+        FailOver(1),
+        HostOfDies(1),
+        Settle,
+        Restart(1),
+    ]);
+}

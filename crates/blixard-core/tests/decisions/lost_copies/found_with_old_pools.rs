@@ -58,3 +58,59 @@ fn the_advice_for_an_old_volume_knows_that_a_vm_has_it() {
         PoolReturnsOld(2),
     ]);
 }
+
+#[test]
+fn the_last_writes_stay_when_a_pool_returns_without_their_snapshot() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetHa(1, true),
+        Settle,
+        Fills(2),
+        Settle,
+        Stop(1),
+        Settle,
+        PoolsAreSaved,
+        FailOver(1),
+        Settle,
+        PoolReturnsOld(1),
+    ]);
+}
+
+#[test]
+fn a_dropped_replica_stays_while_its_vm_seeks_a_snapshot() {
+    check(&[
+        AddPool(1),
+        AddPool(3),
+        SetPool(1, true),
+        SetHa(1, true),
+        Settle,
+        BackupIsDue(1, 1),
+        Stop(1),
+        Settle,
+        FailOver(1),
+        Settle,
+        PoolReturnsOld(3),
+        SetHa(1, false),
+        PoolFails(1),
+    ]);
+}
+
+#[test]
+fn no_guest_starts_on_an_entry_of_the_trash_that_has_gone_back_since_its_choice() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetHa(1, true),
+        Settle,
+        PoolsAreSaved,
+        Settle,
+        SetHa(1, false),
+        Settle,
+        HostOfDies(1),
+        Recover(1, Choice::Best),
+        PoolReturnsOld(2),
+    ]);
+}

@@ -759,3 +759,22 @@ fn a_replica_that_a_failed_restore_has_dropped_can_be_used() {
         PoolReturnsOld(3),
     ]);
 }
+
+#[test]
+fn the_failed_pool_of_a_detached_volume_does_not_exclude_the_best_replica() {
+    check(&[
+        Attach(1),
+        AddPool(1),
+        AddPool(2),
+        AddPool(3),
+        SetPoolOfVolume(true),
+        SetHa(1, true),
+        SetReplicas(1, 2),
+        Settle,
+        Fills(3),
+        Settle,
+        Detach(1),
+        HostOfDies(1),
+        PoolFails(2),
+    ]);
+}

@@ -249,6 +249,13 @@ impl World {
         }
     }
 
+    /// Returns true if a disk belongs to a node, or if no guest has written since the disk has left that node.
+    pub(super) fn is_last_user_of(&self, node: NodeId, disk: DiskId) -> bool {
+        let file = self.hosts[&node].disks.get(&disk);
+        self.state.node_of_disk(disk) == Some(node)
+            || file.is_some_and(|file| Some(file.content) == self.oracle.newest(disk))
+    }
+
     /// Notes that the pool of a disk has gone back to an instant at which a guest had the disk open. No write changes a
     /// stamp. So unless a copy has one of the later writes, nothing can show that they were made.
     pub(super) fn expect_loss_without_trace(&mut self, node: NodeId, disk: DiskId) {
@@ -259,7 +266,6 @@ impl World {
         let oracle = &self.oracle;
         let is_later = |other: Content| other != content && oracle.descends_from(other, content);
         if oracle.is_on_present_branch(disk, content)
-            && self.state.node_of_disk(disk) == Some(node)
             && !self.all_contents(disk, None).into_iter().any(is_later)
         {
             self.oracle.continue_from(disk, content);

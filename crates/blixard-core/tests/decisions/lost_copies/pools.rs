@@ -216,10 +216,12 @@ impl World {
         if !is_empty {
             image = self.hosts[&node].pool_image.clone();
         }
+        let open = image.open.iter().copied();
+        let in_use = Vec::from_iter(open.filter(|disk| self.is_last_user_of(node, *disk)));
         let restored = self.promotion_ids();
         self.host(node).replace_pool(&image, &restored);
         self.expect_loss_of_pool();
-        for disk in image.open {
+        for disk in in_use {
             self.expect_loss_without_trace(node, disk);
         }
         self.set_failure_of_pool(node, false);

@@ -215,16 +215,16 @@ impl World {
         held: &[Stamp],
         incoming: &[Stamp],
     ) -> Result<(), Failure> {
+        let own = self.hosts[&node].replicas.get(&source.group.id);
+        let snapshots = Vec::from_iter(own.iter().flat_map(|file| file.snapshots.keys().copied()));
         let is_diverged = |stamp: &Stamp| {
             let held = stamp_of(held, stamp.disk());
-            self.state.plan_overwrite(held, stamp) == Overwrite::SetAside
+            self.state.plan_overwrite(held, stamp, &snapshots) == Overwrite::SetAside
         };
         if !incoming.iter().any(is_diverged) {
             return Ok(());
         }
-        let own = self.hosts[&node].replicas.get(&source.group.id);
-        let snapshots = own.iter().flat_map(|file| file.snapshots.keys().copied());
-        if !source.may_set_aside(&Vec::from_iter(snapshots)) {
+        if !source.may_set_aside(&snapshots) {
             return Err(Failure);
         }
 
