@@ -344,12 +344,12 @@ fn modules_import_each_other_without_cycles() {
     let modules = |plan: &str, score: &str, root: &str| {
         let found = findings(&[
             (
-                "crates/blixard-core/src/fetch/mod.rs",
+                "crates/blixard-hypervisor/src/fetch/mod.rs",
                 "//! Fetches.\nuse crate::plan::Plan;\nuse super::plan::Step;\n",
             ),
-            ("crates/blixard-core/src/plan.rs", plan),
-            ("crates/blixard-core/src/score.rs", score),
-            ("crates/blixard-core/src/lib.rs", root),
+            ("crates/blixard-hypervisor/src/plan.rs", plan),
+            ("crates/blixard-hypervisor/src/score.rs", score),
+            ("crates/blixard-hypervisor/src/lib.rs", root),
         ]);
         let shown = |finding: &Finding| {
             finding
@@ -363,7 +363,7 @@ fn modules_import_each_other_without_cycles() {
     };
     let root = "//! Decides.\npub use fetch::{Fetch, queue::Queue};\nfn f() { fetch::start() }\n";
     let closes = |place: &str, path: &str, cycle: &str| {
-        format!("crates/blixard-core/src/{place}: `{path}` closes the import cycle {cycle}")
+        format!("crates/blixard-hypervisor/src/{place}: `{path}` closes the import cycle {cycle}")
     };
 
     let direct = closes("plan.rs:2", "crate::fetch::Fetch", "plan -> fetch -> plan");

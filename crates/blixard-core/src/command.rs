@@ -10,13 +10,33 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::{
+    Actor, Architecture, Client, FeatureLevel, LabelChange, LogPosition, Node, Settings, Token,
+};
+use crate::device::DeviceChange;
+use crate::disk::{Failover, StorageReport};
+use crate::document::DocumentsSecret;
+use crate::host::RunReport;
+use crate::image::{BootRecord, Image, PrefetchReason};
+use crate::lease::AvailabilityChange;
+use crate::login::LoginSecret;
+use crate::migration::MoveChange;
+use crate::network::{LanDefinition, Subnet};
+use crate::notification::{Recipient, RecipientName};
+use crate::operation::OperationChange;
+use crate::point::{AttachmentChange, BackupTarget, Job, JobResult, PointVolume, RestoreSource};
+use crate::pool::PoolChange;
+use crate::stamp::StampReport;
+use crate::team::TeamChange;
+use crate::trash::TrashChange;
+use crate::vm::{
+    BootMode, DefineVm, Difference, GuestHalt, GuestReport, Network, Observed, PolicyChange,
+    VmChange, VmName, VmSpec, VolumeDefinition,
+};
 use crate::{
-    Actor, AuditOperation, AvailabilityChange, BackupTarget, BootMode, BootRecord, Client,
-    ClusterId, ContentHash, DefineVm, Difference, DiskId, DocumentsSecret, EndpointId, Failover,
-    FeatureLevel, GuestReport, Image, ImageId, Job, JobResult, LanDefinition, LanName, LogPosition,
-    LoginSecret, Network, Node, NodeId, Note, Observed, PointId, PointVolume, PrefetchReason,
-    Recipient, RecipientName, Rejection, RequestId, RestoreSource, Revision, SecretHash, Settings,
-    StorageReport, TargetName, Token, TokenId, UnixMs, VmChange, VmId, VmName, VolumeDefinition,
+    AuditOperation, ClusterId, ContentHash, DataAccess, DiskId, EndpointId, ImageId, LanName,
+    NodeId, Note, OperationId, PointId, Rejection, RequestId, Revision, SecretHash, TargetName,
+    TokenId, UnixMs, VmId,
 };
 
 /// Identity of a request.
@@ -115,7 +135,7 @@ pub enum Change {
         /// Its name.
         name: VmName,
         /// The requested specification.
-        spec: crate::VmSpec,
+        spec: VmSpec,
         /// True if it should run at once.
         start: bool,
     },
@@ -399,7 +419,7 @@ pub enum Change {
         session: u32,
     },
     /// Moves or suspends a VM, or cordons a node.
-    Move(crate::MoveChange),
+    Move(MoveChange),
     /// Reports the name of a node's host.
     ReportHostName {
         /// The node.
@@ -418,10 +438,10 @@ pub enum Change {
         /// The state, as observed by that node.
         observed: Observed,
         /// Condition of the guest.
-        halt: crate::GuestHalt,
+        halt: GuestHalt,
     },
     /// Deletes a VM or volume without the trash, or restores one from it.
-    Trash(crate::TrashChange),
+    Trash(TrashChange),
     /// Reports what the guest of a VM has got from its host.
     ReportRun {
         /// The VM.
@@ -429,7 +449,7 @@ pub enum Change {
         /// The node that reports.
         node: NodeId,
         /// The report.
-        report: crate::RunReport,
+        report: RunReport,
     },
     /// Records in the audit trail that a node has let a client read or destroy data.
     RecordAccess {
@@ -438,14 +458,14 @@ pub enum Change {
         /// The client.
         client: EndpointId,
         /// The data, and what was done with it.
-        access: crate::DataAccess,
+        access: DataAccess,
     },
     /// Chooses the subnet of the private network, while no guest has an address in it.
-    SetSubnet(crate::Subnet),
+    SetSubnet(Subnet),
     /// Begins, advances or ends the operation with this id.
-    Operation(crate::OperationId, crate::OperationChange),
+    Operation(OperationId, OperationChange),
     /// Assigns labels to a node, or removes some.
-    LabelNode(NodeId, crate::LabelChange),
+    LabelNode(NodeId, LabelChange),
     /// Adds an image like [`Change::AddImageWithMode`], and records its architecture.
     AddImageFor {
         /// The image.
@@ -453,21 +473,21 @@ pub enum Change {
         /// Its boot mode.
         mode: BootMode,
         /// Its architecture.
-        architecture: crate::Architecture,
+        architecture: Architecture,
     },
     /// Changes a project, a grant or single sign-on.
-    Team(crate::TeamChange),
+    Team(TeamChange),
     /// Changes a policy.
-    Policy(crate::PolicyChange),
+    Policy(PolicyChange),
     /// Gives the running guest of a VM a snapshot or backup as read-only disks, or takes one away.
-    Attachment(VmId, crate::AttachmentChange),
+    Attachment(VmId, AttachmentChange),
     /// Adds or removes a pool, or reports on the pools of a node.
-    Pool(crate::PoolChange),
+    Pool(PoolChange),
     /// Names a device of a host, removes a name, or reports on the devices of a node.
-    Device(crate::DeviceChange),
+    Device(DeviceChange),
     /// Reports the stamp of one of a node's disks.
     #[doc(hidden)]
-    ReportStamp(NodeId, Box<crate::copies::record::StampReport>),
+    ReportStamp(NodeId, Box<StampReport>),
 }
 
 impl Change {
@@ -480,8 +500,8 @@ impl Change {
             Self::ReportVmDisk { disk, .. } => Some(disk.owning_vm()),
             // An outdated volume concerns the VM that has it, which only the state knows.
             Self::ReportStamp(_, report) => match &**report {
-                crate::copies::record::StampReport::Current(stamp) => Some(stamp.disk.owning_vm()),
-                crate::copies::record::StampReport::Outdated(_) => None,
+                StampReport::Current(stamp) => Some(stamp.disk.owning_vm()),
+                StampReport::Outdated(_) => None,
             },
             Self::StartVm(id)
             | Self::StopVm { id, .. }

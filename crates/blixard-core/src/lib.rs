@@ -6,175 +6,169 @@
 //! Time, ids and reachability are arguments, and plans are returned as data. So one log gives byte-equal state on every
 //! replica, and tests run thousands of cases in seconds.
 
-mod apply;
-mod check;
-mod cluster;
+pub mod access;
+pub mod attachment;
+pub mod backup;
+pub mod cluster;
 mod command;
 mod compat;
 #[doc(hidden)]
 pub mod copies;
+pub mod definition;
+pub mod device;
+pub mod disk;
+pub mod document;
 mod encoding;
 mod error_code;
-mod failover;
-mod format;
+mod event;
+pub mod failover;
+pub mod history;
+pub mod host;
 mod ids;
-mod image;
-mod index;
-mod index_tables;
+pub mod image;
+pub mod job;
+pub mod lease;
+pub mod lifecycle;
 pub mod limits;
-mod migration;
+pub mod login;
+pub mod member;
+pub mod migration;
 mod names;
-mod network;
-mod operation;
-mod reconcile;
+pub mod network;
+pub mod notification;
+pub mod operation;
+pub mod placement;
+pub mod point;
+pub mod policy;
+pub mod pool;
+pub mod project;
+pub mod reconcile;
 mod rejection;
+pub mod replica;
+pub mod snapshot;
+#[doc(hidden)]
+pub mod stamp;
 mod state;
 #[doc(hidden)]
 pub mod steps;
-mod storage;
-mod team;
-mod vm;
+pub mod team;
+pub mod trash;
+pub mod vm;
+pub mod volume;
 
-pub use apply::DefinitionPlan;
-pub use cluster::abilities::{HostAbilities, HostFeature, Lack, RunReport, Runs, WorkloadHealth};
-pub use cluster::access::{Actor, Client, ClientRole, ParseRoleError, Token};
-pub use cluster::architecture::Architecture;
-pub use cluster::audit::{AUDIT_MAX, Audit, AuditEntry, AuditOperation, DataAccess};
-pub use cluster::consensus_error::ConsensusError;
-pub use cluster::device::{
+pub use access::{KeyGrants, Rights, RoleGrant};
+pub use cluster::{
+    Actor, Architecture, Capacity, Client, ClientRole, ConsensusError, FeatureLevel, Generation,
+    HEALTHY_WITHIN_MS, LEVEL_LABEL, LOST_AFTER_MS, LabelChange, LevelObstacle, LogPosition,
+    MembershipStep, Node, NodeLabels, ParseRoleError, RaftView, Release, Resources, Role,
+    RoundTrips, SITE_LABEL, STEADY_AFTER_MS, Settings, Token, ZONE_LABEL, elections,
+};
+pub use command::{Answer, Change, Command, Outcome, RequestKey};
+pub use copies::Original;
+pub use definition::DefinitionPlan;
+pub use device::{
     Device, DeviceChange, DeviceDefinition, DeviceIds, Devices, PciAddress, PciGroup, UsbPort,
 };
-pub use cluster::document::{
+pub use disk::{
+    Disk, DiskDuty, DiskGroup, Failover, GroupDisk, GroupName, Promotion, Replica, Salvage,
+    Storage, StorageEvent, StorageEventKind, StorageReport, Volume,
+};
+pub use document::{
     ConfigFile, ConfigSource, ConfigSourceError, DocumentKey, DocumentKeyError, DocumentName,
     DocumentsSecret, GuestPath, GuestPathError,
 };
-pub use cluster::handover::RoundTrips;
-pub use cluster::history::{Event, EventKind, History, Note, VmOrder};
-pub use cluster::hosts::RunHardware;
-pub use cluster::labels::{LabelChange, NodeLabels};
-pub use cluster::level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
-pub use cluster::log::{Generation, LogPosition, elections};
-pub use cluster::login::{LoginGeneration, LoginSecret, Logins};
-pub use cluster::membership::{
-    HEALTHY_WITHIN_MS, LOST_AFTER_MS, MembershipStep, RaftView, Role, STEADY_AFTER_MS,
-};
-pub use cluster::node::{Capacity, Node, Resources, SITE_LABEL, Settings, ZONE_LABEL};
-pub use cluster::notes::SILENT_AFTER_MS;
-pub use cluster::notification::{
-    Notification, Notifications, Recipient, RecipientKind, RecipientName, Topic,
-};
-pub use cluster::recovery::{LogStatus, RecoveryPlan, RecoveryRefusal};
-pub use cluster::zones::Zone;
-pub use command::{Answer, Change, Command, Outcome, RequestKey};
-pub use copies::stamp::{PointStamp, Stamp};
 pub use encoding::decode_text;
 pub use error_code::ErrorCode;
-pub use failover::availability::{
-    Availability, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, Lease,
-    LeaseRequest, Permit, Protection,
+pub use event::{
+    AUDIT_MAX, Audit, AuditEntry, AuditOperation, DataAccess, Event, EventKind, History, Note,
+    VmOrder,
 };
-pub use failover::endings::Proposal;
-pub use failover::plan::{FailoverPlan, ReplicaAnswer, ReplicaPoint};
-pub use failover::protection::{
-    CopyAge, Enforcer, Grantor, GuardOrder, GuardStep, LeaderContacts, Move, ProtectionGap,
-    lease_ms,
+pub use failover::{
+    CopyAge, FailoverPlan, Move, Proposal, ProtectionGap, ReplicaAnswer, ReplicaPoint,
 };
-pub use format::DecodeError;
+pub use history::SILENT_AFTER_MS;
+pub use host::{HostAbilities, HostFeature, Lack, RunHardware, RunReport, Runs, WorkloadHealth};
 pub use ids::{
     BlobHash, ClusterId, ContentHash, DiskId, EndpointId, EntryId, HolderId, ImageId, NodeId,
     OperationId, ParseIdError, PointId, PointMark, PoolId, RequestId, Revision, RuleId, SecretHash,
     ShareId, TokenId, UnixMs, VmId,
 };
-#[doc(hidden)]
-pub use ids::{BootId, BranchId};
-pub use image::boot::{BootRecord, ByteRange};
-pub use image::cache::{Cached, KeepReason};
-pub use image::chunks;
-pub use image::copies::COPY_LOST_AFTER_MS;
-pub use image::prefetch::{FAILING_AFTER_MS, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX};
-pub use image::record::{
-    DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason,
-    Starts,
+pub use image::{
+    BootRecord, ByteRange, COPY_LOST_AFTER_MS, Cached, DiskFormat, DiskPart, FAILING_AFTER_MS,
+    Image, ImageKind, ImageName, KeepReason, Manifest, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX,
+    Part, Prefetch, PrefetchReason, Starts, chunks,
 };
-#[doc(hidden)]
-pub use index_tables::VmIndex;
-pub use migration::plan::{MoveKind, MoveMode, Obstacle, PlannedMove};
-pub use migration::record::{
+pub use lease::{
+    Availability, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, Enforcer, Grantor,
+    GuardOrder, GuardStep, LeaderContacts, Lease, LeaseRequest, Permit, Protection, lease_ms,
+};
+pub use login::{LoginGeneration, LoginSecret, Logins};
+pub use member::{LogStatus, RecoveryPlan, RecoveryRefusal, Zone};
+pub use migration::{
     Cordon, Departure, Drain, EndedMove, Hypervisor, Migration, MoveChange, MoveEvent,
-    MoveEventKind, MoveStage, MoveStep, Moves,
+    MoveEventKind, MoveKind, MoveMode, MoveStage, MoveStep, Moves, Obstacle, PlannedMove,
 };
 pub use names::{
     DeviceName, LanName, NameError, PolicyName, PoolName, ProjectName, TargetName, VolumeName,
 };
-pub use network::addresses::{ConnectedClient, PrivateNetwork, SUBNET_PATTERN, Subnet};
-pub use network::guests::{
-    Grant, ListenedPort, MeshRoutes, NameScope, Reachability, RoutedGuest, RouterConfig,
+pub use network::{
+    BRIDGE_PATTERN, ConnectedClient, Grant, LanDefinition, Lans, ListenedPort, MeshRoutes,
+    NameScope, PrivateNetwork, Reachability, RoutedGuest, RouterConfig, SUBNET_PATTERN, Subnet,
 };
-pub use network::lan::{BRIDGE_PATTERN, LanDefinition, Lans};
-pub use operation::record::{
+pub use notification::{
+    Notification, Notifications, Recipient, RecipientKind, RecipientName, Topic,
+};
+pub use operation::{
     BackupRestore, Detach, ImageDownload, Operation, OperationChange, OperationEnd,
     OperationFailure, OperationTask, OperationVm, Operations, Rebalance, Restore, RestoreStep,
     Takeover,
 };
-#[doc(hidden)]
-pub use reconcile::reconcile_vms;
+pub use placement::{Fit, NodeVerdict, RefusalReason, Resource, Verdict};
+pub use point::{
+    Attachment, AttachmentChange, AttachmentSource, Backup, BackupFailure, BackupTarget,
+    Consistency, EndedJob, GuestAttachments, GuestStart, Job, JobResult, JobTask, LastBackup,
+    Point, PointLogin, PointVolume, Points, Pruning, RestoreSource, Snapshot, SnapshotName,
+    Verification, VmPoints,
+};
+pub use pool::{DiskLocation, Pool, PoolChange, PoolDefinition, PoolStatus, Pools};
+pub use project::{PortRange, Project, ProjectUse};
 pub use reconcile::{
     Action, Ages, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan,
     reconcile,
 };
 pub use rejection::Rejection;
-pub use state::State;
-pub use storage::attachment::{
-    Attachment, AttachmentChange, AttachmentSource, GuestAttachments, GuestStart,
+pub use stamp::{PointStamp, Stamp};
+pub use state::{DecodeError, State};
+pub use team::{
+    DeviceClient, Identity, IdentityProvider, ProjectImage, SignIn, SignOnRule, TeamChange, Teams,
 };
-pub use storage::backup_target::BackupTarget;
-pub use storage::disk::Disk;
-pub use storage::disk_groups::{DiskDuty, DiskGroup, GroupDisk};
-pub use storage::last_copies::Original;
-pub use storage::point::{
-    Backup, BackupFailure, Consistency, EndedJob, Job, JobResult, JobTask, LastBackup, Point,
-    PointLogin, PointVolume, Points, Pruning, RestoreSource, Snapshot, SnapshotName, Verification,
-    VmPoints,
+pub use trash::{Deletion, DiskOwner, OwningVm, Restoration, TrashChange};
+pub use vm::{
+    Allow, Applies, BackupPolicy, BootDevice, BootMode, CardDefinition, CardModel, CdDrive,
+    CloudInitReport, ContainerSettings, CpuModel, DefineVm, Definitions, Desired, Difference,
+    DiskBus, DiskDefinition, Firmware, FirstBoot, GuestHalt, GuestReport, GuestSize, GuestSystem,
+    Hardware, ImageNeeds, LAZY_BYTES_MIN, LanAddress, Listeners, MacAddress, Mebibytes, Network,
+    Observed, OnHostShutdown, Outbound, Phase, Placement, PlacementRules, Policies, Policy,
+    PolicyChange, PolicySetting, Ports, Power, Protocol, Publication, PublishedPort, Resize,
+    RestartPolicy, Retention, Rpo, Schedule, Seed, SnapshotPolicy, Strategy, SystemUuid, Vm,
+    VmChange, VmDefinition, VmName, VmPhase, VolumeDefinition,
 };
+
 #[doc(hidden)]
-pub use storage::pool::POOL_FOLDER_PREFIX;
-pub use storage::pool::{DiskLocation, Pool, PoolChange, PoolDefinition, PoolStatus, Pools};
-#[doc(hidden)]
-pub use storage::relocation::{CopyKind, Relocation};
-pub use storage::trash::{Deletion, DiskOwner, OwningVm, Restoration, TrashChange};
-pub use storage::volume::{
-    Failover, GroupName, Promotion, Replica, Salvage, Storage, StorageEvent, StorageEventKind,
-    StorageReport, Volume,
+pub use {
+    ids::{BootId, BranchId},
+    pool::{CopyKind, POOL_FOLDER_PREFIX, Relocation},
+    reconcile::reconcile_vms,
+    state::VmIndex,
 };
-pub use team::grant::{KeyGrants, Rights, RoleGrant};
-pub use team::project::{PortRange, Project, ProjectUse};
-pub use team::record::{ProjectImage, TeamChange, Teams};
-pub use team::sign_on::{DeviceClient, Identity, IdentityProvider, SignIn, SignOnRule};
-pub use vm::definition::{
-    Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive,
-    ContainerSettings, CpuModel, DefineVm, Definitions, Difference, DiskBus, DiskDefinition,
-    FirstBoot, GuestSystem, Hardware, ImageNeeds, LanAddress, Listeners, MacAddress, Mebibytes,
-    Network, OnHostShutdown, Outbound, PlacementRules, Policy, PolicySetting, Ports, Publication,
-    Retention, Rpo, Schedule, SnapshotPolicy, SystemUuid, VmDefinition, VolumeDefinition,
-};
-pub use vm::fit::{Fit, RefusalReason, Resource};
-pub use vm::options::{
-    BootMode, CloudInitReport, Firmware, GuestReport, GuestSize, Resize, VmChange,
-};
-pub use vm::policies::{Policies, PolicyChange};
-pub use vm::record::{
-    Desired, GuestHalt, LAZY_BYTES_MIN, Observed, Phase, Placement, Power, Protocol, PublishedPort,
-    RestartPolicy, Seed, Strategy, Vm, VmName, VmPhase,
-};
-pub use vm::schedule::{NodeVerdict, Verdict};
 
 // Forms of a VM in releases 0.1.0 and 0.2.0.
 #[allow(deprecated, reason = "released items stay")]
-pub use {vm::options::VmOptions, vm::record::VmSpec};
+pub use vm::{VmOptions, VmSpec};
 
 // Names of release 0.1.0.
 #[doc(hidden)]
 pub use {
-    cluster::audit::AuditOperation as Deed, cluster::history::EventKind as Happening,
-    cluster::recovery::LogStatus as Standing,
+    event::{AuditOperation as Deed, EventKind as Happening},
+    member::LogStatus as Standing,
 };

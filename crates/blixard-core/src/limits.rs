@@ -5,18 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::audit::OBJECT_CHARS_MAX;
-use crate::cluster::node::{COPIES_MAX, VOTERS_ALLOWED};
-use crate::image::chunks::INDEX_BYTES_MAX;
-use crate::{
-    AuditOperation, Client, Image, Manifest, Node, Part, PrefetchReason, Rejection, Settings,
-    Token, UnixMs,
-};
+use crate::cluster::{COPIES_MAX, Client, Node, Settings, Token, VOTERS_ALLOWED};
+use crate::event::OBJECT_CHARS_MAX;
+use crate::image::{INDEX_BYTES_MAX, Image, Manifest, Part, PrefetchReason};
+use crate::{AuditOperation, Rejection, UnixMs};
 
-// Limits that a type needs for its schema or its errors are defined beside the type.
-pub use crate::cluster::document::{DOCUMENT_KEY_BYTES_MAX, GUEST_PATH_BYTES_MAX};
+pub use crate::document::{DOCUMENT_KEY_BYTES_MAX, GUEST_PATH_BYTES_MAX};
 pub use crate::names::{LABEL_KEY_PATTERN, LINE_PATTERN, TEXT_PATTERN};
-pub use crate::vm::record::{SEED_BYTES_MAX, SSH_KEYS_MAX};
+pub use crate::vm::{SEED_BYTES_MAX, SSH_KEYS_MAX};
 
 /// Answers kept for retried requests. A client retries for seconds; 1024 requests span minutes even on a busy cluster.
 pub const ANSWERED_MAX: usize = 1024;

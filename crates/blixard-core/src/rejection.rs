@@ -2,9 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::image::ImageName;
+use crate::notification::RecipientName;
+use crate::vm::VmName;
 use crate::{
-    ClusterId, ImageName, NodeId, PolicyName, ProjectName, RecipientName, Revision, RuleId,
-    TargetName, TokenId, VmName, VolumeName,
+    ClusterId, DeviceName, NodeId, PointId, PolicyName, PoolName, ProjectName, Revision, RuleId,
+    TargetName, TokenId, VolumeName,
 };
 
 /// Reason why a command was rejected, with advice for the user.
@@ -215,12 +218,12 @@ pub enum Rejection {
         /// The VM.
         vm: VmName,
         /// The snapshot or backup.
-        point: crate::PointId,
+        point: PointId,
     },
     /// A node has no pool of this name.
     #[error("node {0} has no pool named {1}: see `blixard pool list`")]
-    UnknownPool(NodeId, crate::PoolName),
+    UnknownPool(NodeId, PoolName),
     /// A node has no device of this name.
     #[error("node {0} has no device named {1}: see `blixard device list`")]
-    UnknownDevice(NodeId, crate::DeviceName),
+    UnknownDevice(NodeId, DeviceName),
 }

@@ -1,16 +1,50 @@
 //! The replicated state of the cluster.
 #![allow(deprecated, reason = "snapshots have a deprecated form")]
 
+mod apply;
+mod check;
+mod format;
+mod index;
+mod index_tables;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    Audit, Availability, BootMode, BootRecord, Client, ClusterId, Definitions, Disk, DiskId,
-    DocumentsSecret, EndpointId, FeatureLevel, GuestReport, GuestSize, History, Image, ImageId,
-    ImageName, LogPosition, Logins, Node, NodeId, Notifications, Outcome, Points, Prefetch,
-    PrivateNetwork, RequestKey, Settings, Starts, Storage, Token, TokenId, Vm, VmId,
+use crate::cluster::{
+    Architecture, Client, FeatureLevel, LogPosition, Node, NodeLabels, Settings, Token,
 };
+use crate::device::Devices;
+use crate::disk::{Disk, Storage, Volume};
+use crate::document::DocumentsSecret;
+use crate::host::Runs;
+use crate::image::{BootRecord, Image, ImageKind, ImageName, Prefetch, Starts};
+use crate::lease::Availability;
+use crate::login::Logins;
+use crate::migration::Moves;
+use crate::network::{Lans, PrivateNetwork};
+use crate::notification::Notifications;
+use crate::operation::Operations;
+use crate::point::Points;
+use crate::pool::Pools;
+use crate::stamp::DiskHistory;
+use crate::team::Teams;
+use crate::trash::Deletion;
+use crate::vm::{
+    BootMode, Definitions, Firmware, GuestHalt, GuestReport, GuestSize, Policies, Vm, VmDefinition,
+    VmOptions,
+};
+use crate::{
+    Audit, ClusterId, DiskId, EndpointId, History, ImageId, NodeId, Outcome, Rejection, RequestKey,
+    TokenId, VmId,
+};
+
+pub use format::DecodeError;
+#[doc(hidden)]
+pub use index_tables::VmIndex;
+
+pub(crate) use apply::check_reporter;
+pub(crate) use index_tables::VmSet;
 
 /// State that all members of the cluster have agreed on.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -54,7 +88,7 @@ pub struct State {
     /// Options of the vms that do not have the default ones.
     #[serde(skip)]
     #[deprecated(since = "0.3.0", note = "use `State::definition`")]
-    pub vm_options: BTreeMap<VmId, crate::VmOptions>,
+    pub vm_options: BTreeMap<VmId, VmOptions>,
     /// Boot modes of the images that do not have the default one.
     #[serde(skip)]
     pub boot_modes: BTreeMap<ImageId, BootMode>,
@@ -87,54 +121,54 @@ pub struct State {
     pub network: PrivateNetwork,
     /// LANs, and the networks that each node can give to guests.
     #[serde(skip)]
-    pub lans: crate::Lans,
+    pub lans: Lans,
     /// Moves, cordons and suspended guests.
     #[serde(skip)]
-    pub moves: crate::Moves,
+    pub moves: Moves,
     /// Names of the nodes' hosts.
     #[serde(skip)]
     pub host_names: BTreeMap<NodeId, String>,
     /// Guests that were halted at their last report.
     #[serde(skip)]
-    pub halts: BTreeMap<VmId, crate::GuestHalt>,
+    pub halts: BTreeMap<VmId, GuestHalt>,
     /// Deleted VMs and volumes whose files are not all in a trash yet.
     #[serde(skip)]
-    pub deletions: BTreeMap<DiskId, crate::Deletion>,
+    pub deletions: BTreeMap<DiskId, Deletion>,
     /// Highest number of a node that was removed, from feature level 4 on.
     #[serde(skip)]
     pub last_removed: Option<NodeId>,
     /// Hardware that guests have got from their hosts.
     #[serde(skip)]
-    pub runs: crate::Runs,
+    pub runs: Runs,
     /// Operations, and their history.
     #[serde(skip)]
-    pub operations: crate::Operations,
+    pub operations: Operations,
     /// Sources of the labels of those nodes to which an admin has assigned some.
     #[serde(skip)]
-    pub node_labels: BTreeMap<NodeId, crate::NodeLabels>,
+    pub node_labels: BTreeMap<NodeId, NodeLabels>,
     /// Architectures of the images that are not for x86-64.
     #[serde(skip)]
-    pub architectures: BTreeMap<ImageId, crate::Architecture>,
+    pub architectures: BTreeMap<ImageId, Architecture>,
     /// Projects, grants that end or hold for one project, and single sign-on.
     #[serde(skip)]
-    pub teams: crate::Teams,
+    pub teams: Teams,
     /// Settings for the VMs with certain labels.
     #[serde(skip)]
-    pub policies: crate::Policies,
+    pub policies: Policies,
     /// Folders of hosts for disks, and the copies in them.
     #[serde(skip)]
-    pub pools: crate::Pools,
+    pub pools: Pools,
     /// Devices of hosts that guests may get.
     #[serde(skip)]
-    pub devices: crate::Devices,
+    pub devices: Devices,
     /// The newest stamp of each disk, from feature level 5 on.
     #[serde(skip)]
     #[doc(hidden)]
-    pub histories: BTreeMap<DiskId, crate::copies::record::DiskHistory>,
+    pub histories: BTreeMap<DiskId, DiskHistory>,
     /// See [`State::build_index`]. No snapshot has it.
     #[serde(skip)]
     #[doc(hidden)]
-    pub index: crate::VmIndex,
+    pub index: VmIndex,
 }
 
 impl State {
@@ -178,7 +212,7 @@ impl State {
     }
 
     /// Returns the volumes that still have to be copied from an image.
-    pub(crate) fn volumes_awaiting(&self, image: ImageId) -> impl Iterator<Item = &crate::Volume> {
+    pub(crate) fn volumes_awaiting(&self, image: ImageId) -> impl Iterator<Item = &Volume> {
         self.storage
             .volumes
             .values()
@@ -190,15 +224,15 @@ impl State {
         &self,
         project: &str,
         name: &ImageName,
-    ) -> Result<&Image, crate::Rejection> {
+    ) -> Result<&Image, Rejection> {
         let problem = match self.image_in(project, name) {
-            Some(image) if image.manifest.kind() == crate::ImageKind::Disk => return Ok(image),
+            Some(image) if image.manifest.kind() == ImageKind::Disk => return Ok(image),
             Some(_) => format!("image {name} is a kernel: name a disk or CD"),
             None => {
                 format!("there is no image named {name}: add it with `blixard image import --data`")
             }
         };
-        Err(crate::Rejection::Impossible(problem))
+        Err(Rejection::Impossible(problem))
     }
 
     /// Returns the way in which an image boots.
@@ -212,10 +246,10 @@ impl State {
     }
 
     /// Returns the same for a definition that the state may not have yet.
-    pub(crate) fn boot_mode_as(&self, vm: &Vm, definition: &crate::VmDefinition) -> BootMode {
+    pub(crate) fn boot_mode_as(&self, vm: &Vm, definition: &VmDefinition) -> BootMode {
         let image = self.boot_mode_of_image(vm.image());
         let needed = if definition.hardware.needs_secure_firmware() {
-            crate::Firmware::Uefi
+            Firmware::Uefi
         } else {
             image.firmware
         };

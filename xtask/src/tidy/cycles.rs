@@ -5,8 +5,7 @@
 //! module has no part in cycles: an item that it imports from a module counts as that module, except when it renames
 //! the item or imports it with a glob.
 //!
-//! A folder in [`TOPICS`] holds both records, which the state uses, and decisions, which use the state. So each of its
-//! modules counts as a top-level module.
+//! The core is left out. Its state contains the records of all topics, and each topic uses that state.
 //!
 //! The folders in [`FOLDERS`] have two more rules, for dependencies that no such path shows:
 //!
@@ -34,23 +33,7 @@ const FOLDERS: (&str, &[&str]) = (
         "api/state",
     ],
 );
-/// Folders that only group modules by their topic: the sources of the crate, and the folders in them.
-const TOPICS: (&str, &[&str]) = (
-    "crates/blixard-core/src/",
-    &[
-        "cluster",
-        "compat",
-        "copies",
-        "failover",
-        "image",
-        "migration",
-        "network",
-        "operation",
-        "storage",
-        "team",
-        "vm",
-    ],
-);
+const CORE: &str = "crates/blixard-core/src";
 /// Keywords that define or rename an item.
 const DEFINING_WORDS: &[&str] = &[
     "fn",
@@ -70,8 +53,6 @@ const DEFINING_WORDS: &[&str] = &[
 struct Scope<'a> {
     /// Module that contains them. It is empty for the root of the crate.
     root: &'a [&'a str],
-    /// Folders below the root whose modules count on their own.
-    topics: &'a [&'a str],
 }
 
 /// A file below the root of a scope.
@@ -86,13 +67,8 @@ struct ModuleFile<'a> {
 impl Scope<'_> {
     /// Returns the module of the scope, or the item of its root, that a path from the crate's root begins with.
     fn unit(&self, absolute: &[&str]) -> Option<String> {
-        match absolute.strip_prefix(self.root)? {
-            [topic, module, ..] if self.topics.contains(topic) => {
-                Some(format!("{topic}::{module}"))
-            }
-            [name, ..] => Some((*name).to_owned()),
-            [] => None,
-        }
+        let name = absolute.strip_prefix(self.root)?.first()?;
+        Some((*name).to_owned())
     }
 
     /// Returns the module of the scope, or the item of its root, that a path in `module` refers to.
@@ -146,6 +122,7 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
         .entries
         .iter()
         .filter(is_sources)
+        .filter(|folder| *folder != CORE)
         .flat_map(|folder| check_root(tree, &format!("{folder}/"), &[]));
     let folders = FOLDERS
         .1
@@ -156,8 +133,7 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
 
 /// Checks the modules directly below `root`, which is empty for the root of the crate.
 fn check_root(tree: &Tree, sources: &str, root: &[&str]) -> Vec<Finding> {
-    let topics = if sources == TOPICS.0 { TOPICS.1 } else { &[] };
-    let scope = Scope { root, topics };
+    let scope = Scope { root };
     let mut files = Vec::new();
     for file in tree.rust_below(sources) {
         let module = module_of(sources, &file.path);
@@ -182,9 +158,6 @@ fn check_root(tree: &Tree, sources: &str, root: &[&str]) -> Vec<Finding> {
             findings.extend(check_root_file(file).filter(|_| is_folder));
             continue;
         };
-        if topics.contains(&name.as_str()) {
-            findings.extend(check_root_file(file));
-        }
         let by_path = file
             .paths
             .iter()
@@ -480,42 +453,6 @@ mod tests {
             "fn f(x: X) { x.status; http::status(); x.own(); }",
             &[],
         );
-    }
-
-    #[test]
-    fn modules_of_a_topic_count_on_their_own() {
-        let found = |state: &str| {
-            let root = tempfile::tempdir().unwrap();
-            let sources = root.path().join(TOPICS.0);
-            fs::create_dir_all(sources.join("vm")).unwrap();
-            for (name, text) in [
-                (
-                    "lib.rs",
-                    "mod state;\nmod vm;\npub use vm::schedule::Verdict;",
-                ),
-                ("state.rs", state),
-                (
-                    "vm/mod.rs",
-                    "pub(crate) mod record;\npub(crate) mod schedule;",
-                ),
-                ("vm/record.rs", "pub struct Vm;"),
-                ("vm/schedule.rs", "use crate::state::State;"),
-            ] {
-                fs::write(sources.join(name), text).unwrap();
-            }
-            let findings = check(&Tree::read(root.path()).unwrap()).unwrap();
-            findings
-                .into_iter()
-                .map(|found| found.message)
-                .collect::<Vec<_>>()
-        };
-
-        assert_eq!(found("use crate::vm::record::Vm;"), [] as [&str; 0]);
-        for import in ["use crate::vm::schedule::Verdict;", "use crate::Verdict;"] {
-            let messages = found(import);
-            assert_eq!(messages.len(), 1, "{import}");
-            assert!(messages[0].contains("vm::schedule -> state -> vm::schedule"));
-        }
     }
 
     #[test]

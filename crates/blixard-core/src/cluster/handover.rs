@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{Node, NodeId, State};
+use super::node::Node;
+use crate::{NodeId, State};
 
 /// Factor by which a voter must be faster than another one to be clearly better.
 const TIMES_BETTER: u64 = 2;

@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Node;
+use super::node::Node;
 
 /// Label with the highest level that a node agrees to. It is a label and not a setting, because every release
 /// replicates labels, and accepts them in its configuration.
@@ -67,14 +67,19 @@ pub enum LevelObstacle {
 impl FeatureLevel {
     /// Level of release 0.1.0, at which the log of every cluster begins.
     pub const FIRST: Self = Self(1);
+
     /// Level of release 0.2.0, which brings format 2 of commands and snapshots, and changes of vms.
     pub const SECOND: Self = Self(2);
+
     /// Level of release 0.3.0, which brings definitions of VMs.
     pub const THIRD: Self = Self(3);
+
     /// Level of release 0.4.0, which brings the trash, and keeps more copies through failovers.
     pub const FOURTH: Self = Self(4);
+
     /// Level of release 0.5.0.
     pub const FIFTH: Self = Self(5);
+
     /// Highest level that this release can read.
     pub const LATEST: Self = Self(FIRST_RELEASES.len() as u8);
 

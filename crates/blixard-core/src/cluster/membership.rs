@@ -32,7 +32,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Node, NodeId, State};
+use super::node::Node;
+use crate::{NodeId, State};
 
 /// Silence of a voter, in milliseconds, after which a healthy learner replaces it. A host reboots in about this time,
 /// and the change costs a few writes, so it need not happen sooner.

@@ -1,24 +1,30 @@
-//! The cluster itself: its nodes, its voters, its clients, and its records of what has happened.
+//! The cluster itself: its settings, its feature level, its tokens, the records of its nodes, and the choice of voters.
+//!
+//! `member` admits and removes nodes, because a removal concerns every other topic.
 
-pub(crate) mod abilities;
-pub(crate) mod access;
-pub(crate) mod architecture;
-pub(crate) mod audit;
-pub(crate) mod consensus_error;
-pub(crate) mod device;
-pub(crate) mod document;
-pub(crate) mod handover;
-pub(crate) mod history;
-pub(crate) mod hosts;
-pub(crate) mod labels;
-pub(crate) mod level;
-pub(crate) mod log;
-pub(crate) mod login;
-pub(crate) mod membership;
-pub(crate) mod naming;
-pub(crate) mod node;
-pub(crate) mod notes;
-pub(crate) mod notification;
-pub(crate) mod recovery;
-pub(crate) mod secrets;
-pub(crate) mod zones;
+mod architecture;
+mod change;
+mod clients;
+mod consensus_error;
+mod handover;
+mod labels;
+mod level;
+mod log;
+mod membership;
+mod naming;
+mod node;
+mod tokens;
+
+pub use architecture::Architecture;
+pub use clients::{Actor, Client, ClientRole, ParseRoleError, Token};
+pub use consensus_error::ConsensusError;
+pub use handover::RoundTrips;
+pub use labels::{LabelChange, NodeLabels};
+pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
+pub use log::{Generation, LogPosition, elections};
+pub use membership::{
+    HEALTHY_WITHIN_MS, LOST_AFTER_MS, MembershipStep, RaftView, Role, STEADY_AFTER_MS,
+};
+pub use node::{Capacity, Node, Resources, SITE_LABEL, Settings, ZONE_LABEL};
+
+pub(crate) use node::{COPIES_MAX, VOTERS_ALLOWED};

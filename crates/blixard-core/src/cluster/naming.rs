@@ -1,6 +1,8 @@
 //! The names and reported labels of nodes, as the state knows them.
 
-use crate::{LabelChange, Node, NodeId, State};
+use super::labels::LabelChange;
+use super::node::Node;
+use crate::{NodeId, State};
 
 /// Label that replaces the name which a node's host reports.
 const NAME_LABEL: &str = "name";

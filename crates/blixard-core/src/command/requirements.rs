@@ -1,9 +1,16 @@
 //! Feature level and role that each kind of change needs.
 
-use crate::{
-    Allow, AvailabilityChange, Change, ClientRole, DeviceChange, FeatureLevel, Job, JobResult,
-    JobTask, MoveChange, MoveStep, OperationChange, PoolChange, StorageReport, VmName, VolumeName,
-};
+use super::Change;
+use crate::VolumeName;
+use crate::cluster::{ClientRole, FeatureLevel};
+use crate::device::DeviceChange;
+use crate::disk::StorageReport;
+use crate::lease::AvailabilityChange;
+use crate::migration::{MoveChange, MoveStep};
+use crate::operation::OperationChange;
+use crate::point::{Job, JobResult, JobTask};
+use crate::pool::PoolChange;
+use crate::vm::{Allow, VmName};
 
 impl Change {
     /// Returns the lowest feature level whose releases can read this change.

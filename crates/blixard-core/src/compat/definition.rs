@@ -4,11 +4,12 @@
 //! definitions needs no change here.
 #![allow(deprecated, reason = "this module converts the deprecated forms")]
 
+use crate::document::ConfigFile;
 use crate::limits::{self, PUBLISH_MAX};
-use crate::vm::definition::{Mebibytes, VmDefinition};
-use crate::{
-    ConfigFile, GuestSize, ImageId, Rejection, Resize, Seed, VmChange, VmName, VmOptions, VmSpec,
+use crate::vm::{
+    GuestSize, Mebibytes, Resize, Seed, VmChange, VmDefinition, VmName, VmOptions, VmSpec,
 };
+use crate::{ImageId, Rejection};
 
 impl VmDefinition {
     /// Returns the definition that the released forms of a VM describe.

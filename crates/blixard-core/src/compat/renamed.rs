@@ -8,10 +8,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::{
-    Capacity, EventKind, History, ImageId, LocalImage, NodeId, RecoveryRefusal, RefusalReason,
-    Resources, State,
-};
+use crate::cluster::{Capacity, Resources};
+use crate::member::RecoveryRefusal;
+use crate::placement::RefusalReason;
+use crate::reconcile::LocalImage;
+use crate::{EventKind, History, ImageId, NodeId, State};
 
 impl Capacity {
     #[deprecated(since = "0.2.0", note = "renamed to `allocatable`")]

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::stamp::Stamp;
+use crate::stamp::Stamp;
 use crate::steps::PointInfo;
 use crate::{BootId, DiskId, PointMark};
 

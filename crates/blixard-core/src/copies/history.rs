@@ -4,13 +4,12 @@
 //! begins. Points come too often for the log, so the data directory notes them.
 
 use super::file::{FoundStamps, StampFile};
-use super::record::{DiskHistory, DiskUse, OwnCopy, StampReport};
-use super::stamp::Stamp;
+use crate::cluster::FeatureLevel;
+use crate::disk::{Replica, StorageReport};
 use crate::limits::impossible;
-use crate::{
-    Answer, BootId, BranchId, DiskId, FeatureLevel, ImageId, NodeId, Outcome, Phase, Replica,
-    State, StorageReport, UnixMs, VmId,
-};
+use crate::stamp::{DiskHistory, DiskUse, OwnCopy, Stamp, StampReport};
+use crate::vm::Phase;
+use crate::{Answer, BootId, BranchId, DiskId, ImageId, NodeId, Outcome, State, UnixMs, VmId};
 
 /// Facts of a node at the moment at which it writes a stamp.
 #[derive(Debug, Clone, Copy)]
@@ -45,7 +44,7 @@ impl State {
     }
 
     /// Returns true if the node of a disk has an old copy in its place, or has never got the disk.
-    pub(crate) fn lacks_its_content(&self, disk: DiskId) -> bool {
+    pub(super) fn lacks_its_content(&self, disk: DiskId) -> bool {
         matches!(
             self.own_copy(disk),
             Some(OwnCopy::Outdated | OwnCopy::Unwritten)

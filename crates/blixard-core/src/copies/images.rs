@@ -4,9 +4,11 @@
 //! the stamps of containers name one.
 
 use super::file::FoundStamps;
-use super::record::{OwnCopy, StampReport};
-use super::stamp::Stamp;
-use crate::{DiskId, DiskOwner, ImageId, NodeId, Snapshot, State, Vm, VmId};
+use crate::point::Snapshot;
+use crate::stamp::{OwnCopy, Stamp, StampReport};
+use crate::trash::DiskOwner;
+use crate::vm::Vm;
+use crate::{DiskId, ImageId, NodeId, State, VmId};
 
 #[doc(hidden)]
 impl State {

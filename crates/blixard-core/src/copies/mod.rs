@@ -8,35 +8,37 @@
 //! 3. One planner ranks all copies of a VM.
 //!
 //! ```text
-//! stamp.rs       stamps, and their order
-//! record.rs      what the state and the log have
-//! file.rs        the file beside the data of a disk
-//! history.rs     the newest stamp that the cluster has heard of
-//! images.rs      the image below each copy of a container's root disk
-//! rules.rs       the decisions about overwrites and expiry
-//! uptime.rs      ages that no change of a clock affects
-//! recovery.rs    the checks of the command that brings a VM back
-//! planner.rs     ranks the copies of a VM for that command
+//! file.rs            the file with a stamp, beside the data of a disk
+//! history.rs         the stamps that the node of a disk writes and reports
+//! version.rs         shows without stamps that a replica has all data
+//! images.rs          the image below each copy of a container's root disk
+//! rules.rs           the decisions about overwrites and expiry
+//! last_copies.rs     the copies that the removal of a node must not give up
+//! record.rs          the command that brings a VM back
+//! recovery.rs        the checks of that command
+//! trash_entries.rs   its checks for an entry of the trash
+//! planner.rs         ranks the copies of a VM for that command
 //! ```
 //!
-//! These items are no interface for other programs, unless the crate's root exports them.
+//! These items are no interface for other programs, unless the root of the crate exports them.
 
 mod file;
 mod history;
 mod images;
-pub(crate) mod planner;
-pub(crate) mod record;
+mod last_copies;
+mod planner;
 mod recovery;
 mod rules;
-pub(crate) mod stamp;
-pub(crate) mod uptime;
+mod version;
 
+pub use crate::stamp::{
+    DiskHistory, DiskUse, KeptTime, OwnCopy, PointStamp, Recovery, RecoverySource, Stamp,
+    StampReport, Uptime, VolumeSource,
+};
 pub use file::{FoundStamps, ReplicaCopy, StampFile};
 pub use history::Occasion;
+pub use last_copies::Original;
 pub use planner::{Candidate, CopyContent, CopyPlace, CopyRank, FoundCopy, Loss, RecoveryOptions};
-pub use record::{
-    DiskHistory, DiskUse, OwnCopy, Recovery, RecoverySource, StampReport, VolumeSource,
-};
 pub use rules::{BackupAge, Overwrite};
-pub use stamp::{PointStamp, Stamp};
-pub use uptime::{KeptTime, Uptime};
+
+pub(crate) use last_copies::advice_on_trash;

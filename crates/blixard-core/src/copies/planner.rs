@@ -8,11 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::record::{Recovery, RecoverySource, VolumeSource};
-use super::stamp::Stamp;
+use super::last_copies::Original;
+use crate::image::ImageName;
+use crate::point::{Point, RestoreSource};
+use crate::stamp::{Recovery, RecoverySource, Stamp, VolumeSource};
+use crate::vm::Vm;
 use crate::{
-    BlobHash, DiskId, EntryId, EventKind, ImageName, NodeId, Original, Point, PointId,
-    RestoreSource, State, TargetName, UnixMs, Vm,
+    BlobHash, DiskId, EntryId, EventKind, NodeId, PointId, State, TargetName, UnixMs, placement,
 };
 
 /// Nodes whose reasons a user reads when no node can write a backup.
@@ -635,7 +637,7 @@ impl Planner<'_> {
         nodes.sort_by_cached_key(|node| {
             (
                 Some(node.id) != own,
-                crate::vm::fit::check_labels(&definition, node).is_err(),
+                placement::check_labels(&definition, node).is_err(),
                 state.moves.cordons.contains_key(&node.id),
                 // The restored disk would take the place of that replica.
                 state.replica(DiskId::of_vm(self.vm.id), node.id).is_some(),

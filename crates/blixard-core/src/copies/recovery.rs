@@ -1,11 +1,13 @@
 //! The checks that a recovery has to pass, and the starts that need one.
 
-use super::record::{Recovery, RecoverySource, VolumeSource};
+use super::last_copies::Original;
+use crate::disk::DiskGroup;
 use crate::limits::{Checked, impossible};
-use crate::storage::space::Space;
-use crate::{
-    DiskGroup, DiskId, JobTask, NodeId, Original, Rejection, RestoreSource, State, Vm, VmId,
-};
+use crate::point::{JobTask, RestoreSource};
+use crate::pool::Space;
+use crate::stamp::{Recovery, RecoverySource, VolumeSource};
+use crate::vm::Vm;
+use crate::{DiskId, NodeId, Rejection, State, VmId};
 
 #[doc(hidden)]
 impl State {
@@ -19,7 +21,7 @@ impl State {
     }
 
     /// Returns a disk of a VM's guest that is older than it has been, or was never written.
-    pub(crate) fn outdated_disk_of(&self, vm: VmId) -> Option<DiskId> {
+    fn outdated_disk_of(&self, vm: VmId) -> Option<DiskId> {
         let mut disks = self.disks_of_guest(vm).into_iter();
         disks.find(|disk| self.lacks_its_content(*disk))
     }

@@ -1,10 +1,10 @@
 //! The first rule: a copy is overwritten or expires only in favour of a descendant, or by a command that names it.
 
-use super::record::OwnCopy;
-use super::stamp::Stamp;
-use super::uptime::Uptime;
+use crate::point::Point;
+use crate::stamp::{OwnCopy, Stamp, Uptime};
 use crate::steps::PointInfo;
-use crate::{BackupPolicy, DiskId, Point, PointId, State, UnixMs, VmId};
+use crate::vm::BackupPolicy;
+use crate::{DiskId, PointId, State, UnixMs, VmId};
 
 /// Decision about a replica that is to get a point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

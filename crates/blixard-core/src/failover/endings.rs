@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::protection::plan::VOTERS_MIN;
+use super::automatic::VOTERS_MIN;
 use crate::limits::listed;
-use crate::{NodeId, Policies, Policy, PolicyName, PolicySetting, State, Vm, VmDefinition, VmName};
+use crate::vm::{Policies, Policy, PolicySetting, Vm, VmDefinition, VmName};
+use crate::{NodeId, PolicyName, ProjectName, State};
 
 /// Changes that a client considers. All names have their project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
@@ -168,7 +169,7 @@ impl State {
             let whole = replicas.iter().filter(|(_, replica)| replica.is_whole());
             if whole.map(|(own, _)| *own).eq([node])
                 && let Some(name) = self.name_of_disk(self.group_id_of(*disk))
-                && is_visible(crate::ProjectName::of_name(name.as_str()))
+                && is_visible(ProjectName::of_name(name.as_str()))
             {
                 names.insert(name.as_str().to_owned());
             }

@@ -1,6 +1,13 @@
-//! Leases, the protection of VMs, and the choice of a replica after the loss of a host.
+//! Failovers: which VMs are protected, and from which replica a VM continues after the loss of its host or pool.
+//!
+//! `lease` has the records, and makes sure that a protected guest never runs twice.
 
-pub(crate) mod availability;
-pub(crate) mod endings;
-pub(crate) mod plan;
-pub(crate) mod protection;
+mod automatic;
+mod change;
+mod endings;
+mod eviction;
+mod manual;
+
+pub use automatic::{CopyAge, Move, ProtectionGap};
+pub use endings::Proposal;
+pub use manual::{FailoverPlan, ReplicaAnswer, ReplicaPoint};

@@ -8,8 +8,9 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::record::Image;
+use crate::Rejection;
 use crate::limits::{self, BOOT_BYTES_MAX, BOOT_RANGES_MAX};
-use crate::{Image, Rejection};
 
 /// Factor by which an incomplete record must exceed another incomplete one, in bytes, to replace it. Each record is a
 /// command, and this keeps their number low.

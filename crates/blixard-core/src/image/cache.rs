@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::limits::listed;
+use crate::state::VmSet;
+use crate::vm::Vm;
 use crate::{ImageId, NodeId, State, UnixMs};
 
 /// Reason why a node keeps its copy of an image.
@@ -76,16 +78,14 @@ impl State {
     /// # Errors
     /// The reason why the node has to keep it.
     pub fn may_release(&self, image: ImageId, node: NodeId) -> Result<usize, KeepReason> {
-        let needed_there = |vm: &&crate::Vm| match vm.placement {
+        let needed_there = |vm: &&Vm| match vm.placement {
             Some(placement) => placement.node == node,
             None => self.definition(vm).placement.node == Some(node),
         };
         let copied = self
             .vms_copied_to(node)
             .filter(|vm| self.uses_image(vm, image));
-        let candidates = self
-            .vms_on(node)
-            .chain(self.vms_in(crate::index_tables::VmSet::On(None)));
+        let candidates = self.vms_on(node).chain(self.vms_in(VmSet::On(None)));
         let mut using: Vec<_> = candidates
             .filter(needed_there)
             .filter(|vm| self.uses_image(vm, image))

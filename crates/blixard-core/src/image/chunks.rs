@@ -9,12 +9,10 @@ mod cut;
 
 use std::collections::BTreeSet;
 
-// Name of release 0.1.0.
-#[doc(hidden)]
+use crate::BlobHash;
+
 pub use cut::Chunker as Cutter;
 pub use cut::{BLOCK_BYTES, CHUNK_BYTES_AVERAGE, CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, Chunker, Rule};
-
-use crate::BlobHash;
 
 /// Most chunks of an index: 24 GiB of content in blocks. A disk with more chunks gets no index and is fetched as a
 /// whole, because a node that compares indexes holds them in memory.

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::record::{Image, ImageName};
 use crate::limits::EVENTS_MAX;
-use crate::{EventKind, Image, ImageId, ImageName, NodeId, State, UnixMs};
+use crate::{EventKind, ImageId, NodeId, State, UnixMs};
 
 /// Silence of a node, in milliseconds, after which its copies no longer count. Copying gigabytes because a host reboots
 /// costs more than it protects. A host that is gone for ten minutes may be gone for good.
@@ -140,7 +141,7 @@ impl State {
     }
 
     /// Returns all images, oldest first. The id decides ties.
-    pub(crate) fn images_by_age(&self) -> Vec<&Image> {
+    pub(super) fn images_by_age(&self) -> Vec<&Image> {
         let mut images: Vec<_> = self.images.values().collect();
         images.sort_by_key(|image| (image.added_at, image.id));
         images

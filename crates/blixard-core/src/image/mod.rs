@@ -1,8 +1,23 @@
-//! Images, and the nodes that hold their copies.
+//! Images: the catalog, the names that projects have for images, and the nodes that hold their copies.
 
-pub(crate) mod boot;
-pub(crate) mod cache;
+mod boot;
+mod cache;
+mod change;
 pub mod chunks;
-pub(crate) mod copies;
-pub(crate) mod prefetch;
-pub(crate) mod record;
+mod copies;
+mod names;
+mod prefetch;
+mod record;
+
+pub use boot::{BootRecord, ByteRange};
+pub use cache::{Cached, KeepReason};
+pub use copies::COPY_LOST_AFTER_MS;
+pub use prefetch::{FAILING_AFTER_MS, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX};
+pub use record::{
+    DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason,
+    Starts,
+};
+
+pub(crate) use boot::check;
+pub(crate) use chunks::INDEX_BYTES_MAX;
+pub(crate) use prefetch::SITES_MAX;

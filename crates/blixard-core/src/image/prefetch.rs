@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{ImageId, NodeId, Prefetch, PrefetchReason, SITE_LABEL, Starts, State, UnixMs};
+use super::record::{Prefetch, PrefetchReason, Starts};
+use crate::cluster::SITE_LABEL;
+use crate::{ImageId, NodeId, State, UnixMs};
 
 /// Silence of a node, in milliseconds, after which other nodes prefetch the images that it holds. This is longer than a
 /// reboot of a host. If the node stays away until [`crate::COPY_LOST_AFTER_MS`], the replacement copies already exist.

@@ -78,6 +78,7 @@ pub enum ImageKind {
 impl Manifest {
     /// Longest kernel command line, in bytes. Linux itself accepts at most 2048 on x86.
     pub const CMDLINE_BYTES_MAX: usize = 2048;
+
     /// First argument of the kernel in an image that was made from a container.
     #[doc(hidden)]
     pub const CONTAINER_MARK: &str = "blixard.container=";

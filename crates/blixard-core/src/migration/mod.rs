@@ -1,4 +1,11 @@
-//! Moves of VMs between nodes that run: migrations, drains and the plan of a rebalance.
+//! Moves of VMs between nodes that are up: migrations, drains, the plan of a rebalancing, and suspended guests.
 
-pub(crate) mod plan;
-pub(crate) mod record;
+mod change;
+mod plan;
+mod record;
+
+pub use plan::{MoveKind, MoveMode, Obstacle, PlannedMove};
+pub use record::{
+    Cordon, Departure, Drain, EndedMove, Hypervisor, Migration, MoveChange, MoveEvent,
+    MoveEventKind, MoveStage, MoveStep, Moves,
+};

@@ -16,7 +16,10 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{DiskId, NodeId, Placement, PointId, UnixMs, VmId, VmName};
+use crate::cluster::Architecture;
+use crate::host::HostAbilities;
+use crate::vm::{Placement, VmName};
+use crate::{DiskId, NodeId, PointId, UnixMs, VmId};
 
 /// Moves, and what they depend on.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -140,10 +143,10 @@ pub struct Hypervisor {
     pub lacks_secure_boot: bool,
     /// All else that the host can do, from feature level 4 on. A node without real guests reports nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub abilities: Option<Box<crate::HostAbilities>>,
+    pub abilities: Option<Box<HostAbilities>>,
     /// Architecture of its guests.
     #[serde(default, skip_serializing_if = "crate::Architecture::is_default")]
-    pub architecture: crate::Architecture,
+    pub architecture: Architecture,
 }
 
 /// Request, decision or report about moves.

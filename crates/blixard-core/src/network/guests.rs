@@ -11,12 +11,12 @@ mod config;
 mod reach;
 mod subnet;
 
-use crate::index_tables::VmSet;
+use super::lan::LanDefinition;
 use crate::limits::{self, Checked};
-use crate::{
-    CardDefinition, LanDefinition, LanName, Listeners, Publication, Rejection, State, Vm,
-    VmDefinition, VmId,
-};
+use crate::state::VmSet;
+use crate::vm::{CardDefinition, Listeners, Publication, Vm, VmDefinition};
+use crate::{LanName, Rejection, State, VmId};
+
 pub use config::{Grant, ListenedPort, MeshRoutes, NameScope, RoutedGuest, RouterConfig};
 pub use reach::Reachability;
 

@@ -6,7 +6,8 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{LanName, Network, NodeId, VmDefinition};
+use crate::vm::{Network, VmDefinition};
+use crate::{LanName, NodeId};
 
 /// Pattern of the name of a bridge. It is narrower than Linux allows, so that a name is never an option of `ip`.
 pub const BRIDGE_PATTERN: &str = "^[A-Za-z0-9][A-Za-z0-9._-]{0,14}$";

@@ -1,4 +1,17 @@
-//! Operations: work of the cluster that takes time.
+//! Operations: work of the cluster that takes time, such as a restore, a recovery, a download or a drain.
 
-pub(crate) mod plan;
-pub(crate) mod record;
+mod change;
+mod detach;
+mod download;
+mod plan;
+mod progress;
+mod rebalance;
+mod record;
+mod recovery;
+mod restore;
+
+pub use record::{
+    BackupRestore, Detach, ImageDownload, Operation, OperationChange, OperationEnd,
+    OperationFailure, OperationTask, OperationVm, Operations, Rebalance, Restore, RestoreStep,
+    Takeover,
+};

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use super::record::{Operation, OperationChange, OperationFailure, OperationTask, Rebalance};
 use crate::limits::{REBALANCE_MOVES_MAX, listed};
-use crate::{
-    Change, ErrorCode, Migration, MoveMode, NodeId, Obstacle, Operation, OperationChange,
-    OperationFailure, OperationId, OperationTask, PlannedMove, PointId, Rebalance, State, UnixMs,
-    Vm,
-};
+use crate::migration::{Migration, MoveMode, Obstacle, PlannedMove};
+use crate::vm::Vm;
+use crate::{Change, ErrorCode, NodeId, OperationId, PointId, State, UnixMs};
 
 /// Time for which a rebalancing waits for a move that cannot begin. It outlasts an election and the restart of a node.
 const MOVE_WAIT_MS_MAX: u64 = 60_000;

@@ -12,10 +12,15 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::{Actor, Architecture};
+use crate::image::ImageName;
+use crate::migration::Migration;
+use crate::point::{JobTask, PointVolume, RestoreSource, SnapshotName};
+use crate::stamp::Recovery;
+use crate::vm::{DefineVm, Placement, VmName};
 use crate::{
-    Actor, DefineVm, DiskId, ErrorCode, ImageName, JobTask, Migration, NodeId, OperationId,
-    Placement, PointId, PointVolume, RestoreSource, SnapshotName, TargetName, UnixMs, VmId, VmName,
-    VolumeName,
+    DiskId, ErrorCode, NodeId, OperationId, PointId, ProjectName, TargetName, UnixMs, VmId,
+    VolumeName, limits,
 };
 
 /// Operations that run, and the last ones that have ended.
@@ -101,10 +106,10 @@ pub struct ImageDownload {
     pub has_secret: bool,
     /// Architecture of the image, if its request has named one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub architecture: Option<crate::Architecture>,
+    pub architecture: Option<Architecture>,
     /// Project that gets the image. Without a value, all projects share it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub project: Option<crate::ProjectName>,
+    pub project: Option<ProjectName>,
 }
 
 impl ImageDownload {
@@ -175,7 +180,7 @@ pub struct BackupRestore {
     /// Project that gets the image of the backup. The node sets it from the name in the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(skip)]
-    pub project: Option<crate::ProjectName>,
+    pub project: Option<ProjectName>,
     /// True if a user has chosen the backup for a recovery, so that the VM may leave a node that does not answer.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schemars(skip)]
@@ -276,7 +281,7 @@ pub enum OperationChange {
     TakeOver(Box<Takeover>),
     /// Begins to bring a VM back from one of its copies.
     #[doc(hidden)]
-    Recover(Box<crate::copies::record::Recovery>),
+    Recover(Box<Recovery>),
 }
 
 impl OperationChange {
@@ -423,7 +428,7 @@ impl OperationFailure {
     /// Creates a failure. A long reason is cut.
     pub fn new(code: ErrorCode, reason: impl ToString) -> Self {
         let mut reason = reason.to_string();
-        reason.truncate(reason.floor_char_boundary(crate::limits::REASON_BYTES_MAX));
+        reason.truncate(reason.floor_char_boundary(limits::REASON_BYTES_MAX));
         Self { code, reason }
     }
 }

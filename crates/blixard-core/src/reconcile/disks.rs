@@ -4,7 +4,8 @@
 //! files may hold the newest copy of a disk, for example after a recovery that has lost the last changes of the state.
 
 use super::{Action, LocalView, LocalVm, LocalVmState, Plan};
-use crate::{Change, DiskId, NodeId, Placement, State, Vm, VmId};
+use crate::vm::{Placement, Vm};
+use crate::{Change, DiskId, NodeId, State, VmId};
 
 impl State {
     /// Returns true if a VM's own disk is known to have been made, so that a node must not create it.

@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     Action, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, disks,
 };
+use crate::cluster::FeatureLevel;
+use crate::disk::Volume;
+use crate::image::ImageName;
 use crate::limits::REASON_BYTES_MAX;
-use crate::{
-    Change, DiskId, FeatureLevel, GuestHalt, ImageId, ImageName, Migration, MoveChange, MoveStage,
-    MoveStep, NodeId, Observed, Phase, Placement, Power, RestartPolicy, State, UnixMs, Vm,
-    VmDefinition, VmId, Volume,
-};
+use crate::migration::{Migration, MoveChange, MoveStage, MoveStep};
+use crate::vm::{GuestHalt, Observed, Phase, Placement, Power, RestartPolicy, Vm, VmDefinition};
+use crate::{Change, DiskId, ImageId, NodeId, State, UnixMs, VmId};
 
 /// Advice that follows the reason why a vm's folder cannot be used. Only a person can judge whether its disk is intact.
 const DAMAGED_ADVICE: &str = ". Its disk is left as it is in the vm's folder: restore that file, or delete the vm to give the disk up";
@@ -20,11 +21,11 @@ const EARLIER_PLACEMENT: &str = "its node still has its files from an earlier pl
     the vm's folder out of vms/ in the node's data directory to start from the image, or delete the vm";
 
 /// Wait before the first restart, in milliseconds. It doubles with each further restart.
-pub(crate) const BACKOFF_FIRST_MS: u64 = 1_000;
+const BACKOFF_FIRST_MS: u64 = 1_000;
 /// Longest wait before a restart, in milliseconds.
-pub(crate) const BACKOFF_MAX_MS: u64 = 60_000;
+const BACKOFF_MAX_MS: u64 = 60_000;
 /// Running time, in milliseconds, after which a guest counts as healthy. Its next failure counts as the first.
-pub(crate) const WELL_AFTER_MS: u64 = 10 * 60 * 1000;
+const WELL_AFTER_MS: u64 = 10 * 60 * 1000;
 
 /// Launches in a row that may fail for a reason of the host, under any restart policy. They take a quarter of an hour.
 /// Then the VM counts as failed, which sends a notification.

@@ -8,9 +8,13 @@
 //!
 //! A failure before the commit cancels the move. After the commit, each step is repeated until it succeeds.
 
+use super::PlantedBug;
+use super::copy::{PointInfo, ReplicaSource};
 use super::moves::cancellation;
-use super::{NodeTask, PlantedBug, PointInfo, ReplicaSource};
-use crate::{DiskId, Migration, MoveStage, MoveStep, PointMark, State, StorageReport, VmId};
+use super::tasks::NodeTask;
+use crate::disk::StorageReport;
+use crate::migration::{Migration, MoveStage, MoveStep};
+use crate::{DiskId, PointMark, State, VmId};
 
 /// Time for which the copy of the disks may fail again and again.
 const FAILING_MS_MAX: u64 = 30_000;

@@ -14,11 +14,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::{PlantedBug, StepError};
-use crate::copies::uptime::Uptime;
-use crate::{
-    BlobHash, DiskGroup, DiskId, NodeId, PointId, PointLogin, PointMark, State, StorageReport,
-    UnixMs,
-};
+use crate::disk::{DiskGroup, StorageReport};
+use crate::point::PointLogin;
+use crate::stamp::Uptime;
+use crate::{BlobHash, DiskId, NodeId, PointId, PointMark, State, UnixMs};
 
 /// Facts about a point, which a replica stores with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,10 @@
 //! The deletion of a replica. The leader may have ordered it before the disk's host was lost, or before it knew that.
 //! So a complete replica goes only after the node of the disk has answered.
 
-use crate::{DiskId, FeatureLevel, NodeId, Original, Replica, State, StorageReport};
+use crate::cluster::FeatureLevel;
+use crate::copies::Original;
+use crate::disk::{Replica, StorageReport};
+use crate::{DiskId, NodeId, State};
 
 /// Facts about a replica that the state does not have.
 #[derive(Debug, Clone, Copy, Default)]

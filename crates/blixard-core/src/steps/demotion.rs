@@ -3,12 +3,13 @@
 //! After a move, they have the point that the new node has got. After a failover, they have writes that no other node
 //! has, so the old node first saves them as a snapshot.
 
-use super::{PointInfo, reason_of};
-use crate::copies::record::OwnCopy;
-use crate::{
-    DiskId, FeatureLevel, NodeId, Point, PointId, PointLogin, Salvage, Stamp, State, StorageReport,
-    UnixMs, VmId,
-};
+use super::copy::PointInfo;
+use super::reason_of;
+use crate::cluster::FeatureLevel;
+use crate::disk::{Salvage, StorageReport};
+use crate::point::{Point, PointLogin};
+use crate::stamp::{OwnCopy, Stamp};
+use crate::{DiskId, NodeId, PointId, State, UnixMs, VmId};
 
 /// Folder that a VM has on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

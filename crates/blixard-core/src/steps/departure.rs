@@ -6,9 +6,10 @@
 //!
 //! The log decides between this cancellation and the commit of the new node.
 
-use super::moves::cancellation;
-use super::{PlantedBug, SILENCE_MS_MAX};
-use crate::{Migration, MoveStep, State, VmId};
+use super::PlantedBug;
+use super::moves::{SILENCE_MS_MAX, cancellation};
+use crate::migration::{Migration, MoveStep};
+use crate::{State, VmId};
 
 /// Time in which the rest of a paused guest has to be sent, and the move to be committed.
 const COMMIT_MS_MAX: u64 = 5_000;

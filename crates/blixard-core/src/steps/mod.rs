@@ -23,6 +23,8 @@ mod moves;
 mod promotion;
 mod tasks;
 
+use crate::limits;
+
 pub use arrival::{Arrival, ArrivalResult, ArrivalStep};
 pub use copy::{CopyRound, CopyStep, PointInfo, ReceiveMode, ReplicaSource};
 pub use deletion::{DeletionFacts, DeletionStep, VolumeFate};
@@ -60,6 +62,6 @@ pub enum StepError {
 /// Returns the text of an error in the form that a command may have.
 pub fn reason_of(error: impl ToString) -> String {
     let mut reason = error.to_string().replace(char::is_control, " ");
-    reason.truncate(reason.floor_char_boundary(crate::limits::EVENT_REASON_BYTES_MAX));
+    reason.truncate(reason.floor_char_boundary(limits::EVENT_REASON_BYTES_MAX));
     reason
 }

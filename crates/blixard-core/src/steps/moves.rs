@@ -4,8 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{NodeTask, reason_of};
-use crate::{HolderId, Migration, MoveStep, NodeId, OperationId, State, VmId};
+use super::reason_of;
+use super::tasks::NodeTask;
+use crate::migration::{Migration, MoveStep};
+use crate::{HolderId, NodeId, OperationId, State, VmId};
 
 /// Time for which the other node of a move may not answer, as during its restart.
 pub const SILENCE_MS_MAX: u64 = 20_000;

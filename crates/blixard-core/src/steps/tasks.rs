@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::ReplicaSource;
-use crate::copies::record::{DiskHistory, DiskUse};
-use crate::{
-    DiskDuty, DiskId, GuestAttachments, NodeId, OperationId, Relocation, Replica, State, VmId,
-};
+use super::copy::ReplicaSource;
+use crate::disk::{DiskDuty, Replica};
+use crate::point::GuestAttachments;
+use crate::pool::Relocation;
+use crate::stamp::{DiskHistory, DiskUse};
+use crate::{DiskId, NodeId, OperationId, State, VmId};
 
 /// Work of a node that takes time. Each attempt may be interrupted at any moment, and can be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,7 +1,13 @@
-//! Teams: projects with their limits, grants that end or hold for one project, and single sign-on.
+//! Teams: grants that expire or hold for one project, single sign-on, and the project in which each change needs its
+//! role.
+//!
+//! `project` defines projects, and `access` adds up the rights of a key.
 
+mod change;
 mod claims;
-pub(crate) mod grant;
-pub(crate) mod project;
-pub(crate) mod record;
-pub(crate) mod sign_on;
+mod grants;
+mod record;
+mod sign_on;
+
+pub use record::{ProjectImage, TeamChange, Teams};
+pub use sign_on::{DeviceClient, Identity, IdentityProvider, SignIn, SignOnRule};

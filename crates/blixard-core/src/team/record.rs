@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    Architecture, BootMode, ClientRole, EndpointId, IdentityProvider, Image, ImageId, KeyGrants,
-    Project, ProjectName, RoleGrant, RuleId, SignIn, SignOnRule,
-};
+use super::sign_on::{IdentityProvider, SignIn, SignOnRule};
+use crate::access::{KeyGrants, RoleGrant};
+use crate::cluster::{Architecture, ClientRole};
+use crate::image::{Image, ImageName};
+use crate::project::Project;
+use crate::vm::BootMode;
+use crate::{EndpointId, ImageId, ProjectName, RuleId};
 
 /// Projects, the grants that `State::clients` cannot describe, and single sign-on.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -22,7 +25,7 @@ pub struct Teams {
     pub image_projects: BTreeMap<ImageId, BTreeSet<ProjectName>>,
     /// Names that projects have for an image, where those differ from its name in the catalog. From feature level 5 on.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) image_names: BTreeMap<ImageId, BTreeMap<ProjectName, crate::ImageName>>,
+    pub(crate) image_names: BTreeMap<ImageId, BTreeMap<ProjectName, ImageName>>,
     /// Provider at which users sign in.
     pub provider: Option<IdentityProvider>,
     /// Rules of single sign-on.

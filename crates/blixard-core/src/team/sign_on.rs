@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::claims;
+use crate::cluster::ClientRole;
 use crate::limits::{self, Checked, LABELS_MAX, SIGN_ON_TEXT_BYTES_MAX, SIGN_ON_TTL_S_MAX};
-use crate::{ClientRole, EndpointId, ProjectName, RuleId};
+use crate::{EndpointId, ProjectName, RuleId};
 
 /// Time for which the grants of a user hold, unless the provider has another: a working day.
 const USER_TTL_S: u64 = 12 * 60 * 60;

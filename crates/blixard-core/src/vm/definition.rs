@@ -7,7 +7,6 @@
 mod backup;
 mod calendar;
 mod card;
-pub(crate) mod check;
 mod compare;
 mod container;
 mod cpu;
@@ -28,14 +27,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::names::{LINE_PATTERN, TEXT_PATTERN};
-use crate::{
-    BlobHash, ConfigFile, ConfigSource, FeatureLevel, Firmware, GuestSize, ImageName, LanName,
-    NodeId, PoolName, PublishedPort, RestartPolicy, Revision, Strategy, VmId, VmName, VolumeName,
-    limits,
+use super::options::{Firmware, GuestSize};
+use super::record::{
+    LAZY_BYTES_MIN, PublishedPort, RestartPolicy, SEED_BYTES_MAX, SSH_KEYS_MAX, Strategy, VmName,
 };
+use crate::cluster::FeatureLevel;
+use crate::document::{ConfigFile, ConfigSource};
+use crate::image::{ImageName, Manifest};
+use crate::names::{LINE_PATTERN, TEXT_PATTERN};
+use crate::{BlobHash, LanName, NodeId, PoolName, Revision, VmId, VolumeName, limits};
+use rpo::PATTERN;
+use text::{FILE_PATTERN, RESTART_PATTERN};
+
 pub use backup::{BackupPolicy, Retention};
-pub(crate) use calendar::compact_time;
 pub use card::{Allow, CardDefinition, Listeners, Network, Outbound, Ports, Publication};
 pub use compare::Difference;
 pub use container::ContainerSettings;
@@ -46,11 +50,13 @@ pub use lan_address::{LanAddress, MacAddress};
 pub use policy::{Policy, PolicySetting};
 pub use property::Applies;
 pub use record::Definitions;
-pub(crate) use record::{Fields, Record, Stored};
 pub use rpo::Rpo;
 pub use schedule::Schedule;
 pub use size::Mebibytes;
 pub use snapshots::SnapshotPolicy;
+
+pub(crate) use calendar::compact_time;
+pub(crate) use record::{Fields, Record, Stored};
 
 /// Definition of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
@@ -110,7 +116,7 @@ pub struct VmDefinition {
     pub placement: PlacementRules,
     /// Policy for a guest that ends by itself: `always`, `never`, `on-failure` or `on-failure:LIMIT`.
     #[serde(default, skip_serializing_if = "is_default", with = "text::one")]
-    #[schemars(!skip_serializing_if, with = "String", regex(pattern = text::RESTART_PATTERN))]
+    #[schemars(!skip_serializing_if, with = "String", regex(pattern = RESTART_PATTERN))]
     pub restart: RestartPolicy,
     /// True to refuse the deletion of the VM.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -129,7 +135,7 @@ pub struct VmDefinition {
     pub replicas: u8,
     /// Age that these copies should not exceed, from `1s` to `24h`. Default: `30s`.
     #[serde(default, skip_serializing_if = "is_default", with = "text::one")]
-    #[schemars(!skip_serializing_if, with = "String", regex(pattern = rpo::PATTERN))]
+    #[schemars(!skip_serializing_if, with = "String", regex(pattern = PATTERN))]
     pub rpo: Rpo,
     /// True to restart the VM on another node when its host is lost. It then has at least one replica, and its guest
     /// pauses while its node cannot reach a majority.
@@ -142,7 +148,7 @@ pub struct VmDefinition {
     pub priority: i8,
     /// Time of writes that such a restart may lose, from `1s` to `24h`. Default: `5m`.
     #[serde(default, skip_serializing_if = "is_default", with = "text::optional")]
-    #[schemars(with = "Option<String>", regex(pattern = rpo::PATTERN))]
+    #[schemars(with = "Option<String>", regex(pattern = PATTERN))]
     pub max_loss: Option<Rpo>,
     /// CPU that the guest sees: `host` (the default), `cluster` for the best one that all hosts have, or a model of QEMU.
     /// With `host`, it moves live only between equal processors.
@@ -174,7 +180,7 @@ pub struct VmDefinition {
     pub container: ContainerSettings,
     /// Time for which the guest waits after a boot of its host, from `1s` to `24h`. Other guests can start first.
     #[serde(default, skip_serializing_if = "is_default", with = "text::optional")]
-    #[schemars(with = "Option<String>", regex(pattern = rpo::PATTERN))]
+    #[schemars(with = "Option<String>", regex(pattern = PATTERN))]
     pub start_delay: Option<Rpo>,
 }
 
@@ -229,16 +235,16 @@ pub struct DiskDefinition {
 pub struct FirstBoot {
     /// User data, in any format that cloud-init reads.
     #[serde(skip_serializing_if = "is_default")]
-    #[schemars(length(max = limits::SEED_BYTES_MAX))]
+    #[schemars(length(max = SEED_BYTES_MAX))]
     pub user_data: Option<String>,
     /// Public keys that may log in as the image's default user, as lines of `authorized_keys`.
     #[serde(skip_serializing_if = "is_default")]
-    #[schemars(!skip_serializing_if, length(max = limits::SSH_KEYS_MAX), inner(regex(pattern = TEXT_PATTERN)))]
+    #[schemars(!skip_serializing_if, length(max = SSH_KEYS_MAX), inner(regex(pattern = TEXT_PATTERN)))]
     pub ssh_keys: Vec<String>,
     /// Files that cloud-init writes, each as `PATH=doc:DOCUMENT/KEY`. A file has the value that the key had when the
     /// file was added to this list.
     #[serde(skip_serializing_if = "is_default", with = "text::list")]
-    #[schemars(!skip_serializing_if, with = "Vec<String>", length(max = limits::CONFIG_FILES_MAX), inner(regex(pattern = text::FILE_PATTERN)))]
+    #[schemars(!skip_serializing_if, with = "Vec<String>", length(max = limits::CONFIG_FILES_MAX), inner(regex(pattern = FILE_PATTERN)))]
     pub files: Vec<ConfigSource>,
     /// False to leave the guest unprepared for `blixard vm ssh`: no login for root, and no guest agent.
     #[serde(skip_serializing_if = "is_true")]
@@ -477,11 +483,8 @@ impl VmDefinition {
 
     /// Returns true if the VM boots before its node has the complete image, which has this manifest. Only disks can be
     /// read in parts.
-    pub fn is_lazy(&self, manifest: &crate::Manifest) -> bool {
-        manifest.disk().is_some()
-            && self
-                .lazy
-                .unwrap_or(manifest.bytes() >= crate::LAZY_BYTES_MIN)
+    pub fn is_lazy(&self, manifest: &Manifest) -> bool {
+        manifest.disk().is_some() && self.lazy.unwrap_or(manifest.bytes() >= LAZY_BYTES_MIN)
     }
 }
 

@@ -13,8 +13,10 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::vm::definition::{Fields, Record, Stored};
-use crate::{Resize, State, Vm, VmDefinition, VmId, VmOptions, VmSpec};
+use super::definition::{Fields, Record, Stored, VmDefinition};
+use super::options::{Resize, VmOptions};
+use super::record::{Vm, VmSpec};
+use crate::{State, VmId};
 
 impl State {
     /// Returns the definition of a VM.
@@ -71,7 +73,7 @@ impl State {
     }
 
     /// Ends the pending change of a VM's size: the VM then reserves only its new size.
-    pub(crate) fn end_resize(&mut self, id: VmId) {
+    pub(super) fn end_resize(&mut self, id: VmId) {
         let Some((vm, mut options)) = self.vms.get_mut(&id).zip(self.vm_options.get(&id).cloned())
         else {
             return;
@@ -83,7 +85,7 @@ impl State {
         }
     }
 
-    pub(crate) fn forget_definition(&mut self, id: VmId) {
+    pub(super) fn forget_definition(&mut self, id: VmId) {
         self.definitions.0.remove(&id);
         self.vm_options.remove(&id);
         self.policies.keep_replicas(id, 0);

@@ -3,10 +3,10 @@
 //! No policy changes a definition. So a revision, a file for `apply` and a plan of OpenTofu have only what a VM sets
 //! itself, and all decisions ask the methods here.
 
-use crate::{
-    BackupPolicy, DiskId, Policies, PolicySetting, Rpo, SnapshotPolicy, State, Vm, VmDefinition,
-    VmId,
-};
+use super::definition::{BackupPolicy, PolicySetting, Rpo, SnapshotPolicy, VmDefinition};
+use super::policies::Policies;
+use super::record::Vm;
+use crate::{DiskId, State, VmId};
 
 impl State {
     /// Returns true if a VM restarts on another node when its host is lost.

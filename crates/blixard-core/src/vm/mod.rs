@@ -1,11 +1,31 @@
-//! VMs: their definitions, their records, and their placement.
+//! The records of VMs: their definitions, the settings that policies add, and what their nodes observe.
+//!
+//! `definition` creates and changes VMs, and `lifecycle` starts, stops and deletes them.
 
-pub(crate) mod definition;
-pub(crate) mod definition_store;
+mod definition;
+mod definition_store;
 mod effective;
-pub(crate) mod fit;
-mod missing;
-pub(crate) mod options;
-pub(crate) mod policies;
-pub(crate) mod record;
-pub(crate) mod schedule;
+mod guests;
+mod options;
+mod policies;
+mod record;
+
+pub use definition::{
+    Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive,
+    ContainerSettings, CpuModel, DefineVm, Definitions, Difference, DiskBus, DiskDefinition,
+    FirstBoot, GuestSystem, Hardware, ImageNeeds, LanAddress, Listeners, MacAddress, Mebibytes,
+    Network, OnHostShutdown, Outbound, PlacementRules, Policy, PolicySetting, Ports, Publication,
+    Retention, Rpo, Schedule, SnapshotPolicy, SystemUuid, VmDefinition, VolumeDefinition,
+};
+#[allow(deprecated, reason = "released items stay")]
+pub use options::VmOptions;
+pub use options::{BootMode, CloudInitReport, Firmware, GuestReport, GuestSize, Resize, VmChange};
+pub use policies::{Policies, PolicyChange};
+#[allow(deprecated, reason = "released items stay")]
+pub use record::VmSpec;
+pub use record::{
+    Desired, GuestHalt, LAZY_BYTES_MIN, Observed, Phase, Placement, Power, Protocol, PublishedPort,
+    RestartPolicy, SEED_BYTES_MAX, SSH_KEYS_MAX, Seed, Strategy, Vm, VmName, VmPhase,
+};
+
+pub(crate) use definition::{Record, compact_time};

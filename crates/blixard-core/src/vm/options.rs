@@ -8,7 +8,8 @@ use std::net::IpAddr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{PublishedPort, RestartPolicy, VmName, limits};
+use super::record::{PublishedPort, RestartPolicy, VmName};
+use crate::limits;
 
 /// Firmware that boots a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]

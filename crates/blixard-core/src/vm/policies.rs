@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    BackupPolicy, Policy, PolicyName, PolicySetting, ProjectName, Revision, Rpo, VmDefinition, VmId,
-};
+use super::definition::{BackupPolicy, Policy, PolicySetting, Rpo, VmDefinition};
+use crate::{PolicyName, ProjectName, Revision, VmId};
 
 /// Policies, and the replicas that have outlived theirs.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -19,8 +19,11 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::Resources;
+use crate::document::ConfigFile;
+use crate::image::{ImageName, Manifest};
 use crate::names::{TEXT_PATTERN, name_in_project_type};
-use crate::{ConfigFile, ErrorCode, ImageId, ImageName, Manifest, NodeId, Resources, UnixMs, VmId};
+use crate::{ErrorCode, ImageId, NodeId, UnixMs, VmId};
 
 name_in_project_type!(
     /// Name of a vm, which is also its guest's host name: lower-case letters, digits and `-`, at most 63. A dot and its

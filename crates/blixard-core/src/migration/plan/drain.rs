@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::target::Loads;
-use super::{MoveKind, MoveMode, Obstacle, PlannedMove};
-use crate::storage::space::Space;
-use crate::{
-    Change, DiskGroup, DiskId, Drain, Image, Migration, MoveChange, NodeId, PointId, State, UnixMs,
-    Vm,
-};
+use super::target::{Loads, MoveKind, MoveMode, Obstacle, PlannedMove};
+use crate::disk::DiskGroup;
+use crate::image::Image;
+use crate::migration::record::{Drain, Migration, MoveChange};
+use crate::pool::Space;
+use crate::vm::Vm;
+use crate::{Change, DiskId, NodeId, PointId, State, UnixMs};
 
 /// Moves that leave one node at a time. More would only share its link.
 const MOVES_AT_ONCE: usize = 2;

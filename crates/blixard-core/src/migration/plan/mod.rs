@@ -4,10 +4,13 @@ mod drain;
 mod rebalance;
 mod target;
 
-pub(crate) use drain::ATTEMPTS_MAX;
+use super::record::Migration;
+use crate::vm::Vm;
+use crate::{NodeId, PointId, State, VmId};
+
 pub use target::{MoveKind, MoveMode, Obstacle, PlannedMove};
 
-use crate::{Migration, NodeId, PointId, State, VmId};
+pub(crate) use drain::ATTEMPTS_MAX;
 
 impl State {
     /// Returns the move of a VM, if it has this id.
@@ -20,7 +23,7 @@ impl State {
     }
 
     /// Returns the VMs that are about to move to a node.
-    pub(crate) fn vms_moving_to(&self, node: NodeId) -> impl Iterator<Item = &crate::Vm> {
+    pub(crate) fn vms_moving_to(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         self.moves
             .arrivals()
             .filter(move |(_, it)| it.to == node)

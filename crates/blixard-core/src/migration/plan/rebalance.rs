@@ -4,10 +4,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::target::Loads;
-use super::{MoveMode, PlannedMove};
-use crate::vm::fit::Load;
-use crate::{NodeId, State, Strategy, Vm, VmId};
+use super::target::{Loads, MoveMode, PlannedMove};
+use crate::placement::Load;
+use crate::vm::{Strategy, Vm};
+use crate::{NodeId, State, VmId};
 
 /// Difference between the shares of two nodes below which they count as even, in millionths.
 const EVEN_WITHIN_PPM: u64 = 100_000;

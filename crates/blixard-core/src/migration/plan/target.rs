@@ -6,8 +6,11 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::vm::fit::Load;
-use crate::{DiskId, Fit, JobTask, NodeId, Phase, Power, RestoreSource, RunHardware, State, Vm};
+use crate::host::RunHardware;
+use crate::placement::{Fit, Load};
+use crate::point::{JobTask, RestoreSource};
+use crate::vm::{DiskBus, Phase, Power, Vm};
+use crate::{DiskId, NodeId, State};
 
 /// Nodes whose reasons a refusal lists.
 const REASONS_MAX: usize = 4;
@@ -278,9 +281,9 @@ impl State {
         match vm.observed.as_ref().map(|seen| &seen.phase) {
             _ if !vm.may_have_guest() => Ok(MoveMode::Stopped),
             _ if is_cold => Ok(MoveMode::Cold),
-            _ if self.definition(vm).hardware.disk_bus == crate::DiskBus::Nvme => Err(
-                Obstacle::lasting("QEMU cannot move a running guest with NVMe: add --cold"),
-            ),
+            _ if self.definition(vm).hardware.disk_bus == DiskBus::Nvme => Err(Obstacle::lasting(
+                "QEMU cannot move a running guest with NVMe: add --cold",
+            )),
             _ if !self.definition(vm).hardware.devices.is_empty() => Err(Obstacle::lasting(
                 "a running guest cannot leave the devices of its host: add --cold",
             )),

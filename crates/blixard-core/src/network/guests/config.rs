@@ -6,10 +6,11 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    Allow, ClientRole, EndpointId, NodeId, Outbound, Ports, ProjectName, Protocol, PublishedPort,
-    Rights, State, Subnet, Vm, VmDefinition, VmId,
-};
+use crate::access::Rights;
+use crate::cluster::ClientRole;
+use crate::network::addresses::Subnet;
+use crate::vm::{Allow, Outbound, Ports, Protocol, PublishedPort, Vm, VmDefinition};
+use crate::{EndpointId, NodeId, ProjectName, State, VmId};
 
 /// All that the router of one node knows about the cluster. Routers outlive an upgrade, so a new field needs a default.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

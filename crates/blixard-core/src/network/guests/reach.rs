@@ -5,7 +5,8 @@ use std::net::Ipv4Addr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Allow, NodeId, Phase, Ports, State, Vm, VmName};
+use crate::vm::{Allow, Phase, Ports, Vm, VmName};
+use crate::{NodeId, State};
 
 /// Answer to the question whether one VM reaches a port of another.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]

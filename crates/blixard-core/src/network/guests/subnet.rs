@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
-use crate::{FeatureLevel, State, Subnet};
+use crate::State;
+use crate::cluster::FeatureLevel;
+use crate::network::addresses::Subnet;
 
 /// Second bytes of the subnets that a cluster prefers. Most clouds, Kubernetes and home routers have their defaults in
 /// other parts of 10.0.0.0/8.

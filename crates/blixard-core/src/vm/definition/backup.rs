@@ -10,7 +10,8 @@ use super::calendar::Clock;
 use super::is_default;
 use super::schedule::{Cycle, SCHEDULE_PATTERN, Schedule, seconds};
 use super::text::{self, Text, shortened};
-use crate::{FeatureLevel, TargetName, UnixMs};
+use crate::cluster::FeatureLevel;
+use crate::{TargetName, UnixMs};
 
 /// Units of a retention: single backups, hours, days, weeks, months and years.
 const RETENTION_UNITS: [&str; 6] = ["", "h", "d", "w", "mo", "y"];

@@ -4,6 +4,9 @@ use std::fmt;
 
 use tz::TimeZone;
 
+use super::schedule::seconds;
+use crate::UnixMs;
+
 pub(super) const DAY_S: i64 = 24 * 3600;
 /// Length of a zone's name. The longest in the database has 32 bytes.
 const ZONE_BYTES_MAX: usize = 47;
@@ -112,8 +115,8 @@ pub(super) fn month_of(time_s: i64) -> i64 {
 }
 
 /// Returns a time in UTC as `YYYYMMDD-HHMMSS`.
-pub(crate) fn compact_time(at: crate::UnixMs) -> String {
-    let time_s = super::schedule::seconds(at);
+pub(crate) fn compact_time(at: UnixMs) -> String {
+    let time_s = seconds(at);
     let months = month_of(time_s);
     let in_month_s = time_s - start_of_month_s(months);
     let in_day_s = in_month_s % DAY_S;

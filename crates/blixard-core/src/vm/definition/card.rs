@@ -7,11 +7,14 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::hardware::CardModel;
+use super::lan_address::{LanAddress, MacAddress};
 use super::text::{self, Text, shortened, traits_from_text};
-use super::{CardModel, LanAddress, MacAddress, is_default};
-use crate::{
-    LanName, Node, NodeId, ProjectName, Protocol, PublishedPort, VmDefinition, VmId, VmName, limits,
-};
+use super::{VmDefinition, is_default};
+use crate::cluster::Node;
+use crate::names::TEXT_PATTERN;
+use crate::vm::record::{Protocol, PublishedPort, VmName};
+use crate::{LanName, NodeId, ProjectName, VmId, limits};
 
 const PUBLICATION_PATTERN: &str = "^([0-9.]+:)?[0-9]{1,5}:[0-9]{1,5}(/tcp|/udp)?(@.+)?$";
 
@@ -40,7 +43,7 @@ pub struct CardDefinition {
     /// VMs that may connect to an isolated VM, each as `NAME` or `KEY=VALUE` of a label, then `[:PORT[-PORT][/tcp|/udp]]`.
     /// `NAME.PROJECT` admits a VM of another project.
     #[serde(skip_serializing_if = "is_default", with = "text::list")]
-    #[schemars(!skip_serializing_if, with = "Vec<String>", length(max = limits::RULES_MAX), inner(regex(pattern = crate::names::TEXT_PATTERN)))]
+    #[schemars(!skip_serializing_if, with = "Vec<String>", length(max = limits::RULES_MAX), inner(regex(pattern = TEXT_PATTERN)))]
     pub allow: Vec<Allow>,
     /// Destinations outside the private network that the guest may reach: `all`, `internet` or `none`.
     #[serde(skip_serializing_if = "is_default", with = "text::one")]

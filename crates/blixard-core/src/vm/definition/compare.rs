@@ -6,10 +6,11 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::card::{CardDefinition, Network};
+use super::hardware::CardModel;
 use super::property::{Applies, Property};
 use super::text::Text;
-use super::{CardDefinition, DiskDefinition, FirstBoot, Network, PlacementRules, VmDefinition};
-use crate::CardModel;
+use super::{DiskDefinition, FirstBoot, PlacementRules, VmDefinition};
 
 /// Property in which two definitions differ.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::is_default;
 use super::property::{Applies, Property};
+use crate::document::GUEST_PATH_BYTES_MAX;
 use crate::limits::{
-    self, Checked, GUEST_PATH_BYTES_MAX, VARIABLES_MAX, VOLUMES_PER_VM_MAX, WORKLOAD_BYTES_MAX,
-    at_most, invalid,
+    self, Checked, VARIABLES_MAX, VOLUMES_PER_VM_MAX, WORKLOAD_BYTES_MAX, at_most, invalid,
 };
 use crate::{BlobHash, VolumeName};
 
@@ -79,7 +79,7 @@ impl ContainerSettings {
             .collect();
     }
 
-    pub(super) fn check(&self) -> Checked {
+    pub(crate) fn check(&self) -> Checked {
         at_most("variables", self.env.len(), VARIABLES_MAX)?;
         for name in self.env.keys() {
             limits::text("the name of a variable", name, WORKLOAD_BYTES_MAX)?;

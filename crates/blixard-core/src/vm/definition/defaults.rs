@@ -3,7 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Mebibytes, VmDefinition};
+use super::VmDefinition;
+use super::size::Mebibytes;
 
 /// Memory of a VM that boots a CD. Installers and live systems unpack themselves into it.
 const CD_MEMORY: Mebibytes = Mebibytes(2048);

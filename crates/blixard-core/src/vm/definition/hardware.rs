@@ -8,11 +8,16 @@ use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::cpu::OnHostShutdown;
 use super::property::{Applies, Property};
+use super::size::Mebibytes;
 use super::text::{self, Text, shortened, traits_from_text};
-use super::{Mebibytes, OnHostShutdown, VmDefinition, is_default};
+use super::{VmDefinition, is_default};
+use crate::DeviceName;
+use crate::cluster::FeatureLevel;
+use crate::image::ImageName;
 use crate::limits::{self, Checked, at_most, invalid};
-use crate::{DeviceName, FeatureLevel, Firmware, ImageName};
+use crate::vm::options::Firmware;
 
 /// Highest limit of the disks' bandwidth.
 const BANDWIDTH_MIB_MAX: u64 = 1 << 20;
@@ -244,7 +249,7 @@ impl VmDefinition {
     }
 
     /// Checks the hardware. The texts must stay as they were released, because the state stores them.
-    pub(super) fn check_hardware(&self) -> Checked {
+    pub(crate) fn check_hardware(&self) -> Checked {
         let hardware = &self.hardware;
         at_most("CD drives", hardware.cds.len(), limits::CDS_MAX)?;
         at_most(
@@ -292,7 +297,7 @@ impl VmDefinition {
     }
 
     /// Returns true if a property has a value that only a VM with firmware can have.
-    pub(super) fn chooses_firmware(&self) -> bool {
+    pub(crate) fn chooses_firmware(&self) -> bool {
         self.firmware.is_some() || self.hardware.secure_boot.is_some()
     }
 

@@ -7,8 +7,12 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::backup::BackupPolicy;
+use super::cpu::OnHostShutdown;
+use super::rpo::{PATTERN, Rpo};
+use super::snapshots::SnapshotPolicy;
 use super::text::{self, Text, traits_from_text};
-use super::{BackupPolicy, OnHostShutdown, Rpo, SnapshotPolicy, VmDefinition, is_default, rpo};
+use super::{VmDefinition, is_default, revision_of};
 use crate::limits::{self, Checked};
 use crate::{PolicyName, Revision};
 
@@ -32,7 +36,7 @@ pub struct Policy {
     pub replicas: u8,
     /// Age that these copies should not exceed, from `1s` to `24h`.
     #[serde(default, skip_serializing_if = "is_default", with = "text::optional")]
-    #[schemars(with = "Option<String>", regex(pattern = rpo::PATTERN))]
+    #[schemars(with = "Option<String>", regex(pattern = PATTERN))]
     pub rpo: Option<Rpo>,
     /// Scheduled backups.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -88,7 +92,7 @@ impl Policy {
 
     /// Returns a value that differs between any two versions of a policy.
     pub fn revision(&self) -> Revision {
-        super::revision_of(self)
+        revision_of(self)
     }
 
     /// Returns true if a VM of the policy's project has all its labels.

@@ -9,10 +9,13 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 
 use super::VmDefinition;
+use crate::cluster::Resources;
+use crate::document::ConfigFile;
+use crate::image::Image;
 use crate::limits::STOP_TIMEOUT_MS_DEFAULT;
-use crate::{
-    ConfigFile, Desired, GuestSize, ImageId, Power, Resize, Resources, UnixMs, Vm, VmId, VmOptions,
-};
+use crate::vm::options::{GuestSize, Resize, VmOptions};
+use crate::vm::record::{Desired, Power, Vm};
+use crate::{ImageId, UnixMs, VmId};
 
 /// Fields of a definition as JSON, by name. `null` stands for the default.
 pub(crate) type Fields = Map<String, Value>;
@@ -101,7 +104,7 @@ impl Vm {
         self.spec.image
     }
 
-    pub(crate) fn pin_image(&mut self, image: &crate::Image) {
+    pub(crate) fn pin_image(&mut self, image: &Image) {
         self.spec.image = image.id;
         self.spec.image_name = image.name.clone();
     }

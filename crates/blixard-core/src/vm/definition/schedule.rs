@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use super::calendar::{Clock, DAY_S, ZoneName, month_of, start_of_month_s};
 use super::text::{Text, shortened};
-use crate::{FeatureLevel, UnixMs};
+use crate::UnixMs;
+use crate::cluster::FeatureLevel;
 
 const MINUTE_S: i64 = 60;
 const HOUR_S: i64 = 60 * MINUTE_S;
@@ -60,7 +61,9 @@ pub struct Schedule {
 
 impl Cycle {
     pub(super) const HOUR: Self = Self::Seconds(HOUR_S);
+
     pub(super) const DAY: Self = Self::Seconds(DAY_S);
+
     pub(super) const WEEK: Self = Self::Seconds(WEEK_S);
 
     /// Returns the number of the cycle that contains a local time. Weeks begin on Monday.

@@ -7,8 +7,9 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::backup::{RETENTION_PATTERN, Retention};
+use super::schedule::{SCHEDULE_PATTERN, Schedule};
 use super::text::{self, Text, shortened};
-use super::{Retention, Schedule};
 use crate::limits::{Checked, SCHEDULED_SNAPSHOTS_MAX, invalid};
 
 /// Schedule and retention of snapshots, as in `hourly:24` or `hourly:24h,7d`.
@@ -98,8 +99,8 @@ impl JsonSchema for SnapshotPolicy {
 
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
         let inner = |pattern: &'static str| pattern.trim_matches(['^', '$']);
-        let every = inner(super::schedule::SCHEDULE_PATTERN);
-        let keep = inner(super::backup::RETENTION_PATTERN);
+        let every = inner(SCHEDULE_PATTERN);
+        let keep = inner(RETENTION_PATTERN);
         schemars::json_schema!({ "type": "string", "pattern": format!("^{every}:{keep}$") })
     }
 }

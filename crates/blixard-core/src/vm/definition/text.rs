@@ -8,7 +8,9 @@ use std::marker::PhantomData;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::{ConfigSource, Firmware, RestartPolicy, Strategy};
+use crate::document::{ConfigSource, ConfigSourceError};
+use crate::vm::options::Firmware;
+use crate::vm::record::{RestartPolicy, Strategy};
 
 pub(super) const RESTART_PATTERN: &str = "^(always|never|on-failure(:[0-9]+)?)$";
 pub(super) const FILE_PATTERN: &str = "^/[^=]+=doc:[^/]+/.+$";
@@ -106,7 +108,7 @@ impl Text for ConfigSource {
 
     fn parse(text: &str) -> Result<Self, String> {
         text.parse()
-            .map_err(|error: crate::ConfigSourceError| error.to_string())
+            .map_err(|error: ConfigSourceError| error.to_string())
     }
 
     fn text(&self) -> String {

@@ -1,0 +1,137 @@
+//! Attaches snapshots and backups to running guests, and keeps them from being deleted meanwhile.
+
+use crate::cluster::FeatureLevel;
+use crate::limits::{self, ATTACHMENTS_PER_VM_MAX, Checked, VOLUMES_PER_VM_MAX, check_limit};
+use crate::point::{
+    Attachment, AttachmentChange, AttachmentSource, GuestAttachments, GuestStart, JobTask,
+};
+use crate::vm::{OnHostShutdown, Vm};
+use crate::{Answer, Outcome, PointId, Rejection, State, VmId};
+
+impl State {
+    /// Returns the points that the present guest of a VM has, if there are any.
+    pub fn attachments_of(&self, vm: VmId) -> Option<&GuestAttachments> {
+        let attachments = self.points.attachments.get(&vm)?;
+        let goes_on = attachments.start.goes_on_in(self.vms.get(&vm)?);
+        goes_on.then_some(attachments)
+    }
+
+    /// Returns the VMs whose guests have a point.
+    pub fn vms_reading(&self, point: PointId) -> impl Iterator<Item = &Vm> {
+        let reads_it = move |vm: &&VmId| {
+            let attachments = self.attachments_of(**vm);
+            attachments.is_some_and(|it| it.points.iter().any(|known| known.id == point))
+        };
+        let ids = self.points.attachments.keys().filter(reads_it);
+        ids.filter_map(|id| self.vms.get(id))
+    }
+
+    pub(crate) fn change_attachments(&mut self, id: VmId, change: &AttachmentChange) -> Outcome {
+        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+        let present = self.attachments_of(id);
+        let mut points = present.map(|it| it.points.clone()).unwrap_or_default();
+        let start = present.map(|it| it.start).or(GuestStart::of(vm));
+
+        match change {
+            AttachmentChange::Attach(new) if points.iter().any(|it| it.id == new.id) => {}
+            AttachmentChange::Attach(new) => {
+                self.check_takes_disks(vm)?;
+                self.check_readable(vm, new)?;
+                let what = "snapshots and backups attached to one VM";
+                check_limit(points.len(), ATTACHMENTS_PER_VM_MAX, what)?;
+                points.push((**new).clone());
+            }
+            AttachmentChange::Detach(point) => {
+                if points.extract_if(.., |it| it.id == *point).count() == 0 {
+                    let vm = vm.name.clone();
+                    return Err(Rejection::NotAttached { vm, point: *point });
+                }
+            }
+        }
+
+        self.points.attachments.remove(&id);
+        if let Some(start) = start.filter(|_| !points.is_empty()) {
+            let attachments = GuestAttachments { start, points };
+            self.points.attachments.insert(id, attachments);
+        }
+        Ok(Answer::Done)
+    }
+
+    /// Checks that a VM has a guest that can get further disks.
+    fn check_takes_disks(&self, vm: &Vm) -> Checked {
+        self.check_not_moving(vm.id)?;
+        let name = &vm.name;
+        let definition = self.definition(vm);
+        let obstacle = if !vm.is_running() || GuestStart::of(vm).is_none() {
+            format!("VM {name} does not run: start it first")
+        } else if !definition.hardware.disk_bus.is_virtio() {
+            format!(
+                "VM {name} has SATA or NVMe, and so gets no disk while it runs: choose another VM"
+            )
+        } else if definition.on_host_shutdown == OnHostShutdown::Suspend {
+            format!(
+                "VM {name} is suspended when its host shuts down, which an attached disk prevents: choose another VM"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Rejection::Impossible(obstacle))
+    }
+
+    /// Checks that a VM may read a point. The node that proposes a backup has read its manifest.
+    fn check_readable(&self, vm: &Vm, attachment: &Attachment) -> Checked {
+        vm.name.check_same_project(&attachment.vm)?;
+        if attachment.volumes.len() > VOLUMES_PER_VM_MAX {
+            return limits::invalid(format!("{attachment} has too many volumes"));
+        }
+        match &attachment.source {
+            AttachmentSource::Snapshot(of) => {
+                let owner = self.vms.get(of).ok_or(Rejection::UnknownVm)?;
+                vm.name.check_same_project(&owner.name)?;
+                self.snapshot(owner, attachment.id).map(drop)
+            }
+            AttachmentSource::Backup(target) => {
+                self.check_target_in(vm.name.project(), target)?;
+                self.target(target)?;
+
+                let deletion = JobTask::DeleteBackup(target.clone(), attachment.id);
+                let mut jobs = self.points.vms.values().flat_map(|points| &points.jobs);
+                if self.level >= FeatureLevel::FIFTH && jobs.any(|job| job.task == deletion) {
+                    return Err(Rejection::Impossible(format!(
+                        "{attachment} is being deleted: choose another backup"
+                    )));
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Checks that no guest reads a snapshot or backup.
+    ///
+    /// # Errors
+    /// The command that detaches it.
+    pub fn check_not_attached(&self, point: PointId) -> Checked {
+        let Some(Vm { name, .. }) = self.vms_reading(point).next() else {
+            return Ok(());
+        };
+        Err(Rejection::Impossible(format!(
+            "{point} is attached to VM {name}: run `blixard backup detach {point} --from {name}` first"
+        )))
+    }
+
+    /// Returns the reason why the guest of a VM can neither be saved nor move live, if its attachments prevent that.
+    pub(crate) fn attachment_obstacle(&self, vm: &Vm) -> Option<String> {
+        self.attachments_of(vm.id)?;
+        Some(format!(
+            "its guest has a snapshot or backup attached: run `blixard backup detach --from {}` first",
+            vm.name
+        ))
+    }
+
+    /// Removes the attachments of a guest that has ended.
+    pub(crate) fn forget_ended_attachments(&mut self, id: VmId) {
+        if self.attachments_of(id).is_none() {
+            self.points.attachments.remove(&id);
+        }
+    }
+}

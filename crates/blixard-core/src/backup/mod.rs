@@ -1,0 +1,8 @@
+//! Backups: the commands about targets, and the schedule that asks for backups and verifications.
+//!
+//! The records are in `point`. `job` has the command that makes a backup, and `copies` decides which backups may
+//! expire.
+
+mod schedule;
+
+pub(crate) use schedule::credible_time;

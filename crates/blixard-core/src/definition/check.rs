@@ -1,0 +1,312 @@
+//! Checks a definition against its limits. The texts must stay as they were released, because the state stores them.
+
+use crate::Rejection;
+use crate::document::ConfigFile;
+use crate::image::{Image, ImageKind};
+use crate::limits::{
+    CONFIG_FILES_MAX, Checked, DESCRIPTION_CHARS_MAX, DISK_MIB_MAX, DISKS_MAX, MEMORY_MIB_MAX,
+    MEMORY_MIB_MIN, NETWORK_CARDS_MAX, PUBLISH_MAX, REPLICAS_MAX, RULES_MAX, VCPUS_MAX,
+    VOLUMES_PER_VM_MAX, WORD_CHARS_MAX, at_most, invalid, labels, text, word,
+};
+use crate::vm::{
+    Allow, CardDefinition, ContainerSettings, FirstBoot, OnHostShutdown, Publication,
+    SEED_BYTES_MAX, SSH_KEYS_MAX, VmDefinition,
+};
+
+/// Rejection of one property of a definition.
+#[derive(Debug, thiserror::Error)]
+#[error("{rejection}")]
+pub(crate) struct InvalidField {
+    /// Path of the property, such as `placement.require`.
+    pub(crate) field: &'static str,
+    rejection: Rejection,
+}
+
+impl From<InvalidField> for Rejection {
+    fn from(invalid: InvalidField) -> Self {
+        invalid.rejection
+    }
+}
+
+fn in_field(field: &'static str, checked: Checked) -> Result<(), InvalidField> {
+    checked.map_err(|rejection| InvalidField { field, rejection })
+}
+
+impl VmDefinition {
+    /// Checks the limits that depend neither on a cluster nor on an image. A node checks these and all others.
+    ///
+    /// # Errors
+    /// The first limit that the definition exceeds.
+    pub fn check_limits(&self) -> Checked {
+        vcpus(self)?;
+        memory(self)?;
+        disks(self, 0)?;
+        at_most("network cards", self.network_cards.len(), NETWORK_CARDS_MAX)?;
+        at_most("volumes", self.volumes.len(), VOLUMES_PER_VM_MAX)?;
+        at_most("replicas", self.replicas.into(), REPLICAS_MAX)?;
+        labels(&self.placement.require)?;
+        labels(&self.labels)?;
+        self.container.check()?;
+        description(&self.description)
+    }
+}
+
+/// Checks a complete definition, with the content of its files and its image. The state stores the first rejection, so
+/// the order of the checks must stay as well.
+pub(crate) fn definition(
+    definition: &VmDefinition,
+    files: &[ConfigFile],
+    image: &Image,
+) -> Result<(), InvalidField> {
+    let base = image.manifest.disk();
+    let base_mib = base.map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
+    in_field("vcpus", vcpus(definition))?;
+    in_field("memory", memory(definition))?;
+    in_field("disks", disks(definition, base_mib))?;
+    in_field("network_cards", cards(&definition.network_cards))?;
+
+    in_field("first_boot.files", config_files(files))?;
+    in_field("first_boot", first_boot(&definition.first_boot, files))?;
+    in_field("placement.require", labels(&definition.placement.require))?;
+    if let Some(group) = &definition.placement.anti_affinity {
+        let checked = word("the anti-affinity group", group, WORD_CHARS_MAX);
+        in_field("placement.anti_affinity", checked)?;
+    }
+
+    in_field("firmware", firmware(definition, image))?;
+    let volumes = at_most("volumes", definition.volumes.len(), VOLUMES_PER_VM_MAX);
+    in_field("volumes", volumes)?;
+    let replicas = at_most("replicas", definition.replicas.into(), REPLICAS_MAX);
+    in_field("replicas", replicas)?;
+    in_field("on_host_shutdown", host_shutdown(definition))?;
+    in_field("hardware", definition.check_hardware())?;
+    in_field("first_boot", seed_disk(definition))?;
+    if let Some(snapshots) = definition.snapshots {
+        in_field("snapshots", snapshots.check())?;
+    }
+    in_field("labels", labels(&definition.labels))?;
+    in_field("description", description(&definition.description))?;
+    in_field("container", container(definition, image))
+}
+
+fn container(definition: &VmDefinition, image: &Image) -> Checked {
+    if definition.container != ContainerSettings::default() && !image.manifest.is_container() {
+        return invalid(format!(
+            "image {} is not a container, so it takes no variables, command, user or folder for a volume: use --user-data",
+            image.name
+        ));
+    }
+    definition.container.check()
+}
+
+fn vcpus(definition: &VmDefinition) -> Checked {
+    if !(1..=VCPUS_MAX).contains(&definition.vcpus) {
+        return invalid(format!(
+            "{} vcpus are not possible: choose 1 to {VCPUS_MAX}",
+            definition.vcpus
+        ));
+    }
+    Ok(())
+}
+
+fn memory(definition: &VmDefinition) -> Checked {
+    let mib = definition.memory.0;
+    if !(MEMORY_MIB_MIN..=MEMORY_MIB_MAX).contains(&mib) {
+        return invalid(format!(
+            "{mib} MiB of memory are not possible: choose {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX}"
+        ));
+    }
+    Ok(())
+}
+
+/// Checks the disks. A disk smaller than `base_mib` would cut off the end of its image.
+fn disks(definition: &VmDefinition, base_mib: u64) -> Checked {
+    at_most("disks", definition.disks.len(), DISKS_MAX)?;
+    let mib = definition.disk_mib();
+    if !(base_mib..=DISK_MIB_MAX).contains(&mib) {
+        return invalid(format!(
+            "a disk of {mib} MiB is not possible: choose {base_mib} to {DISK_MIB_MAX} MiB"
+        ));
+    }
+    Ok(())
+}
+
+fn firmware(definition: &VmDefinition, image: &Image) -> Checked {
+    let needs_firmware = definition.chooses_firmware();
+    if (needs_firmware || definition.cdrom) && image.manifest.kind() != ImageKind::Disk {
+        return invalid(kernel_has_no_firmware(image));
+    }
+    Ok(())
+}
+
+fn host_shutdown(definition: &VmDefinition) -> Checked {
+    if definition.ha && definition.on_host_shutdown == OnHostShutdown::Suspend {
+        return invalid(
+            "a VM with --ha leaves a host that shuts down, so it cannot be suspended there: choose one".into(),
+        );
+    }
+    Ok(())
+}
+
+/// Checks that a VM without a seed disk has nothing that would be on it.
+fn seed_disk(definition: &VmDefinition) -> Checked {
+    let without_seed = FirstBoot {
+        enabled: false,
+        login: false,
+        ..FirstBoot::default()
+    };
+    let has_address = definition
+        .network_cards
+        .iter()
+        .any(|card| card.ip.is_some());
+    if !definition.first_boot.enabled && (definition.first_boot != without_seed || has_address) {
+        return invalid("without cloud-init, a VM has no user data, keys, files, login or static address: remove them, or add --cloud-init".into());
+    }
+    Ok(())
+}
+
+pub(super) fn kernel_has_no_firmware(image: &Image) -> String {
+    format!(
+        "image {} is a kernel, which boots without firmware or CD",
+        image.name
+    )
+}
+
+pub(super) fn description(text: &str) -> Checked {
+    if text.is_empty() {
+        Ok(())
+    } else {
+        word("the description", text, DESCRIPTION_CHARS_MAX)
+    }
+}
+
+fn cards(cards: &[CardDefinition]) -> Checked {
+    at_most("network cards", cards.len(), NETWORK_CARDS_MAX)?;
+    if cards.is_empty() {
+        return invalid(
+            "a VM needs a network card: leave out `network_cards` for the default one".into(),
+        );
+    }
+
+    for (index, card) in cards.iter().enumerate() {
+        match (
+            card.lan(),
+            cards
+                .iter()
+                .take(index)
+                .any(|other| other.lan() == card.lan()),
+        ) {
+            (Some(name), true) => {
+                return invalid(format!("two cards are in network {name}: remove one"));
+            }
+            (None, true) => {
+                return invalid(
+                    "only one card can be in the network private or user: remove one".into(),
+                );
+            }
+            (Some(_), false) => lan_card(card)?,
+            (None, false) => main_card(card)?,
+        }
+    }
+    Ok(())
+}
+
+fn lan_card(card: &CardDefinition) -> Checked {
+    if card.has_rules() || !card.allow.is_empty() || !card.publish.is_empty() {
+        return invalid(
+            "a card in a LAN has no ports and rules: give them to the card in the private network"
+                .into(),
+        );
+    }
+    match (card.ip, card.gateway) {
+        (None, Some(_)) => invalid("a gateway needs a static address: add --ip".into()),
+        (Some(ip), Some(gateway)) if ip.address == gateway => invalid(format!(
+            "{gateway} is both address and gateway: give the address of the LAN's router"
+        )),
+        _ => Ok(()),
+    }
+}
+
+fn main_card(card: &CardDefinition) -> Checked {
+    if card.ip.is_some() || card.gateway.is_some() {
+        return invalid(
+            "only a card in a LAN has addresses of your choice: add --net with the name of a LAN"
+                .into(),
+        );
+    }
+    publish(&card.publish)?;
+    at_most("rules", card.allow.len(), RULES_MAX)?;
+    if !card.isolate && !card.allow.iter().all(Allow::names_project) {
+        return invalid(
+            "rules have no effect on a VM that all others reach: add --isolate, or remove them"
+                .into(),
+        );
+    }
+    if card.needs_router() && !card.is_private() {
+        return invalid(
+            "rules, and ports on other nodes, need the private network: add --net private".into(),
+        );
+    }
+    Ok(())
+}
+
+fn publish(ports: &[Publication]) -> Checked {
+    at_most("published ports", ports.len(), PUBLISH_MAX)?;
+    for (index, port) in ports.iter().enumerate() {
+        if port.port.host_port == 0 || port.port.guest_port == 0 {
+            return invalid(format!(
+                "{port} is not a published port: ports are 1 to 65535"
+            ));
+        }
+        if let Some(other) = ports
+            .iter()
+            .take(index)
+            .find(|other| other.collides_with(port))
+        {
+            return invalid(format!(
+                "the published ports {other} and {port} cannot both listen on the host"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn config_files(files: &[ConfigFile]) -> Checked {
+    at_most("files from documents", files.len(), CONFIG_FILES_MAX)?;
+    for (index, file) in files.iter().enumerate() {
+        let path = &file.source.path;
+        if files
+            .iter()
+            .take(index)
+            .any(|other| other.source.path == *path)
+        {
+            return invalid(format!(
+                "{path} is named twice among the files from documents"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn first_boot(seed: &FirstBoot, files: &[ConfigFile]) -> Checked {
+    at_most("ssh keys", seed.ssh_keys.len(), SSH_KEYS_MAX)?;
+    for key in &seed.ssh_keys {
+        text("an ssh key", key, SEED_BYTES_MAX)?;
+    }
+    let keys: usize = seed.ssh_keys.iter().map(String::len).sum();
+    let files: usize = files.iter().map(|file| file.content.len()).sum();
+    let bytes = keys
+        .saturating_add(seed.user_data.as_ref().map_or(0, String::len))
+        .saturating_add(files);
+    if bytes > SEED_BYTES_MAX {
+        let given = if files == 0 {
+            "user data and ssh keys"
+        } else {
+            "user data, ssh keys and files from documents"
+        };
+        return invalid(format!(
+            "{given} are {bytes} bytes; at most {SEED_BYTES_MAX} are allowed"
+        ));
+    }
+    Ok(())
+}

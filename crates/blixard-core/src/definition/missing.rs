@@ -1,0 +1,50 @@
+//! Fits the definition of a restored VM or volume to a cluster that has lost some of its pools or devices.
+
+use crate::vm::VmDefinition;
+use crate::{NodeId, PoolName, State};
+
+impl State {
+    /// Replaces a pool that no host has, that the only possible `node` lacks, or that is closed to the project, by the
+    /// default pool. Returns a sentence that says so.
+    #[doc(hidden)]
+    pub fn replace_missing_pool(
+        &self,
+        project: &str,
+        pool: &mut PoolName,
+        node: Option<NodeId>,
+    ) -> Option<String> {
+        let mut pools = self.pools.all().map(|pool| &pool.definition);
+        let exists =
+            pools.any(|known| known.name == *pool && node.is_none_or(|node| known.node == node));
+        if pool.is_default() || exists && self.is_pool_open_to(project, pool) {
+            return None;
+        }
+        let reason = if exists {
+            "is reserved for other projects"
+        } else {
+            "is gone"
+        };
+        let missing = std::mem::take(pool);
+        Some(format!(
+            "pool {missing} {reason}, so pool {pool} gets the disk"
+        ))
+    }
+
+    /// Leaves out of a definition the pool and the devices that no host has, or that the only possible `node` lacks.
+    /// Returns a sentence for each.
+    #[doc(hidden)]
+    pub fn leave_out_missing(&self, vm: &mut VmDefinition, node: Option<NodeId>) -> Vec<String> {
+        let mut notes =
+            Vec::from_iter(self.replace_missing_pool(vm.name.project(), &mut vm.pool, node));
+        vm.hardware.devices.retain(|name| {
+            let mut devices = self.devices.named(name);
+            let exists =
+                devices.any(|device| node.is_none_or(|node| device.definition.node == node));
+            if !exists {
+                notes.push(format!("device {name} is gone, so the VM no longer has it"));
+            }
+            exists
+        });
+        notes
+    }
+}

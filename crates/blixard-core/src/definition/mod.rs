@@ -1,0 +1,14 @@
+//! Creates VMs and replaces their definitions. A definition can name something of almost every other topic.
+//!
+//! The type of a definition is in `vm/definition.rs`. `operation` creates a VM from a snapshot, a backup or another VM.
+
+mod check;
+mod missing;
+mod plan;
+mod released;
+mod update;
+
+pub use plan::DefinitionPlan;
+
+pub(crate) use check::definition;
+pub(crate) use plan::check_revision;

@@ -1,0 +1,198 @@
+//! Names the devices of hosts, records their problems, and checks the devices that definitions name.
+
+use std::collections::BTreeSet;
+
+use super::record::{Device, DeviceChange, DeviceDefinition, SERIAL_CHARS_MAX};
+use crate::cluster::Actor;
+use crate::limits::{self, Checked, DEVICES_PER_NODE_MAX, impossible};
+use crate::state::check_reporter;
+use crate::vm::{Vm, VmDefinition};
+use crate::{Answer, DeviceName, NodeId, Outcome, Rejection, State};
+
+/// Functions of one IOMMU group. A guest needs a root port for each of their slots.
+const GROUP_FUNCTIONS_MAX: usize = 16;
+
+/// Returns true if two named devices of one host certainly share hardware.
+fn overlap(one: &Device, other: &Device) -> bool {
+    let mut renamed = other.definition.clone();
+    renamed.name = one.definition.name.clone();
+    renamed == one.definition || one.group.keys().any(|it| other.group.contains_key(it))
+}
+
+impl DeviceDefinition {
+    /// Checks that it selects a device of one kind.
+    ///
+    /// # Errors
+    /// The fields that are missing, or too many.
+    pub fn check(&self) -> Checked {
+        let is_usb = self.usb.is_some() || self.serial.is_some() || self.port.is_some();
+        if is_usb == self.pci.is_some() {
+            return limits::invalid(
+                "a device is either on PCI or on USB: give pci, or some of usb, serial and port"
+                    .to_owned(),
+            );
+        }
+        match &self.serial {
+            Some(serial) => limits::word("the serial number", serial, SERIAL_CHARS_MAX),
+            None => Ok(()),
+        }
+    }
+}
+
+impl State {
+    /// Checks that a device can get its name.
+    ///
+    /// # Errors
+    /// The reason why apply would reject it.
+    pub fn check_device(&self, device: &Device) -> Checked {
+        let DeviceDefinition { name, node, .. } = &device.definition;
+        device.definition.check()?;
+        device.problem.as_deref().map_or(Ok(()), limits::reason)?;
+        limits::at_most(
+            "functions in an IOMMU group",
+            device.group.len(),
+            GROUP_FUNCTIONS_MAX,
+        )?;
+        self.nodes.get(node).ok_or(Rejection::UnknownNode(*node))?;
+
+        if let Some(other) = self
+            .devices
+            .named(name)
+            .find(|it| it.is_pci() != device.is_pci())
+        {
+            let other = &other.definition;
+            return impossible(format!(
+                "{name} is {other} on node {}: choose another name",
+                other.node
+            ));
+        }
+        let others = || {
+            self.devices
+                .of(*node)
+                .filter(|it| it.definition.name != *name)
+        };
+        if let Some(other) = others().find(|other| overlap(device, other)) {
+            return impossible(format!(
+                "this device, or its IOMMU group, is named {} already: use that name",
+                other.definition.name
+            ));
+        }
+        limits::check_limit(
+            others().count(),
+            DEVICES_PER_NODE_MAX,
+            "devices of one host",
+        )
+    }
+
+    /// Returns the VM on a node that lists a device.
+    pub fn vm_with_device(&self, node: NodeId, name: &DeviceName) -> Option<&Vm> {
+        let lists_it = |vm: &&Vm| self.definition(vm).hardware.devices.contains(name);
+        self.vms_on(node)
+            .chain(self.vms_moving_to(node))
+            .find(lists_it)
+    }
+
+    pub(crate) fn change_devices(&mut self, by: Actor, change: &DeviceChange) -> Outcome {
+        match change {
+            DeviceChange::Define(device) => {
+                self.check_device(device)?;
+                let own = self
+                    .devices
+                    .by_node
+                    .entry(device.definition.node)
+                    .or_default();
+                own.insert(device.definition.name.clone(), (**device).clone());
+            }
+            DeviceChange::Remove(node, name) => self.remove_device(*node, name)?,
+            DeviceChange::Report(node, problems) => {
+                check_reporter(by, *node)?;
+                limits::at_most("devices", problems.len(), DEVICES_PER_NODE_MAX)?;
+                problems
+                    .values()
+                    .try_for_each(|problem| limits::reason(problem))?;
+                for (name, device) in self.devices.by_node.get_mut(node).into_iter().flatten() {
+                    device.problem = problems.get(name).cloned();
+                }
+            }
+        }
+        Ok(Answer::Done)
+    }
+
+    fn remove_device(&mut self, node: NodeId, name: &DeviceName) -> Checked {
+        let unknown = || Rejection::UnknownDevice(node, name.clone());
+        self.devices.get(node, name).ok_or_else(unknown)?;
+        let is_last = self.devices.named(name).count() == 1;
+        let lists_it = |vm: &&Vm| self.definition(vm).hardware.devices.contains(name);
+        let user = match is_last {
+            true => self.vms.values().find(lists_it),
+            false => self.vm_with_device(node, name),
+        };
+        if let Some(Vm { name: vm, .. }) = user {
+            return impossible(format!(
+                "VM {vm} has device {name}: first `blixard vm set {vm} --unset device`"
+            ));
+        }
+
+        self.devices.by_node.entry(node).or_default().remove(name);
+        self.devices
+            .by_node
+            .retain(|_, devices| !devices.is_empty());
+        // A later device of this name is another one.
+        if is_last {
+            for project in self.teams.projects.values_mut() {
+                project.devices.remove(name);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a host has each of the devices that a VM or project gains.
+    pub(crate) fn check_added_devices(
+        &self,
+        wanted: &BTreeSet<DeviceName>,
+        present: Option<&BTreeSet<DeviceName>>,
+    ) -> Checked {
+        let is_added = |name: &&DeviceName| present.is_none_or(|it| !it.contains(*name));
+        let mut added = wanted.iter().filter(is_added);
+        match added.find(|name| self.devices.named(name).next().is_none()) {
+            None => Ok(()),
+            Some(name) => impossible(format!(
+                "no host has a device named {name}: ask an admin to name it with `blixard device add`"
+            )),
+        }
+    }
+
+    /// Returns the reason why the guest of a VM cannot be saved, if its devices prevent that.
+    pub(crate) fn device_obstacle(&self, vm: &Vm) -> Option<String> {
+        let definition = self.definition(vm);
+        let name = definition.hardware.devices.first()?;
+        Some(format!("its guest has the device {name}: stop it instead"))
+    }
+
+    /// Returns true if a VM gains or loses a PCI device, which its running guest cannot.
+    pub(crate) fn changes_pci_devices(&self, vm: &Vm, new: &VmDefinition) -> bool {
+        let old = self.definition(vm);
+        let mut changed = old
+            .hardware
+            .devices
+            .symmetric_difference(&new.hardware.devices);
+        changed.any(|name| self.devices.named(name).any(Device::is_pci))
+    }
+}
+
+impl DeviceChange {
+    /// Describes a change that an admin has asked for.
+    pub(crate) fn audit_object(&self) -> Option<String> {
+        match self {
+            Self::Define(device) => {
+                let definition = &device.definition;
+                Some(format!(
+                    "device {} node={} {definition}",
+                    definition.name, definition.node
+                ))
+            }
+            Self::Remove(node, name) => Some(format!("remove device {name} node={node}")),
+            Self::Report(..) => None,
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! USB and PCI devices of hosts that an admin has named for guests.
+
+mod change;
+mod record;
+
+pub use record::{
+    Device, DeviceChange, DeviceDefinition, DeviceIds, Devices, PciAddress, PciGroup, UsbPort,
+};

@@ -1,0 +1,19 @@
+//! The records of all disks on hosts: the own disks of VMs, volumes and replicas. Says where each disk is, to whom it
+//! belongs, and which disks are copied together.
+//!
+//! `volume` and `replica` have the commands about volumes and replicas.
+
+mod change;
+mod groups;
+mod owners;
+mod record;
+mod volume;
+
+pub use groups::{DiskDuty, DiskGroup, GroupDisk};
+pub use record::Disk;
+pub use volume::{
+    Failover, GroupName, Promotion, Replica, Salvage, Storage, StorageEvent, StorageEventKind,
+    StorageReport, Volume,
+};
+
+pub(crate) use volume::Update;

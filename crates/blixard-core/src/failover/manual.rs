@@ -1,0 +1,276 @@
+//! Chooses the replica for a failover that a user asks for, and says what that failover would lose.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use crate::cluster::FeatureLevel;
+use crate::copies::{self, CopyRank};
+use crate::disk::DiskGroup;
+use crate::limits::listed;
+use crate::point::SnapshotName;
+use crate::stamp::Stamp;
+use crate::trash::Restoration;
+use crate::{BlobHash, NodeId, PointId, State, UnixMs};
+
+/// Complete point of a replica, as its node describes it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReplicaPoint {
+    /// Its instant.
+    pub at: UnixMs,
+    /// [Version](State::version_at_rest) of its disks, if nothing wrote to them.
+    pub version: Option<BlobHash>,
+    /// Snapshots that the replica has. Nodes of release 0.3.0 do not tell.
+    pub snapshots: Option<Vec<PointId>>,
+    /// Stamps of its disks. A replica of release 0.4.0 or earlier has none.
+    pub stamps: Vec<Stamp>,
+}
+
+/// Answer of a node that was asked for the point of its replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ReplicaAnswer {
+    /// The node has not answered.
+    Silent,
+    /// The node does not have all disks from one instant.
+    Incomplete,
+    /// The node has this point.
+    Complete(ReplicaPoint),
+}
+
+/// A possible failover.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FailoverPlan {
+    /// Node of the replica.
+    pub to: NodeId,
+    /// Instant of its point.
+    pub point_at: UnixMs,
+    /// True if the replica has every write to the disks.
+    pub is_current: bool,
+    /// Snapshots that the replica lacks.
+    pub lacking_snapshots: Vec<SnapshotName>,
+    /// True if the saved memory of a suspended guest is lost.
+    pub loses_memory: bool,
+}
+
+impl ReplicaPoint {
+    /// Describes a point.
+    pub fn new(at: UnixMs, version: Option<BlobHash>, snapshots: Option<Vec<PointId>>) -> Self {
+        Self {
+            at,
+            version,
+            snapshots,
+            stamps: Vec::new(),
+        }
+    }
+}
+
+impl State {
+    /// Chooses the newest replica of a group whose node has answered and has room. `from_answers` is true if the group's
+    /// own node has answered.
+    ///
+    /// # Errors
+    /// The reason why there is no failover, with the next step.
+    pub fn plan_failover(
+        &self,
+        group: &DiskGroup,
+        from_answers: bool,
+        answers: &BTreeMap<NodeId, ReplicaAnswer>,
+    ) -> Result<FailoverPlan, String> {
+        let name = &group.name;
+        if answers.is_empty() {
+            if let Some(node) = group
+                .vm()
+                .and_then(|vm| self.nodes_with_old_disks(vm).next())
+            {
+                let next_step = match self.obstacle_of_offer(node, group.id) {
+                    Some(obstacle) => format!(", but {obstacle}: repair that"),
+                    None => ": start that node".to_owned(),
+                };
+                return Err(format!(
+                    "node {node} has the disks that {name} had before its last failover{next_step}, and try again"
+                ));
+            }
+            return Err(format!(
+                "{name} has no replica: restore a backup instead, see `blixard backup list`"
+            ));
+        }
+        if from_answers {
+            self.check_at_rest(group)?;
+        }
+
+        let version = self.version_at_rest(group);
+        let mut plans = Vec::new();
+        let mut refusals = Vec::new();
+        let mut lacks_files = false;
+        for (node, answer) in answers {
+            match (self.check_failover(group, *node), answer) {
+                (Err(rejection), _) => refusals.push(rejection.to_string()),
+                (Ok(()), ReplicaAnswer::Silent) => {
+                    refusals.push(format!("node {node} does not answer"));
+                }
+                (Ok(()), ReplicaAnswer::Incomplete) => {
+                    lacks_files = true;
+                    refusals.push(format!(
+                        "node {node} does not have all disks from one instant"
+                    ));
+                }
+                (Ok(()), ReplicaAnswer::Complete(point)) => {
+                    let plan = FailoverPlan {
+                        to: *node,
+                        point_at: point.at,
+                        is_current: version.is_some() && point.version == version
+                            || self.are_complete(&point.stamps),
+                        lacking_snapshots: self.snapshots_lacked(group, point.snapshots.as_deref()),
+                        loses_memory: self.is_suspended(group),
+                    };
+                    plans.push((plan, self.rank_of_replica(group, &point.stamps)));
+                }
+            }
+        }
+
+        plans
+            .into_iter()
+            .max_by_key(|(plan, rank)| {
+                let lacking = Reverse(plan.lacking_snapshots.len());
+                (
+                    plan.is_current,
+                    plan.is_current.then_some(lacking),
+                    *rank,
+                    plan.point_at,
+                )
+            })
+            .map(|(plan, _)| plan)
+            .ok_or_else(|| {
+                refusals.extend(self.advice_on_volumes(group));
+                // A failover may have overtaken a restore on that node, whose entry is then still in the trash.
+                if lacks_files && !from_answers && self.level >= FeatureLevel::FOURTH {
+                    refusals.push(copies::advice_on_trash(name));
+                }
+                format!("no replica can take over {name}: {}", refusals.join("; "))
+            })
+    }
+
+    /// Returns true if the disks of a replica have every write.
+    pub(super) fn are_complete(&self, stamps: &[Stamp]) -> bool {
+        !stamps.is_empty() && stamps.iter().all(|stamp| self.has_all_writes(stamp))
+    }
+
+    pub(super) fn rank_of_replica(&self, group: &DiskGroup, stamps: &[Stamp]) -> CopyRank {
+        let first = group.disks[0].id;
+        let stamp = stamps.iter().find(|stamp| stamp.disk == first);
+        self.rank_of_copy(first, stamp)
+    }
+
+    /// Checks that no replica is newer than the entry of the trash which is about to replace a lost group. The answers
+    /// decide, because the state learns only later that a replica is whole.
+    ///
+    /// # Errors
+    /// The node with the newest replica, and the next step.
+    pub fn check_entry_is_newest(
+        &self,
+        group: &DiskGroup,
+        restoration: &Restoration,
+        answers: &BTreeMap<NodeId, ReplicaAnswer>,
+    ) -> Result<(), String> {
+        self.check_stamped_entry_is_newest(group, restoration, &[], answers)
+    }
+
+    /// Checks the same for an entry whose disks have these stamps.
+    #[doc(hidden)]
+    pub fn check_stamped_entry_is_newest(
+        &self,
+        group: &DiskGroup,
+        restoration: &Restoration,
+        stamps: &[Stamp],
+        answers: &BTreeMap<NodeId, ReplicaAnswer>,
+    ) -> Result<(), String> {
+        let entry = (self.rank_of_replica(group, stamps), restoration.point_at);
+        let mut newer = Vec::new();
+        for (node, answer) in answers {
+            if let ReplicaAnswer::Complete(point) = answer {
+                let replica = (self.rank_of_replica(group, &point.stamps), point.at);
+                if replica > entry {
+                    newer.push((replica, *node));
+                }
+            }
+        }
+        let Some((_, node)) = newer.into_iter().max() else {
+            return Ok(());
+        };
+        Err(format!(
+            "node {node} has a replica of {} that is newer than the entry in the trash: run {}, or restore the entry \
+             by its id {}",
+            group.name,
+            group.name.command("failover"),
+            restoration.entry.id
+        ))
+    }
+
+    fn is_suspended(&self, group: &DiskGroup) -> bool {
+        group
+            .vm()
+            .is_some_and(|vm| self.moves.suspended.contains_key(&vm))
+    }
+
+    /// Returns the snapshots of a group that are not among the `present` ones of a replica, if those are known.
+    pub fn snapshots_lacked(
+        &self,
+        group: &DiskGroup,
+        present: Option<&[PointId]>,
+    ) -> Vec<SnapshotName> {
+        let (Some(vm), Some(present)) = (group.vm(), present) else {
+            return Vec::new();
+        };
+        let snapshots = self.points_of(vm).snapshots.iter();
+        snapshots
+            .filter(|snapshot| !present.contains(&snapshot.point.id))
+            .map(|snapshot| snapshot.name.clone())
+            .collect()
+    }
+
+    /// Names the way to fail over with a VM's own disk alone, if a node has that.
+    fn advice_on_volumes(&self, group: &DiskGroup) -> Option<String> {
+        if group.disks.len() < 2 || !self.has_whole_replica(group.id) {
+            return None;
+        }
+        let volumes = group
+            .disks
+            .iter()
+            .filter_map(|it| self.storage.volumes.get(&it.id));
+        // The saved memory keeps a suspended VM from giving up a volume.
+        let stop = if self.is_suspended(group) {
+            format!("{} and ", group.name.command("stop"))
+        } else {
+            String::new()
+        };
+        Some(format!(
+            "if a replica lacks one of the volumes {}, run {stop}`blixard volume detach NAME --force` to go on without it",
+            listed(volumes.map(|volume| &volume.definition.name))
+        ))
+    }
+
+    /// Checks that the disks of a group may be taken from a node that answers.
+    ///
+    /// # Errors
+    /// The reason why not, with the next step.
+    pub fn check_at_rest(&self, group: &DiskGroup) -> Result<(), String> {
+        let Some(node) = group.node else {
+            return Ok(());
+        };
+        if let Some(name) = group.name.vm().filter(|_| self.is_suspended(group)) {
+            return Err(format!(
+                "VM {name} is suspended, and only node {node} has its memory: run `blixard vm resume {name}` and \
+                 `blixard vm migrate {name}`, or discard the memory with `blixard vm stop {name}`"
+            ));
+        }
+        if self.version_at_rest(group).is_none() && self.promotion_of(group).is_none() {
+            return Err(format!(
+                "node {node} answers, and {} may run there: stop it first",
+                group.name
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,9 @@
+//! Turns each command into events and an entry of the audit trail.
+//!
+//! `event` has the records.
+
+mod audit;
+mod events;
+mod notes;
+
+pub use notes::SILENT_AFTER_MS;

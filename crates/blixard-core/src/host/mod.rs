@@ -1,0 +1,17 @@
+//! The abilities of hosts, and the hardware that each guest has got from its host.
+//!
+//! A node tries its abilities, and reports them in its [`Hypervisor`]. Placements, replicas, failovers and migrations
+//! all decide by `State::check_host`.
+
+mod accelerators;
+mod architectures;
+mod change;
+mod check;
+mod live;
+mod record;
+mod shared;
+
+pub use live::RunHardware;
+pub use record::{HostAbilities, HostFeature, Lack, RunReport, Runs, WorkloadHealth};
+
+pub(crate) use check::{Fallbacks, Unfit};

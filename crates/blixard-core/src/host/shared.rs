@@ -1,0 +1,154 @@
+//! Chooses the machine type and the CPU of a guest so that all hosts can continue it.
+
+use std::collections::BTreeMap;
+
+use super::accelerators::{KVM, LATE_EMULATED, MICROVM, TCG};
+use crate::cluster::{Architecture, FeatureLevel};
+use crate::migration::Hypervisor;
+use crate::vm::{Vm, VmDefinition};
+use crate::{NodeId, State};
+
+/// QEMU's models for `cluster`, best first. Processors of either maker can run the last ones.
+const SHARED_MODELS: [&str; 18] = [
+    "GraniteRapids",
+    "SapphireRapids",
+    "EPYC-Genoa",
+    "Icelake-Server-noTSX",
+    "Cascadelake-Server-noTSX",
+    "Skylake-Server-noTSX-IBRS",
+    "EPYC-Milan",
+    "EPYC-Rome",
+    "EPYC",
+    "Skylake-Client-noTSX-IBRS",
+    "Broadwell-noTSX",
+    "Haswell-noTSX",
+    "IvyBridge",
+    "SandyBridge",
+    "Westmere",
+    "Nehalem",
+    "Penryn",
+    "kvm64",
+];
+/// Features with which a guest defends itself against speculative execution. Many of QEMU's models lack them.
+const DEFENCES: [&str; 14] = [
+    "amd-ssbd",
+    "amd-stibp",
+    "auto-ibrs",
+    "bhi-ctrl",
+    "flush-l1d",
+    "ibpb",
+    "ibrs",
+    "md-clear",
+    "pcid",
+    "spec-ctrl",
+    "ssbd",
+    "stibp",
+    "verw-clear",
+    "virt-ssbd",
+];
+/// Features that let a guest run VMs, and those that make them fast on AMD.
+const NESTING: [&str; 2] = ["svm", "vmx"];
+const FAST_NESTING: [&str; 2] = ["npt", "nrip-save"];
+
+impl State {
+    fn hypervisors_for(&self, architecture: Architecture) -> impl Iterator<Item = &Hypervisor> {
+        let all = self.moves.hypervisors.values();
+        all.filter(move |it| it.architecture == architecture)
+    }
+
+    /// Returns the newest version of the PC that all hypervisors for x86-64 have, if they share one.
+    pub fn shared_machine_type(&self) -> Option<&String> {
+        self.shared_machine_type_for(Architecture::Amd64)
+    }
+
+    /// Returns the newest machine type that all hypervisors for an architecture have, if they share one.
+    pub fn shared_machine_type_for(&self, architecture: Architecture) -> Option<&String> {
+        let all = || {
+            self.hypervisors_for(architecture)
+                .filter(|it| !it.machine_types.is_empty())
+        };
+        let is_shared =
+            |name: &&String| *name != MICROVM && all().all(|it| it.machine_types.contains(name));
+        all().next()?.machine_types.iter().find(is_shared)
+    }
+
+    /// Returns the named CPU model with which a VM starts on a node, or none for the default of its accelerator.
+    pub fn cpu_model_on(&self, node: NodeId, definition: &VmDefinition) -> Option<String> {
+        let model = definition.cpu.as_ref()?;
+        if !model.is_cluster() {
+            return model.name().map(str::to_owned);
+        }
+
+        // All emulated guests have the same model. On ARM, KVM offers only the host's processor.
+        self.moves
+            .hypervisors
+            .get(&node)
+            .filter(|own| own.accelerator == KVM && !own.architecture.is_arm())?;
+        let with_kvm = || {
+            self.hypervisors_for(Architecture::Amd64)
+                .filter(|it| it.accelerator == KVM)
+        };
+        SHARED_MODELS
+            .into_iter()
+            .find(|name| with_kvm().all(|it| it.cpu_models.contains(*name)))
+            .map(str::to_owned)
+    }
+
+    /// Returns the processor features that a VM's guest gets (true) or loses (false) on a node.
+    pub fn cpu_features_on(&self, node: NodeId, vm: &Vm) -> BTreeMap<String, bool> {
+        match self.moves.hypervisors.get(&node) {
+            Some(own) if own.architecture.is_arm() => BTreeMap::new(),
+            Some(own) if own.accelerator == TCG => self.features_for_emulation(),
+            _ => self.features_for_kvm(node, vm),
+        }
+    }
+
+    /// Turns off what one of the hosts without KVM cannot emulate.
+    fn features_for_emulation(&self) -> BTreeMap<String, bool> {
+        let mut features = BTreeMap::new();
+        for other in self.hypervisors_for(Architecture::Amd64) {
+            if let Some(host) = &other.abilities
+                && other.accelerator == TCG
+            {
+                let lacked = LATE_EMULATED
+                    .into_iter()
+                    .filter(|name| !host.cpu_features.contains(*name));
+                features.extend(lacked.map(|name| (name.to_owned(), false)));
+            }
+        }
+        features
+    }
+
+    fn features_for_kvm(&self, node: NodeId, vm: &Vm) -> BTreeMap<String, bool> {
+        let definition = self.definition(vm);
+        let mut features = BTreeMap::new();
+        let keeps_nesting =
+            self.level < FeatureLevel::FOURTH || self.runs.nested_by_default.contains(&vm.id);
+        if !definition.hardware.nested.unwrap_or(keeps_nesting) {
+            features.extend(NESTING.map(|name| (name.to_owned(), false)));
+        }
+
+        // The host's own processor has all other features.
+        let (Some(own), Some(model)) = (
+            self.abilities_of(node),
+            self.cpu_model_on(node, &definition),
+        ) else {
+            return features;
+        };
+        let mut added = Vec::from(DEFENCES);
+        for other in self.hypervisors_for(Architecture::Amd64) {
+            if let Some(host) = &other.abilities
+                && host.cpu_vendor == own.cpu_vendor
+                && other.cpu_models.contains(&model)
+            {
+                added.retain(|name| host.cpu_features.contains(*name));
+            }
+        }
+        if definition.hardware.nested == Some(true) {
+            added.extend(NESTING.into_iter().chain(FAST_NESTING));
+        }
+        added.retain(|name| own.cpu_features.contains(*name));
+        features.extend(added.into_iter().map(|name| (name.to_owned(), true)));
+        features
+    }
+}

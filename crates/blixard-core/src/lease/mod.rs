@@ -1,0 +1,16 @@
+//! Leases: a protected guest executes only while its node has a lease from the leader.
+//!
+//! This topic has the records, and the decisions of the leader and of guards. `failover` has the commands.
+
+mod enforcer;
+mod grantor;
+mod protection;
+mod record;
+
+pub use enforcer::{Enforcer, GuardStep};
+pub use grantor::{Grantor, LeaderContacts, lease_ms};
+pub use protection::GuardOrder;
+pub use record::{
+    Availability, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, Lease,
+    LeaseRequest, Permit, Protection,
+};

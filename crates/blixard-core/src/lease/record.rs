@@ -1,0 +1,309 @@
+//! Records of leases and of the protection of VMs, from feature level 3 on. `protection.rs` has the decisions.
+//!
+//! A protected guest executes only while its node has a lease. The leader fences a node whose lease has certainly ended,
+//! and then moves its VMs. The state has the holder of each lease. Its end changes twice a second, so only the leader and
+//! the holder know it.
+//!
+//! ```text
+//! lease:       vacant --SetHolder--> held <--SetHolder--> fenced        each step takes a new lease epoch
+//! protection:  (none) --Protect--> pending --Enforced--> enforced --Unprotect--> (none)
+//! ```
+//!
+//! A VM whose pool has failed leaves a node that still has its lease. The leader evicts the VM, which begins a run that
+//! the node never launches. Once the node has reported that run, the earlier guest has ended, and the VM moves.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::disk::Promotion;
+use crate::point::SnapshotName;
+use crate::vm::{Placement, VmName};
+use crate::{HolderId, NodeId, UnixMs, VmId};
+
+/// Leases of nodes, and the VMs that depend on them.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Availability {
+    /// Leases of the nodes that have had a protected VM.
+    pub leases: BTreeMap<NodeId, Lease>,
+    /// VMs whose guests have to run under the lease of their node.
+    pub protections: BTreeMap<VmId, Protection>,
+    /// Last number that a lease epoch or a protection has got. No number is used twice.
+    pub last_number: u64,
+    /// Nodes whose hardware watchdog is configured and does not run, each with the cause.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[doc(hidden)]
+    pub watchdog_failures: BTreeMap<NodeId, String>,
+}
+
+/// Lease of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Lease {
+    /// Number that changes with the holder. The leader grants the lease only to a node that has applied it.
+    pub epoch: u64,
+    /// The data directory and boot that may renew it. Without one, no protected guest executes on the node.
+    pub holder: Option<HolderId>,
+    /// Longest time for which a grant may still be valid.
+    pub length_ms: u64,
+    /// Time of the fence, while the node is fenced.
+    pub fenced_at: Option<UnixMs>,
+}
+
+/// Protection of a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Protection {
+    /// Number by which guards tell it from earlier and later ones.
+    pub number: u64,
+    /// True once the guard has confirmed it. All later guards enforce the lease from their start.
+    pub is_enforced: bool,
+    /// Reason why the VM is still on its fenced node, or in its failed pool.
+    pub obstacle: Option<String>,
+    /// True while its node launches no guest, because the VM is about to leave a failed pool.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_evicted: bool,
+}
+
+/// Decision of the leader, or report of a node, about leases and protection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum AvailabilityChange {
+    /// Gives a lease to another holder, or fences its node. Only the leader that has decided it may write it, in the same
+    /// term: another one may have granted the lease again.
+    SetHolder {
+        /// The node.
+        node: NodeId,
+        /// Lease epoch that ends.
+        epoch: u64,
+        /// The new holder; none for a fence.
+        holder: Option<HolderId>,
+        /// Length of the lease from now on.
+        length_ms: u64,
+    },
+    /// Changes the length of a lease, under the same condition.
+    SetLength {
+        /// The node.
+        node: NodeId,
+        /// Its lease epoch.
+        epoch: u64,
+        /// The new length.
+        length_ms: u64,
+    },
+    /// Asks the node of a VM to put its guest under the lease.
+    Protect(VmId),
+    /// Ends the protection of a VM. Only then may its guard ignore the lease.
+    Unprotect(VmId),
+    /// Reports that the guard of a VM enforces the lease.
+    Enforced {
+        /// The VM.
+        vm: VmId,
+        /// Placement of its guest.
+        at: Placement,
+        /// Number of the protection.
+        number: u64,
+    },
+    /// Moves a protected VM away from its fenced node, or after its eviction.
+    MoveVm {
+        /// The VM.
+        vm: VmId,
+        /// Epoch of its present placement.
+        epoch: u64,
+        /// Its new node, which promotes its replica.
+        to: Promotion,
+        /// Instant of that replica's point. A VM without disks has none.
+        point_at: Option<UnixMs>,
+    },
+    /// Records why a VM cannot leave its fenced node, or its failed pool.
+    Strand {
+        /// The VM.
+        vm: VmId,
+        /// The reason.
+        reason: String,
+    },
+    /// Ends the guest of a protected VM whose pool has failed, so that the VM can move.
+    Evict {
+        /// The VM.
+        vm: VmId,
+        /// Epoch of its present placement.
+        epoch: u64,
+    },
+    /// Reports whether the hardware watchdog of a node fails.
+    ReportWatchdog {
+        /// The node.
+        node: NodeId,
+        /// The cause; none if the watchdog runs, or is not needed.
+        failure: Option<String>,
+    },
+}
+
+/// Request of a node for its lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LeaseRequest {
+    /// The data directory and boot that asks.
+    pub holder: HolderId,
+    /// Lease epoch that the node has applied.
+    pub epoch: u64,
+    /// Wanted length. The leader may grant less.
+    pub length_ms: u64,
+}
+
+/// A granted lease, as a node passes it to its guards. Readers ignore fields that they do not know.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Permit {
+    /// The holder of the lease.
+    pub holder: HolderId,
+    /// End of the lease, in milliseconds since the host has booted.
+    pub end_ms: u64,
+    /// VMs that were placed on the node under this lease, each with the epoch of its placement.
+    pub vms: BTreeMap<VmId, u64>,
+}
+
+/// Event about a lease, a protection, or the files that a failover has left behind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct AvailabilityEvent {
+    /// Node on which it happened.
+    pub node: NodeId,
+    /// VM that it is about.
+    pub vm: Option<VmName>,
+    /// Its kind.
+    pub what: AvailabilityEventKind,
+}
+
+/// Kind of an [`AvailabilityEvent`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum AvailabilityEventKind {
+    /// The lease of a node has ended.
+    Fenced,
+    /// A fenced node has its lease again.
+    Unfenced,
+    /// The guard of a VM enforces the lease.
+    Protected,
+    /// A VM no longer depends on the lease.
+    Unprotected,
+    /// A VM has left a fenced node.
+    Restarted {
+        /// That node.
+        from: NodeId,
+        /// Instant of the point from which it continues. A VM without disks has none.
+        point_at: Option<UnixMs>,
+    },
+    /// A VM cannot leave its fenced node or its failed pool, for this reason.
+    Stranded(String),
+    /// The last writes of a VM on its old node are in this snapshot.
+    Salvaged(SnapshotName),
+    /// The old node of a VM keeps its files as they are, for this reason.
+    NotSalvaged(String),
+    /// A VM has left a node on which its pool has failed.
+    LeftPool {
+        /// That node.
+        from: NodeId,
+        /// Instant of the point from which it continues.
+        point_at: Option<UnixMs>,
+    },
+}
+
+impl LeaseRequest {
+    /// Creates a request.
+    pub fn new(holder: HolderId, epoch: u64, length_ms: u64) -> Self {
+        Self {
+            holder,
+            epoch,
+            length_ms,
+        }
+    }
+}
+
+impl Permit {
+    /// Creates a permit for these VMs.
+    pub fn new(holder: HolderId, end_ms: u64, vms: BTreeMap<VmId, u64>) -> Self {
+        Self {
+            holder,
+            end_ms,
+            vms,
+        }
+    }
+
+    /// Returns the time until which the guest of a placement may execute, if the permit covers it.
+    pub fn end_for(&self, vm: VmId, epoch: u64) -> Option<u64> {
+        (self.vms.get(&vm) == Some(&epoch)).then_some(self.end_ms)
+    }
+}
+
+impl AvailabilityEvent {
+    pub(crate) fn name(&self) -> &'static str {
+        match self.what {
+            AvailabilityEventKind::Fenced => "node fenced",
+            AvailabilityEventKind::Unfenced => "node unfenced",
+            AvailabilityEventKind::Protected => "vm protected",
+            AvailabilityEventKind::Unprotected => "vm unprotected",
+            AvailabilityEventKind::Restarted { .. } | AvailabilityEventKind::LeftPool { .. } => {
+                "failed over"
+            }
+            AvailabilityEventKind::Stranded(_) => "failover blocked",
+            AvailabilityEventKind::Salvaged(_) => "last writes saved",
+            AvailabilityEventKind::NotSalvaged(_) => "last writes left",
+        }
+    }
+}
+
+impl fmt::Display for AvailabilityEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        use AvailabilityEventKind::*;
+
+        let node = self.node;
+        let vm = self.vm.as_ref().map_or("", VmName::as_str);
+        match &self.what {
+            Fenced => write!(f, "node {node} is fenced: its lease has ended"),
+            Unfenced => write!(f, "node {node} has its lease again"),
+            Protected => write!(f, "HA of VM {vm} is active on node {node}"),
+            Unprotected => write!(f, "HA of VM {vm} is no longer active"),
+            Restarted {
+                from,
+                point_at: None,
+            } => {
+                write!(
+                    f,
+                    "VM {vm} restarts on node {node}, after the loss of node {from}"
+                )
+            }
+            Restarted {
+                from,
+                point_at: Some(at),
+            } => {
+                let time = at.time_of_day();
+                write!(
+                    f,
+                    "VM {vm} restarts on node {node} from its point of {time}, after the loss of node {from}"
+                )
+            }
+            LeftPool { from, point_at } => {
+                write!(f, "VM {vm} restarts on node {node}")?;
+                if let Some(at) = point_at {
+                    write!(f, " from its point of {}", at.time_of_day())?;
+                }
+                write!(f, ", after the failure of its pool on node {from}")
+            }
+            Stranded(reason) => write!(f, "VM {vm} cannot fail over from node {node}: {reason}"),
+            Salvaged(name) => write!(
+                f,
+                "snapshot {name} of VM {vm} has its last writes on node {node}"
+            ),
+            NotSalvaged(reason) => {
+                write!(
+                    f,
+                    "node {node} has made no snapshot of the last writes of VM {vm}: {reason}"
+                )
+            }
+        }
+    }
+}

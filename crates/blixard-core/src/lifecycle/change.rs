@@ -1,0 +1,294 @@
+//! Vms: requests of users, decisions of the scheduler and reports of nodes.
+
+use crate::pool::Space;
+use crate::vm::{GuestHalt, Observed, Phase, Placement, Power, Vm};
+use crate::{
+    Answer, DiskId, NodeId, Outcome, Rejection, Revision, State, UnixMs, VmId, definition, limits,
+};
+
+impl Vm {
+    fn answer(&self) -> Outcome {
+        Ok(Answer::Vm {
+            id: self.id,
+            run: self.desired.run,
+        })
+    }
+
+    /// Returns true if the present run is over and only a user can begin another.
+    pub(crate) fn is_run_over(&self) -> bool {
+        self.observed.as_ref().is_some_and(|observed| {
+            let over = matches!(
+                observed.phase,
+                Phase::Stopped { .. }
+                    | Phase::Failed {
+                        retrying: false,
+                        ..
+                    }
+            );
+            over && observed.run == self.desired.run
+        })
+    }
+
+    /// Returns true if the VM has no guest, and gets none until a user starts it.
+    pub(crate) fn is_off(&self) -> bool {
+        self.is_run_over() || self.desired.power == Power::Off && !self.has_been_started()
+    }
+
+    pub(crate) fn begin_run(&mut self) {
+        self.desired.power = Power::On;
+        self.desired.run = self.desired.run.saturating_add(1);
+    }
+}
+
+impl State {
+    /// Returns the vm, if it accepts orders: it must not be in deletion.
+    fn vm_not_deleting(&mut self, id: VmId) -> Result<&mut Vm, Rejection> {
+        let vm = self.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
+        if vm.desired.deleting {
+            Err(Rejection::VmDeleting(vm.name.clone()))
+        } else {
+            Ok(vm)
+        }
+    }
+
+    /// Returns the vm, if it is placed on `node` under `epoch`.
+    fn vm_placed(&mut self, id: VmId, node: NodeId, epoch: u64) -> Result<&mut Vm, Rejection> {
+        let vm = self.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
+        if vm.placement == Some(Placement { node, epoch }) {
+            Ok(vm)
+        } else {
+            Err(Rejection::StaleEpoch { epoch: vm.epoch })
+        }
+    }
+
+    /// Starts a vm. A vm that runs, or is about to run, keeps its run.
+    pub(crate) fn start_vm(&mut self, id: VmId) -> Outcome {
+        self.check_not_restoring(id)?;
+        let needs_run = self.vms.get(&id).is_some_and(|vm| self.needs_new_run(vm));
+        if needs_run {
+            self.check_not_moving(id)?;
+            self.check_has_its_data(id)?;
+        }
+        let vm = self.vm_not_deleting(id)?;
+        if needs_run {
+            vm.begin_run();
+        }
+        vm.answer()
+    }
+
+    /// Returns true if a start of the VM begins another run.
+    pub(crate) fn needs_new_run(&self, vm: &Vm) -> bool {
+        let is_reported = vm.observed.as_ref().map(|it| it.run) == Some(vm.desired.run);
+        let has_failed = is_reported && self.halts.get(&vm.id) == Some(&GuestHalt::Failed);
+        has_failed || !vm.should_run()
+    }
+
+    /// Stops a vm. A second stop can shorten the time that the guest has to shut down, but not extend it.
+    pub(crate) fn stop_vm(&mut self, id: VmId, timeout_ms: u64) -> Outcome {
+        limits::stop_timeout(timeout_ms)?;
+        let vm = self.vm_not_deleting(id)?;
+        let stop_timeout_ms = match vm.desired.power {
+            Power::On => timeout_ms,
+            Power::Off => timeout_ms.min(vm.desired.stop_timeout_ms),
+        };
+        vm.desired.power = Power::Off;
+        vm.desired.stop_timeout_ms = stop_timeout_ms;
+        let answer = vm.answer();
+        self.cancel_moves(|moving, _| moving == id, "it was stopped");
+        self.moves.suspended.remove(&id);
+        answer
+    }
+
+    pub(crate) fn restart_vm(&mut self, id: VmId, timeout_ms: u64) -> Outcome {
+        limits::stop_timeout(timeout_ms)?;
+        self.check_not_restoring(id)?;
+        self.check_not_moving(id)?;
+        self.check_has_its_data(id)?;
+        let vm = self.vm_not_deleting(id)?;
+        vm.desired.stop_timeout_ms = timeout_ms;
+        vm.begin_run();
+        let answer = vm.answer();
+        self.moves.suspended.remove(&id);
+        answer
+    }
+
+    /// Checks that a VM may be deleted, and that it has the expected revision.
+    ///
+    /// # Errors
+    /// The reason why apply would reject the deletion.
+    pub fn check_deletion(&self, id: VmId, expected: Option<Revision>) -> Result<(), Rejection> {
+        let definition = self.definition(self.vms.get(&id).ok_or(Rejection::UnknownVm)?);
+        definition::check_revision(&definition, expected)?;
+        if definition.protect {
+            Err(Rejection::VmProtected(definition.name.clone()))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Deletes a vm. A placed vm stays in the state until its node has removed every file.
+    pub(crate) fn delete_vm(&mut self, id: VmId, expected: Option<Revision>) -> Outcome {
+        self.check_deletion(id, expected)?;
+        let answer = self.vms[&id].answer();
+        self.storage.updates.remove(&id);
+        self.begin_deletion(id);
+        answer
+    }
+
+    pub(crate) fn begin_deletion(&mut self, id: VmId) {
+        match self.vms.get_mut(&id).filter(|vm| vm.placement.is_some()) {
+            Some(vm) => {
+                vm.desired.deleting = true;
+                vm.desired.power = Power::Off;
+                self.abandon_run(id, "it was deleted");
+            }
+            None => self.remove_deleted_vm(id),
+        }
+    }
+
+    /// Places a vm. Everything but reachability is checked again, because other commands were applied since the
+    /// scheduler decided.
+    pub(crate) fn place_vm(&mut self, id: VmId, node: NodeId, epoch: u64) -> Outcome {
+        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+        if vm.desired.deleting {
+            return Err(Rejection::VmDeleting(vm.name.clone()));
+        }
+        if let Some(placement) = vm.placement {
+            return Err(Rejection::AlreadyPlaced(placement.node));
+        }
+        if self.awaits_failover(vm) {
+            return Err(Rejection::Impossible(format!(
+                "VM {} waits for a failover to its replica",
+                vm.name
+            )));
+        }
+        if vm.epoch.checked_add(1) != Some(epoch) {
+            return Err(Rejection::StaleEpoch { epoch: vm.epoch });
+        }
+        let member = self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
+        self.can_carry(member, vm)
+            .map_err(|reason| Rejection::DoesNotFit {
+                node,
+                reason: reason.to_string(),
+            })?;
+        let vm = self.vm_not_deleting(id)?;
+        vm.epoch = epoch;
+        vm.placement = Some(Placement { node, epoch });
+        vm.observed = None;
+        let answer = vm.answer();
+        self.reindex(id);
+        self.add_disk_of(id);
+        self.drop_replicas_of(DiskId::of_vm(id));
+        self.assign_volumes(id);
+        assert!(
+            self.is_within_capacity(id, node),
+            "the vms on node {node} exceed its capacity"
+        );
+        answer
+    }
+
+    /// Checks invariant 7 of `ARCHITECTURE.md` apart from the decision: no resource that the vm takes is promised
+    /// beyond the node's capacity. A resource that the vm does not take may be over capacity already, if the node has
+    /// shrunk.
+    fn is_within_capacity(&self, id: VmId, node: NodeId) -> bool {
+        let (Some(vm), Some(member)) = (self.vms.get(&id), self.nodes.get(&node)) else {
+            return false;
+        };
+        let needs = Space::of_vm(&self.definition(vm));
+        let used = self.used_on(node);
+        let offered = member.capacity.allocatable();
+        used.vcpus <= offered.vcpus
+            && used.memory_mib <= offered.memory_mib
+            && (needs.default_mib == 0 || used.disk_mib <= offered.disk_mib)
+            && needs
+                .named
+                .keys()
+                .all(|pool| self.reserved_in(node, pool) <= self.allocatable_in(member, pool))
+    }
+
+    pub(crate) fn report_vm(
+        &mut self,
+        id: VmId,
+        node: NodeId,
+        observed: &Observed,
+        at: UnixMs,
+    ) -> Outcome {
+        match &observed.phase {
+            Phase::Stopped {
+                reason: Some(reason),
+            }
+            | Phase::Failed { reason, .. } => limits::reason(reason)?,
+            Phase::Stopped { reason: None }
+            | Phase::Preparing
+            | Phase::Running
+            | Phase::Stopping => {}
+        }
+        let vm = self.vm_placed(id, node, observed.epoch)?;
+        if observed.run > vm.desired.run {
+            let reported = observed.run;
+            let desired = vm.desired.run;
+            return limits::invalid(format!(
+                "run {reported} of vm {} was reported, and run {desired} is the last",
+                vm.name
+            ));
+        }
+        if vm
+            .observed
+            .as_ref()
+            .is_some_and(|known| known.run > observed.run)
+        {
+            return Err(Rejection::StaleEpoch { epoch: vm.epoch });
+        }
+        let is_new_phase = !vm
+            .observed
+            .as_ref()
+            .is_some_and(|before| before.is_same_phase_as(observed));
+        let image = vm.image();
+        vm.observed = Some(observed.clone());
+        self.halts.remove(&id);
+        self.forget_ended_attachments(id);
+        if observed.phase == Phase::Running && is_new_phase {
+            self.count_start(image, node, at);
+        }
+        if observed.phase == Phase::Running
+            && self
+                .moves
+                .suspended
+                .get(&id)
+                .is_some_and(|run| *run < observed.run)
+        {
+            self.moves.suspended.remove(&id);
+        }
+        if is_new_phase {
+            self.guests.remove(&id);
+            self.forget_health(id);
+        }
+        // A start may have begun a branch, and a short run may have ended before its node has reported the open disks.
+        if observed.phase == Phase::Running || self.vms[&id].is_run_over() {
+            for disk in self.disks_of_guest(id) {
+                self.reread_stamp(disk);
+            }
+        }
+        self.finish_resize(id);
+        Ok(Answer::Done)
+    }
+
+    pub(crate) fn forget_vm(&mut self, id: VmId, node: NodeId, epoch: u64) -> Outcome {
+        let vm = self.vm_placed(id, node, epoch)?;
+        if !vm.desired.deleting {
+            return limits::invalid(format!("vm {} is not being deleted", vm.name));
+        }
+        self.remove_deleted_vm(id);
+        Ok(Answer::Done)
+    }
+
+    fn remove_deleted_vm(&mut self, id: VmId) {
+        self.record_deletion(DiskId::of_vm(id));
+        let successor = self.take_successor(id);
+        self.vms.remove(&id);
+        self.forget_details(id);
+        if let Some(successor) = successor {
+            self.add_successor(successor);
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! The life of a VM: its first record, its placement, starts, stops, the reports of its node, and its deletion.
+
+mod change;
+mod successors;

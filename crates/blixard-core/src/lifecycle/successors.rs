@@ -1,0 +1,59 @@
+//! Updates of containers at feature level 4, at which no copy of a disk says on which image it lies.
+//!
+//! Such an update deletes the VM. The command that removes the VM from the state also creates its successor, which has
+//! another id and the same name, address, node and volumes. Until then, the old VM holds all that its successor needs.
+
+use crate::disk::Update;
+use crate::limits::{self, Checked};
+use crate::vm::{Record, Vm};
+use crate::{DiskId, NodeId, State, VmId};
+
+/// Successor of a VM that is about to be removed.
+pub(crate) struct Successor {
+    record: Record,
+    node: Option<NodeId>,
+}
+
+impl State {
+    /// Returns the id that a container gets when its node has deleted its old root disk.
+    pub fn successor_of(&self, vm: VmId) -> Option<VmId> {
+        self.storage.updates.get(&vm).map(|update| update.successor)
+    }
+
+    /// Returns true if a VM is being deleted, and nothing takes its place.
+    pub(crate) fn is_leaving(&self, vm: &Vm) -> bool {
+        vm.desired.deleting && self.successor_of(vm.id).is_none()
+    }
+
+    pub(crate) fn check_successor(&self, successor: VmId) -> Checked {
+        let disk = DiskId::of_vm(successor);
+        if self.owner_of(disk).is_some() || self.storage.replicas.contains_key(&disk) {
+            return limits::invalid(format!("a disk with the id {disk} exists already"));
+        }
+        Ok(())
+    }
+
+    /// Ends the update of a VM that is about to be removed. The successor gets the VM's address.
+    pub(crate) fn take_successor(&mut self, id: VmId) -> Option<Successor> {
+        let Update { successor, image } = self.storage.updates.remove(&id)?;
+        let vm = self.vms.get(&id)?;
+        let mut definition = self.definition(vm).into_owned();
+        definition.image = self.image_as_in(vm.name.project(), image)?.name.clone();
+        let files = vm.config_files().to_vec();
+        let taken = Successor {
+            record: Record::new(successor, definition, image, files, vm.created_at),
+            node: vm.placement.map(|at| at.node),
+        };
+        self.network.hand_over(id, successor);
+        Some(taken)
+    }
+
+    /// Adds the successor of a VM that has been removed. It is off.
+    pub(crate) fn add_successor(&mut self, Successor { record, node }: Successor) {
+        let id = record.vm.id;
+        if let (Ok(_), Some(node)) = (self.replace_vm(record), node) {
+            // The scheduler finds another node if this one is gone, or takes no VMs any more.
+            let _ = self.place_vm(id, node, 1);
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Rotation of the secret for logins to guests.
+
+use super::record::{LoginGeneration, LoginSecret};
+use crate::point::PointLogin;
+use crate::vm::Vm;
+use crate::{Answer, Outcome, Rejection, State, VmId};
+
+impl State {
+    /// Returns the secret that release 0.2.0 uses for logins.
+    pub fn first_login(&self) -> Option<LoginGeneration> {
+        self.documents_secret
+            .map(|secret| LoginGeneration::new(0, LoginSecret(secret.0)))
+    }
+
+    /// Returns the secret that new guests get.
+    pub fn current_login(&self) -> Option<LoginGeneration> {
+        self.logins.current.or_else(|| self.first_login())
+    }
+
+    /// Returns the newest secret that a VM's guest trusts.
+    pub fn trusted_login(&self, vm: VmId) -> Option<LoginGeneration> {
+        self.logins
+            .unfinished
+            .get(&vm)
+            .copied()
+            .or_else(|| self.current_login())
+    }
+
+    /// Returns the authority that a VM's guest trusts, unless its user has turned logins off.
+    pub fn login_of_guest(&self, vm: VmId) -> Option<PointLogin> {
+        let has_logins = self.definition(self.vms.get(&vm)?).first_boot.login;
+        let trusted = self.trusted_login(vm).filter(|_| has_logins)?;
+        let is_exclusive = !self.logins.unfinished.contains_key(&vm);
+        Some(PointLogin::new(trusted, is_exclusive))
+    }
+
+    /// Returns the VMs with logins whose guests may still trust an earlier secret.
+    pub fn vms_with_earlier_login(&self) -> impl Iterator<Item = &Vm> {
+        let vms = self
+            .logins
+            .unfinished
+            .keys()
+            .filter_map(|id| self.vms.get(id));
+        vms.filter(|vm| !vm.desired.deleting && self.definition(vm).first_boot.login)
+    }
+
+    pub(crate) fn rotate_logins(&mut self, secret: LoginSecret) -> Outcome {
+        let earlier = self.current_login();
+        if let Some(earlier) = earlier {
+            // This includes VMs without logins, because a user may have turned them off after the first boot.
+            for vm in self.vms.values().filter(|vm| vm.has_been_started()) {
+                self.logins.unfinished.entry(vm.id).or_insert(earlier);
+            }
+        }
+
+        let number = earlier
+            .map_or(0, |earlier| earlier.number)
+            .saturating_add(1);
+        self.logins.current = Some(LoginGeneration::new(number, secret));
+        Ok(Answer::Done)
+    }
+
+    pub(crate) fn report_login(
+        &mut self,
+        id: VmId,
+        generation: u64,
+        is_exclusive: bool,
+    ) -> Outcome {
+        self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+        let current = self
+            .current_login()
+            .filter(|current| current.number == generation);
+        let current = current.ok_or_else(|| {
+            Rejection::Impossible("the login secret has been rotated again".into())
+        })?;
+        let Some(trusted) = self.logins.unfinished.get_mut(&id) else {
+            return Ok(Answer::Done);
+        };
+
+        if is_exclusive {
+            self.logins.unfinished.remove(&id);
+        } else {
+            *trusted = current;
+        }
+        Ok(Answer::Done)
+    }
+}

@@ -1,0 +1,6 @@
+//! The secret from which nodes derive the keys for logins to guests, and its rotation.
+
+mod change;
+mod record;
+
+pub use record::{LoginGeneration, LoginSecret, Logins};

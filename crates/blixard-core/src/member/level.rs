@@ -1,0 +1,56 @@
+//! Rises of the feature level, and the commands and nodes that a level allows.
+
+use crate::cluster::{FeatureLevel, Node};
+use crate::{Answer, Change, Outcome, Rejection, State};
+
+impl State {
+    /// Returns the next feature level, if the records of all members allow it.
+    pub fn plan_level(&self) -> Option<FeatureLevel> {
+        self.cluster?;
+        self.level
+            .next()
+            .filter(|next| next.held_back_by(self.nodes.values()).is_none())
+    }
+
+    /// Checks that every member can read a change. The leader calls this before it writes the change to the log: a
+    /// member stops at an entry that it cannot decode, even if the others reject it.
+    ///
+    /// # Errors
+    /// When the change needs a higher feature level, or is a rise that a member holds back.
+    pub fn check_level(&self, change: &Change) -> Result<(), Rejection> {
+        let needed = change.level();
+        let level = self.level;
+        let is_rise = matches!(change, Change::RaiseLevel { .. });
+        if needed <= level || is_rise && self.plan_level() == Some(needed) {
+            return Ok(());
+        }
+        Err(Rejection::NotAllowed(format!(
+            "this needs feature level {needed}, and the cluster has level {level}: see `blixard cluster upgrade`"
+        )))
+    }
+
+    /// Checks that a node can read what the cluster writes. The rejection is one that all releases can decode.
+    pub(super) fn check_version(&self, node: &Node) -> Result<(), Rejection> {
+        if self.level.is_readable_by(&node.version) {
+            return Ok(());
+        }
+        Err(Rejection::NotAllowed(format!(
+            "node {} runs Blixard {}, and the cluster has feature level {}: install Blixard {} or newer",
+            node.id,
+            node.version,
+            self.level,
+            self.level.first_release()
+        )))
+    }
+
+    pub(crate) fn raise_level(&mut self, level: FeatureLevel) -> Outcome {
+        if self.level < FeatureLevel::THIRD && level >= FeatureLevel::THIRD {
+            self.add_disks_of_placed_vms();
+        }
+        if self.level < FeatureLevel::FOURTH && level >= FeatureLevel::FOURTH {
+            self.runs.nested_by_default = self.vms.keys().copied().collect();
+        }
+        self.level = self.level.max(level);
+        Ok(Answer::Done)
+    }
+}

@@ -1,0 +1,13 @@
+//! Changes of the cluster that concern all topics: the admission and removal of nodes, a rise of the feature level, and
+//! the recovery after the loss of the majority.
+//!
+//! The records of nodes are in `cluster`.
+
+mod level;
+mod recovery;
+mod removal;
+mod secrets;
+mod zones;
+
+pub use recovery::{LogStatus, RecoveryPlan, RecoveryRefusal};
+pub use zones::Zone;

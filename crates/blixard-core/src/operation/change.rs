@@ -1,0 +1,214 @@
+//! The commands about operations, and the rules by which a user may cancel one.
+//!
+//! ```text
+//! records.rs     records each operation that a command begins, and each end that follows from the state
+//! restore.rs     the steps of a restore
+//! recovery.rs    brings a VM back from one of its copies
+//! rebalance.rs   the steps of a rebalancing
+//! detach.rs      the detachment of a volume
+//! download.rs    the download of an image
+//! ```
+
+use super::download;
+use super::record::{Operation, OperationChange, OperationFailure, OperationTask, RestoreStep};
+use crate::cluster::{Actor, ClientRole};
+use crate::limits::{self, Checked};
+use crate::migration::{Cordon, MoveChange, MoveStep};
+use crate::point::JobTask;
+use crate::state::check_reporter;
+use crate::{
+    Answer, Command, ErrorCode, EventKind, OperationId, Outcome, Rejection, State, UnixMs, VmOrder,
+};
+
+pub(super) const CANCELLED: &str = "a user has cancelled it";
+
+pub(super) fn outdated() -> Rejection {
+    Rejection::Impossible("the operation has ended, or is at another step".to_owned())
+}
+
+impl State {
+    pub(crate) fn change_operation(
+        &mut self,
+        id: OperationId,
+        change: &OperationChange,
+        command: &Command,
+    ) -> Outcome {
+        let at = command.at;
+        match change {
+            OperationChange::Restore(vm, source, restart) => {
+                self.begin_restore(id, *vm, source, *restart, at)?;
+            }
+            OperationChange::Import(node, request) => self.check_import(id, *node, request)?,
+            OperationChange::TakeOver(takeover) => self.begin_takeover(id, takeover, at)?,
+            OperationChange::Recover(recovery) => self.begin_recovery(id, recovery, at)?,
+            OperationChange::Rebalance(rebalance) => self.check_rebalance(id, rebalance)?,
+            OperationChange::Detach(volume, _) => self.begin_detach(id, *volume, at)?,
+            OperationChange::Download(download) => self.check_download(id, download)?,
+            OperationChange::Cancel => self.cancel_operation(id, command.by, at)?,
+            OperationChange::Assign(node) => self.assign_import(id, *node)?,
+            OperationChange::Move(vm, migration) => self.begin_next_move(id, *vm, *migration)?,
+            OperationChange::Expire => self.expire_operation(id, at)?,
+            OperationChange::End(failure) => {
+                self.check_end(id, failure.as_ref(), command.by)?;
+                self.end_operation(id, failure.clone(), at);
+            }
+        }
+        Ok(Answer::Done)
+    }
+
+    /// Returns the events of a change that is about to be applied.
+    pub(crate) fn operation_events(
+        &self,
+        id: OperationId,
+        change: &OperationChange,
+    ) -> Vec<EventKind> {
+        match change {
+            OperationChange::Restore(vm, _, true) => self.order_events(*vm, VmOrder::Stop),
+            OperationChange::TakeOver(takeover) => {
+                let vm = takeover.vm.definition.name.clone();
+                vec![EventKind::VmCreated { vm }]
+            }
+            OperationChange::Recover(recovery) => Vec::from_iter(self.recovery_event(recovery)),
+            OperationChange::Detach(volume, _) => self.detach_events(*volume),
+            OperationChange::Move(vm, migration) => {
+                Vec::from_iter(self.move_event(&MoveChange::Begin(*vm, *migration)))
+            }
+            OperationChange::Cancel | OperationChange::Expire => self.restart_events(id),
+            _ => Vec::new(),
+        }
+    }
+
+    fn running_operation(&self, id: OperationId) -> Result<&Operation, Rejection> {
+        self.operations.running.get(&id).ok_or_else(outdated)
+    }
+
+    pub(super) fn check_new_operation(&self, id: OperationId) -> Checked {
+        if self.operations.running.contains_key(&id) {
+            return limits::invalid(format!("an operation with the id {id} runs already"));
+        }
+        Ok(())
+    }
+
+    /// Checks that an operation can be cancelled at its present step.
+    ///
+    /// # Errors
+    /// The reason why it cannot.
+    pub fn check_cancellation(&self, operation: &Operation) -> Checked {
+        let is_committed = |vm| {
+            let migration = self.migration(vm, operation.id.into());
+            migration.is_none_or(|migration| migration.is_committed())
+        };
+        let problem = match &operation.task {
+            _ if operation.end.is_some() => "it has ended",
+            // A node replaces all disks or none, and the stamps show which of the two has happened.
+            OperationTask::Job(JobTask::Restore(_), _) | OperationTask::Restore(_)
+                if self.has_stamps() =>
+            {
+                return Ok(());
+            }
+            OperationTask::Job(task, _) if !task.can_be_cancelled() => {
+                "its node may have changed data already: wait for its end"
+            }
+            OperationTask::Restore(restore) if restore.step == RestoreStep::Restoring => {
+                "its node may have replaced the disk already: wait for its end"
+            }
+            OperationTask::Migration(_) if operation.vm_id().is_none_or(is_committed) => {
+                "the new node takes the VM over already: wait for its end"
+            }
+            OperationTask::Detach(_) => {
+                "the VM no longer lists the volume: `blixard volume attach` gives it back"
+            }
+            _ => return Ok(()),
+        };
+        Err(Rejection::Impossible(format!(
+            "operation {} cannot be cancelled, because {problem}",
+            operation.id
+        )))
+    }
+
+    fn cancel_operation(&mut self, id: OperationId, by: Actor, at: UnixMs) -> Checked {
+        let operation = self.operations.get(id).ok_or_else(outdated)?.clone();
+        self.check_cancellation(&operation)?;
+        let vm = operation.vm_id().ok_or(Rejection::UnknownVm);
+        let cancel_move = MoveStep::Cancel(CANCELLED.to_owned());
+
+        match &operation.task {
+            OperationTask::Job(JobTask::Restore(_), _) | OperationTask::Restore(_) => {
+                if let Ok(vm) = vm {
+                    self.cancel_restore(vm, id.into());
+                }
+            }
+            // The end of the job or move ends these two records.
+            OperationTask::Job(..) => {
+                return self.cancel_points(vm?, Some(id.into()), at).map(drop);
+            }
+            OperationTask::Migration(_) => return self.step_move(vm?, id.into(), &cancel_move, by),
+            OperationTask::Drain(node) => {
+                if let Actor::Client(key) = by {
+                    self.check_cluster_role(key, ClientRole::Admin, at)?;
+                }
+                self.set_cordon(*node, Some(Cordon::default()))?;
+            }
+            OperationTask::Rebalance(rebalance) => {
+                let current = rebalance.current.and_then(|id| self.operations.get(id));
+                if let Some((child, vm)) = current.and_then(|it| Some((it.id, it.vm_id()?))) {
+                    // A committed move ends by itself in a moment.
+                    let _ = self.step_move(vm, child.into(), &cancel_move, by);
+                }
+            }
+            OperationTask::Detach(_) | OperationTask::Download(_) => {}
+        }
+        let failure = OperationFailure::new(ErrorCode::Cancelled, CANCELLED);
+        self.end_operation(id, Some(failure), at);
+        Ok(())
+    }
+
+    fn expire_operation(&mut self, id: OperationId, at: UnixMs) -> Checked {
+        let operation = self.running_operation(id)?;
+        if !operation.is_overdue(at) {
+            return Err(outdated());
+        }
+        let failure = expiry_of(operation);
+        self.end_operation(id, Some(failure), at);
+        Ok(())
+    }
+
+    /// Checks that the sender of a result decides about the operation, and that the result is not outdated.
+    fn check_end(&self, id: OperationId, failure: Option<&OperationFailure>, by: Actor) -> Checked {
+        if let Some(failure) = failure {
+            limits::reason(&failure.reason)?;
+        }
+        let operation = self.running_operation(id)?;
+        if let Some(RestoreStep::Importing(node, _)) = operation.restore_step()
+            && failure.is_some()
+        {
+            return check_reporter(by, *node);
+        }
+        match &operation.task {
+            OperationTask::Download(download) => download::check_end(download, failure, by),
+            OperationTask::Drain(node) if self.count_vms_on(*node) == 0 => Ok(()),
+            OperationTask::Rebalance(rebalance) if rebalance.current.is_none() => Ok(()),
+            _ => Err(outdated()),
+        }
+    }
+}
+
+pub(super) fn expiry_of(operation: &Operation) -> OperationFailure {
+    let reason = match operation.restore_step() {
+        Some(RestoreStep::Importing(..)) => {
+            "the image was not imported in time, and no disk was replaced: begin the restore again"
+        }
+        Some(_) => {
+            "the guest did not shut down in time, and its disk was not replaced: check its node, and begin the \
+             restore again"
+        }
+        None if matches!(operation.task, OperationTask::Download(_)) => {
+            "it has taken more than a day"
+        }
+        None => {
+            "the VM's node has not taken the volume away in time, and now waits until the guest has it unmounted: \
+             run `blixard volume detach --force` again"
+        }
+    };
+    OperationFailure::new(ErrorCode::TimedOut, reason)
+}

@@ -1,0 +1,19 @@
+//! The records of points. A point is the content of all disks of a VM at one instant: a snapshot or a backup.
+//!
+//! `snapshot` and `backup` have the schedules, `job` the commands, and `attachment` gives points to guests.
+
+mod attachment;
+mod record;
+mod target;
+
+pub use attachment::{
+    Attachment, AttachmentChange, AttachmentSource, GuestAttachments, GuestStart,
+};
+pub use record::{
+    Backup, BackupFailure, Consistency, EndedJob, Job, JobResult, JobTask, LastBackup, Point,
+    PointLogin, PointVolume, Points, Pruning, RestoreSource, Snapshot, SnapshotName, Verification,
+    VmPoints,
+};
+pub use target::BackupTarget;
+
+pub(crate) use record::AdminRetention;

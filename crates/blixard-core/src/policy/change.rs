@@ -1,0 +1,137 @@
+//! Defines and deletes policies. Dry runs and apply use the same plan.
+
+use crate::cluster::Actor;
+use crate::job::ScheduleSettings;
+use crate::limits::{self, POLICIES_MAX, POLICIES_PER_PROJECT_MAX, check_limit};
+use crate::vm::{Policies, Policy, PolicyChange, PolicySetting, Vm};
+use crate::{Answer, AuditOperation, Outcome, Rejection, State, UnixMs, VmId};
+
+impl State {
+    /// Returns the policies that the state would have after a change.
+    ///
+    /// # Errors
+    /// The reason why apply would reject the change.
+    pub fn plan_policy(&self, change: &PolicyChange) -> Result<Policies, Rejection> {
+        let name = change.name();
+        self.check_project(&name.project_name())?;
+        let present = self.policies.named(name);
+        let is_known = present.is_some();
+        let policy = match change {
+            PolicyChange::Create(_) if is_known => {
+                return Err(Rejection::PolicyNameTaken(name.clone()));
+            }
+            PolicyChange::Delete(_) | PolicyChange::Replace(..) if !is_known => {
+                return Err(Rejection::UnknownPolicy(name.clone()));
+            }
+            PolicyChange::Replace(_, read) if present.map(Policy::revision) != Some(*read) => {
+                return Err(Rejection::StalePolicy(name.clone()));
+            }
+            PolicyChange::Delete(_) => None,
+            PolicyChange::Create(policy)
+            | PolicyChange::Define(policy)
+            | PolicyChange::Replace(policy, _) => Some(&**policy),
+        };
+        if let Some(policy) = policy {
+            self.check_label_policy(policy)?;
+        }
+        if !is_known {
+            let count = self.policies.of_project(name.project()).len();
+            check_limit(count, POLICIES_PER_PROJECT_MAX, "policies of one project")?;
+            check_limit(self.policies.all().count(), POLICIES_MAX, "policies")?;
+        }
+
+        let mut policies = self.policies.clone();
+        policies.set(name, policy);
+        for vm in self.vms_of_project(name.project(), None) {
+            let kept = self.kept_replicas_after(vm.id, &self.definition(vm), &policies);
+            policies.keep_replicas(vm.id, kept);
+            self.check_move_goes_on(vm, &policies)?;
+        }
+        self.check_policy_quota(name.project(), &policies)?;
+        Ok(policies)
+    }
+
+    pub(crate) fn check_label_policy(&self, policy: &Policy) -> limits::Checked {
+        policy.check()?;
+        if let Some(backup) = &policy.backup {
+            self.check_target_in(policy.name.project(), &backup.target)?;
+            self.target(&backup.target)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that a VM which moves keeps its HA and its replicas, as its own definition has to.
+    fn check_move_goes_on(&self, vm: &Vm, policies: &Policies) -> limits::Checked {
+        let definition = self.definition(vm);
+        let settings = |policies: &Policies| {
+            let replicas = policies.replicas_wanted(&definition, policies.kept_replicas(vm.id));
+            (policies.has_ha(&definition), replicas)
+        };
+        if settings(&self.policies) == settings(policies) {
+            return Ok(());
+        }
+        self.check_not_moving(vm.id)
+    }
+
+    pub(crate) fn change_policy(
+        &mut self,
+        by: Actor,
+        change: &PolicyChange,
+        at: UnixMs,
+    ) -> Outcome {
+        let policies = self.plan_policy(change)?;
+        let name = change.name();
+        let keep_in = |policies: &Policies| Some(policies.named(name)?.backup.as_ref()?.keep);
+        let orders_retention =
+            self.is_admin(by, at) && keep_in(&self.policies) != keep_in(&policies);
+
+        let mut schedules: Vec<(VmId, ScheduleSettings)> = Vec::new();
+        let mut with_other_replicas = Vec::new();
+        let mut with_new_retention = Vec::new();
+        for vm in self.vms_of_project(name.project(), None) {
+            schedules.push((vm.id, self.schedules_of(vm.id)));
+            let definition = self.definition(vm);
+            let replicas = policies.replicas_wanted(&definition, policies.kept_replicas(vm.id));
+            if replicas != self.replicas_wanted(vm) {
+                with_other_replicas.push(vm.id);
+            }
+
+            // The backups of a VM that comes from another policy expire as that policy has said.
+            let is_source = |policies: &Policies| {
+                let source = policies.source(&definition, PolicySetting::Backup);
+                source.is_some_and(|policy| policy.name == *name)
+            };
+            if orders_retention && is_source(&self.policies) && is_source(&policies) {
+                with_new_retention.push(vm.id);
+            }
+        }
+
+        self.policies = policies;
+        for (id, before) in schedules {
+            self.forget_ended_schedules(id, before);
+        }
+        for id in with_other_replicas {
+            self.reindex(id);
+        }
+        for id in with_new_retention {
+            self.record_admin_retention(id, at);
+        }
+        Ok(Answer::Done)
+    }
+}
+
+impl PolicyChange {
+    /// Returns the operation and the object of its entry in the audit trail.
+    pub(crate) fn audit_operation(&self) -> (AuditOperation, String) {
+        let object = match self {
+            Self::Create(policy) | Self::Define(policy) | Self::Replace(policy, _) => {
+                let labels = policy.labels.iter();
+                let labels =
+                    String::from_iter(labels.map(|(key, value)| format!(" {key}={value}")));
+                format!("policy {}{labels}: {policy}", policy.name)
+            }
+            Self::Delete(name) => format!("delete policy {name}"),
+        };
+        (AuditOperation::ChangeSettings, object)
+    }
+}

@@ -1,0 +1,5 @@
+//! Defines and deletes policies, which give settings to all VMs with certain labels.
+//!
+//! The records are in `vm/policies.rs`, because the settings of each VM depend on them.
+
+mod change;

@@ -1,0 +1,327 @@
+//! Adds and removes pools, records their condition, and checks the pools that definitions name.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::record::{DiskLocation, Pool, PoolChange, PoolDefinition, PoolStatus};
+use crate::cluster::{Actor, FeatureLevel};
+use crate::disk::{StorageEvent, StorageEventKind};
+use crate::limits::{
+    self, Checked, EVENTS_MAX, LOCATIONS_PER_REPORT_MAX, POOL_PATH_BYTES_MAX, POOLS_PER_NODE_MAX,
+    impossible,
+};
+use crate::state::check_reporter;
+use crate::{Answer, DiskId, EventKind, NodeId, Outcome, PoolName, Rejection, State};
+
+fn check_status(status: &PoolStatus) -> Checked {
+    status.problem.as_deref().map_or(Ok(()), limits::reason)
+}
+
+impl State {
+    /// Checks that a pool can be added. Returns it if it exists with this definition.
+    ///
+    /// # Errors
+    /// The reason why apply would reject it.
+    pub fn check_pool(&self, definition: &PoolDefinition) -> Result<Option<&Pool>, Rejection> {
+        let PoolDefinition { name, node, path } = definition;
+        if name.is_default() {
+            return limits::invalid(
+                "pool default is the data directory: choose another name".to_owned(),
+            );
+        }
+        limits::text("the path of a pool", path, POOL_PATH_BYTES_MAX)?;
+        if !path.starts_with('/') || path.split('/').any(|part| part == "..") {
+            return limits::invalid(format!(
+                "{path} is no absolute path on the host: give one such as /mnt/disk/blixard"
+            ));
+        }
+        let member = self.nodes.get(node).ok_or(Rejection::UnknownNode(*node))?;
+        if member.is_witness() {
+            return impossible(format!(
+                "node {node} is a witness, and keeps no disks: choose another host"
+            ));
+        }
+
+        if let Some(known) = self.pools.get(*node, name) {
+            if known.definition == *definition {
+                return Ok(Some(known));
+            }
+            return impossible(format!(
+                "node {node} has pool {name} at {}: choose another name, or remove that pool first",
+                known.definition.path
+            ));
+        }
+        if let Some(other) = self.pools.of(*node).find(|it| it.definition.path == *path) {
+            let other = &other.definition.name;
+            return impossible(format!(
+                "node {node} has pool {other} at {path} already: use that pool"
+            ));
+        }
+        limits::check_limit(
+            self.pools.of(*node).count(),
+            POOLS_PER_NODE_MAX,
+            "pools of one host",
+        )?;
+        Ok(None)
+    }
+
+    pub(crate) fn change_pools(&mut self, by: Actor, change: &PoolChange) -> Outcome {
+        match change {
+            PoolChange::Add(pool) => {
+                check_status(&pool.status)?;
+                if self.check_pool(&pool.definition)?.is_none() {
+                    let own = self.pools.by_node.entry(pool.definition.node).or_default();
+                    own.insert(pool.definition.name.clone(), (**pool).clone());
+                }
+            }
+            PoolChange::Remove { node, name, force } => self.remove_pool(*node, name, *force)?,
+            PoolChange::Report(node, id, status) => {
+                check_reporter(by, *node)?;
+                check_status(status)?;
+                let own = self.pools.by_node.get_mut(node).into_iter();
+                // The pool may have been removed meanwhile.
+                for pool in own.flat_map(BTreeMap::values_mut).filter(|it| it.id == *id) {
+                    pool.status = status.clone();
+                }
+                self.reread_stamps_in_failed_pools(*node);
+            }
+            PoolChange::Locate(node, disks) => {
+                check_reporter(by, *node)?;
+                self.locate(*node, disks)?;
+            }
+        }
+        self.end_needless_evictions();
+        Ok(Answer::Done)
+    }
+
+    /// Returns the events of a change that is about to be applied: one for each VM or volume whose pool fails or returns.
+    pub(crate) fn pool_events(&self, change: &PoolChange) -> Vec<EventKind> {
+        let PoolChange::Report(node, id, status) = change else {
+            return Vec::new();
+        };
+        let Some(pool) = self.pools.of(*node).find(|pool| pool.id == *id) else {
+            return Vec::new();
+        };
+        let what = match (&pool.status.problem, &status.problem) {
+            _ if self.level < FeatureLevel::FIFTH => return Vec::new(),
+            (None, Some(_)) => StorageEventKind::PoolFailed,
+            (Some(_), None) => StorageEventKind::PoolReturned,
+            _ => return Vec::new(),
+        };
+
+        let mut groups = BTreeSet::new();
+        for disk in self.disks_in_pool(*node, &pool.definition.name) {
+            if self.node_of_disk(disk) == Some(*node) {
+                groups.insert(self.group_id_of(disk));
+            }
+        }
+        let owners = groups.into_iter().filter_map(|group| self.owner_of(group));
+        let events = owners.map(|owner| {
+            EventKind::Storage(StorageEvent {
+                of: owner.name(),
+                node: Some(*node),
+                what,
+            })
+        });
+        events.take(EVENTS_MAX / 2).collect()
+    }
+
+    /// Has a node read the stamps of its unavailable disks again, because a pool may return with other content.
+    fn reread_stamps_in_failed_pools(&mut self, node: NodeId) {
+        for disk in Vec::from_iter(self.pools.located_on(node)) {
+            let is_own = self.node_of_disk(disk) == Some(node);
+            if is_own && self.pools.obstacle_of_copy(node, disk).is_some() {
+                self.reread_stamp_in_pool(disk);
+            }
+        }
+        self.interrupt_promotions(node, |pool| pool.status.problem.is_some());
+    }
+
+    /// Has a node read the stamps in all its pools again. No node has watched those pools while this one was away.
+    pub(crate) fn reread_stamps_in_pools(&mut self, node: NodeId) {
+        for disk in Vec::from_iter(self.pools.located_on(node)) {
+            if self.node_of_disk(disk) == Some(node) {
+                self.reread_stamp_in_pool(disk);
+            }
+        }
+        self.interrupt_promotions(node, |_| true);
+    }
+
+    /// Records that the copies which a node has to promote may have changed with their pools. This also covers an entry
+    /// of the trash, whose location the node does not report.
+    fn interrupt_promotions(&mut self, node: NodeId, is_affected: impl Fn(&Pool) -> bool) {
+        for (disk, promotion) in self.storage.promotions.clone() {
+            let pool = self
+                .pool_of_disk(disk)
+                .and_then(|name| self.pools.get(node, &name));
+            if promotion.node == node && pool.is_some_and(&is_affected) {
+                self.set_promotion_interrupted(disk, true);
+            }
+        }
+    }
+
+    /// Returns the disks of a node that are in a pool, or that are to be there.
+    pub fn disks_in_pool(&self, node: NodeId, name: &PoolName) -> impl Iterator<Item = DiskId> {
+        let is_in_pool = move |disk: &DiskId| {
+            let location = self.pools.location(node, *disk);
+            location.is_some_and(|it| it.pool.as_ref() == Some(name))
+                || self.pool_of_disk(*disk).as_ref() == Some(name)
+        };
+        self.copies_on(node)
+            .map(|(disk, _)| disk)
+            .filter(is_in_pool)
+    }
+
+    fn remove_pool(&mut self, node: NodeId, name: &PoolName, force: bool) -> Checked {
+        if name.is_default() {
+            return impossible("pool default is the data directory, and always exists".to_owned());
+        }
+        let unknown = || Rejection::UnknownPool(node, name.clone());
+        let has_failed = self
+            .pools
+            .get(node, name)
+            .ok_or_else(unknown)?
+            .status
+            .problem
+            .is_some();
+        let disks = self.disks_in_pool(node, name);
+        let disks = limits::listed(disks.filter_map(|disk| self.name_of_disk(disk)));
+        if !disks.is_empty() && !force {
+            return impossible(format!(
+                "pool {name} of node {node} has {disks}: first move them to another pool or host, or add --force if \
+                 its disk is gone for good"
+            ));
+        }
+
+        let locations = self.pools.locations.get_mut(&node).into_iter();
+        for location in locations.flat_map(BTreeMap::values_mut) {
+            if location.pool.as_ref() == Some(name) {
+                location.pool = None;
+                // The other copies of the disk are needed as much as before.
+                location.is_lost |= has_failed;
+            }
+        }
+        self.pools.by_node.entry(node).or_default().remove(name);
+        self.pools.by_node.retain(|_, pools| !pools.is_empty());
+        self.separate_lost_disks(node);
+        Ok(())
+    }
+
+    fn locate(&mut self, node: NodeId, disks: &BTreeMap<DiskId, Option<DiskLocation>>) -> Checked {
+        limits::at_most("disks in a report", disks.len(), LOCATIONS_PER_REPORT_MAX)?;
+        for location in disks.values().flatten() {
+            location.failure.as_deref().map_or(Ok(()), limits::reason)?;
+        }
+
+        for (disk, location) in disks {
+            let record = location
+                .clone()
+                .and_then(|it| self.record_of_location(*disk, it));
+            if record.as_ref().is_some_and(|record| record.is_lost) {
+                self.note_lost_file(node, *disk);
+            }
+            let own = self.pools.locations.entry(node).or_default();
+            match record {
+                Some(record) => own.insert(*disk, record),
+                None => own.remove(disk),
+            };
+        }
+        self.pools.locations.retain(|_, disks| !disks.is_empty());
+        self.reread_stamps_in_failed_pools(node);
+        self.separate_lost_disks(node);
+        Ok(())
+    }
+
+    /// Has the cluster look for the snapshots of a VM whose pool has just lost its disk. They lay beside that disk.
+    fn note_lost_file(&mut self, node: NodeId, disk: DiskId) {
+        let location = self.pools.location(node, disk);
+        let is_known = location.is_some_and(|location| location.is_lost);
+        if self.has_stamps() && !is_known && self.node_of_disk(disk) == Some(node) {
+            self.seek_snapshots_again(disk.owning_vm());
+        }
+    }
+
+    /// Gives each disk whose file a node has lost a promotion of its own. The other disks of a failover would wait
+    /// for that file without an end.
+    fn separate_lost_disks(&mut self, node: NodeId) {
+        for (disk, promotion) in self.storage.promotions.clone() {
+            let is_lost = self.pools.location(node, disk).is_some_and(|it| it.is_lost);
+            if promotion.node != node || !is_lost {
+                continue;
+            }
+            let mut all = self.storage.promotions.iter();
+            if all.any(|(other, its)| *other != disk && *its == promotion) {
+                let mut own = promotion;
+                let mut hasher = blake3::Hasher::new();
+                hasher.update(&promotion.id.0).update(&disk.0);
+                hasher.finalize_xof().fill(&mut own.id.0);
+                self.storage.promotions.insert(disk, own);
+            }
+        }
+    }
+
+    /// Checks that a disk can get a pool. A name that it has already needs no host.
+    pub(crate) fn check_pool_of(&self, disk: DiskId, pool: &PoolName) -> Checked {
+        if pool.is_default() || self.pool_of_disk(disk).as_ref() == Some(pool) {
+            return Ok(());
+        }
+        let hosts = self
+            .pools
+            .all()
+            .filter(|it| it.definition.name == *pool)
+            .count();
+        if hosts == 0 {
+            return impossible(format!(
+                "no host has a pool named {pool}: add it with `blixard pool add`"
+            ));
+        }
+
+        // The disk would lose a replica that no host can replace.
+        let copies = self.nodes_keeping(disk).len();
+        if hosts < copies {
+            return impossible(format!(
+                "{copies} hosts keep a copy of the disk, and only {hosts} have pool {pool}: add it on further hosts, \
+                 or keep fewer replicas"
+            ));
+        }
+        Ok(())
+    }
+
+    fn nodes_keeping(&self, disk: DiskId) -> Vec<NodeId> {
+        let own = self.node_of_disk(disk);
+        let replicas = self.storage.replicas.get(&disk).into_iter().flatten();
+        let others = replicas.filter(|(node, it)| it.is_wanted() && Some(**node) != own);
+        others.map(|(node, _)| *node).chain(own).collect()
+    }
+
+    /// Records that the copies of a disk are still in its present pool. Call this before its definition gets a new one.
+    pub(crate) fn leave_pool(&mut self, disk: DiskId, new: &PoolName) {
+        let Some(old) = self.pool_of_disk(disk).filter(|old| old != new) else {
+            return;
+        };
+        for node in self.nodes_keeping(disk) {
+            let own = self.pools.locations.entry(node).or_default();
+            let location = own
+                .entry(disk)
+                .or_insert_with(|| DiskLocation::new(Some(old.clone())));
+            location.percent = None;
+            location.failure = None;
+        }
+    }
+}
+
+impl PoolChange {
+    /// Describes a change that an admin has asked for.
+    pub(crate) fn audit_object(&self) -> Option<String> {
+        match self {
+            Self::Add(pool) => {
+                let PoolDefinition { name, node, path } = &pool.definition;
+                Some(format!("pool {name} node={node} path={path}"))
+            }
+            Self::Remove { node, name, force } => {
+                let force = if *force { " force" } else { "" };
+                Some(format!("remove pool {name} node={node}{force}"))
+            }
+            Self::Report(..) | Self::Locate(..) => None,
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! Pools: the folders of a host for disks, their condition, and the place of each copy in them.
+
+mod change;
+mod record;
+mod relocation;
+mod space;
+
+#[doc(hidden)]
+pub use record::POOL_FOLDER_PREFIX;
+pub use record::{DiskLocation, Pool, PoolChange, PoolDefinition, PoolStatus, Pools};
+#[doc(hidden)]
+pub use relocation::{CopyKind, Relocation};
+
+pub(crate) use space::Space;

@@ -1,0 +1,221 @@
+//! Defines and deletes projects, and records which images they have.
+
+use super::record::Project;
+use crate::cluster::Architecture;
+use crate::image::{Image, ImageKind};
+use crate::limits::{self, Checked, PROJECTS_MAX, PUBLISH_MAX, check_limit, impossible, listed};
+use crate::team::{ProjectImage, TeamChange};
+use crate::vm::{BootMode, Firmware, Outbound};
+use crate::{Answer, Change, ImageId, Outcome, ProjectName, Rejection, State, UnixMs};
+
+/// Last labels of the names under which ssh and DNS know guests.
+const RESERVED_NAMES: [&str; 2] = ["blixard", "internal"];
+
+impl State {
+    /// Checks that a project can get a definition. With `is_new`, it must not exist yet.
+    ///
+    /// # Errors
+    /// The reason why apply would reject it.
+    pub fn check_project_definition(&self, project: &Project, is_new: bool) -> Checked {
+        let name = &project.name;
+        if RESERVED_NAMES.contains(&name.as_str()) {
+            return limits::invalid(format!(
+                "{name} is the domain of all guests: choose another name"
+            ));
+        }
+        match self.check_project(name) {
+            Ok(()) if is_new => return Err(Rejection::ProjectNameTaken(name.clone())),
+            Ok(()) => {}
+            Err(_) => check_limit(self.teams.projects.len(), PROJECTS_MAX, "projects")?,
+        }
+
+        if name.is_default() {
+            let has_allowances = !project.lans.is_empty()
+                || !project.targets.is_empty()
+                || !project.ports.is_empty()
+                || !project.devices.is_empty()
+                || !project.pools.is_empty();
+            if has_allowances || project.outbound != Outbound::All {
+                return limits::invalid(
+                    "project default may use all networks, ports, devices and targets: give it only limits, and outbound all"
+                        .to_owned(),
+                );
+            }
+            return Ok(());
+        }
+
+        limits::at_most("ranges of ports", project.ports.len(), PUBLISH_MAX)?;
+        limits::at_most(
+            "devices",
+            project.devices.len(),
+            limits::DEVICES_PER_NODE_MAX,
+        )?;
+        let present = self.teams.projects.get(name).map(|it| &it.devices);
+        self.check_added_devices(&project.devices, present)?;
+        self.check_granted_pools(project)?;
+        for lan in &project.lans {
+            self.lan(lan)?;
+        }
+        for target in &project.targets {
+            self.target(target)?;
+        }
+        for policy in self.policies.of_project(name.as_str()) {
+            if let Some(backup) = &policy.backup
+                && !project.targets.contains(&backup.target)
+            {
+                return impossible(format!(
+                    "policy {0} uses target {1}, which project {name} would lose: first `blixard policy set {0}`",
+                    policy.name, backup.target
+                ));
+            }
+        }
+        let vms = self.vms_of_project(name.as_str(), None);
+        let affected = vms.filter(|vm| {
+            !self.is_leaving(vm) && project.check_allowances(&self.definition(vm)).is_err()
+        });
+        match listed(affected.map(|vm| &vm.name)) {
+            vms if vms.is_empty() => Ok(()),
+            vms => impossible(format!(
+                "VMs use a network, port, device or target that project {name} would lose: first `blixard vm set` for {vms}"
+            )),
+        }
+    }
+
+    /// Checks that each pool which a project is about to get exists.
+    fn check_granted_pools(&self, project: &Project) -> Checked {
+        limits::at_most("pools", project.pools.len(), limits::POOLS_PER_NODE_MAX)?;
+        let present = self.teams.projects.get(&project.name);
+        for pool in &project.pools {
+            if pool.is_default() {
+                return limits::invalid(
+                    "each project may use pool default: limit its use with --disk".to_owned(),
+                );
+            }
+            let is_kept = present.is_some_and(|present| present.pools.contains(pool));
+            if !is_kept && self.pools.all().all(|known| known.definition.name != *pool) {
+                return impossible(format!(
+                    "no host has a pool named {pool}: add it with `blixard pool add`"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn define_project(&mut self, project: &Project, is_new: bool) -> Outcome {
+        self.check_project_definition(project, is_new)?;
+        let projects = &mut self.teams.projects;
+        if project.name.is_default() && !project.has_quota() {
+            projects.remove(&project.name);
+        } else {
+            projects.insert(project.name.clone(), project.clone());
+        }
+        Ok(Answer::Done)
+    }
+
+    pub(crate) fn delete_project(&mut self, name: &ProjectName) -> Outcome {
+        if name.is_default() {
+            return impossible("project default always exists".to_owned());
+        }
+        self.check_project(name)?;
+
+        let vms = self.vms_of_project(name.as_str(), None);
+        let volumes = self.storage.volumes.values().map(|it| &it.definition.name);
+        let volumes = volumes.filter(|volume| volume.project() == name.as_str());
+        let images = self.teams.image_projects.iter();
+        let images = images.filter(|(_, projects)| projects.contains(name));
+        let images = images.filter_map(|(id, _)| self.image_as_in(name.as_str(), *id));
+        let objects = listed(
+            vms.map(|vm| format!("VM {}", vm.name))
+                .chain(volumes.map(|volume| format!("volume {volume}")))
+                .chain(images.map(|image| format!("image {}", image.name))),
+        );
+        if !objects.is_empty() {
+            return impossible(format!("project {name} has {objects}: delete them first"));
+        }
+
+        self.teams.projects.remove(name);
+        self.policies.by_project.remove(name);
+        for image in Vec::from_iter(self.teams.image_names.keys().copied()) {
+            self.forget_name_in(name, image);
+        }
+        self.teams
+            .rules
+            .retain(|_, rule| rule.project.as_ref() != Some(name));
+        self.retain_grants(|_, grant| grant.project.as_ref() != Some(name));
+        Ok(Answer::Done)
+    }
+
+    /// Returns the change that adds an image to a project.
+    pub fn plan_project_image(
+        project: ProjectName,
+        image: Image,
+        mut mode: BootMode,
+        architecture: Architecture,
+    ) -> Change {
+        if architecture.is_arm() && image.manifest.kind() == ImageKind::Disk {
+            mode.firmware = Firmware::Uefi;
+        }
+        Change::Team(TeamChange::AddImage(Box::new(ProjectImage {
+            project,
+            image,
+            mode,
+            architecture,
+        })))
+    }
+
+    pub(crate) fn add_project_image(&mut self, added: &ProjectImage, at: UnixMs) -> Outcome {
+        let ProjectImage { project, image, .. } = added;
+        self.check_project(project)?;
+        if self.has_image_names() {
+            self.check_name_in(project.as_str(), image)?;
+        }
+        let listed = self.for_catalog(image);
+        let Some(known) = self.images.get(&image.id) else {
+            let answer = self.add_image_for(&listed, added.mode, added.architecture, at)?;
+            let projects = [project.clone()].into();
+            self.teams.image_projects.insert(image.id, projects);
+            self.set_name_in(project, image.id, &image.name);
+            return Ok(answer);
+        };
+
+        let is_new_to_project = !self.teams.has_image(project.as_str(), image.id);
+        if known.name != listed.name && is_new_to_project {
+            return impossible(
+                "another project has the same content under another name: ask an admin to import it for all projects"
+                    .to_owned(),
+            );
+        }
+        // Other projects rely on the boot mode and the architecture that the image has.
+        let answer = self.add_to_catalog(&listed, at)?;
+        if is_new_to_project {
+            let projects = self.teams.image_projects.entry(image.id).or_default();
+            projects.insert(project.clone());
+            self.set_name_in(project, image.id, &image.name);
+        }
+        Ok(answer)
+    }
+
+    pub(crate) fn remove_project_image(&mut self, project: &ProjectName, id: ImageId) -> Outcome {
+        self.check_project(project)?;
+        let image = self.images.get(&id).ok_or(Rejection::UnknownImage)?;
+        let name = self.name_of_image_in(project.as_str(), image);
+        let Some(projects) = self.teams.image_projects.get(&id) else {
+            return Err(Rejection::NotAllowed(format!(
+                "all projects share image {name}: an operator of the whole cluster can delete it, without --project"
+            )));
+        };
+        if !projects.contains(project) {
+            return Err(Rejection::UnknownImage);
+        }
+        if projects.len() == 1 {
+            return self.delete_image(id);
+        }
+
+        self.check_image_unused(id, |other| other == project.as_str())?;
+        if let Some(projects) = self.teams.image_projects.get_mut(&id) {
+            projects.remove(project);
+        }
+        self.forget_name_in(project, id);
+        Ok(Answer::Done)
+    }
+}

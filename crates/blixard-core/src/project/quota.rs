@@ -1,0 +1,179 @@
+//! Sums up what a project uses, and refuses a change that raises a sum above its limit.
+//!
+//! The sums depend only on definitions and policies. So no move, failover or start changes them, and none is ever refused.
+
+use std::collections::BTreeMap;
+
+use super::record::{Project, ProjectUse};
+use crate::limits::Checked;
+use crate::vm::{Mebibytes, Policies, VmDefinition, VolumeDefinition};
+use crate::{Rejection, State, VmId, VolumeName};
+
+/// Definition that counts in place of the recorded one, or in addition.
+#[derive(Clone, Copy)]
+enum Planned<'a> {
+    Nothing,
+    Vm(VmId, &'a VmDefinition),
+    Volume(&'a VolumeDefinition),
+    Policies(&'a Policies),
+}
+
+type Volumes<'a> = BTreeMap<&'a VolumeName, &'a VolumeDefinition>;
+
+impl ProjectUse {
+    /// Adds a VM, and takes its volumes from the detached ones. All disks of a VM have the same number of replicas.
+    fn add_vm(&mut self, definition: &VmDefinition, mut replicas: u8, detached: &mut Volumes<'_>) {
+        let mut disk_mib = definition.disk_mib();
+        for volume in definition
+            .volumes
+            .iter()
+            .filter_map(|it| detached.remove(it))
+        {
+            disk_mib += volume.size.0;
+            replicas = replicas.max(volume.replicas);
+        }
+        self.vms += 1;
+        self.vcpus += u64::from(definition.vcpus);
+        self.memory_mib += definition.memory.0;
+        self.add_disks(disk_mib, replicas);
+    }
+
+    fn add_disks(&mut self, mib: u64, replicas: u8) {
+        self.disk_mib += mib * (1 + u64::from(replicas));
+    }
+}
+
+impl State {
+    /// Returns what each project uses. A project without VMs and volumes has no entry.
+    pub fn project_uses(&self) -> BTreeMap<&str, ProjectUse> {
+        let mut detached = self.volume_definitions(|_| true);
+        let mut uses: BTreeMap<&str, ProjectUse> = BTreeMap::new();
+        for vm in self.vms.values().filter(|vm| !self.is_leaving(vm)) {
+            let used = uses.entry(vm.name.project()).or_default();
+            used.add_vm(
+                &self.definition(vm),
+                self.replicas_wanted(vm),
+                &mut detached,
+            );
+        }
+        for (name, volume) in detached {
+            let used = uses.entry(name.project()).or_default();
+            used.add_disks(volume.size.0, volume.replicas);
+        }
+        uses
+    }
+
+    /// Returns what one project uses.
+    pub fn project_use(&self, project: &str) -> ProjectUse {
+        self.use_with(project, Planned::Nothing)
+    }
+
+    fn volume_definitions(&self, is_selected: impl Fn(&VolumeName) -> bool) -> Volumes<'_> {
+        let all = self.storage.volumes.values().map(|it| &it.definition);
+        all.filter(|it| is_selected(&it.name))
+            .map(|it| (&it.name, it))
+            .collect()
+    }
+
+    fn use_with(&self, project: &str, planned: Planned<'_>) -> ProjectUse {
+        let mut detached = self.volume_definitions(|name| name.project() == project);
+        let mut used = ProjectUse::default();
+        let mut replaced = None;
+        let mut policies = &self.policies;
+        match planned {
+            Planned::Nothing => {}
+            Planned::Volume(volume) => drop(detached.insert(&volume.name, volume)),
+            Planned::Vm(id, definition) => {
+                let kept = self.kept_replicas_after(id, definition, policies);
+                let replicas = policies.replicas_wanted(definition, kept);
+                used.add_vm(definition, replicas, &mut detached);
+                replaced = Some(id);
+            }
+            Planned::Policies(planned) => policies = planned,
+        }
+
+        // The node of a deleted VM may be lost, and that must not keep its project from making another.
+        for vm in self.vms_of_project(project, None) {
+            if !self.is_leaving(vm) && Some(vm.id) != replaced {
+                let definition = self.definition(vm);
+                let replicas = policies.replicas_wanted(&definition, policies.kept_replicas(vm.id));
+                used.add_vm(&definition, replicas, &mut detached);
+            }
+        }
+        for volume in detached.values() {
+            used.add_disks(volume.size.0, volume.replicas);
+        }
+        used
+    }
+
+    /// Checks a VM whose definition is within its own limits.
+    pub(crate) fn check_vm_quota(&self, id: VmId, definition: &VmDefinition) -> Checked {
+        self.check_quota(definition.name.project(), Planned::Vm(id, definition))
+    }
+
+    /// Checks a volume whose definition is within its own limits.
+    pub(crate) fn check_volume_quota(&self, definition: &VolumeDefinition) -> Checked {
+        self.check_quota(definition.name.project(), Planned::Volume(definition))
+    }
+
+    /// Checks the replicas that the VMs of a project would have by these policies.
+    pub(crate) fn check_policy_quota(&self, project: &str, policies: &Policies) -> Checked {
+        self.check_quota(project, Planned::Policies(policies))
+    }
+
+    fn check_quota(&self, name: &str, planned: Planned<'_>) -> Checked {
+        let Some(project) = self.teams.projects.get(name).filter(|it| it.has_quota()) else {
+            return Ok(());
+        };
+        let before = limited_sums(project, self.project_use(name));
+        let after = limited_sums(project, self.use_with(name, planned));
+        for (before, after) in before.into_iter().zip(after) {
+            // An admin may have lowered the limit. The project can still change all that does not need more.
+            if let Some(limit) = after.limit
+                && after.sum > limit.max(before.sum)
+            {
+                let LimitedSum { unit, flag, .. } = after;
+                return Err(Rejection::OverQuota(format!(
+                    "project {name} would have {} {unit}, and its limit is {}: delete something, or ask an admin for \
+                     `blixard project set {name} {flag} {0}`",
+                    (after.text)(after.sum),
+                    (after.text)(limit),
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// One sum of a project beside its limit.
+struct LimitedSum {
+    sum: u64,
+    limit: Option<u64>,
+    unit: &'static str,
+    /// Flag that sets the limit.
+    flag: &'static str,
+    text: fn(u64) -> String,
+}
+
+fn limited_sums(project: &Project, used: ProjectUse) -> [LimitedSum; 4] {
+    let count = |sum, limit: Option<u32>, unit, flag| LimitedSum {
+        sum,
+        limit: limit.map(u64::from),
+        unit,
+        flag,
+        text: |number| number.to_string(),
+    };
+    let size = |sum, limit: Option<Mebibytes>, unit, flag| LimitedSum {
+        sum,
+        limit: limit.map(|it| it.0),
+        unit,
+        flag,
+        text: |mib| Mebibytes(mib).to_string(),
+    };
+    [
+        count(used.vms, project.vms, "VMs", "--vms"),
+        count(used.vcpus, project.vcpus, "vcpus", "--vcpus"),
+        size(used.memory_mib, project.memory, "of memory", "--memory"),
+        size(used.disk_mib, project.disk, "of disks", "--disk"),
+    ]
+}

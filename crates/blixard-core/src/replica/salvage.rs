@@ -1,0 +1,393 @@
+//! The files that a failover leaves on the old node of a VM: they become a snapshot, and then a replica.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::cluster::FeatureLevel;
+use crate::disk::{DiskGroup, Failover, Replica, Salvage, StorageReport};
+use crate::lease::AvailabilityEventKind;
+use crate::limits::{self, EVENT_REASON_BYTES_MAX, SALVAGES_PER_VM_MAX, SNAPSHOTS_PER_VM_MAX};
+use crate::point::{JobTask, Point, PointVolume, Snapshot, SnapshotName};
+use crate::vm::Placement;
+use crate::{Answer, DiskId, EventKind, NodeId, Outcome, PointId, Rejection, State, UnixMs, VmId};
+
+fn unknown(id: PointId) -> Rejection {
+    Rejection::Impossible(format!("this node has no such work for the failover {id}"))
+}
+
+impl Salvage {
+    fn of_snapshot(vm: VmId, at: Placement, point_at: UnixMs, snapshot: Snapshot) -> Self {
+        Self {
+            vm,
+            at,
+            point_at,
+            volumes: BTreeMap::new(),
+            saved: Some(snapshot.point),
+            name: Some(snapshot.name),
+            schedule: snapshot.schedule,
+            login: None,
+            missing_on: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the name that its snapshot gets, unless another snapshot has it.
+    fn snapshot_name(&self) -> String {
+        match &self.name {
+            Some(name) => name.to_string(),
+            None => format!("before-failover-{}", self.at.epoch),
+        }
+    }
+
+    fn into_snapshot(self) -> Option<Snapshot> {
+        Some(Snapshot {
+            name: self.snapshot_name().parse().ok()?,
+            point: self.saved?,
+            schedule: self.schedule,
+            image: None,
+        })
+    }
+}
+
+impl State {
+    /// Records the files of a VM that is about to fail over, if its node has any of its own.
+    pub(crate) fn add_salvage(&mut self, group: &DiskGroup, failover: &Failover) {
+        let Some((vm, at)) = group
+            .vm()
+            .and_then(|vm| Some((vm, self.vms.get(&vm)?.placement?)))
+        else {
+            return;
+        };
+        if !group.disks.iter().any(|disk| disk.id == group.id) {
+            return;
+        }
+        // A node that has yet to promote its replica may have the last copy of a snapshot, too.
+        let is_fourth_level = self.level >= FeatureLevel::FOURTH;
+        if is_fourth_level {
+            self.salvage_snapshots(vm, at, failover);
+        }
+        // The guest of a move writes before its node reports the promotion.
+        let may_have_written =
+            self.promotion_of(group).is_none() || self.moves.active.contains_key(&vm);
+        if !may_have_written {
+            return;
+        }
+
+        let salvages = self.storage.salvages.values();
+        if salvages
+            .filter(|it| it.vm == vm && it.name.is_none())
+            .count()
+            >= SALVAGES_PER_VM_MAX
+        {
+            return;
+        }
+        let volumes = group
+            .disks
+            .iter()
+            .filter_map(|it| Some((it.id, PointVolume::new(it.serial.clone()?, it.size))));
+        let salvage = Salvage {
+            vm,
+            at,
+            point_at: failover.point_at,
+            volumes: volumes.collect(),
+            saved: None,
+            name: None,
+            schedule: None,
+            login: self.login_of_guest(vm).filter(|_| is_fourth_level),
+            missing_on: BTreeSet::new(),
+        };
+        self.storage.salvages.insert(failover.to.id, salvage);
+    }
+
+    /// Records the snapshots of a VM as being on its old node. The promotion shows which of them the new node has.
+    fn salvage_snapshots(&mut self, vm: VmId, at: Placement, failover: &Failover) {
+        for snapshot in self.points_of(vm).snapshots.clone() {
+            let entry = self.storage.salvages.entry(snapshot.point.id);
+            entry.or_insert(Salvage::of_snapshot(vm, at, failover.point_at, snapshot));
+        }
+    }
+
+    /// Records the snapshots of a VM whose disk is lost as being in one of its replicas.
+    pub(crate) fn salvage_snapshots_of_replicas(&mut self, vm: VmId, failover: &Failover) {
+        let record = &self.vms[&vm];
+        let epoch = record.epoch;
+        match self.whole_replicas(record).first().copied() {
+            Some(node) => self.salvage_snapshots(vm, Placement { node, epoch }, failover),
+            None => self.add_lost_snapshots(vm, self.points_of(vm).snapshots.clone()),
+        }
+    }
+
+    /// Has the node of a VM look for each snapshot again, after its pool has lost files. Replicas may have the others.
+    pub(crate) fn seek_snapshots_again(&mut self, vm: VmId) {
+        let Some(at) = self.vms.get(&vm).and_then(|vm| vm.placement) else {
+            return;
+        };
+        for snapshot in self.points_of(vm).snapshots.clone() {
+            let point_at = snapshot.point.created_at;
+            let entry = self.storage.salvages.entry(snapshot.point.id);
+            entry.or_insert(Salvage::of_snapshot(vm, at, point_at, snapshot));
+        }
+        self.keep_snapshots(vm, &[]);
+    }
+
+    /// Keeps the records of snapshots that a VM loses, for a later restore from the trash.
+    pub(crate) fn add_lost_snapshots(
+        &mut self,
+        vm: VmId,
+        snapshots: impl IntoIterator<Item = Snapshot>,
+    ) {
+        if self.level < FeatureLevel::FOURTH {
+            return;
+        }
+        for snapshot in snapshots {
+            let lost = self.storage.lost_snapshots.entry(vm).or_default();
+            lost.retain(|other| other.point.id != snapshot.point.id);
+            lost.push(snapshot);
+            if lost.len() > SNAPSHOTS_PER_VM_MAX {
+                lost.remove(0);
+            }
+        }
+    }
+
+    /// Has the node of a VM look for its lost snapshots in a folder that has come back, from the trash or with a pool.
+    pub(crate) fn seek_lost_snapshots(&mut self, vm: VmId, point_at: UnixMs) {
+        let Some(at) = self.vms.get(&vm).and_then(|vm| vm.placement) else {
+            return;
+        };
+        for snapshot in self.storage.lost_snapshots.remove(&vm).unwrap_or_default() {
+            let id = snapshot.point.id;
+            if self
+                .points_of(vm)
+                .snapshots
+                .iter()
+                .any(|listed| listed.point.id == id)
+            {
+                continue;
+            }
+            let mut salvage = Salvage::of_snapshot(vm, at, point_at, snapshot);
+            // The other nodes have been asked before.
+            while let Some(other) = self.next_source(&salvage) {
+                salvage.missing_on.insert(other);
+            }
+            self.storage.salvages.entry(id).or_insert(salvage);
+        }
+    }
+
+    /// Lists only those snapshots of a VM that its new node has. The others come back when they are collected.
+    pub(crate) fn keep_snapshots(&mut self, vm: VmId, present: &[PointId]) {
+        if let Some(points) = self.points.vms.get_mut(&vm) {
+            points.snapshots.retain(|it| present.contains(&it.point.id));
+            for snapshot in &points.snapshots {
+                self.storage.salvages.remove(&snapshot.point.id);
+            }
+        }
+    }
+
+    /// Forgets the old files on a removed node.
+    pub(super) fn remove_salvages_on(&mut self, node: NodeId) {
+        let salvages = self.storage.salvages.iter();
+        let on_node = salvages.filter(|(_, salvage)| salvage.at.node == node);
+        for id in Vec::from_iter(on_node.map(|(id, _)| *id)) {
+            self.give_up_source(id);
+        }
+    }
+
+    /// Ends a salvage whose node lacks the files. An earlier snapshot is expected from the next node instead, because
+    /// nodes delete a snapshot that the state has forgotten.
+    fn give_up_source(&mut self, id: PointId) {
+        let Some(mut salvage) = self.storage.salvages.remove(&id) else {
+            return;
+        };
+        if let Some(next) = self.next_source(&salvage) {
+            salvage.missing_on.insert(salvage.at.node);
+            salvage.at.node = next;
+            self.storage.salvages.insert(id, salvage);
+        } else {
+            self.add_lost_snapshots(salvage.vm, salvage.into_snapshot());
+        }
+    }
+
+    /// Returns a further node that may have the earlier snapshot of a salvage. Lost nodes come last.
+    fn next_source(&self, salvage: &Salvage) -> Option<NodeId> {
+        salvage.name.as_ref()?;
+        let replicas = self.storage.replicas.get(&DiskId::of_vm(salvage.vm));
+        let with_replica = replicas.into_iter().flat_map(BTreeMap::keys).copied();
+        let salvages = self.storage.salvages.values();
+        let with_old_files = salvages
+            .filter(|other| other.vm == salvage.vm)
+            .map(|other| other.at.node);
+        let placement = self.vms.get(&salvage.vm)?.placement;
+
+        with_replica
+            .chain(with_old_files)
+            .chain(placement.map(|at| at.node))
+            .filter(|node| *node != salvage.at.node && !salvage.missing_on.contains(node))
+            .min_by_key(|node| (self.history.lost.contains(node), *node))
+    }
+
+    pub(super) fn report_salvaged(
+        &mut self,
+        id: PointId,
+        node: NodeId,
+        point: Option<&Point>,
+    ) -> Outcome {
+        let is_valid = |it: &&mut Salvage| {
+            it.at.node == node && it.saved.is_none() && point.is_none_or(|it| it.id == id)
+        };
+        let salvage = self
+            .storage
+            .salvages
+            .get_mut(&id)
+            .filter(is_valid)
+            .ok_or_else(|| unknown(id))?;
+        salvage.saved = point.cloned();
+        let vm = salvage.vm;
+        let disks: Vec<DiskId> = salvage.disks().collect();
+        if point.is_none() {
+            self.storage.salvages.remove(&id);
+        }
+
+        // The leader drops these replicas if others are enough.
+        for disk in disks {
+            let replica = match self.storage.volumes.get(&disk) {
+                Some(volume) if volume.node == Some(node) => continue,
+                None if disk != DiskId::of_vm(vm) => Replica::Dropped,
+                // The disks are intact, so the VM can return to them if its new node is lost as well.
+                _ if self.level >= FeatureLevel::FOURTH => {
+                    self.set_replica(disk, node, Replica::Lagging);
+                    continue;
+                }
+                _ => Replica::Copying,
+            };
+            self.add_replica(disk, node, replica);
+        }
+        Ok(Answer::Done)
+    }
+
+    pub(super) fn report_not_salvaged(
+        &mut self,
+        id: PointId,
+        node: NodeId,
+        reason: &str,
+    ) -> Outcome {
+        limits::at_most("bytes in a reason", reason.len(), EVENT_REASON_BYTES_MAX)?;
+        let salvage = self.storage.salvages.get(&id);
+        let vm = salvage
+            .filter(|salvage| salvage.at.node == node)
+            .ok_or_else(|| unknown(id))?
+            .vm;
+        let was_waiting = self.awaits_failover(&self.vms[&vm]);
+        self.give_up_source(id);
+        if was_waiting && !self.has_copy_for_failover(vm) {
+            self.forget_own_disk(vm);
+        }
+        Ok(Answer::Done)
+    }
+
+    /// Returns the snapshot that the node of a VM gets from an old one.
+    ///
+    /// # Errors
+    /// When this node does not have to get it, or the VM has too many snapshots.
+    pub fn snapshot_to_collect(
+        &self,
+        id: PointId,
+        node: NodeId,
+    ) -> Result<(VmId, Snapshot), Rejection> {
+        let salvage = self
+            .storage
+            .salvages
+            .get(&id)
+            .filter(|it| self.collector_of(it) == Some(node));
+        let (salvage, point) = salvage
+            .and_then(|it| Some((it, it.saved.clone()?)))
+            .ok_or_else(|| unknown(id))?;
+
+        let points = self.points_of(salvage.vm);
+        let queued = points.jobs.iter().filter_map(|job| {
+            if let JobTask::Snapshot(it) = &job.task {
+                Some(it)
+            } else {
+                None
+            }
+        });
+        let taken: Vec<&SnapshotName> = points
+            .snapshots
+            .iter()
+            .map(|snapshot| &snapshot.name)
+            .chain(queued)
+            .collect();
+        let names = [salvage.snapshot_name(), format!("before-failover-{id}")];
+        let name = names
+            .iter()
+            .filter_map(|name| name.parse().ok())
+            .find(|name| !taken.contains(&name));
+        let name = name
+            .filter(|_| taken.len() < SNAPSHOTS_PER_VM_MAX)
+            .ok_or_else(|| {
+                let vm = &self.vms[&salvage.vm].name;
+                let old = salvage.at.node;
+                Rejection::Impossible(format!(
+                    "VM {vm} has too many snapshots for its last writes on node {old}: delete one"
+                ))
+            })?;
+        Ok((
+            salvage.vm,
+            Snapshot {
+                name,
+                point,
+                schedule: salvage.schedule,
+                image: None,
+            },
+        ))
+    }
+
+    pub(super) fn report_collected(&mut self, id: PointId, node: NodeId) -> Outcome {
+        let (vm, snapshot) = self.snapshot_to_collect(id, node)?;
+        let is_earlier = self
+            .storage
+            .salvages
+            .remove(&id)
+            .is_some_and(|it| it.name.is_some());
+        let snapshots = &mut self.points.vms.entry(vm).or_default().snapshots;
+        let position = snapshots
+            .iter()
+            .position(|other| is_earlier && other.point.order() > snapshot.point.order());
+        snapshots.insert(position.unwrap_or(snapshots.len()), snapshot);
+        Ok(Answer::Done)
+    }
+
+    /// Forgets the old files of a VM that has lost its disk. They stay, because they may be all that is left of it.
+    pub(crate) fn leave_salvages_of(&mut self, vm: VmId) {
+        let ended: Vec<_> = self
+            .storage
+            .salvages
+            .extract_if(.., |_, salvage| salvage.vm == vm)
+            .collect();
+        for (_, salvage) in ended {
+            self.forget_replica(DiskId::of_vm(vm), salvage.at.node);
+            self.add_lost_snapshots(vm, salvage.into_snapshot());
+        }
+    }
+
+    /// Returns the event of a report about old files that is about to be applied.
+    pub(super) fn salvage_event(&self, node: NodeId, report: &StorageReport) -> Option<EventKind> {
+        let (id, what) = match report {
+            StorageReport::Collected(id) => (
+                id,
+                AvailabilityEventKind::Salvaged(self.snapshot_to_collect(*id, node).ok()?.1.name),
+            ),
+            StorageReport::NotSalvaged(id, reason) => {
+                (id, AvailabilityEventKind::NotSalvaged(reason.clone()))
+            }
+            _ => return None,
+        };
+        let salvage = self.storage.salvages.get(id)?;
+        let what = match (&salvage.name, what) {
+            (Some(_), AvailabilityEventKind::Salvaged(_)) => return None,
+            (Some(_), _) if self.next_source(salvage).is_some() => return None,
+            (Some(name), _) => {
+                AvailabilityEventKind::NotSalvaged(format!("snapshot {name} is lost"))
+            }
+            (None, what) => what,
+        };
+        self.vm_event(salvage.vm, salvage.at.node, what)
+    }
+}

@@ -1,0 +1,15 @@
+//! Stamps, which order the copies of a disk, and the newest stamp that the cluster has heard of. From feature level 5
+//! on.
+//!
+//! `copies` takes the decisions that follow from stamps. These items are no interface for other programs, unless the
+//! root of the crate exports them.
+
+mod order;
+mod record;
+mod uptime;
+
+pub use order::{PointStamp, Stamp};
+pub use record::{
+    DiskHistory, DiskUse, OwnCopy, Recovery, RecoverySource, StampReport, VolumeSource,
+};
+pub use uptime::{KeptTime, Uptime};

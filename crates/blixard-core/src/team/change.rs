@@ -1,0 +1,121 @@
+//! The commands about teams, with their events and their entries in the audit trail.
+
+use super::record::TeamChange;
+use crate::access::RoleGrant;
+use crate::{Answer, AuditOperation, EndpointId, EventKind, Outcome, State, UnixMs};
+
+/// Describes a grant for the audit trail.
+fn grant_words(grant: &RoleGrant, at: UnixMs) -> String {
+    let mut words = format!("role={}", grant.role);
+    if let Some(project) = &grant.project {
+        words += &format!(" project={project}");
+    }
+    if let Some(end) = grant.expires_at {
+        words += &format!(" ttl={}s", end.since_ms(at).div_ceil(1000));
+    }
+    words
+}
+
+impl State {
+    pub(crate) fn change_teams(&mut self, change: &TeamChange, at: UnixMs) -> Outcome {
+        match change {
+            TeamChange::CreateProject(project) => self.define_project(project, true),
+            TeamChange::DefineProject(project) => self.define_project(project, false),
+            TeamChange::DeleteProject(name) => self.delete_project(name),
+            TeamChange::Grant(key, name, grant) => self.grant_role(*key, name, grant, at),
+            TeamChange::Revoke(key, project) => self.revoke_role(*key, project.as_ref()),
+            TeamChange::Expire => {
+                self.retain_grants(|_, grant| grant.holds_at(at));
+                Ok(Answer::Done)
+            }
+            TeamChange::AddImage(added) => self.add_project_image(added, at),
+            TeamChange::RemoveImage(project, id) => self.remove_project_image(project, *id),
+            TeamChange::SetProvider(provider) => self.set_provider(provider.as_ref()),
+            TeamChange::AddRule(rule) => self.add_rule(rule),
+            TeamChange::RemoveRule(id) => self.remove_rule(*id),
+            TeamChange::SignIn(sign_in) => self.sign_in(sign_in, at),
+        }
+    }
+
+    /// Returns the events of a change that is about to be applied. Logins have none: they would evict all others.
+    pub(crate) fn team_events(&self, change: &TeamChange) -> Vec<EventKind> {
+        match change {
+            TeamChange::Grant(_, name, grant) => vec![EventKind::ClientGranted {
+                name: name.clone(),
+                role: grant.role,
+            }],
+            TeamChange::Revoke(key, project)
+                if self.grants_of(*key).iter().all(|it| it.project == *project) =>
+            {
+                self.revocation_events(*key)
+            }
+            TeamChange::AddImage(added) => self.import_events(&self.for_catalog(&added.image)),
+            TeamChange::RemoveImage(_, id)
+                if self
+                    .teams
+                    .image_projects
+                    .get(id)
+                    .is_some_and(|it| it.len() == 1) =>
+            {
+                self.image_removal_events(*id)
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    pub(crate) fn revocation_events(&self, key: EndpointId) -> Vec<EventKind> {
+        let name = self.name_of_client(key).map(str::to_owned);
+        Vec::from_iter(name.map(|name| EventKind::ClientRevoked { name }))
+    }
+
+    /// Returns the operation and the object of the audit entry for a change, unless it has none.
+    pub(crate) fn team_operation(
+        &self,
+        change: &TeamChange,
+        at: UnixMs,
+    ) -> Option<(AuditOperation, String)> {
+        let setting = |object: String| (AuditOperation::ChangeSettings, object);
+        Some(match change {
+            TeamChange::CreateProject(project) | TeamChange::DefineProject(project) => {
+                setting(format!("project {} {project}", project.name))
+            }
+            TeamChange::DeleteProject(name) => setting(format!("delete project {name}")),
+            TeamChange::Grant(key, name, grant) => (
+                AuditOperation::GrantClient,
+                format!("{key} {} name={name}", grant_words(grant, at)),
+            ),
+            TeamChange::Revoke(key, project) => {
+                let project = project.as_ref().map(|it| format!(" project={it}"));
+                let name = self.name_of_client(*key).unwrap_or_default();
+                (
+                    AuditOperation::RevokeClient,
+                    format!("{key}{} name={name}", project.unwrap_or_default()),
+                )
+            }
+            TeamChange::Expire => return None,
+            TeamChange::AddImage(added) => {
+                let image = &added.image;
+                let object = format!("{} project={} id={}", image.name, added.project, image.id);
+                (AuditOperation::AddImage, object)
+            }
+            TeamChange::RemoveImage(project, id) => {
+                let name = self.images.get(id).map_or("unknown", |it| it.name.as_str());
+                let object = format!("{name} project={project} id={id}");
+                (AuditOperation::DeleteImage, object)
+            }
+            TeamChange::SetProvider(Some(it)) => {
+                setting(format!("sso issuer={} client={}", it.issuer, it.client_id))
+            }
+            TeamChange::SetProvider(None) => setting("sso off".to_owned()),
+            TeamChange::AddRule(rule) => setting(format!("rule {} {rule}", rule.id())),
+            TeamChange::RemoveRule(id) => setting(format!("delete rule {id}")),
+            TeamChange::SignIn(it) => {
+                let mut object = format!("sign-in name={} sub={}", it.name, it.identity.subject);
+                for grant in self.grants_for(it, at) {
+                    object += &format!(" {}", grant_words(&grant, at));
+                }
+                setting(object)
+            }
+        })
+    }
+}

@@ -1,0 +1,362 @@
+//! Deletions with and without the trash, and restores from it.
+
+use std::collections::BTreeSet;
+
+use super::record::{Deletion, DiskOwner, OwningVm, Restoration, TrashChange};
+use crate::cluster::FeatureLevel;
+use crate::disk::{Disk, Failover, GroupName, Promotion, Replica, StorageEvent, StorageEventKind};
+use crate::limits::{
+    self, Checked, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most, check_limit, impossible,
+};
+use crate::pool::Space;
+use crate::vm::{DefineVm, Power, Vm, VmDefinition, VolumeDefinition};
+use crate::{
+    Answer, AuditOperation, Change, DiskId, EventKind, NodeId, Outcome, PointId, Rejection, State,
+    UnixMs, VmId, VmOrder, VolumeName, volume,
+};
+
+/// Length of the name or id in the record of an emptied trash.
+const NAME_BYTES_MAX: usize = 128;
+
+/// Returns the id of the snapshot that a restore makes of the placement which it ends. It differs from that of the
+/// entry, because a failover may overtake the restore, and a user then restores the same entry again.
+fn id_of_left_files(entry: PointId, epoch: u64) -> PointId {
+    PointId((u64::from_be_bytes(entry.0) ^ epoch.reverse_bits()).to_be_bytes())
+}
+
+impl State {
+    pub(crate) fn change_trash(&mut self, change: &TrashChange, at: UnixMs) -> Outcome {
+        let (disk, answer) = match change {
+            TrashChange::PurgeVm(id, revision) => {
+                (DiskId::of_vm(*id), self.delete_vm(*id, *revision)?)
+            }
+            TrashChange::PurgeVolume(id) => (*id, self.delete_volume(*id)?),
+            TrashChange::Restore(restoration) => return self.restore_entry(restoration, at),
+            TrashChange::Empty(name) => {
+                let bytes = name.as_ref().map_or(0, String::len);
+                at_most("bytes in a name", bytes, NAME_BYTES_MAX)?;
+                return Ok(Answer::Done);
+            }
+        };
+        self.deletions.insert(disk, Deletion::Purged);
+        self.finish_deletions();
+        Ok(answer)
+    }
+
+    /// Keeps the description of a disk that is about to be removed from the state, for the nodes that have its files.
+    pub(crate) fn record_deletion(&mut self, disk: DiskId) {
+        if self.level >= FeatureLevel::FOURTH
+            && let Some(owner) = self.owner_of(disk)
+        {
+            self.deletions
+                .entry(disk)
+                .or_insert(Deletion::Trashed(owner));
+        }
+    }
+
+    /// Forgets the deleted disks of which no node has files any more.
+    pub(crate) fn finish_deletions(&mut self) {
+        self.deletions.retain(|disk, _| {
+            self.vms.contains_key(&disk.owning_vm()) || self.storage.replicas.contains_key(disk)
+        });
+    }
+
+    pub(crate) fn restore_entry(&mut self, restoration: &Restoration, at: UnixMs) -> Outcome {
+        let Restoration { disk, entry, .. } = *restoration;
+        let node = entry.node;
+        self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
+        at_most("volumes", restoration.volumes.len(), VOLUMES_PER_VM_MAX)?;
+        self.check_promotion_id(entry.id)?;
+        self.check_no_work_on(disk, node)?;
+
+        let vm = disk.owning_vm();
+        let disks = match &restoration.owner {
+            Some(DiskOwner::Vm(owner)) => self.add_restored_vm(vm, owner, node, at)?,
+            Some(DiskOwner::Volume(definition, serial)) => {
+                self.add_restored_volume(disk, definition, serial, node, at)?
+            }
+            None if self.storage.volumes.contains_key(&disk) => {
+                self.check_replaced_volume(restoration)?
+            }
+            None => self.leave_present_disks(vm, restoration)?,
+        };
+
+        self.deletions.remove(&disk);
+        for disk in disks {
+            self.set_replica(disk, node, Replica::Whole);
+            self.replace_by_copy(disk, entry);
+        }
+        let Some(record) = self.vms.get_mut(&vm) else {
+            return Ok(Answer::Done);
+        };
+        // The VM stays off, and counts as started, because its disk has the data of a guest.
+        record.desired.power = Power::Off;
+        record.desired.run = record.desired.run.max(1);
+        let mut record = Disk::new(vm, BTreeSet::new(), true);
+        // The state has forgotten the replicas of a deleted VM, but the trash of their nodes has not.
+        record.has_had_replica = true;
+        self.disks.insert(disk, record);
+        let answer = self.place_anew(vm, node);
+        self.seek_lost_snapshots(vm, restoration.point_at);
+        self.finish_resize(vm);
+        Ok(answer)
+    }
+
+    /// Checks that a node has no work left that would delete or move the files of a disk.
+    pub(crate) fn check_no_work_on(&self, disk: DiskId, node: NodeId) -> Checked {
+        let is_dropped = self.replica(disk, node).is_some_and(|it| !it.is_wanted());
+        let is_salvaged = self.storage.salvages.values().any(|it| {
+            it.at.node == node && it.saved.is_none() && it.disks().any(|own| own == disk)
+        });
+        let is_vacated = self
+            .moves
+            .departures
+            .values()
+            .any(|it| it.at.node == node && it.disks.contains(&disk));
+        let is_promoted = self
+            .storage
+            .promotions
+            .get(&disk)
+            .is_some_and(|it| it.node == node);
+        if is_dropped || is_salvaged || is_vacated || is_promoted {
+            return impossible(format!(
+                "node {node} is still moving files of this disk: try again in a moment"
+            ));
+        }
+        Ok(())
+    }
+
+    fn add_restored_vm(
+        &mut self,
+        id: VmId,
+        owner: &OwningVm,
+        node: NodeId,
+        at: UnixMs,
+    ) -> Result<Vec<DiskId>, Rejection> {
+        let names: BTreeSet<_> = owner.snapshots.iter().map(|it| &it.name).collect();
+        at_most("snapshots", names.len(), limits::SNAPSHOTS_PER_VM_MAX)?;
+        if names.len() != owner.snapshots.len() {
+            return limits::invalid("two snapshots have one name".to_owned());
+        }
+        let mut command = DefineVm::create(id, owner.definition.clone());
+        command.files.clone_from(&owner.files);
+        let plan = self.plan_definition(&command)?;
+        if plan.vm().image() != owner.image || plan.definition().disks.is_empty() {
+            return limits::invalid("the VM needs its disk and the image below it".to_owned());
+        }
+        self.check_room(plan.vm(), plan.definition(), node)?;
+
+        self.define_vm(&command, at)?;
+        if let Some(first) = owner.first_image {
+            self.storage.first_images.insert(id, first);
+        }
+        if !owner.snapshots.is_empty() {
+            let points = self.points.vms.entry(id).or_default();
+            points.snapshots.clone_from(&owner.snapshots);
+        }
+        Ok(vec![DiskId::of_vm(id)])
+    }
+
+    /// Checks that a node can take a VM with a disk for which it has reserved no space.
+    fn check_room(&self, vm: &Vm, definition: &VmDefinition, node: NodeId) -> Checked {
+        self.check_can_run(vm, definition, node)?;
+        if self.replica(DiskId::of_vm(vm.id), node).is_some() {
+            return Ok(());
+        }
+        self.check_space(node, &Space::of_vm(definition))
+    }
+
+    fn add_restored_volume(
+        &mut self,
+        id: DiskId,
+        definition: &VolumeDefinition,
+        serial: &VolumeName,
+        node: NodeId,
+        at: UnixMs,
+    ) -> Result<Vec<DiskId>, Rejection> {
+        volume::check_definition(definition)?;
+        let name = &definition.name;
+        if self.volume_named(name).is_ok() {
+            return impossible(format!(
+                "a volume named {name} exists already: choose another name"
+            ));
+        }
+        if self.storage.volumes.contains_key(&id) || self.vm_with_disk(id).is_some() {
+            return limits::invalid(format!("a disk with the id {id} exists already"));
+        }
+        check_limit(self.storage.volumes.len(), VOLUMES_MAX, "volumes")?;
+        self.check_project(&name.project_name())?;
+        self.check_volume_quota(definition)?;
+        self.check_space(node, &Space::of_volume(definition))?;
+
+        let stored = VolumeDefinition {
+            image: None,
+            ..definition.clone()
+        };
+        self.add_volume(id, stored, serial.clone(), None, at);
+        self.storage
+            .volumes
+            .entry(id)
+            .and_modify(|it| it.is_made = true);
+        Ok(vec![id])
+    }
+
+    /// Checks that the file of an existing volume may be replaced.
+    fn check_replaced_volume(&self, restoration: &Restoration) -> Result<Vec<DiskId>, Rejection> {
+        let volume = &self.storage.volumes[&restoration.disk];
+        self.check_unused(volume)?;
+        if volume.node != restoration.from || !volume.is_made {
+            let name = &volume.definition.name;
+            return impossible(format!("volume {name} has changed its node meanwhile"));
+        }
+        Ok(vec![restoration.disk])
+    }
+
+    /// Checks that the disks of an existing VM may be replaced, and records those that it leaves on another node.
+    fn leave_present_disks(
+        &mut self,
+        id: VmId,
+        restoration: &Restoration,
+    ) -> Result<Vec<DiskId>, Rejection> {
+        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+        let name = &vm.name;
+        let node = restoration.entry.node;
+        if vm.desired.deleting {
+            return Err(Rejection::VmDeleting(name.clone()));
+        }
+        if vm.placement.map(|at| at.node) != restoration.from {
+            return impossible(format!("VM {name} has changed its node meanwhile"));
+        }
+        let is_here = restoration.from == Some(node);
+        if self.runs_under_lease(vm) || is_here && vm.may_have_guest() {
+            return impossible(format!(
+                "VM {name} is not stopped: run `blixard vm stop {name}` first"
+            ));
+        }
+        // No command cancels a committed move, and its new node may be lost. The new placement ends it.
+        let is_committed = self
+            .moves
+            .active
+            .get(&id)
+            .is_some_and(|it| it.is_committed());
+        if is_here || !is_committed {
+            self.check_not_moving(id)?;
+        }
+        if is_here {
+            self.check_not_suspended(id)?;
+            self.check_not_restoring(id)?;
+        }
+        self.check_entry_fits(vm, node, &restoration.volumes)?;
+
+        let own = DiskId::of_vm(id);
+        let disks = self.disks_of_entry(id, &restoration.volumes);
+        if let Some(mut group) = self.disk_group(own).filter(|_| !is_here) {
+            group.disks.retain(|disk| disks.contains(&disk.id));
+            let Restoration {
+                from,
+                entry,
+                point_at,
+                ..
+            } = *restoration;
+            let left = Promotion::new(id_of_left_files(entry.id, vm.epoch), node);
+            self.add_salvage(&group, &Failover::new(own, from, left, point_at));
+        }
+        Ok(disks)
+    }
+
+    /// Returns the own disk of a VM, and those `volumes` of an entry that the VM still has.
+    fn disks_of_entry(&self, vm: VmId, volumes: &[DiskId]) -> Vec<DiskId> {
+        let mut disks = vec![DiskId::of_vm(vm)];
+        for (disk, volume) in self.volumes_of(vm) {
+            if volumes.contains(&disk) && volume.is_made && !self.is_detaching(volume) {
+                disks.push(disk);
+            }
+        }
+        disks
+    }
+
+    /// Checks that an existing VM can continue from an entry of a node's trash, once its guest has ended.
+    pub(crate) fn check_entry_fits(&self, vm: &Vm, node: NodeId, volumes: &[DiskId]) -> Checked {
+        let name = &vm.name;
+        let is_here = vm.placement.is_some_and(|at| at.node == node);
+        if self.definition(vm).disks.is_empty() {
+            return impossible(format!("VM {name} has no disk"));
+        }
+        if !is_here {
+            self.check_room(vm, &self.definition(vm), node)?;
+        }
+        for disk in self.disks_of_entry(vm.id, volumes) {
+            self.check_no_work_on(disk, node)?;
+        }
+
+        // The entry would take the place of the replica, and the trash would delete those snapshots after a day.
+        let group = self.disk_group(DiskId::of_vm(vm.id));
+        if !is_here && group.is_some_and(|group| self.is_collected_from(&group, node)) {
+            return impossible(format!(
+                "the replica on node {node} has snapshots that VM {name} has yet to get back: wait, or run \
+                 `blixard vm failover {name} --to {node}` first"
+            ));
+        }
+        Ok(())
+    }
+
+    fn restored_name(&self, restoration: &Restoration) -> Option<GroupName> {
+        let known = || self.owner_of(restoration.disk);
+        restoration
+            .owner
+            .clone()
+            .or_else(known)
+            .map(|owner| owner.name())
+    }
+
+    /// Returns the events of a change that is about to be applied.
+    pub(crate) fn trash_events(&self, change: &TrashChange) -> Vec<EventKind> {
+        let restoration = match change {
+            TrashChange::PurgeVm(id, _) => return self.order_events(*id, VmOrder::Delete),
+            TrashChange::PurgeVolume(id) => {
+                return Vec::from_iter(self.storage_event(&Change::DeleteVolume(*id)));
+            }
+            TrashChange::Empty(_) => return Vec::new(),
+            TrashChange::Restore(restoration) => restoration,
+        };
+        // Nodes of release 0.4.0 record each restore as a failover.
+        let what = if self.level >= FeatureLevel::FIFTH {
+            StorageEventKind::LeftTrash(restoration.point_at)
+        } else {
+            StorageEventKind::FailedOver(restoration.point_at)
+        };
+        let continues = |of| {
+            EventKind::Storage(StorageEvent {
+                of,
+                node: Some(restoration.entry.node),
+                what,
+            })
+        };
+        Vec::from_iter(self.restored_name(restoration).map(continues))
+    }
+
+    /// Returns the operation and the object of the audit entry for a change.
+    pub(crate) fn trash_operation(&self, change: &TrashChange) -> (AuditOperation, String) {
+        let name_of = |disk: DiskId| match self.owner_of(disk) {
+            Some(owner) => owner.name().as_str().to_owned(),
+            None => disk.to_string(),
+        };
+        let object = match change {
+            TrashChange::PurgeVm(id, _) => {
+                let name = name_of(DiskId::of_vm(*id));
+                return (AuditOperation::DeleteVm, format!("{name} purge"));
+            }
+            TrashChange::PurgeVolume(id) => format!("delete volume {} purge", name_of(*id)),
+            TrashChange::Empty(name) => format!("trash empty {}", name.as_deref().unwrap_or("all")),
+            TrashChange::Restore(it) => {
+                let name = self.restored_name(it);
+                let name = name.map_or(it.disk.to_string(), |name| name.to_string());
+                format!(
+                    "trash restore {name} entry={} node={}",
+                    it.entry.id, it.entry.node
+                )
+            }
+        };
+        (AuditOperation::ChangeSettings, object)
+    }
+}

@@ -1,0 +1,410 @@
+//! Volumes: their definitions, and their way from one VM to the next.
+
+use std::collections::BTreeSet;
+
+use crate::cluster::FeatureLevel;
+use crate::disk::{Promotion, Replica, Volume};
+use crate::limits::{
+    self, Checked, DISK_MIB_MAX, REPLICAS_MAX, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most,
+    check_limit, impossible,
+};
+use crate::point::PointVolume;
+use crate::pool::Space;
+use crate::vm::{Vm, VmDefinition, VolumeDefinition};
+use crate::{
+    Answer, DiskId, ImageId, NodeId, Outcome, PointId, Rejection, State, UnixMs, VmId, VolumeName,
+};
+
+pub(crate) fn check_definition(definition: &VolumeDefinition) -> Checked {
+    if !(1..=DISK_MIB_MAX).contains(&definition.size.0) {
+        return limits::invalid(format!(
+            "a volume of {} is not possible: choose 1 to {DISK_MIB_MAX} MiB",
+            definition.size
+        ));
+    }
+    at_most("replicas", definition.replicas.into(), REPLICAS_MAX)
+}
+
+impl State {
+    /// Checks that a volume can be created with this id, or that the volume with this id can be changed.
+    ///
+    /// # Errors
+    /// The reason why apply would reject it.
+    pub fn check_volume(&self, id: DiskId, definition: &VolumeDefinition) -> Checked {
+        let VolumeDefinition { name, size, .. } = definition;
+        check_definition(definition)?;
+        self.check_project(&name.project_name())?;
+        self.check_pool_in(name.project(), id, &definition.pool)?;
+        self.check_pool_of(id, &definition.pool)?;
+        let Ok((known_id, known)) = self.volume_named(name) else {
+            let is_taken =
+                self.storage.volumes.contains_key(&id) || self.storage.replicas.contains_key(&id);
+            if is_taken || self.vm_with_disk(id).is_some() {
+                return limits::invalid(format!("a disk with the id {id} exists already"));
+            }
+            self.source_of(definition)?;
+            self.check_volume_quota(definition)?;
+            return check_limit(self.storage.volumes.len(), VOLUMES_MAX, "volumes");
+        };
+
+        if known_id != id {
+            return impossible(format!(
+                "a volume named {name} exists already: choose another name"
+            ));
+        }
+        if *size < known.definition.size {
+            return impossible(format!(
+                "volume {name} has {}, and cannot shrink to {size}",
+                known.definition.size
+            ));
+        }
+        self.check_volume_quota(definition)?;
+        let more = Space::of_volume(definition).beyond(&Space::of_volume(&known.definition));
+        known
+            .node
+            .map_or(Ok(()), |node| self.check_space(node, &more))
+    }
+
+    pub(crate) fn define_volume(
+        &mut self,
+        id: DiskId,
+        definition: &VolumeDefinition,
+        at: UnixMs,
+    ) -> Outcome {
+        self.check_volume(id, definition)?;
+        let stored = VolumeDefinition {
+            image: None,
+            ..definition.clone()
+        };
+        self.leave_pool(id, &stored.pool);
+        match self.storage.volumes.get_mut(&id) {
+            Some(volume) => volume.definition = stored,
+            None => self.add_volume(
+                id,
+                stored,
+                definition.name.base(),
+                self.source_of(definition)?,
+                at,
+            ),
+        }
+        self.reindex_disk(id);
+        Ok(Answer::Done)
+    }
+
+    /// Returns the image that a new volume is a copy of, if it fits.
+    fn source_of(&self, definition: &VolumeDefinition) -> Result<Option<ImageId>, Rejection> {
+        let Some(name) = &definition.image else {
+            return Ok(None);
+        };
+        let image = self.disk_image_in(definition.name.project(), name)?;
+        let mib = image
+            .manifest
+            .disk()
+            .map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
+        if definition.size.0 < mib {
+            return impossible(format!(
+                "image {name} does not fit into {}: choose at least {mib} MiB",
+                definition.size
+            ));
+        }
+        Ok(Some(image.id))
+    }
+
+    pub(crate) fn add_volume(
+        &mut self,
+        id: DiskId,
+        definition: VolumeDefinition,
+        serial: VolumeName,
+        source: Option<ImageId>,
+        created_at: UnixMs,
+    ) {
+        let volume = Volume {
+            definition,
+            serial,
+            created_at,
+            node: None,
+            is_made: false,
+            vm: None,
+            releases: 0,
+            source,
+        };
+        self.storage.volumes.insert(id, volume);
+    }
+
+    fn volume(&self, id: DiskId) -> Result<&Volume, Rejection> {
+        self.storage
+            .volumes
+            .get(&id)
+            .ok_or_else(|| Rejection::Impossible("the volume was deleted".to_owned()))
+    }
+
+    pub(crate) fn delete_volume(&mut self, id: DiskId) -> Outcome {
+        let volume = self.volume(id)?;
+        self.check_unused(volume)?;
+        let node = volume.node;
+        self.record_deletion(id);
+        self.storage.volumes.remove(&id);
+        self.histories.remove(&id);
+        self.drop_replicas_of(id);
+        self.retire(id, node);
+        self.finish_deletions();
+        Ok(Answer::Done)
+    }
+
+    /// Orders a node to delete the file of a volume.
+    fn retire(&mut self, id: DiskId, node: Option<NodeId>) {
+        if let Some(node) = node {
+            self.set_replica(id, node, Replica::Retired);
+        }
+    }
+
+    pub(crate) fn check_unused(&self, volume: &Volume) -> Checked {
+        let (name, Some(vm)) = (
+            &volume.definition.name,
+            volume.vm.and_then(|vm| self.vms.get(&vm)),
+        ) else {
+            return Ok(());
+        };
+        // A VM that is being deleted cannot be changed.
+        if let Some(node) = vm.placement.map(|at| at.node)
+            && vm.desired.deleting
+            && self.level >= FeatureLevel::FOURTH
+        {
+            return impossible(format!(
+                "VM {} has volume {name} until node {node} has deleted the VM: wait, start that node, or run \
+                 `blixard cluster remove {node} --force` if it is gone for good",
+                vm.name
+            ));
+        }
+        impossible(format!(
+            "VM {} has volume {name}: run `blixard volume detach {name}` first",
+            vm.name
+        ))
+    }
+
+    /// Checks that a VM on this node can have the volumes of its definition.
+    pub(crate) fn check_volumes(
+        &self,
+        vm: VmId,
+        node: Option<NodeId>,
+        definition: &VmDefinition,
+    ) -> Checked {
+        let mut all: Vec<&Volume> = self.volumes_of(vm).map(|(_, volume)| volume).collect();
+        let mut listed = BTreeSet::new();
+        let mut more = Space::default();
+        for name in &definition.volumes {
+            if !listed.insert(name) {
+                return limits::invalid(format!("volume {name} is named twice"));
+            }
+            let (_, volume) = self.volume_named(name)?;
+            if volume.vm == Some(vm) {
+                continue;
+            }
+
+            self.check_unused(volume)?;
+            self.check_not_restoring(vm)?;
+            if let Some(other) = all.iter().find(|other| other.serial == volume.serial) {
+                let other = &other.definition.name;
+                let serial = &volume.serial;
+                return impossible(format!(
+                    "volumes {other} and {name} have the serial number {serial}: detach {other} first"
+                ));
+            }
+            if volume.node != node {
+                more.add(&volume.definition.pool, volume.definition.size.0);
+            }
+            all.push(volume);
+        }
+        if all
+            .iter()
+            .any(|volume| !listed.contains(&volume.definition.name))
+        {
+            self.check_not_restoring(vm)?;
+        }
+
+        at_most(
+            "volumes, with those that are being detached",
+            all.len(),
+            VOLUMES_PER_VM_MAX,
+        )?;
+        node.map_or(Ok(()), |node| self.check_space(node, &more))
+    }
+
+    /// Gives a VM the volumes that it lists, and those without a file its node. Releases the unlisted ones that its guest
+    /// cannot have.
+    pub(crate) fn assign_volumes(&mut self, id: VmId) {
+        let Some(vm) = self.vms.get(&id) else { return };
+        let node = vm.placement.map(|placement| placement.node);
+        let listed = self.definition(vm).volumes.clone();
+        let is_elsewhere =
+            |volume: &Volume| !volume.is_made || volume.node.is_none() || volume.node != node;
+        let unused = self
+            .volumes_of(id)
+            .filter(|(_, volume)| self.is_detaching(volume) && is_elsewhere(volume));
+        for disk in unused.map(|(disk, _)| disk).collect::<Vec<_>>() {
+            self.release(disk);
+        }
+
+        let disks: Vec<DiskId> = listed
+            .iter()
+            .filter_map(|name| Some(self.volume_named(name).ok()?.0))
+            .collect();
+        for disk in disks {
+            let Some(volume) = self.storage.volumes.get_mut(&disk) else {
+                continue;
+            };
+            volume.vm = Some(id);
+            if !volume.is_made {
+                volume.node = node;
+            }
+            self.storage.by_vm.entry(id).or_default().insert(disk);
+            self.reindex_disk(disk);
+        }
+    }
+
+    pub(crate) fn release(&mut self, id: DiskId) {
+        let Some(volume) = self.storage.volumes.get_mut(&id) else {
+            return;
+        };
+        let Some(vm) = volume.vm.take() else { return };
+        volume.releases += 1;
+        if self
+            .storage
+            .by_vm
+            .get_mut(&vm)
+            .is_some_and(|volumes| volumes.remove(&id) && volumes.is_empty())
+        {
+            self.storage.by_vm.remove(&vm);
+        }
+        self.reread_stamp(id);
+    }
+
+    fn volume_on(&mut self, id: DiskId, node: NodeId) -> Result<&mut Volume, Rejection> {
+        let volume = self
+            .storage
+            .volumes
+            .get_mut(&id)
+            .filter(|volume| volume.node == Some(node));
+        volume.ok_or_else(|| Rejection::Impossible(format!("volume {id} is not on node {node}")))
+    }
+
+    pub(crate) fn report_made(&mut self, id: DiskId, node: NodeId) -> Outcome {
+        let volume = self.volume_on(id, node)?;
+        volume.is_made = true;
+        volume.source = None;
+        Ok(Answer::Done)
+    }
+
+    pub(crate) fn report_released(&mut self, id: DiskId, node: NodeId, vm: VmId) -> Outcome {
+        if self.volume_on(id, node)?.vm != Some(vm) || !self.is_detaching(self.volume(id)?) {
+            return impossible(format!("volume {id} is not being detached"));
+        }
+        self.release(id);
+        Ok(Answer::Done)
+    }
+
+    pub(crate) fn report_arrival(
+        &mut self,
+        id: DiskId,
+        promotion: Promotion,
+        releases: u64,
+    ) -> Outcome {
+        let group = self
+            .disk_group(id)
+            .filter(|group| group.vm().is_none() && group.destination == Some(promotion.node));
+        let group = group.filter(|group| self.promotion_of(group).is_none());
+        let is_whole = self
+            .replica(id, promotion.node)
+            .is_some_and(Replica::is_whole);
+        let Some(group) =
+            group.filter(|_| is_whole && self.volume(id).is_ok_and(|it| it.releases == releases))
+        else {
+            return impossible(format!(
+                "volume {id} does not move to node {} with this content",
+                promotion.node
+            ));
+        };
+        self.retire(id, group.node);
+        self.begin_promotion(id, promotion);
+        Ok(Answer::Done)
+    }
+
+    /// Checks that a VM has a volume for each one of a point.
+    ///
+    /// # Errors
+    /// When it lacks one.
+    pub fn check_volumes_of_point(&self, vm: &Vm, volumes: &[PointVolume]) -> Checked {
+        let has = |wanted: &PointVolume| {
+            let fits = |volume: &Volume| {
+                volume.serial == wanted.serial && volume.definition.size >= wanted.size
+            };
+            self.volumes_of(vm.id)
+                .any(|(_, volume)| fits(volume) && !self.is_detaching(volume))
+        };
+        let Some(PointVolume { serial, size, .. }) = volumes.iter().find(|wanted| !has(wanted))
+        else {
+            return Ok(());
+        };
+        impossible(format!(
+            "VM {} had volume {serial} then: attach a volume of that name with at least {size}, or restore as a new VM",
+            vm.name
+        ))
+    }
+
+    /// Adds empty volumes for the copy of a point, in the pool of its VM. Returns their names. It adds none if it fails.
+    pub(crate) fn add_volumes_for(
+        &mut self,
+        vm: &VmDefinition,
+        job: PointId,
+        volumes: &[PointVolume],
+        at: UnixMs,
+    ) -> Result<Vec<VolumeName>, Rejection> {
+        at_most("volumes", volumes.len(), VOLUMES_PER_VM_MAX)?;
+        let mut names = Vec::new();
+        for PointVolume { serial, size, pool } in volumes {
+            let mut id = DiskId([0; 16]);
+            blake3::Hasher::new()
+                .update(&job.0)
+                .update(serial.as_str().as_bytes())
+                .finalize_xof()
+                .fill(&mut id.0);
+            let project = vm.name.project_name();
+            let in_project =
+                |text: String| Some(text.parse::<VolumeName>().ok()?.in_project(&project));
+            let choices = [
+                serial.base().to_string(),
+                format!("{}-{}", vm.name.base(), serial.base()),
+            ];
+            let name = choices
+                .into_iter()
+                .filter_map(in_project)
+                .find(|name| self.volume_named(name).is_err());
+            let name = name
+                .or_else(|| in_project(id.to_string()))
+                .expect("hexadecimal digits are a name");
+
+            let mut definition = VolumeDefinition::new(name.clone(), *size);
+            definition.pool = pool.as_ref().unwrap_or(&vm.pool).clone();
+            let is_new = !self.storage.volumes.contains_key(&id);
+            let checked = if is_new {
+                self.check_volume(id, &definition)
+            } else {
+                limits::invalid(format!("{serial} is named twice"))
+            };
+            if let Err(rejection) = checked {
+                self.remove_new_volumes(&names);
+                return Err(rejection);
+            }
+            self.add_volume(id, definition, serial.clone(), None, at);
+            names.push(name);
+        }
+        Ok(names)
+    }
+
+    /// Removes volumes that no VM has got yet, so that no node has them.
+    pub(crate) fn remove_new_volumes(&mut self, names: &[VolumeName]) {
+        self.storage
+            .volumes
+            .retain(|_, volume| !names.contains(&volume.definition.name));
+    }
+}
