@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use blixard_consensus::Raft;
-use blixard_core::copies::{DiskUse, FoundStamps, Occasion, StampFile, StampReport};
+use blixard_core::copies::{FoundStamps, Occasion, StampFile};
+use blixard_core::stamp::{DiskUse, StampReport};
 use blixard_core::{Actor, BranchId, Change, Command, DiskId, NodeId, Stamp, State};
 use blixard_hypervisor::{Place, stamp_file};
 use blixard_runtime::{clock, tasks};

@@ -251,3 +251,15 @@ impl UnixMs {
         )
     }
 }
+
+impl DiskId {
+    /// Returns the id of a VM's own disk.
+    pub fn of_vm(vm: VmId) -> Self {
+        Self(vm.0)
+    }
+
+    /// Returns the id of the VM, for a disk that is known to be the own disk of one.
+    pub fn owning_vm(self) -> VmId {
+        VmId(self.0)
+    }
+}

@@ -12,6 +12,7 @@ pub mod backup;
 pub mod cluster;
 mod command;
 mod compat;
+pub mod container;
 #[doc(hidden)]
 pub mod copies;
 pub mod definition;
@@ -56,7 +57,7 @@ pub mod trash;
 pub mod vm;
 pub mod volume;
 
-pub use access::{KeyGrants, Rights, RoleGrant};
+pub use access::{Identity, KeyGrants, Rights, RoleGrant};
 pub use cluster::{
     Actor, Architecture, Capacity, Client, ClientRole, ConsensusError, FeatureLevel, Generation,
     HEALTHY_WITHIN_MS, LEVEL_LABEL, LOST_AFTER_MS, LabelChange, LevelObstacle, LogPosition,
@@ -64,14 +65,14 @@ pub use cluster::{
     RoundTrips, SITE_LABEL, STEADY_AFTER_MS, Settings, Token, ZONE_LABEL, elections,
 };
 pub use command::{Answer, Change, Command, Outcome, RequestKey};
-pub use copies::Original;
 pub use definition::DefinitionPlan;
 pub use device::{
     Device, DeviceChange, DeviceDefinition, DeviceIds, Devices, PciAddress, PciGroup, UsbPort,
 };
 pub use disk::{
-    Disk, DiskDuty, DiskGroup, Failover, GroupDisk, GroupName, Promotion, Replica, Salvage,
-    Storage, StorageEvent, StorageEventKind, StorageReport, Volume,
+    Deletion, Disk, DiskDuty, DiskGroup, DiskOwner, Failover, GroupDisk, GroupName, Original,
+    OwningVm, Promotion, Replica, Salvage, Storage, StorageEvent, StorageEventKind, StorageReport,
+    Volume,
 };
 pub use document::{
     ConfigFile, ConfigSource, ConfigSourceError, DocumentKey, DocumentKeyError, DocumentName,
@@ -87,7 +88,9 @@ pub use failover::{
     CopyAge, FailoverPlan, Move, Proposal, ProtectionGap, ReplicaAnswer, ReplicaPoint,
 };
 pub use history::SILENT_AFTER_MS;
-pub use host::{HostAbilities, HostFeature, Lack, RunHardware, RunReport, Runs, WorkloadHealth};
+pub use host::{
+    HostAbilities, HostFeature, Hypervisor, Lack, RunHardware, RunReport, Runs, WorkloadHealth,
+};
 pub use ids::{
     BlobHash, ClusterId, ContentHash, DiskId, EndpointId, EntryId, HolderId, ImageId, NodeId,
     OperationId, ParseIdError, PointId, PointMark, PoolId, RequestId, Revision, RuleId, SecretHash,
@@ -95,8 +98,8 @@ pub use ids::{
 };
 pub use image::{
     BootRecord, ByteRange, COPY_LOST_AFTER_MS, Cached, DiskFormat, DiskPart, FAILING_AFTER_MS,
-    Image, ImageKind, ImageName, KeepReason, Manifest, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX,
-    Part, Prefetch, PrefetchReason, Starts, chunks,
+    Image, ImageKind, KeepReason, Manifest, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX, Part,
+    Prefetch, PrefetchReason, Starts, chunks,
 };
 pub use lease::{
     Availability, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, Enforcer, Grantor,
@@ -105,11 +108,12 @@ pub use lease::{
 pub use login::{LoginGeneration, LoginSecret, Logins};
 pub use member::{LogStatus, RecoveryPlan, RecoveryRefusal, Zone};
 pub use migration::{
-    Cordon, Departure, Drain, EndedMove, Hypervisor, Migration, MoveChange, MoveEvent,
-    MoveEventKind, MoveKind, MoveMode, MoveStage, MoveStep, Moves, Obstacle, PlannedMove,
+    Cordon, Departure, Drain, EndedMove, Migration, MoveChange, MoveEvent, MoveEventKind, MoveKind,
+    MoveMode, MoveStage, MoveStep, Moves, Obstacle, PlannedMove,
 };
 pub use names::{
-    DeviceName, LanName, NameError, PolicyName, PoolName, ProjectName, TargetName, VolumeName,
+    DeviceName, ImageName, LanName, NameError, PolicyName, PoolName, ProjectName, TargetName,
+    VolumeName,
 };
 pub use network::{
     BRIDGE_PATTERN, ConnectedClient, Grant, LanDefinition, Lans, ListenedPort, MeshRoutes,
@@ -131,7 +135,7 @@ pub use point::{
     Verification, VmPoints,
 };
 pub use pool::{DiskLocation, Pool, PoolChange, PoolDefinition, PoolStatus, Pools};
-pub use project::{PortRange, Project, ProjectUse};
+pub use project::{PortRange, Project, ProjectImage, ProjectUse};
 pub use reconcile::{
     Action, Ages, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan,
     reconcile,
@@ -139,10 +143,8 @@ pub use reconcile::{
 pub use rejection::Rejection;
 pub use stamp::{PointStamp, Stamp};
 pub use state::{DecodeError, State};
-pub use team::{
-    DeviceClient, Identity, IdentityProvider, ProjectImage, SignIn, SignOnRule, TeamChange, Teams,
-};
-pub use trash::{Deletion, DiskOwner, OwningVm, Restoration, TrashChange};
+pub use team::{DeviceClient, IdentityProvider, SignIn, SignOnRule, TeamChange, Teams};
+pub use trash::{Restoration, TrashChange};
 pub use vm::{
     Allow, Applies, BackupPolicy, BootDevice, BootMode, CardDefinition, CardModel, CdDrive,
     CloudInitReport, ContainerSettings, CpuModel, DefineVm, Definitions, Desired, Difference,

@@ -260,3 +260,8 @@ name_type!(
     32,
     is_label_char
 );
+
+name_type!(
+    /// Name of an image: lower-case letters, digits, `.`, `_` and `-`, at most 63.
+    ImageName, "an image name", 63, |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-')
+);

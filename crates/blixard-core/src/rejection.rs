@@ -2,12 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::image::ImageName;
 use crate::notification::RecipientName;
 use crate::vm::VmName;
 use crate::{
-    ClusterId, DeviceName, NodeId, PointId, PolicyName, PoolName, ProjectName, Revision, RuleId,
-    TargetName, TokenId, VolumeName,
+    ClusterId, DeviceName, ImageName, NodeId, PointId, PolicyName, PoolName, ProjectName, Revision,
+    RuleId, TargetName, TokenId, VolumeName,
 };
 
 /// Reason why a command was rejected, with advice for the user.

@@ -15,10 +15,10 @@ use crate::cluster::{
     Architecture, Client, FeatureLevel, LogPosition, Node, NodeLabels, Settings, Token,
 };
 use crate::device::Devices;
-use crate::disk::{Disk, Storage, Volume};
+use crate::disk::{Deletion, Disk, Storage};
 use crate::document::DocumentsSecret;
 use crate::host::Runs;
-use crate::image::{BootRecord, Image, ImageKind, ImageName, Prefetch, Starts};
+use crate::image::{BootRecord, Image, Prefetch, Starts};
 use crate::lease::Availability;
 use crate::login::Logins;
 use crate::migration::Moves;
@@ -29,14 +29,10 @@ use crate::point::Points;
 use crate::pool::Pools;
 use crate::stamp::DiskHistory;
 use crate::team::Teams;
-use crate::trash::Deletion;
-use crate::vm::{
-    BootMode, Definitions, Firmware, GuestHalt, GuestReport, GuestSize, Policies, Vm, VmDefinition,
-    VmOptions,
-};
+use crate::vm::{BootMode, Definitions, GuestHalt, GuestReport, Policies, Vm, VmOptions};
 use crate::{
-    Audit, ClusterId, DiskId, EndpointId, History, ImageId, NodeId, Outcome, Rejection, RequestKey,
-    TokenId, VmId,
+    Audit, ClusterId, DiskId, EndpointId, History, ImageId, NodeId, Outcome, RequestKey, TokenId,
+    VmId,
 };
 
 pub use format::DecodeError;
@@ -169,107 +165,4 @@ pub struct State {
     #[serde(skip)]
     #[doc(hidden)]
     pub index: VmIndex,
-}
-
-impl State {
-    /// Returns the image with this name.
-    pub fn image_named(&self, name: &ImageName) -> Option<&Image> {
-        self.images.values().find(|image| image.name == *name)
-    }
-
-    /// Returns the member with this key.
-    pub fn node_of(&self, endpoint: &EndpointId) -> Option<&Node> {
-        self.nodes.values().find(|node| node.endpoint == *endpoint)
-    }
-
-    /// Returns the vms that need an image.
-    pub fn vms_using(&self, image: ImageId) -> impl Iterator<Item = &Vm> {
-        self.vms
-            .values()
-            .filter(move |vm| self.uses_image(vm, image))
-    }
-
-    /// Returns true if a VM or one of its snapshots needs an image.
-    pub fn uses_image(&self, vm: &Vm, image: ImageId) -> bool {
-        self.images_of(vm).any(|own| own == image) || self.other_images_of(vm).contains(&image)
-    }
-
-    /// Returns the images that the node of a VM needs: its own, that of an update, its CDs, and the content of its new
-    /// volumes.
-    pub fn images_of(&self, vm: &Vm) -> impl Iterator<Item = ImageId> {
-        let drives = self
-            .definitions
-            .0
-            .get(&vm.id)
-            .into_iter()
-            .flat_map(|it| it.definition.hardware.cd_images());
-        let cds = drives.filter_map(|name| Some(self.image_in(vm.name.project(), name)?.id));
-        let next = self.storage.updates.get(&vm.id).map(|update| update.image);
-        [vm.image()].into_iter().chain(next).chain(cds).chain(
-            self.volumes_of(vm.id)
-                .filter_map(|(_, volume)| volume.source),
-        )
-    }
-
-    /// Returns the volumes that still have to be copied from an image.
-    pub(crate) fn volumes_awaiting(&self, image: ImageId) -> impl Iterator<Item = &Volume> {
-        self.storage
-            .volumes
-            .values()
-            .filter(move |volume| volume.source == Some(image))
-    }
-
-    /// Returns an image that can be a CD, or the content of a volume, in a project.
-    pub(crate) fn disk_image_in(
-        &self,
-        project: &str,
-        name: &ImageName,
-    ) -> Result<&Image, Rejection> {
-        let problem = match self.image_in(project, name) {
-            Some(image) if image.manifest.kind() == ImageKind::Disk => return Ok(image),
-            Some(_) => format!("image {name} is a kernel: name a disk or CD"),
-            None => {
-                format!("there is no image named {name}: add it with `blixard image import --data`")
-            }
-        };
-        Err(Rejection::Impossible(problem))
-    }
-
-    /// Returns the way in which an image boots.
-    pub fn boot_mode_of_image(&self, image: ImageId) -> BootMode {
-        self.boot_modes.get(&image).copied().unwrap_or_default()
-    }
-
-    /// Returns the way in which a vm boots: as its user has chosen, otherwise as its image does.
-    pub fn boot_mode(&self, vm: &Vm) -> BootMode {
-        self.boot_mode_as(vm, &self.definition(vm))
-    }
-
-    /// Returns the same for a definition that the state may not have yet.
-    pub(crate) fn boot_mode_as(&self, vm: &Vm, definition: &VmDefinition) -> BootMode {
-        let image = self.boot_mode_of_image(vm.image());
-        let needed = if definition.hardware.needs_secure_firmware() {
-            Firmware::Uefi
-        } else {
-            image.firmware
-        };
-        BootMode {
-            firmware: definition.firmware.unwrap_or(needed),
-            cdrom: image.cdrom || definition.cdrom,
-        }
-    }
-
-    /// Returns the size with which a vm's guest starts in a run.
-    pub fn size_in_run(&self, vm: &Vm, run: u64) -> GuestSize {
-        match self.pending_resize(vm) {
-            Some(resize) if run <= resize.last_run => resize.from,
-            Some(resize) => resize.to,
-            None => vm.reserved_size(),
-        }
-    }
-
-    /// Returns the size that the user has last asked for.
-    pub fn wanted_size(&self, vm: &Vm) -> GuestSize {
-        self.size_in_run(vm, u64::MAX)
-    }
 }

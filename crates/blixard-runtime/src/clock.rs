@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use blixard_core::copies::Uptime;
+use blixard_core::stamp::Uptime;
 use blixard_core::{BootId, UnixMs};
 
 /// Returns the current time, or 0 if the host's clock is before 1970.

@@ -8,7 +8,8 @@ use std::time::Duration;
 use blixard_agent::pools::DISK_FILE;
 use blixard_agent::stamps;
 use blixard_consensus::runner::Repeat;
-use blixard_core::copies::{CopyContent, CopyPlace, FoundCopy, StampReport};
+use blixard_core::copies::{CopyContent, CopyPlace, FoundCopy};
+use blixard_core::stamp::StampReport;
 use blixard_core::steps::PointInfo;
 use blixard_core::{DiskId, EntryId};
 

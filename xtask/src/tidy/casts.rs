@@ -14,7 +14,7 @@ const IDS: &[&str] = &[
     "VmId",
 ];
 /// File with the conversions between the id of a VM and that of its own disk.
-const CONVERSIONS: &str = "crates/blixard-core/src/disk/record.rs";
+const CONVERSIONS: &str = "crates/blixard-core/src/ids.rs";
 
 pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();

@@ -1,6 +1,6 @@
 //! Facts about a VM for code that reads or replaces its disk.
 
-use blixard_core::copies::StampReport;
+use blixard_core::stamp::StampReport;
 use blixard_core::{DiskId, ImageId, Manifest, Order, Stamp, State, VmId};
 use blixard_hypervisor::{BaseDisk, Launch, VmState};
 use blixard_runtime::tasks;

@@ -1,6 +1,6 @@
 //! Gives running guests their volumes, and takes those away that their VMs no longer list.
 
-use blixard_core::copies::DiskUse;
+use blixard_core::stamp::DiskUse;
 use blixard_core::{DiskId, Stamp, State, VmId};
 use blixard_hypervisor::GuestError;
 

@@ -8,7 +8,7 @@ use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_api::{TrashEntry, TrashReason, TrashedDisk};
-use blixard_core::copies::KeptTime;
+use blixard_core::stamp::KeptTime;
 use blixard_core::{DiskOwner, EntryId, State, UnixMs};
 use blixard_runtime::{clock, tasks};
 

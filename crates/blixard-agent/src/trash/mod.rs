@@ -21,7 +21,7 @@ use std::time::Instant;
 
 use blixard_api::TrashReason;
 use blixard_consensus::Raft;
-use blixard_core::copies::KeptTime;
+use blixard_core::stamp::KeptTime;
 use blixard_core::{DiskId, DiskOwner, EntryId, NodeId, PointId, PointLogin, Stamp, UnixMs, VmId};
 use blixard_hypervisor::pools::{has_entry, pool_of};
 use blixard_hypervisor::{GuestError, Launch, Piece, Place, REPLACED_PREFIX, VmDriver};

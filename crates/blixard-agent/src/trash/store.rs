@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use blixard_api::TrashReason;
-use blixard_core::copies::KeptTime;
+use blixard_core::stamp::KeptTime;
 use blixard_core::{DiskId, DiskOwner, EntryId, UnixMs};
 use blixard_hypervisor::pools::{has_entry, pool_of};
 use blixard_runtime::clock;

@@ -2,7 +2,8 @@
 //!
 //! `team` gives and takes the grants that expire or hold for one project.
 
+mod change;
 mod record;
 mod roles;
 
-pub use record::{KeyGrants, Rights, RoleGrant};
+pub use record::{Identity, KeyGrants, Rights, RoleGrant};

@@ -6,7 +6,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::ClientRole;
-use crate::team::Identity;
 use crate::{ProjectName, RuleId, UnixMs};
 
 /// One role of a key.
@@ -112,5 +111,22 @@ impl Rights {
             self.in_project(project.as_str()) >= Some(*role)
         };
         self.cluster >= others.cluster && others.projects.iter().all(is_kept)
+    }
+}
+
+/// User or CI job, as its issuer knows it.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Identity {
+    /// URL of the issuer.
+    pub issuer: String,
+    /// The claim `sub`.
+    pub subject: String,
+}
+
+impl Identity {
+    /// Creates an identity.
+    pub fn new(issuer: String, subject: String) -> Self {
+        Self { issuer, subject }
     }
 }

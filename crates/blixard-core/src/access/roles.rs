@@ -1,30 +1,8 @@
-//! The roles of keys, and the project in which a change needs its role.
+//! Finds the grants, the rights and the name of a key.
 
 use super::record::{Rights, RoleGrant};
-use crate::cluster::ClientRole;
-use crate::migration::MoveChange;
-use crate::operation::{Operation, OperationChange, OperationTask, RestoreStep};
-use crate::team::TeamChange;
-use crate::trash::TrashChange;
-use crate::{Change, DiskId, EndpointId, ProjectName, Rejection, State, UnixMs, VmId};
-
-/// Part of the cluster in which a change needs its role.
-enum Reach {
-    Cluster,
-    Project(String),
-    /// The change concerns no object, or one that does not exist.
-    AnyProject,
-}
-
-impl Reach {
-    fn of(project: Option<&str>) -> Self {
-        project.map_or(Self::AnyProject, |name| Self::Project(name.to_owned()))
-    }
-
-    fn or_cluster(project: Option<&str>) -> Self {
-        project.map_or(Self::Cluster, |name| Self::Project(name.to_owned()))
-    }
-}
+use crate::cluster::{Actor, Client, ClientRole};
+use crate::{EndpointId, Rejection, State, UnixMs};
 
 impl State {
     /// Returns all grants of a key, also those that have ended and are not removed yet.
@@ -75,13 +53,6 @@ impl State {
         Some(last)
     }
 
-    /// Returns the change that removes the grants which have ended, if there are any.
-    pub fn plan_expiry(&self, now: UnixMs) -> Option<Change> {
-        let mut grants = self.teams.keys.values().flat_map(|key| &key.grants);
-        let has_ended = grants.any(|grant| !grant.holds_at(now));
-        has_ended.then_some(Change::Team(TeamChange::Expire))
-    }
-
     /// Checks that a key has a role for the whole cluster.
     ///
     /// # Errors
@@ -105,113 +76,28 @@ impl State {
         )))
     }
 
-    /// Checks that a key may make a change that needs this role.
-    pub(crate) fn check_role_for(
-        &self,
-        key: EndpointId,
-        required: ClientRole,
-        change: &Change,
-        now: UnixMs,
-    ) -> Result<(), Rejection> {
-        let Err(rejection) = self.check_cluster_role(key, required, now) else {
-            return Ok(());
-        };
-        let rights = self.rights_of(key, now);
-        let role = match self.reach_of(change) {
-            Reach::Cluster => None,
-            Reach::Project(project) => rights.in_project(&project),
-            Reach::AnyProject => rights.highest(),
-        };
-        if role >= Some(required) {
-            Ok(())
-        } else {
-            Err(rejection)
-        }
+    pub(crate) fn is_admin(&self, by: Actor, at: UnixMs) -> bool {
+        matches!(by, Actor::Client(key) if self.rights_of(key, at).in_cluster() == Some(ClientRole::Admin))
     }
 
-    /// Returns the project of the first object that a change names. The plans keep all others in the same project.
-    fn reach_of(&self, change: &Change) -> Reach {
-        let of_vm = |id: &VmId| Reach::of(self.vms.get(id).map(|vm| vm.name.project()));
-        let of_disk = |id: &DiskId| Reach::of(self.project_of_disk(*id));
-        #[allow(deprecated, reason = "logs have commands with deprecated forms")]
-        match change {
-            // Documents belong to the whole cluster.
-            Change::DefineVm(vm) if !vm.files.is_empty() => Reach::Cluster,
-            Change::CreateVm { spec, .. } if !spec.config_files.is_empty() => Reach::Cluster,
-
-            Change::CreateVm { name, .. } => Reach::of(Some(name.project())),
-            Change::DefineVm(vm) if !vm.is_new => of_vm(&vm.id),
-            Change::DefineVm(vm) | Change::DefineVmFrom { vm, .. } => {
-                Reach::of(Some(vm.definition.name.project()))
-            }
-            Change::StartVm(id)
-            | Change::StopVm { id, .. }
-            | Change::RestartVm { id, .. }
-            | Change::DeleteVm(id)
-            | Change::DeleteVmAt { id, .. }
-            | Change::ChangeVm { id, .. }
-            | Change::AddJob { id, .. }
-            | Change::CancelJobs(id)
-            | Change::Attachment(id, _)
-            | Change::Move(
-                MoveChange::Begin(id, _) | MoveChange::Step(id, ..) | MoveChange::Suspend(id),
-            )
-            | Change::Trash(TrashChange::PurgeVm(id, _))
-            | Change::Operation(_, OperationChange::Restore(id, ..)) => of_vm(id),
-
-            Change::DefineVolume { definition, .. } => Reach::of(Some(definition.name.project())),
-            Change::DeleteVolume(id)
-            | Change::Trash(TrashChange::PurgeVolume(id))
-            | Change::Operation(_, OperationChange::Detach(id, _)) => of_disk(id),
-            Change::Operation(_, OperationChange::Recover(recovery)) => of_vm(&recovery.vm),
-            Change::FailOver(failover) => of_disk(&failover.group),
-            Change::Trash(TrashChange::Restore(restoration)) => match &restoration.owner {
-                Some(owner) => Reach::of(Some(ProjectName::of_name(owner.name().as_str()))),
-                None => of_disk(&restoration.disk),
-            },
-
-            Change::Operation(_, OperationChange::TakeOver(takeover)) => {
-                Reach::of(Some(takeover.vm.definition.name.project()))
-            }
-            Change::Operation(_, OperationChange::Import(_, request)) => {
-                Reach::or_cluster(request.project.as_ref().map(ProjectName::as_str))
-            }
-            Change::Operation(_, OperationChange::Download(download)) => {
-                Reach::or_cluster(download.project.as_ref().map(ProjectName::as_str))
-            }
-            Change::Operation(id, OperationChange::Cancel) => {
-                Reach::or_cluster(self.operations.get(*id).and_then(Operation::project))
-            }
-            Change::Team(TeamChange::AddImage(added)) => Reach::of(Some(added.project.as_str())),
-            Change::Team(TeamChange::RemoveImage(project, _)) => Reach::of(Some(project.as_str())),
-
-            Change::Policy(change) => Reach::of(Some(change.name().project())),
-
-            Change::ConnectClient { .. } | Change::Trash(TrashChange::Empty(_)) => {
-                Reach::AnyProject
-            }
-            _ => Reach::Cluster,
-        }
-    }
-
-    /// Returns the project of a volume, or of the VM that has this id.
-    pub fn project_of_disk(&self, disk: DiskId) -> Option<&str> {
-        match self.storage.volumes.get(&disk) {
-            Some(volume) => Some(volume.definition.name.project()),
-            None => Some(self.vms.get(&disk.owning_vm())?.name.project()),
-        }
-    }
-}
-
-impl Operation {
-    /// Returns its project, or `None` if it concerns the whole cluster.
-    pub fn project(&self) -> Option<&str> {
-        let project = match (&self.vm, &self.task, self.restore_step()) {
-            (Some(vm), ..) => return Some(vm.name.project()),
-            (_, OperationTask::Download(download), _) => download.project.as_ref(),
-            (_, _, Some(RestoreStep::Importing(_, request))) => request.project.as_ref(),
-            _ => None,
+    /// Returns the client with this key, if its permanent role for the whole cluster is `required` or higher.
+    ///
+    /// # Errors
+    /// [`Rejection::NotAllowed`], with the role that the client has and the one that it needs.
+    pub fn client_may(&self, key: EndpointId, required: ClientRole) -> Result<&Client, Rejection> {
+        let Some(client) = self.clients.get(&key) else {
+            return Err(Rejection::NotAllowed(format!(
+                "the client key {key} is not known to the cluster"
+            )));
         };
-        project.map(ProjectName::as_str)
+        if client.role >= required {
+            return Ok(client);
+        }
+        let name = &client.name;
+        let role = client.role;
+        Err(Rejection::NotAllowed(format!(
+            "this needs the role {required}, and client {name} has the role {role}: an admin can give it with `blixard \
+             cluster grant {key} --role {required}`"
+        )))
     }
 }

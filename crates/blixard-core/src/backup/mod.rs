@@ -3,6 +3,8 @@
 //! The records are in `point`. `job` has the command that makes a backup, and `copies` decides which backups may
 //! expire.
 
+mod policy;
 mod schedule;
+mod targets;
 
 pub(crate) use schedule::credible_time;

@@ -1,7 +1,5 @@
 //! Decides when a VM's policy asks for a backup or a verification, and which backups have expired.
 
-use std::collections::VecDeque;
-
 use crate::cluster::FeatureLevel;
 use crate::limits::Checked;
 use crate::point::{JobTask, VmPoints};
@@ -68,22 +66,6 @@ impl VmPoints {
 }
 
 impl State {
-    /// Returns the points and jobs of a VM.
-    pub fn points_of(&self, vm: VmId) -> &VmPoints {
-        static NONE: VmPoints = VmPoints {
-            snapshots: Vec::new(),
-            jobs: Vec::new(),
-            ended: VecDeque::new(),
-            last_backup: None,
-            backup_failure: None,
-            retention_failure: None,
-            last_verification: None,
-            admin_retention: None,
-            snapshot_failure: None,
-        };
-        self.points.vms.get(&vm).unwrap_or(&NONE)
-    }
-
     /// Returns the backup or verification that a VM's policy asks for at this time, if it is neither done nor queued.
     pub fn plan_backup(&self, vm: &Vm, now: UnixMs) -> Option<JobTask> {
         let policy = &self.backup_policy(vm)?;

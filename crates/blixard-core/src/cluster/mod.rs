@@ -6,6 +6,7 @@ mod architecture;
 mod change;
 mod clients;
 mod consensus_error;
+mod fences;
 mod handover;
 mod labels;
 mod level;
@@ -14,6 +15,7 @@ mod membership;
 mod naming;
 mod node;
 mod tokens;
+mod zones;
 
 pub use architecture::Architecture;
 pub use clients::{Actor, Client, ClientRole, ParseRoleError, Token};

@@ -2,7 +2,7 @@
 
 use super::labels::LabelChange;
 use super::node::Node;
-use crate::{NodeId, State};
+use crate::{EndpointId, NodeId, State};
 
 /// Label that replaces the name which a node's host reports.
 const NAME_LABEL: &str = "name";
@@ -23,6 +23,11 @@ impl State {
     pub fn node_name(&self, id: NodeId) -> Option<&str> {
         let label = self.nodes.get(&id)?.labels.get(NAME_LABEL);
         label.or(self.host_names.get(&id)).map(String::as_str)
+    }
+
+    /// Returns the member with this key.
+    pub fn node_of(&self, endpoint: &EndpointId) -> Option<&Node> {
+        self.nodes.values().find(|node| node.endpoint == *endpoint)
     }
 }
 

@@ -5,9 +5,11 @@
 #![allow(deprecated, reason = "this module converts the deprecated forms")]
 
 use crate::document::ConfigFile;
+use crate::image::{Image, Manifest};
 use crate::limits::{self, PUBLISH_MAX};
 use crate::vm::{
-    GuestSize, Mebibytes, Resize, Seed, VmChange, VmDefinition, VmName, VmOptions, VmSpec,
+    GuestSize, LAZY_BYTES_MIN, Mebibytes, Resize, Seed, Vm, VmChange, VmDefinition, VmName,
+    VmOptions, VmSpec,
 };
 use crate::{ImageId, Rejection};
 
@@ -144,5 +146,20 @@ impl VmChange {
             definition.description.clone_from(description);
         }
         Ok(())
+    }
+}
+
+impl Vm {
+    pub(crate) fn pin_image(&mut self, image: &Image) {
+        self.spec.image = image.id;
+        self.spec.image_name = image.name.clone();
+    }
+}
+
+impl VmSpec {
+    /// Returns true if the vm boots before its node has the complete image, which has this manifest. Only disks can be
+    /// read in parts.
+    pub fn is_lazy(&self, manifest: &Manifest) -> bool {
+        manifest.disk().is_some() && self.lazy.unwrap_or(manifest.bytes() >= LAZY_BYTES_MIN)
     }
 }

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::point::PointInfo;
 use crate::stamp::Stamp;
-use crate::steps::PointInfo;
 use crate::{BootId, DiskId, PointMark};
 
 /// Content of the file. Readers ignore fields that they do not know.

@@ -1,10 +1,9 @@
-//! The newest stamp that the cluster has heard of for each disk, and the stamps that the disk's own node writes.
+//! The stamps that the node of a disk writes, and their reports.
 //!
 //! A node writes a stamp first, and reports it afterwards. It reports when a guest begins or ends, and when a branch
 //! begins. Points come too often for the log, so the data directory notes them.
 
 use super::file::{FoundStamps, StampFile};
-use crate::cluster::FeatureLevel;
 use crate::disk::{Replica, StorageReport};
 use crate::limits::impossible;
 use crate::stamp::{DiskHistory, DiskUse, OwnCopy, Stamp, StampReport};
@@ -24,39 +23,6 @@ pub struct Occasion {
 
 #[doc(hidden)]
 impl State {
-    /// Returns true if nodes write stamps. An earlier release would run a guest without changing them.
-    pub fn has_stamps(&self) -> bool {
-        self.level >= FeatureLevel::FIFTH
-    }
-
-    /// Returns the newest stamp that a disk is known to have had.
-    pub fn head_of(&self, disk: DiskId) -> Option<&Stamp> {
-        Some(&self.histories.get(&disk)?.head)
-    }
-
-    pub(crate) fn own_copy(&self, disk: DiskId) -> Option<OwnCopy> {
-        Some(self.histories.get(&disk)?.own)
-    }
-
-    /// Returns true if the node of a disk has found an old copy in its place.
-    pub fn is_outdated(&self, disk: DiskId) -> bool {
-        self.own_copy(disk) == Some(OwnCopy::Outdated)
-    }
-
-    /// Returns true if the node of a disk has an old copy in its place, or has never got the disk.
-    pub(super) fn lacks_its_content(&self, disk: DiskId) -> bool {
-        matches!(
-            self.own_copy(disk),
-            Some(OwnCopy::Outdated | OwnCopy::Unwritten)
-        )
-    }
-
-    /// Returns the own disk of a VM, and the volumes that its guest can use.
-    pub fn disks_of_guest(&self, vm: VmId) -> Vec<DiskId> {
-        let volumes = self.ready_volumes(vm).map(|(id, _)| id);
-        [DiskId::of_vm(vm)].into_iter().chain(volumes).collect()
-    }
-
     /// Returns the use that a disk may have now.
     pub fn use_of(&self, disk: DiskId) -> DiskUse {
         let group = self.disk_group(self.group_id_of(disk));
@@ -270,20 +236,6 @@ impl State {
             && !self.replica(disk, node).is_some_and(Replica::is_whole)
     }
 
-    fn is_promotion_interrupted(&self, disk: DiskId) -> bool {
-        let history = self.histories.get(&disk);
-        self.storage.promotions.contains_key(&disk)
-            && history.is_some_and(|history| history.is_promotion_interrupted)
-    }
-
-    /// Records whether the pool of a copy was away since the copy was chosen for a promotion.
-    pub(crate) fn set_promotion_interrupted(&mut self, disk: DiskId, is_interrupted: bool) {
-        let is_pending = self.storage.promotions.contains_key(&disk);
-        if let Some(history) = self.histories.get_mut(&disk) {
-            history.is_promotion_interrupted = is_pending && is_interrupted;
-        }
-    }
-
     /// Returns the content that a restore replaces in the folder of one of this node's disks.
     pub fn replaced_by_restore(&self, disk: DiskId, found: &FoundStamps) -> Option<Stamp> {
         match found.stamp() {
@@ -368,28 +320,6 @@ impl State {
             self.follow_root_disk(disk.owning_vm(), image);
         }
         Ok(Answer::Done)
-    }
-
-    pub(crate) fn set_own_copy(&mut self, disk: DiskId, own: OwnCopy) {
-        if let Some(history) = self.histories.get_mut(&disk) {
-            history.own = own;
-        }
-    }
-
-    /// Has the node of a disk read its stamp again. A disk that is outdated stays so until then.
-    pub(crate) fn reread_stamp(&mut self, disk: DiskId) {
-        if self.own_copy(disk) == Some(OwnCopy::Current) {
-            self.set_own_copy(disk, OwnCopy::Unread);
-        }
-    }
-
-    /// Does the same after a pool was out of sight. The pool may now have another copy than a user has accepted.
-    pub(crate) fn reread_stamp_in_pool(&mut self, disk: DiskId) {
-        if self.own_copy(disk) == Some(OwnCopy::Accepted) {
-            self.set_own_copy(disk, OwnCopy::Outdated);
-        }
-        self.reread_stamp(disk);
-        self.set_promotion_interrupted(disk, true);
     }
 
     /// Has a node read the closed stamps of a VM that has just become protected. A closed stamp of such a VM proves

@@ -4,21 +4,14 @@
 //! the stamps of containers name one.
 
 use super::file::FoundStamps;
+use crate::disk::DiskOwner;
 use crate::point::Snapshot;
 use crate::stamp::{OwnCopy, Stamp, StampReport};
-use crate::trash::DiskOwner;
 use crate::vm::Vm;
 use crate::{DiskId, ImageId, NodeId, State, VmId};
 
 #[doc(hidden)]
 impl State {
-    /// Returns the image below the copy of a VM's own disk that has this stamp, or none.
-    pub fn image_below(&self, vm: &Vm, stamp: Option<&Stamp>) -> ImageId {
-        let stamped = stamp.and_then(Stamp::image);
-        let first = self.storage.first_images.get(&vm.id).copied();
-        stamped.or(first).unwrap_or(vm.image())
-    }
-
     /// Returns the image for the stamp of a disk that continues from a copy.
     pub(super) fn image_for_stamp(&self, disk: DiskId, origin: Option<&Stamp>) -> Option<ImageId> {
         let vm = self.vm_with_disk(disk)?;
@@ -39,41 +32,6 @@ impl State {
         vm.is_none_or(|vm| self.image_below(vm, Some(stamp)) == vm.image())
     }
 
-    /// Checks that a VM can get a root disk that lies on an image.
-    ///
-    /// # Errors
-    /// The reason why not, with the next step.
-    pub fn check_can_use_image(&self, vm: &Vm, id: ImageId) -> Result<(), String> {
-        if id == vm.image() {
-            return Ok(());
-        }
-        let name = &vm.name;
-        let image = match self.image_as_in(name.project(), id) {
-            Some(image) if self.teams.has_image(name.project(), id) => image,
-            _ => {
-                let id = id.short();
-                return Err(format!(
-                    "its image, which has the id {id}, was deleted: import that image again"
-                ));
-            }
-        };
-
-        let is_alike = self.is_container(vm)
-            && image.manifest.is_container()
-            && self.architecture_of_image(id) == self.architecture_of_image(vm.image());
-        if !is_alike {
-            return Err(format!("VM {name} cannot change to image {}", image.name));
-        }
-        let needed_mib = image.disk_mib();
-        if self.definition(vm).disk_mib() < needed_mib {
-            return Err(format!(
-                "image {} needs a larger disk: run `blixard vm set {name} --disk {needed_mib}M`",
-                image.name
-            ));
-        }
-        Ok(())
-    }
-
     /// Checks that a guest could use a copy of a disk, as far as its image is concerned.
     pub(super) fn check_image_of_copy(
         &self,
@@ -84,25 +42,6 @@ impl State {
             Some(vm) => self.check_can_use_image(vm, self.image_below(vm, stamp)),
             None => Ok(()),
         }
-    }
-
-    /// Returns the image on which the pending restore of a VM writes its root disk, as far as the state knows.
-    pub fn image_of_restore(&self, vm: &Vm) -> ImageId {
-        let mut jobs = self.points_of(vm.id).jobs.iter();
-        jobs.find_map(|job| job.image).unwrap_or(vm.image())
-    }
-
-    /// Returns the images of a container's snapshots and of its pending restore. Its guest needs none of them.
-    pub(crate) fn other_images_of(&self, vm: &Vm) -> Vec<ImageId> {
-        let mut images = Vec::new();
-        if !self.has_changed_image(vm.id) {
-            return images;
-        }
-        let snapshots = self.points_of(vm.id).snapshots.iter();
-        images.extend(snapshots.map(|snapshot| self.image_below(vm, snapshot.point.own_stamp())));
-        images.push(self.image_of_restore(vm));
-        images.retain(|image| *image != vm.image() && self.images.contains_key(image));
-        images
     }
 
     /// Returns the snapshots of a VM for a client. Those from before an update name their image.
@@ -116,10 +55,6 @@ impl State {
             }
         }
         snapshots
-    }
-
-    fn has_changed_image(&self, vm: VmId) -> bool {
-        self.storage.first_images.contains_key(&vm)
     }
 
     /// Returns true while the guest of a container has to wait until its node has read the image in the stamp.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::cluster::FeatureLevel;
-use crate::disk::{DiskGroup, GroupName, Replica};
+use crate::disk::{DiskGroup, GroupName, Original, Replica};
 use crate::limits::{Checked, listed};
 use crate::stamp::OwnCopy;
 use crate::vm::VmName;
@@ -11,20 +11,6 @@ use crate::{DiskId, NodeId, PoolName, Rejection, State, VmId};
 
 const KEEP_OLD_VOLUME: &str =
     "to keep its old content, attach it to a VM, and run `blixard vm recover VM --from disk`";
-
-/// Place of a disk itself, as opposed to its replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Original {
-    /// This node has it.
-    On(NodeId),
-    /// This node is about to make it from a copy.
-    Promoting(NodeId),
-    /// No node has it. Its VM may be placed on this node, or its pool there may have failed.
-    Missing(Option<NodeId>),
-    /// A user has deleted it.
-    Deleted,
-}
 
 /// Copy of a disk that is out of reach, on a node that is about to be removed.
 struct NeededCopy {
@@ -67,54 +53,6 @@ pub(crate) fn advice_on_trash(name: &GroupName) -> String {
 }
 
 impl State {
-    /// Returns the place of a disk.
-    pub fn original_of(&self, disk: DiskId) -> Original {
-        if let Some(promotion) = self.storage.promotions.get(&disk) {
-            return Original::Promoting(promotion.node);
-        }
-        let on = |node| match self.pools.obstacle_of_copy(node, disk) {
-            None if !self.lacks_its_content(disk) => Original::On(node),
-            _ => Original::Missing(Some(node)),
-        };
-        if let Some(volume) = self.storage.volumes.get(&disk) {
-            return volume.node.map_or(Original::Missing(None), on);
-        }
-        let vm = self.vm_with_disk(disk);
-        let Some(vm) = vm.filter(|vm| !vm.desired.deleting) else {
-            return Original::Deleted;
-        };
-        let node = vm.placement.map(|at| at.node);
-        match (node, self.disks.get(&disk)) {
-            (Some(node), Some(record)) if record.holders.contains(&node) => on(node),
-            _ => Original::Missing(node),
-        }
-    }
-
-    /// Returns true if a failover could use a whole replica of this disk.
-    pub fn may_use_replica(&self, disk: DiskId) -> bool {
-        self.disk_group(self.group_id_of(disk))
-            .is_some_and(|group| group.disks.iter().any(|own| own.id == disk))
-    }
-
-    /// Returns the nodes that the state knows neither as lost nor as fenced. It learns of a loss only after seconds.
-    pub fn nodes_in_reach(&self) -> BTreeSet<NodeId> {
-        let nodes = self.nodes.keys().copied();
-        nodes.filter(|node| self.is_in_reach(*node)).collect()
-    }
-
-    fn is_in_reach(&self, node: NodeId) -> bool {
-        !self.history.lost.contains(&node) && !self.is_fenced(node)
-    }
-
-    /// Returns true if a disk still exists, and no node is known to have it at hand. Any copy may then be its last.
-    pub fn needs_its_copies(&self, disk: DiskId) -> bool {
-        match self.original_of(disk) {
-            Original::On(node) => !self.is_in_reach(node),
-            Original::Promoting(_) | Original::Missing(_) => true,
-            Original::Deleted => false,
-        }
-    }
-
     /// Returns the nodes with a whole replica of a disk, or with old files that will become one.
     fn nodes_with_copy(&self, disk: DiskId) -> BTreeSet<NodeId> {
         let replicas = self.storage.replicas.get(&disk).into_iter().flatten();
@@ -159,13 +97,6 @@ impl State {
             reachable.contains(node) && self.obstacle_of_offer(*node, disk).is_none()
         });
         nodes
-    }
-
-    pub(crate) fn name_of_disk(&self, disk: DiskId) -> Option<GroupName> {
-        match self.storage.volumes.get(&disk) {
-            Some(volume) => Some(GroupName::Volume(volume.definition.name.clone())),
-            None => Some(GroupName::Vm(self.vm_with_disk(disk)?.name.clone())),
-        }
     }
 
     /// Returns true if a disk exists, and neither this node nor a `reachable` one has the disk itself.
@@ -578,13 +509,5 @@ impl State {
             Some(pool) => pool.obstacle(),
             None => Some(format!("pool {name} is missing")),
         }
-    }
-
-    /// Returns true if a VM has had replicas or another node, whose files go to the trash.
-    pub(crate) fn may_have_copy_in_trash(&self, vm: VmId) -> bool {
-        let has_moved = self.vms.get(&vm).is_some_and(|vm| vm.epoch > 1);
-        let record = self.disks.get(&DiskId::of_vm(vm));
-        self.level >= FeatureLevel::FOURTH
-            && record.is_some_and(|it| it.is_made && (has_moved || it.has_had_replica))
     }
 }

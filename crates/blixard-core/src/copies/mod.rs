@@ -27,18 +27,16 @@ mod history;
 mod images;
 mod last_copies;
 mod planner;
+mod record;
 mod recovery;
 mod rules;
+mod trash_entries;
 mod version;
 
-pub use crate::stamp::{
-    DiskHistory, DiskUse, KeptTime, OwnCopy, PointStamp, Recovery, RecoverySource, Stamp,
-    StampReport, Uptime, VolumeSource,
-};
 pub use file::{FoundStamps, ReplicaCopy, StampFile};
 pub use history::Occasion;
-pub use last_copies::Original;
 pub use planner::{Candidate, CopyContent, CopyPlace, CopyRank, FoundCopy, Loss, RecoveryOptions};
+pub use record::{Recovery, RecoverySource, VolumeSource};
 pub use rules::{BackupAge, Overwrite};
 
 pub(crate) use last_copies::advice_on_trash;

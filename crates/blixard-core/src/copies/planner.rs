@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::last_copies::Original;
-use crate::image::ImageName;
+use super::record::{Recovery, RecoverySource, VolumeSource};
+use crate::disk::Original;
 use crate::point::{Point, RestoreSource};
-use crate::stamp::{Recovery, RecoverySource, Stamp, VolumeSource};
+use crate::stamp::Stamp;
 use crate::vm::Vm;
 use crate::{
-    BlobHash, DiskId, EntryId, EventKind, NodeId, PointId, State, TargetName, UnixMs, placement,
+    BlobHash, DiskId, EntryId, EventKind, ImageName, NodeId, PointId, State, TargetName, UnixMs,
+    placement,
 };
 
 /// Nodes whose reasons a user reads when no node can write a backup.

@@ -1,11 +1,10 @@
 //! The checks that a recovery has to pass, and the starts that need one.
 
-use super::last_copies::Original;
-use crate::disk::DiskGroup;
+use super::record::{Recovery, RecoverySource, VolumeSource};
+use crate::disk::{DiskGroup, Original};
 use crate::limits::{Checked, impossible};
 use crate::point::{JobTask, RestoreSource};
 use crate::pool::Space;
-use crate::stamp::{Recovery, RecoverySource, VolumeSource};
 use crate::vm::Vm;
 use crate::{DiskId, NodeId, Rejection, State, VmId};
 

@@ -1,8 +1,7 @@
 //! The first rule: a copy is overwritten or expires only in favour of a descendant, or by a command that names it.
 
-use crate::point::Point;
+use crate::point::{Point, PointInfo};
 use crate::stamp::{OwnCopy, Stamp, Uptime};
-use crate::steps::PointInfo;
 use crate::vm::BackupPolicy;
 use crate::{DiskId, PointId, State, UnixMs, VmId};
 
@@ -25,13 +24,6 @@ pub struct BackupAge {
 }
 
 impl Point {
-    /// Returns the stamp of the VM's own disk.
-    #[doc(hidden)]
-    pub fn own_stamp(&self) -> Option<&Stamp> {
-        let own = self.stamps.iter().find(|disk| disk.volume.is_none());
-        own.map(|disk| &disk.stamp)
-    }
-
     /// Returns a key that sorts the points of one VM from old to new. The time of day orders only equal content, and the
     /// points of earlier releases.
     #[doc(hidden)]

@@ -2,7 +2,9 @@
 //!
 //! The type of a definition is in `vm/definition.rs`. `operation` creates a VM from a snapshot, a backup or another VM.
 
+mod change;
 mod check;
+mod events;
 mod missing;
 mod plan;
 mod released;
@@ -11,4 +13,3 @@ mod update;
 pub use plan::DefinitionPlan;
 
 pub(crate) use check::definition;
-pub(crate) use plan::check_revision;

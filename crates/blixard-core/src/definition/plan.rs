@@ -1,24 +1,23 @@
-//! Creates VMs and replaces their definitions. Dry runs and apply use the same plan.
+//! Plans the creation or change of a VM. A dry run and apply use the same plan.
 
 use super::check;
 use crate::cluster::FeatureLevel;
-use crate::disk::Update;
 use crate::document::{ConfigFile, ConfigSource};
 use crate::image::Image;
 use crate::limits::{self, VMS_MAX, check_limit};
 use crate::vm::{
-    Applies, DefineVm, Difference, Firmware, GuestSize, Mebibytes, Network, Record, Resize, Vm,
-    VmDefinition,
+    self, Applies, DefineVm, Difference, Firmware, GuestSize, Mebibytes, Network, Record, Resize,
+    Vm, VmDefinition,
 };
-use crate::{Answer, Change, DiskId, ImageId, Outcome, Rejection, Revision, State, UnixMs, VmId};
+use crate::{Change, DiskId, ImageId, Rejection, State, UnixMs, VmId};
 
 /// Result that a [`DefineVm`] would have.
 #[derive(Debug, Clone)]
 pub struct DefinitionPlan {
-    record: Record,
-    differences: Vec<Difference>,
+    pub(super) record: Record,
+    pub(super) differences: Vec<Difference>,
     /// New image of a container. The record then has its name.
-    update: Option<ImageId>,
+    pub(super) update: Option<ImageId>,
 }
 
 impl DefinitionPlan {
@@ -89,67 +88,6 @@ impl State {
             }
         }
         Ok(Change::DefineVm(Box::new(command)))
-    }
-
-    pub(crate) fn define_vm(&mut self, command: &DefineVm, at: UnixMs) -> Outcome {
-        let DefinitionPlan {
-            mut record,
-            differences,
-            update,
-        } = self.plan_definition(command)?;
-        if command.is_new {
-            return self.add_vm(record, command.start, at);
-        }
-        let id = command.id;
-        let Some(image) = update else {
-            self.replace_vm(record)?;
-            return Ok(Answer::Redefined { id, differences });
-        };
-
-        // The VM keeps its image for as long as it has the old root disk.
-        record.definition.image = self.definition(&self.vms[&id]).image.clone();
-        let Some(successor) = command.successor else {
-            let job = self.job_of_update(command, at);
-            self.replace_vm(record)?;
-            self.begin_update(id, job, image);
-            return Ok(Answer::Redefined { id, differences });
-        };
-
-        self.storage.updates.insert(id, Update { successor, image });
-        self.replace_vm(record)?;
-        self.begin_deletion(id);
-        let id = successor;
-        Ok(Answer::Redefined { id, differences })
-    }
-
-    /// Returns the differences that a command asks for, whether or not they are possible.
-    pub(crate) fn requested_differences(&self, command: &DefineVm) -> Vec<Difference> {
-        let Some(vm) = self.vms.get(&command.id) else {
-            return Vec::new();
-        };
-        let completed = self
-            .completed(command, Some(vm))
-            .map(|(_, definition, _)| definition);
-        self.definition(vm)
-            .differences(completed.as_ref().unwrap_or(&command.definition))
-    }
-
-    pub(crate) fn add_vm(&mut self, mut record: Record, start: bool, at: UnixMs) -> Outcome {
-        record.vm.created_at = at;
-        if start {
-            record.vm.begin_run();
-        }
-        self.replace_vm(record)
-    }
-
-    pub(crate) fn replace_vm(&mut self, record: Record) -> Outcome {
-        let id = record.vm.id;
-        let run = record.vm.desired.run;
-        self.leave_pool(DiskId::of_vm(id), &record.definition.pool);
-        self.store(record);
-        self.assign_address(id);
-        self.assign_volumes(id);
-        Ok(Answer::Vm { id, run })
     }
 
     /// Checks the complete definition of a new VM.
@@ -269,7 +207,7 @@ impl State {
             return Err(Rejection::VmDeleting(before.name.clone()));
         }
         let old = self.definition(before);
-        check_revision(&old, command.revision)?;
+        vm::check_revision(&old, command.revision)?;
         before.name.check_same_project(&command.definition.name)?;
 
         let (_, new, files) = self.completed(command, Some(before))?;
@@ -459,7 +397,7 @@ impl State {
 
     /// Returns the image that a command names, its definition with what follows from the image and the present VM, and
     /// the content of its files.
-    fn completed(
+    pub(super) fn completed(
         &self,
         command: &DefineVm,
         before: Option<&Vm>,
@@ -569,19 +507,6 @@ impl State {
             .node
             .filter(|node| !self.nodes.contains_key(node));
         unknown.map_or(Ok(()), |node| Err(Rejection::UnknownNode(node)))
-    }
-}
-
-pub(crate) fn check_revision(
-    definition: &VmDefinition,
-    expected: Option<Revision>,
-) -> Result<(), Rejection> {
-    match expected.map(|expected| (expected, definition.revision())) {
-        Some((expected, revision)) if expected != revision => Err(Rejection::StaleRevision {
-            vm: definition.name.clone(),
-            revision,
-        }),
-        _ => Ok(()),
     }
 }
 

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use super::record::Disk;
 use crate::cluster::FeatureLevel;
-use crate::vm::{Phase, Placement};
+use crate::limits::{Checked, impossible};
+use crate::point::PointLogin;
+use crate::vm::{Phase, Placement, Vm};
 use crate::{Answer, DiskId, NodeId, Outcome, Rejection, State, VmId};
 
 impl State {
@@ -70,5 +72,48 @@ impl State {
         }
         self.reread_stamp(id);
         Ok(Answer::Done)
+    }
+
+    /// Checks that a VM has a disk of which a point can be made.
+    ///
+    /// # Errors
+    /// When it has none.
+    pub fn check_has_disk(&self, vm: &Vm) -> Checked {
+        let name = &vm.name;
+        if vm.desired.deleting {
+            return Err(Rejection::VmDeleting(name.clone()));
+        }
+        if self.definition(vm).disks.is_empty() {
+            return impossible(format!(
+                "VM {name} has no disk: `blixard vm set {name} --disk SIZE` adds one"
+            ));
+        }
+        if vm.placement.is_none() || !self.is_disk_made(vm.id) {
+            return impossible(format!(
+                "VM {name} has no disk yet: its first start makes one"
+            ));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn record_restore(&mut self, id: VmId, node: NodeId, login: Option<PointLogin>) {
+        let mut record = Disk::new(id, [node].into(), true);
+        let before = self.disks.get(&DiskId::of_vm(id));
+        record.has_had_replica = before.is_some_and(|it| it.has_had_replica);
+        self.disks.insert(DiskId::of_vm(id), record);
+        match login {
+            Some(login) if login.is_exclusive && Some(login.trusted) == self.current_login() => {
+                self.logins.unfinished.remove(&id);
+            }
+            Some(login) => drop(self.logins.unfinished.insert(id, login.trusted)),
+            None => {}
+        }
+    }
+
+    /// Returns true if a VM's own disk is known to have been made, so that a node must not create it.
+    pub fn is_disk_made(&self, vm: VmId) -> bool {
+        self.disks
+            .get(&DiskId::of_vm(vm))
+            .is_some_and(|disk| disk.is_made)
     }
 }

@@ -110,16 +110,6 @@ impl State {
             .ok_or_else(|| Rejection::UnknownVolume(name.clone()))
     }
 
-    /// Returns the volumes that a VM lists, and those that its guest may still use.
-    pub fn volumes_of(&self, vm: VmId) -> impl Iterator<Item = (DiskId, &Volume)> {
-        self.storage
-            .by_vm
-            .get(&vm)
-            .into_iter()
-            .flatten()
-            .filter_map(|id| Some((*id, self.storage.volumes.get(id)?)))
-    }
-
     /// Returns true if a VM has a volume that it no longer lists.
     pub fn is_detaching(&self, volume: &Volume) -> bool {
         let vm = volume.vm.and_then(|vm| self.vms.get(&vm));
@@ -463,5 +453,11 @@ impl State {
             .filter(|(_, it)| it.vm == vm && (it.at.node == node || it.name.is_some()))
             .map(|(id, _)| *id)
             .collect()
+    }
+
+    /// Returns the own disk of a VM, and the volumes that its guest can use.
+    pub fn disks_of_guest(&self, vm: VmId) -> Vec<DiskId> {
+        let volumes = self.ready_volumes(vm).map(|(id, _)| id);
+        [DiskId::of_vm(vm)].into_iter().chain(volumes).collect()
     }
 }

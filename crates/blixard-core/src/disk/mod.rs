@@ -4,12 +4,18 @@
 //! `volume` and `replica` have the commands about volumes and replicas.
 
 mod change;
+mod deletion;
 mod groups;
+mod original;
 mod owners;
 mod record;
+mod replicas;
+mod salvage;
 mod volume;
 
+pub use deletion::{Deletion, DiskOwner, OwningVm};
 pub use groups::{DiskDuty, DiskGroup, GroupDisk};
+pub use original::Original;
 pub use record::Disk;
 pub use volume::{
     Failover, GroupName, Promotion, Replica, Salvage, Storage, StorageEvent, StorageEventKind,

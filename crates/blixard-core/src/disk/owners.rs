@@ -1,9 +1,9 @@
 //! Says to whom a disk belongs, and whether the state has a use for a node's folder of it.
 
-use super::volume::Replica;
+use super::deletion::{Deletion, DiskOwner, OwningVm};
+use super::original::Original;
+use super::volume::{GroupName, Replica};
 use crate::cluster::FeatureLevel;
-use crate::copies::Original;
-use crate::trash::{Deletion, DiskOwner, OwningVm};
 use crate::vm::{Placement, Vm};
 use crate::{DiskId, NodeId, State, VmId};
 
@@ -93,5 +93,20 @@ impl State {
             it.at.node == node && (it.disks.contains(&disk) || DiskId::of_vm(it.vm) == disk)
         });
         is_salvaged || is_vacated
+    }
+
+    pub(crate) fn name_of_disk(&self, disk: DiskId) -> Option<GroupName> {
+        match self.storage.volumes.get(&disk) {
+            Some(volume) => Some(GroupName::Volume(volume.definition.name.clone())),
+            None => Some(GroupName::Vm(self.vm_with_disk(disk)?.name.clone())),
+        }
+    }
+
+    /// Returns true if a VM has had replicas or another node, whose files go to the trash.
+    pub(crate) fn may_have_copy_in_trash(&self, vm: VmId) -> bool {
+        let has_moved = self.vms.get(&vm).is_some_and(|vm| vm.epoch > 1);
+        let record = self.disks.get(&DiskId::of_vm(vm));
+        self.level >= FeatureLevel::FOURTH
+            && record.is_some_and(|it| it.is_made && (has_moved || it.has_had_replica))
     }
 }

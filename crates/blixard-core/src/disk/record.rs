@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{DiskId, NodeId, VmId};
+use crate::{NodeId, VmId};
 
 /// Record of a disk. Each placed VM has one for its own disk, even while that has no size.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,17 +38,5 @@ impl Disk {
             is_made,
             has_had_replica: false,
         }
-    }
-}
-
-impl DiskId {
-    /// Returns the id of a VM's own disk.
-    pub fn of_vm(vm: VmId) -> Self {
-        Self(vm.0)
-    }
-
-    /// Returns the id of the VM, for a disk that is known to be the own disk of one.
-    pub fn owning_vm(self) -> VmId {
-        VmId(self.0)
     }
 }

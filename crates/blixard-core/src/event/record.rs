@@ -10,13 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Actor, ClientRole, FeatureLevel, Settings};
 use crate::disk::StorageEvent;
-use crate::image::ImageName;
 use crate::lease::AvailabilityEvent;
 use crate::migration::MoveEvent;
 use crate::notification::RecipientName;
 use crate::point::JobTask;
 use crate::vm::VmName;
-use crate::{NodeId, TargetName, TokenId, UnixMs};
+use crate::{ImageName, NodeId, TargetName, TokenId, UnixMs};
 
 /// Event in the history of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

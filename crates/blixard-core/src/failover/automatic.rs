@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use super::manual::ReplicaPoint;
 use crate::copies::CopyRank;
-use crate::disk::{DiskGroup, Replica};
+use crate::disk::{DiskGroup, Promotion, Replica};
 use crate::lease::AvailabilityChange;
 use crate::limits::EVENT_REASON_BYTES_MAX;
 use crate::placement::Load;
 use crate::state::VmSet;
-use crate::vm::{Placement, Power, Rpo, Vm};
-use crate::{DiskId, EventKind, NodeId, State, UnixMs, VmId};
+use crate::vm::{Placement, Rpo, Vm};
+use crate::{DiskId, EventKind, NodeId, PointId, State, UnixMs, VmId};
 
 /// Voters below which the loss of a host can end the majority, so that a lease would only pause guests.
 pub(super) const VOTERS_MIN: usize = 3;
@@ -113,13 +113,6 @@ impl ProtectionGap {
     }
 }
 
-impl Vm {
-    /// Returns true if the VM has been started, and has neither ended by itself nor failed for good.
-    pub fn should_run(&self) -> bool {
-        self.desired.power == Power::On && !self.is_run_over()
-    }
-}
-
 /// Loads of the nodes, and the changes that one plan has made to them.
 struct Room<'a, 'b> {
     before: &'b BTreeMap<NodeId, Load<'a>>,
@@ -149,21 +142,6 @@ impl State {
     pub fn is_stateless(&self, vm: &Vm) -> bool {
         let definition = self.definition(vm);
         definition.disks.is_empty() && definition.volumes.is_empty()
-    }
-
-    fn replicas_for_failover(&self, vm: &Vm) -> BTreeMap<NodeId, Replica> {
-        self.group_for_failover(DiskId::of_vm(vm.id))
-            .map(|group| self.replicas_of(&group))
-            .unwrap_or_default()
-    }
-
-    /// Returns the nodes with a whole replica of a VM.
-    pub fn whole_replicas(&self, vm: &Vm) -> BTreeSet<NodeId> {
-        self.replicas_for_failover(vm)
-            .into_iter()
-            .filter(|(_, it)| it.is_whole())
-            .map(|(node, _)| node)
-            .collect()
     }
 
     /// Returns the reason why no failover of a VM with `ha` is possible, so that its guest need not depend on a lease.
@@ -571,5 +549,29 @@ fn summary(refusals: impl Iterator<Item = (NodeId, String)>) -> String {
         "no other node has a whole replica".to_owned()
     } else {
         text
+    }
+}
+
+impl AvailabilityChange {
+    /// Returns the command that carries out a planned move, or records why there is none.
+    pub fn of_move(planned: Move, now: UnixMs) -> Self {
+        let facts = format!("{} {} {}", planned.vm, planned.from.epoch, now.0);
+        let mut promotion = PointId([0; 8]);
+        blake3::Hasher::new()
+            .update(facts.as_bytes())
+            .finalize_xof()
+            .fill(&mut promotion.0);
+        match planned.to {
+            Ok(node) => Self::MoveVm {
+                vm: planned.vm,
+                epoch: planned.from.epoch,
+                to: Promotion::new(promotion, node),
+                point_at: planned.copy.map(|copy| copy.point_at),
+            },
+            Err(reason) => Self::Strand {
+                vm: planned.vm,
+                reason,
+            },
+        }
     }
 }

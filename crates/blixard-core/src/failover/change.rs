@@ -1,6 +1,7 @@
-//! Leases, protections, and the moves of VMs from fenced nodes and failed pools.
+//! Applies the commands about leases and protections, and moves VMs from fenced nodes, lost nodes and failed pools.
 
-use crate::disk::{Failover, Promotion};
+use crate::cluster::FeatureLevel;
+use crate::disk::{DiskGroup, Failover, Promotion};
 use crate::lease::{
     self, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, Lease, Protection,
 };
@@ -8,12 +9,6 @@ use crate::limits::{self, Checked, EVENT_REASON_BYTES_MAX, LEASE_MS_MAX, listed}
 use crate::migration::Migration;
 use crate::vm::{Placement, Vm};
 use crate::{Answer, DiskId, EventKind, HolderId, NodeId, Outcome, Rejection, State, UnixMs, VmId};
-
-fn outdated() -> Rejection {
-    Rejection::Impossible(
-        "the lease or the protection has changed since this was decided".to_owned(),
-    )
-}
 
 fn check_length(length_ms: u64) -> Checked {
     if length_ms <= LEASE_MS_MAX {
@@ -87,7 +82,12 @@ impl State {
                 let is_new = self.has_ha(vm) && !self.availability.protections.contains_key(&id);
                 // The new node of a move may have prepared a guest without the lease.
                 self.check_not_moving(id)?;
-                self.add_lease(vm.placement.filter(|_| is_new).ok_or_else(outdated)?.node);
+                self.add_lease(
+                    vm.placement
+                        .filter(|_| is_new)
+                        .ok_or_else(lease::outdated)?
+                        .node,
+                );
                 let number = self.next_number();
                 self.availability.protections.insert(
                     id,
@@ -104,13 +104,13 @@ impl State {
                 self.availability
                     .protections
                     .remove(&id)
-                    .ok_or_else(outdated)?,
+                    .ok_or_else(lease::outdated)?,
             ),
             AvailabilityChange::Enforced { vm, at, number } => {
                 let is_here = self.vms.get(&vm).is_some_and(|vm| vm.placement == Some(at));
                 let protection =
                     Some(self.protection_mut(vm)?).filter(|it| is_here && it.number == number);
-                protection.ok_or_else(outdated)?.is_enforced = true;
+                protection.ok_or_else(lease::outdated)?.is_enforced = true;
             }
             AvailabilityChange::MoveVm {
                 vm,
@@ -143,7 +143,7 @@ impl State {
     fn evict(&mut self, id: VmId, epoch: u64) -> Checked {
         let is_same_placement = self.vms.get(&id).is_some_and(|vm| vm.epoch == epoch);
         if !is_same_placement || !self.has_to_leave_pool(id) || self.is_evicted(id) {
-            return Err(outdated());
+            return Err(lease::outdated());
         }
         let protection = self.protection_mut(id)?;
         protection.is_evicted = true;
@@ -155,55 +155,6 @@ impl State {
             vm.begin_run();
         }
         Ok(())
-    }
-
-    /// Lets the VMs start where they are whose pools have returned before they have moved.
-    pub(crate) fn end_needless_evictions(&mut self) {
-        let mut staying = Vec::new();
-        for (vm, at, protection) in self.protected_vms() {
-            let has_obstacle = protection.obstacle.is_some() && !self.is_fenced(at.node);
-            if (protection.is_evicted || has_obstacle) && self.obstacle_of_pools(vm).is_none() {
-                staying.push(vm.id);
-            }
-        }
-        for vm in staying {
-            if let Ok(protection) = self.protection_mut(vm) {
-                protection.is_evicted = false;
-                protection.obstacle = None;
-            }
-        }
-    }
-
-    fn next_number(&mut self) -> u64 {
-        self.availability.last_number += 1;
-        self.availability.last_number
-    }
-
-    fn lease_mut(&mut self, node: NodeId, epoch: u64) -> Result<&mut Lease, Rejection> {
-        self.availability
-            .leases
-            .get_mut(&node)
-            .filter(|lease| lease.epoch == epoch)
-            .ok_or_else(outdated)
-    }
-
-    fn protection_mut(&mut self, vm: VmId) -> Result<&mut Protection, Rejection> {
-        self.availability
-            .protections
-            .get_mut(&vm)
-            .ok_or_else(outdated)
-    }
-
-    pub(crate) fn add_lease(&mut self, node: NodeId) {
-        if !self.availability.leases.contains_key(&node) {
-            let lease = Lease {
-                epoch: self.next_number(),
-                holder: None,
-                length_ms: lease::lease_ms(250),
-                fenced_at: None,
-            };
-            self.availability.leases.insert(node, lease);
-        }
     }
 
     /// Returns a VM whose guest certainly does not execute: its guard enforces a lease that has ended, or its node has
@@ -221,7 +172,7 @@ impl State {
                 .filter(|at| {
                     is_enforced && (self.is_fenced(at.node) || self.has_ended_eviction(vm))
                 })
-                .ok_or_else(outdated)?,
+                .ok_or_else(lease::outdated)?,
         ))
     }
 
@@ -234,7 +185,7 @@ impl State {
     ) -> Outcome {
         let (vm, from) = self.vm_without_guest(id)?;
         if from.epoch != epoch || !vm.should_run() || !self.has_ha(vm) || self.is_fenced(to.node) {
-            return Err(outdated());
+            return Err(lease::outdated());
         }
         let node = self
             .nodes
@@ -254,30 +205,8 @@ impl State {
                 point_at,
             )),
             None if self.is_stateless(vm) => Ok(self.place_anew(id, to.node)),
-            None => Err(outdated()),
+            None => Err(lease::outdated()),
         }
-    }
-
-    /// Keeps a VM protected on its new node.
-    pub(crate) fn move_protection(&mut self, vm: VmId, to: NodeId) {
-        if let Some(protection) = self.availability.protections.get_mut(&vm) {
-            protection.obstacle = None;
-            protection.is_evicted = false;
-            self.add_lease(to);
-        }
-    }
-
-    /// Returns true if the lease of its node still lets a protected guest of the VM execute.
-    pub fn runs_under_lease(&self, vm: &Vm) -> bool {
-        let is_enforced = self
-            .availability
-            .protections
-            .get(&vm.id)
-            .is_some_and(|protection| protection.is_enforced);
-        let has_no_guest = vm.is_run_over()
-            || self.has_ended_eviction(vm)
-            || self.storage.promotions.contains_key(&DiskId::of_vm(vm.id));
-        is_enforced && !has_no_guest && vm.placement.is_some_and(|at| !self.is_fenced(at.node))
     }
 
     /// Checks that the node of a VM may hand it to another one, given the holder in the node's permit. A copy of a data
@@ -354,19 +283,6 @@ impl State {
         self.vm_event(*id, self.vms.get(id)?.placement?.node, what)
     }
 
-    pub(crate) fn vm_event(
-        &self,
-        vm: VmId,
-        node: NodeId,
-        what: AvailabilityEventKind,
-    ) -> Option<EventKind> {
-        Some(EventKind::Availability(AvailabilityEvent {
-            node,
-            vm: Some(self.vms.get(&vm)?.name.clone()),
-            what,
-        }))
-    }
-
     /// Checks that leases and protections belong to what exists.
     pub(crate) fn check_availability(&self) -> Result<(), String> {
         let leases = &self.availability.leases;
@@ -394,5 +310,54 @@ impl State {
             .iter()
             .find(|(holds, _)| !holds)
             .map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
+    }
+
+    /// Checks that a node can take over a group.
+    ///
+    /// # Errors
+    /// The reason why apply would reject the failover.
+    pub fn check_failover(&self, group: &DiskGroup, to: NodeId) -> Checked {
+        self.check_has_replica(group, to)?;
+        let vm = group.vm().and_then(|vm| self.vms.get(&vm));
+        if vm.is_some_and(|vm| self.runs_under_lease(vm)) {
+            let name = &group.name;
+            return Err(Rejection::Impossible(format!(
+                "{name} is protected, and its node still has a lease: wait"
+            )));
+        }
+        self.check_replica_can_take_over(group, to)
+    }
+
+    pub(crate) fn fail_over(&mut self, failover: &Failover) -> Outcome {
+        let group = self
+            .group_for_failover(failover.group)
+            .ok_or(Rejection::UnknownVm)?;
+        if group.node != failover.from {
+            return Err(Rejection::Impossible(format!(
+                "{} has changed its node meanwhile",
+                group.name
+            )));
+        }
+        self.check_promotion_id(failover.to.id)?;
+        self.check_failover(&group, failover.to.node)?;
+
+        self.add_salvage(&group, failover);
+        for disk in &group.disks {
+            self.replace_by_copy(disk.id, failover.to);
+        }
+        Ok(group
+            .vm()
+            .map_or(Answer::Done, |vm| self.place_anew(vm, failover.to.node)))
+    }
+
+    /// Begins the promotion of a copy that may lack writes.
+    pub(crate) fn replace_by_copy(&mut self, disk: DiskId, promotion: Promotion) {
+        // No other replica may count as having all data because it had the earlier content.
+        if let Some(volume) = self.storage.volumes.get_mut(&disk)
+            && self.level >= FeatureLevel::FOURTH
+        {
+            volume.releases += 1;
+        }
+        self.begin_promotion(disk, promotion);
     }
 }

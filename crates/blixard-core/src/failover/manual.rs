@@ -9,7 +9,6 @@ use crate::disk::DiskGroup;
 use crate::limits::listed;
 use crate::point::SnapshotName;
 use crate::stamp::Stamp;
-use crate::trash::Restoration;
 use crate::{BlobHash, NodeId, PointId, State, UnixMs};
 
 /// Complete point of a replica, as its node describes it.
@@ -157,55 +156,10 @@ impl State {
         !stamps.is_empty() && stamps.iter().all(|stamp| self.has_all_writes(stamp))
     }
 
-    pub(super) fn rank_of_replica(&self, group: &DiskGroup, stamps: &[Stamp]) -> CopyRank {
+    pub(crate) fn rank_of_replica(&self, group: &DiskGroup, stamps: &[Stamp]) -> CopyRank {
         let first = group.disks[0].id;
         let stamp = stamps.iter().find(|stamp| stamp.disk == first);
         self.rank_of_copy(first, stamp)
-    }
-
-    /// Checks that no replica is newer than the entry of the trash which is about to replace a lost group. The answers
-    /// decide, because the state learns only later that a replica is whole.
-    ///
-    /// # Errors
-    /// The node with the newest replica, and the next step.
-    pub fn check_entry_is_newest(
-        &self,
-        group: &DiskGroup,
-        restoration: &Restoration,
-        answers: &BTreeMap<NodeId, ReplicaAnswer>,
-    ) -> Result<(), String> {
-        self.check_stamped_entry_is_newest(group, restoration, &[], answers)
-    }
-
-    /// Checks the same for an entry whose disks have these stamps.
-    #[doc(hidden)]
-    pub fn check_stamped_entry_is_newest(
-        &self,
-        group: &DiskGroup,
-        restoration: &Restoration,
-        stamps: &[Stamp],
-        answers: &BTreeMap<NodeId, ReplicaAnswer>,
-    ) -> Result<(), String> {
-        let entry = (self.rank_of_replica(group, stamps), restoration.point_at);
-        let mut newer = Vec::new();
-        for (node, answer) in answers {
-            if let ReplicaAnswer::Complete(point) = answer {
-                let replica = (self.rank_of_replica(group, &point.stamps), point.at);
-                if replica > entry {
-                    newer.push((replica, *node));
-                }
-            }
-        }
-        let Some((_, node)) = newer.into_iter().max() else {
-            return Ok(());
-        };
-        Err(format!(
-            "node {node} has a replica of {} that is newer than the entry in the trash: run {}, or restore the entry \
-             by its id {}",
-            group.name,
-            group.name.command("failover"),
-            restoration.entry.id
-        ))
     }
 
     fn is_suspended(&self, group: &DiskGroup) -> bool {

@@ -1,10 +1,10 @@
 //! Events that follow from a command, and the effects of notes.
 
 use crate::cluster::{Actor, FeatureLevel};
-use crate::image::{Image, ImageName, PrefetchReason};
+use crate::image::PrefetchReason;
 use crate::limits::{self, ADOPTED_MAX, EVENT_REASON_BYTES_MAX, EVENTS_MAX, NODES_MAX, at_most};
 use crate::point::{JobResult, JobTask};
-use crate::vm::{Difference, GuestHalt, Observed, Phase, Power, Vm, VmName};
+use crate::vm::{GuestHalt, Observed, Phase, Vm};
 use crate::{
     Answer, Change, Command, DataAccess, Event, EventKind, ImageId, NodeId, Note, Outcome, PointId,
     Rejection, State, VmId, VmOrder,
@@ -233,30 +233,6 @@ impl State {
         }
     }
 
-    pub(crate) fn import_events(&self, image: &Image) -> Vec<EventKind> {
-        let known = self.images.get(&image.id);
-        let is_new = |node: &&NodeId| known.is_none_or(|known| !known.holders.contains(node));
-        let happened = |(at, node): (usize, &NodeId)| match (known, at) {
-            (None, 0) => EventKind::ImageAdded {
-                image: image.name.clone(),
-                node: *node,
-            },
-            _ => EventKind::ImageFetched {
-                image: image.name.clone(),
-                node: *node,
-            },
-        };
-        let holders = image.holders.iter().filter(is_new);
-        holders.enumerate().map(happened).collect()
-    }
-
-    pub(crate) fn image_removal_events(&self, id: ImageId) -> Vec<EventKind> {
-        Vec::from_iter(
-            self.image_name(id)
-                .map(|image| EventKind::ImageRemoved { image }),
-        )
-    }
-
     /// Records the events of an applied command.
     pub(crate) fn record_events(&mut self, command: &Command, happened: &[EventKind]) {
         for what in happened.iter().cloned() {
@@ -321,39 +297,6 @@ impl State {
             Note::Path { to, .. } => drop(member(to)?),
         }
         Ok(Answer::Done)
-    }
-
-    fn vm_name(&self, id: VmId) -> Option<VmName> {
-        self.vms.get(&id).map(|vm| vm.name.clone())
-    }
-
-    fn image_name(&self, id: ImageId) -> Option<ImageName> {
-        self.images.get(&id).map(|image| image.name.clone())
-    }
-
-    /// Returns the events of a change, after which the VM has the name `vm`.
-    pub(crate) fn change_events(
-        &self,
-        id: VmId,
-        vm: &VmName,
-        differences: &[Difference],
-    ) -> Vec<EventKind> {
-        let old_name = self.vm_name(id).filter(|old| old != vm);
-        let renamed = old_name.map(|from| EventKind::VmRenamed {
-            vm: vm.clone(),
-            from,
-        });
-
-        let names = differences
-            .iter()
-            .map(|difference| &difference.property)
-            .filter(|property| *property != "name");
-        let properties = Some(limits::listed(names)).filter(|names| !names.is_empty());
-        let changed = properties.map(|properties| EventKind::VmChanged {
-            vm: vm.clone(),
-            properties,
-        });
-        renamed.into_iter().chain(changed).collect()
     }
 
     fn job_event(
@@ -460,30 +403,6 @@ impl State {
             .map(event)
             .into_iter()
             .collect()
-    }
-
-    pub(crate) fn order_events(&self, id: VmId, order: VmOrder) -> Vec<EventKind> {
-        let Some(vm) = self.vms.get(&id) else {
-            return Vec::new();
-        };
-        let changes = match order {
-            VmOrder::Start => self.needs_new_run(vm),
-            VmOrder::Stop => vm.desired.power == Power::On,
-            VmOrder::Restart => true,
-            VmOrder::Delete => !vm.desired.deleting,
-        };
-        if !changes {
-            return Vec::new();
-        }
-        let vm_name = || vm.name.clone();
-        match (order, vm.placement) {
-            // The vm has no files on any node, so it is deleted at once.
-            (VmOrder::Delete, None) => vec![EventKind::VmDeleted { vm: vm_name() }],
-            _ => vec![EventKind::VmOrdered {
-                vm: vm_name(),
-                order,
-            }],
-        }
     }
 
     /// Returns the event of a report, if there is one: when the guest's phase has changed, or when the guest was

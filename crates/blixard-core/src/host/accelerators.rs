@@ -1,14 +1,4 @@
-//! Decisions that depend on what hosts can do. `abilities.rs` has their records.
-//!
-//! A node tries its abilities, and reports them in its [`Hypervisor`](crate::Hypervisor). Placements, replicas, failovers
-//! and moves all decide by `State::check_host`.
-//!
-//! ```text
-//! architectures.rs   finds the architectures of images and nodes
-//! check.rs           says whether a VM can run on a host, and how well
-//! shared.rs          chooses the machine type and the CPU that all hosts have
-//! live.rs            adds what a running guest needs to continue on a host
-//! ```
+//! Names of accelerators, machine types and CPU features that the decisions about hosts depend on.
 
 pub(super) const KVM: &str = "kvm";
 pub(super) const TCG: &str = "tcg";

@@ -1,14 +1,9 @@
 //! Finds the architectures of images and nodes.
 
 use crate::cluster::Architecture;
-use crate::{ImageId, NodeId, State};
+use crate::{NodeId, State};
 
 impl State {
-    /// Returns the architecture that an image is built for.
-    pub fn architecture_of_image(&self, image: ImageId) -> Architecture {
-        self.architectures.get(&image).copied().unwrap_or_default()
-    }
-
     /// Returns the architecture of a node's guests. A node for ARM64 offers no processors until the state has its own.
     pub fn architecture_of_node(&self, node: NodeId) -> Architecture {
         let hypervisor = self.moves.hypervisors.get(&node);

@@ -1,7 +1,6 @@
 //! Reports of nodes about their hypervisors, and about the hardware of their guests.
 
-use super::record::RunReport;
-use crate::migration::Hypervisor;
+use super::record::{Hypervisor, RunReport};
 use crate::{Answer, NodeId, Outcome, Rejection, State, VmId, limits};
 
 /// Machine types and CPU models of a hypervisor, and the length of each of its texts.

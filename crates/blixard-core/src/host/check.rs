@@ -1,8 +1,7 @@
 //! Decides whether a VM can run on a host, and how well.
 
 use super::accelerators::KVM;
-use super::record::{HostAbilities, HostFeature};
-use crate::migration::Hypervisor;
+use super::record::{HostAbilities, HostFeature, Hypervisor};
 use crate::vm::{CardModel, DiskBus, Firmware, Network, Vm, VmDefinition};
 use crate::{NodeId, PoolName, State};
 

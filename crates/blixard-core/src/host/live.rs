@@ -3,10 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::accelerators::{KVM, LATE_EMULATED, MICROVM, TCG};
-use super::record::{HostAbilities, HostFeature};
+use super::record::{HostAbilities, HostFeature, Hypervisor};
 use crate::image::ImageKind;
 use crate::limits::listed;
-use crate::migration::Hypervisor;
 use crate::vm::Vm;
 use crate::{NodeId, State};
 

@@ -12,6 +12,6 @@ mod record;
 mod shared;
 
 pub use live::RunHardware;
-pub use record::{HostAbilities, HostFeature, Lack, RunReport, Runs, WorkloadHealth};
+pub use record::{HostAbilities, HostFeature, Hypervisor, Lack, RunReport, Runs, WorkloadHealth};
 
 pub(crate) use check::{Fallbacks, Unfit};

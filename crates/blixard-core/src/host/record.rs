@@ -1,10 +1,11 @@
-//! Records of what each host can do, and of what each guest has got from its host. `hosts/` has the decisions.
+//! Records of what each host can do, and of what each guest has got from its host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::Architecture;
 use crate::network::Subnet;
 use crate::{VmId, limits};
 
@@ -169,4 +170,32 @@ impl HostFeature {
             Self::Nested => "has no nested virtualisation",
         }
     }
+}
+
+/// What the hypervisor of a node can run.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Hypervisor {
+    /// `kvm`, `tcg` or `fake`.
+    pub accelerator: String,
+    /// First two numbers of QEMU's version.
+    pub version: String,
+    /// Name of the host's processor, with its family, model and stepping.
+    pub processor: String,
+    /// QEMU's machine types for guests, the newest first.
+    pub machine_types: Vec<String>,
+    /// Named CPU models that guests can have.
+    pub cpu_models: BTreeSet<String>,
+    /// True if the host has no `swtpm`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_tpm: bool,
+    /// True if the host has no UEFI firmware with Secure Boot and its keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_secure_boot: bool,
+    /// All else that the host can do, from feature level 4 on. A node without real guests reports nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub abilities: Option<Box<HostAbilities>>,
+    /// Architecture of its guests.
+    #[serde(default, skip_serializing_if = "crate::Architecture::is_default")]
+    pub architecture: Architecture,
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::accelerators::{KVM, LATE_EMULATED, MICROVM, TCG};
+use super::record::Hypervisor;
 use crate::cluster::{Architecture, FeatureLevel};
-use crate::migration::Hypervisor;
 use crate::vm::{Vm, VmDefinition};
 use crate::{NodeId, State};
 

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::record::{Image, ImageName};
+use super::record::Image;
 use crate::limits::EVENTS_MAX;
-use crate::{EventKind, ImageId, NodeId, State, UnixMs};
+use crate::{EventKind, ImageId, ImageName, NodeId, State, UnixMs};
 
 /// Silence of a node, in milliseconds, after which its copies no longer count. Copying gigabytes because a host reboots
 /// costs more than it protects. A host that is gone for ten minutes may be gone for good.

@@ -1,21 +1,24 @@
 //! Images: the catalog, the names that projects have for images, and the nodes that hold their copies.
 
+mod below_disks;
 mod boot;
 mod cache;
 mod change;
 pub mod chunks;
 mod copies;
+mod events;
+mod lookup;
 mod names;
 mod prefetch;
 mod record;
+mod users;
 
 pub use boot::{BootRecord, ByteRange};
 pub use cache::{Cached, KeepReason};
 pub use copies::COPY_LOST_AFTER_MS;
 pub use prefetch::{FAILING_AFTER_MS, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX};
 pub use record::{
-    DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason,
-    Starts,
+    DiskFormat, DiskPart, Image, ImageKind, Manifest, Part, Prefetch, PrefetchReason, Starts,
 };
 
 pub(crate) use boot::check;

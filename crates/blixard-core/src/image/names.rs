@@ -6,11 +6,11 @@
 
 use std::borrow::Cow;
 
-use super::record::{Image, ImageName};
+use super::record::Image;
 use crate::cluster::FeatureLevel;
 use crate::limits::Checked;
 use crate::vm::Vm;
-use crate::{ImageId, ProjectName, Rejection, State};
+use crate::{ImageId, ImageName, ProjectName, Rejection, State};
 
 /// Characters of a wanted name that stay in a name which the catalog makes up.
 const STEM_CHARS_MAX: usize = 40;

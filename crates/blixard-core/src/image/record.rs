@@ -6,13 +6,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::names::name_type;
-use crate::{BlobHash, ImageId, NodeId, UnixMs};
-
-name_type!(
-    /// Name of an image: lower-case letters, digits, `.`, `_` and `-`, at most 63.
-    ImageName, "an image name", 63, |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-')
-);
+use crate::{BlobHash, ImageId, ImageName, NodeId, UnixMs};
 
 /// One blob of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]

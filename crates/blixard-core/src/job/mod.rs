@@ -3,5 +3,4 @@
 //! The records are in `point`. `operation` ends jobs, and shows each job to users as an operation.
 
 mod change;
-
-pub(crate) use change::ScheduleSettings;
+mod check;

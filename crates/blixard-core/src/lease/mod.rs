@@ -14,3 +14,5 @@ pub use record::{
     Availability, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, Lease,
     LeaseRequest, Permit, Protection,
 };
+
+pub(crate) use protection::outdated;

@@ -1,19 +1,11 @@
-//! Decisions about leases and protected VMs.
-//!
-//! ```text
-//! grantor.rs    the leader's decisions: grants, fences, lengths
-//! enforcer.rs   a guard's decisions: pause, resume, the kernel timer
-//! eviction.rs   which VMs leave a pool that has failed
-//! plan.rs       which VMs get protection, and where those of a fenced node go
-//! ```
+//! Finds the VMs that are protected, and the orders for their guards. Keeps a lease for each of their nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use super::record::{Availability, AvailabilityChange, Protection};
-use crate::disk::Promotion;
-use crate::failover::Move;
-use crate::vm::{Placement, Vm};
-use crate::{NodeId, PointId, State, UnixMs, VmId};
+use super::grantor::lease_ms;
+use super::record::{Availability, AvailabilityEvent, AvailabilityEventKind, Lease, Protection};
+use crate::vm::{Phase, Placement, Vm};
+use crate::{DiskId, EventKind, NodeId, Rejection, State, VmId};
 
 /// Order of a node to the guard of a running guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,30 +15,6 @@ pub enum GuardOrder {
     Enforce(Placement, u64),
     /// End all protections up to this number. A protection that came and went unseen has raised it.
     Release(u64),
-}
-
-impl AvailabilityChange {
-    /// Returns the command that carries out a planned move, or records why there is none.
-    pub fn of_move(planned: Move, now: UnixMs) -> Self {
-        let facts = format!("{} {} {}", planned.vm, planned.from.epoch, now.0);
-        let mut promotion = PointId([0; 8]);
-        blake3::Hasher::new()
-            .update(facts.as_bytes())
-            .finalize_xof()
-            .fill(&mut promotion.0);
-        match planned.to {
-            Ok(node) => Self::MoveVm {
-                vm: planned.vm,
-                epoch: planned.from.epoch,
-                to: Promotion::new(promotion, node),
-                point_at: planned.copy.map(|copy| copy.point_at),
-            },
-            Err(reason) => Self::Strand {
-                vm: planned.vm,
-                reason,
-            },
-        }
-    }
 }
 
 impl State {
@@ -59,24 +27,6 @@ impl State {
                 let vm = self.vms.get(id)?;
                 Some((vm, vm.placement?, protection))
             })
-    }
-
-    /// Returns true if a node is fenced.
-    pub fn is_fenced(&self, node: NodeId) -> bool {
-        self.availability
-            .leases
-            .get(&node)
-            .is_some_and(|lease| lease.fenced_at.is_some())
-    }
-
-    /// Returns the fenced nodes.
-    pub fn fenced_nodes(&self) -> BTreeSet<NodeId> {
-        self.availability
-            .leases
-            .keys()
-            .copied()
-            .filter(|node| self.is_fenced(*node))
-            .collect()
     }
 
     /// Returns true if a node has to ask for its lease: for its guests, or to show that it is back.
@@ -129,4 +79,92 @@ impl State {
                 .collect(),
         )
     }
+
+    pub(crate) fn next_number(&mut self) -> u64 {
+        self.availability.last_number += 1;
+        self.availability.last_number
+    }
+
+    pub(crate) fn lease_mut(&mut self, node: NodeId, epoch: u64) -> Result<&mut Lease, Rejection> {
+        self.availability
+            .leases
+            .get_mut(&node)
+            .filter(|lease| lease.epoch == epoch)
+            .ok_or_else(outdated)
+    }
+
+    pub(crate) fn protection_mut(&mut self, vm: VmId) -> Result<&mut Protection, Rejection> {
+        self.availability
+            .protections
+            .get_mut(&vm)
+            .ok_or_else(outdated)
+    }
+
+    pub(crate) fn add_lease(&mut self, node: NodeId) {
+        if !self.availability.leases.contains_key(&node) {
+            let lease = Lease {
+                epoch: self.next_number(),
+                holder: None,
+                length_ms: lease_ms(250),
+                fenced_at: None,
+            };
+            self.availability.leases.insert(node, lease);
+        }
+    }
+
+    /// Keeps a VM protected on its new node.
+    pub(crate) fn move_protection(&mut self, vm: VmId, to: NodeId) {
+        if let Some(protection) = self.availability.protections.get_mut(&vm) {
+            protection.obstacle = None;
+            protection.is_evicted = false;
+            self.add_lease(to);
+        }
+    }
+
+    /// Returns true if the lease of its node still lets a protected guest of the VM execute.
+    pub fn runs_under_lease(&self, vm: &Vm) -> bool {
+        let is_enforced = self
+            .availability
+            .protections
+            .get(&vm.id)
+            .is_some_and(|protection| protection.is_enforced);
+        let has_no_guest = vm.is_run_over()
+            || self.has_ended_eviction(vm)
+            || self.storage.promotions.contains_key(&DiskId::of_vm(vm.id));
+        is_enforced && !has_no_guest && vm.placement.is_some_and(|at| !self.is_fenced(at.node))
+    }
+
+    pub(crate) fn vm_event(
+        &self,
+        vm: VmId,
+        node: NodeId,
+        what: AvailabilityEventKind,
+    ) -> Option<EventKind> {
+        Some(EventKind::Availability(AvailabilityEvent {
+            node,
+            vm: Some(self.vms.get(&vm)?.name.clone()),
+            what,
+        }))
+    }
+
+    /// Returns true if the node of a VM has to end its guest, and may launch no other.
+    pub(crate) fn is_evicted(&self, vm: VmId) -> bool {
+        let protection = self.availability.protections.get(&vm);
+        protection.is_some_and(|protection| protection.is_evicted)
+    }
+
+    /// Returns true if the node of an evicted VM has ended its guest. The node reports the new run only after that.
+    #[doc(hidden)]
+    pub fn has_ended_eviction(&self, vm: &Vm) -> bool {
+        let waits = vm.observed.as_ref().is_some_and(|observed| {
+            observed.run == vm.desired.run && matches!(observed.phase, Phase::Failed { .. })
+        });
+        waits && self.is_evicted(vm.id)
+    }
+}
+
+pub(crate) fn outdated() -> Rejection {
+    Rejection::Impossible(
+        "the lease or the protection has changed since this was decided".to_owned(),
+    )
 }

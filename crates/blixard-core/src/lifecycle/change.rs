@@ -1,37 +1,15 @@
-//! Vms: requests of users, decisions of the scheduler and reports of nodes.
+//! Starts, stops and places VMs, and records what their nodes report.
 
 use crate::pool::Space;
 use crate::vm::{GuestHalt, Observed, Phase, Placement, Power, Vm};
-use crate::{
-    Answer, DiskId, NodeId, Outcome, Rejection, Revision, State, UnixMs, VmId, definition, limits,
-};
+use crate::{Answer, DiskId, NodeId, Outcome, Rejection, State, UnixMs, VmId, limits};
 
 impl Vm {
-    fn answer(&self) -> Outcome {
+    pub(super) fn answer(&self) -> Outcome {
         Ok(Answer::Vm {
             id: self.id,
             run: self.desired.run,
         })
-    }
-
-    /// Returns true if the present run is over and only a user can begin another.
-    pub(crate) fn is_run_over(&self) -> bool {
-        self.observed.as_ref().is_some_and(|observed| {
-            let over = matches!(
-                observed.phase,
-                Phase::Stopped { .. }
-                    | Phase::Failed {
-                        retrying: false,
-                        ..
-                    }
-            );
-            over && observed.run == self.desired.run
-        })
-    }
-
-    /// Returns true if the VM has no guest, and gets none until a user starts it.
-    pub(crate) fn is_off(&self) -> bool {
-        self.is_run_over() || self.desired.power == Power::Off && !self.has_been_started()
     }
 
     pub(crate) fn begin_run(&mut self) {
@@ -41,26 +19,6 @@ impl Vm {
 }
 
 impl State {
-    /// Returns the vm, if it accepts orders: it must not be in deletion.
-    fn vm_not_deleting(&mut self, id: VmId) -> Result<&mut Vm, Rejection> {
-        let vm = self.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
-        if vm.desired.deleting {
-            Err(Rejection::VmDeleting(vm.name.clone()))
-        } else {
-            Ok(vm)
-        }
-    }
-
-    /// Returns the vm, if it is placed on `node` under `epoch`.
-    fn vm_placed(&mut self, id: VmId, node: NodeId, epoch: u64) -> Result<&mut Vm, Rejection> {
-        let vm = self.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
-        if vm.placement == Some(Placement { node, epoch }) {
-            Ok(vm)
-        } else {
-            Err(Rejection::StaleEpoch { epoch: vm.epoch })
-        }
-    }
-
     /// Starts a vm. A vm that runs, or is about to run, keeps its run.
     pub(crate) fn start_vm(&mut self, id: VmId) -> Outcome {
         self.check_not_restoring(id)?;
@@ -77,7 +35,7 @@ impl State {
     }
 
     /// Returns true if a start of the VM begins another run.
-    pub(crate) fn needs_new_run(&self, vm: &Vm) -> bool {
+    pub(super) fn needs_new_run(&self, vm: &Vm) -> bool {
         let is_reported = vm.observed.as_ref().map(|it| it.run) == Some(vm.desired.run);
         let has_failed = is_reported && self.halts.get(&vm.id) == Some(&GuestHalt::Failed);
         has_failed || !vm.should_run()
@@ -110,40 +68,6 @@ impl State {
         let answer = vm.answer();
         self.moves.suspended.remove(&id);
         answer
-    }
-
-    /// Checks that a VM may be deleted, and that it has the expected revision.
-    ///
-    /// # Errors
-    /// The reason why apply would reject the deletion.
-    pub fn check_deletion(&self, id: VmId, expected: Option<Revision>) -> Result<(), Rejection> {
-        let definition = self.definition(self.vms.get(&id).ok_or(Rejection::UnknownVm)?);
-        definition::check_revision(&definition, expected)?;
-        if definition.protect {
-            Err(Rejection::VmProtected(definition.name.clone()))
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Deletes a vm. A placed vm stays in the state until its node has removed every file.
-    pub(crate) fn delete_vm(&mut self, id: VmId, expected: Option<Revision>) -> Outcome {
-        self.check_deletion(id, expected)?;
-        let answer = self.vms[&id].answer();
-        self.storage.updates.remove(&id);
-        self.begin_deletion(id);
-        answer
-    }
-
-    pub(crate) fn begin_deletion(&mut self, id: VmId) {
-        match self.vms.get_mut(&id).filter(|vm| vm.placement.is_some()) {
-            Some(vm) => {
-                vm.desired.deleting = true;
-                vm.desired.power = Power::Off;
-                self.abandon_run(id, "it was deleted");
-            }
-            None => self.remove_deleted_vm(id),
-        }
     }
 
     /// Places a vm. Everything but reachability is checked again, because other commands were applied since the
@@ -271,24 +195,5 @@ impl State {
         }
         self.finish_resize(id);
         Ok(Answer::Done)
-    }
-
-    pub(crate) fn forget_vm(&mut self, id: VmId, node: NodeId, epoch: u64) -> Outcome {
-        let vm = self.vm_placed(id, node, epoch)?;
-        if !vm.desired.deleting {
-            return limits::invalid(format!("vm {} is not being deleted", vm.name));
-        }
-        self.remove_deleted_vm(id);
-        Ok(Answer::Done)
-    }
-
-    fn remove_deleted_vm(&mut self, id: VmId) {
-        self.record_deletion(DiskId::of_vm(id));
-        let successor = self.take_successor(id);
-        self.vms.remove(&id);
-        self.forget_details(id);
-        if let Some(successor) = successor {
-            self.add_successor(successor);
-        }
     }
 }

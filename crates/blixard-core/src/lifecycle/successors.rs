@@ -5,7 +5,7 @@
 
 use crate::disk::Update;
 use crate::limits::{self, Checked};
-use crate::vm::{Record, Vm};
+use crate::vm::Record;
 use crate::{DiskId, NodeId, State, VmId};
 
 /// Successor of a VM that is about to be removed.
@@ -15,16 +15,6 @@ pub(crate) struct Successor {
 }
 
 impl State {
-    /// Returns the id that a container gets when its node has deleted its old root disk.
-    pub fn successor_of(&self, vm: VmId) -> Option<VmId> {
-        self.storage.updates.get(&vm).map(|update| update.successor)
-    }
-
-    /// Returns true if a VM is being deleted, and nothing takes its place.
-    pub(crate) fn is_leaving(&self, vm: &Vm) -> bool {
-        vm.desired.deleting && self.successor_of(vm.id).is_none()
-    }
-
     pub(crate) fn check_successor(&self, successor: VmId) -> Checked {
         let disk = DiskId::of_vm(successor);
         if self.owner_of(disk).is_some() || self.storage.replicas.contains_key(&disk) {

@@ -1,7 +1,6 @@
 //! Rotation of the secret for logins to guests.
 
 use super::record::{LoginGeneration, LoginSecret};
-use crate::point::PointLogin;
 use crate::vm::Vm;
 use crate::{Answer, Outcome, Rejection, State, VmId};
 
@@ -24,14 +23,6 @@ impl State {
             .get(&vm)
             .copied()
             .or_else(|| self.current_login())
-    }
-
-    /// Returns the authority that a VM's guest trusts, unless its user has turned logins off.
-    pub fn login_of_guest(&self, vm: VmId) -> Option<PointLogin> {
-        let has_logins = self.definition(self.vms.get(&vm)?).first_boot.login;
-        let trusted = self.trusted_login(vm).filter(|_| has_logins)?;
-        let is_exclusive = !self.logins.unfinished.contains_key(&vm);
-        Some(PointLogin::new(trusted, is_exclusive))
     }
 
     /// Returns the VMs with logins whose guests may still trust an earlier secret.

@@ -3,6 +3,7 @@
 //!
 //! The records of nodes are in `cluster`.
 
+mod admission;
 mod level;
 mod recovery;
 mod removal;

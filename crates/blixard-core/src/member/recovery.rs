@@ -12,10 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Generation, LogPosition};
-use crate::image::ImageName;
 use crate::limits::listed;
 use crate::vm::VmName;
-use crate::{NodeId, State, UnixMs};
+use crate::{ImageName, NodeId, State, UnixMs};
 
 /// Log and votes of a node that answers while the cluster has no leader.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -1,140 +1,13 @@
-//! Members: admission, updates and removal.
+//! Removes a node, with all that the other topics have on that node.
 
 use std::collections::BTreeSet;
 
-use crate::cluster::{FeatureLevel, LabelChange, LogPosition, Node, NodeLabels};
-use crate::limits::{self, NODES_MAX, RECOVERIES_MAX, REMOVED_MAX, check_limit, listed};
+use crate::cluster::{FeatureLevel, LogPosition};
+use crate::limits::{self, RECOVERIES_MAX, REMOVED_MAX, listed};
 use crate::vm::Power;
-use crate::{
-    Answer, DiskId, ImageId, NodeId, Outcome, Rejection, SecretHash, State, TokenId, UnixMs, VmId,
-};
+use crate::{Answer, DiskId, ImageId, NodeId, Outcome, Rejection, State};
 
 impl State {
-    pub(crate) fn name_host(&mut self, node: NodeId, name: &str) -> Outcome {
-        self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
-        limits::at_most(
-            "bytes in the name of a host",
-            name.len(),
-            limits::HOST_NAME_BYTES_MAX,
-        )?;
-        self.host_names.insert(node, name.to_owned());
-        Ok(Answer::Done)
-    }
-
-    /// Checks that the cluster would admit a node at the time `at` with the token that it presents.
-    ///
-    /// # Errors
-    /// The reason why it would not.
-    pub fn may_admit(
-        &self,
-        node: &Node,
-        presented: Option<&(TokenId, SecretHash)>,
-        at: UnixMs,
-    ) -> Result<(), Rejection> {
-        limits::node(node)?;
-        if self.removed.contains(&node.endpoint) {
-            return Err(Rejection::NodeRemoved);
-        }
-        self.check_version(node)?;
-        if let Some(known) = self.nodes.get(&node.id) {
-            if known.endpoint != node.endpoint {
-                return Err(Rejection::NodeIdTaken(node.id));
-            }
-            // A member that rejoins presents no token and uses none up: its key is enough.
-            return Ok(());
-        }
-        if let Some(known) = self.node_of(&node.endpoint) {
-            return Err(Rejection::NodeKnownAs(known.id));
-        }
-        check_limit(self.nodes.len(), NODES_MAX, "nodes")?;
-        self.check_token(presented, at)
-    }
-
-    pub(crate) fn admit_node(
-        &mut self,
-        node: &Node,
-        presented: Option<&(TokenId, SecretHash)>,
-        at: UnixMs,
-    ) -> Outcome {
-        self.may_admit(node, presented, at)?;
-        if self.nodes.contains_key(&node.id) {
-            return self.update_node(node);
-        }
-        if let Some(token) = presented.and_then(|(id, _)| self.tokens.get_mut(id)) {
-            token.uses_left = token.uses_left.map(|uses| uses.saturating_sub(1));
-        }
-        self.nodes.insert(
-            node.id,
-            Node {
-                joined_at: at,
-                ..node.clone()
-            },
-        );
-        Ok(Answer::Done)
-    }
-
-    /// Replaces a member's record with the one that it sends, even if it now offers less than its vms take. The true
-    /// numbers keep the scheduler from placing more vms there.
-    pub(crate) fn update_node(&mut self, node: &Node) -> Outcome {
-        limits::node(node)?;
-        self.check_version(node)?;
-        let known = self
-            .nodes
-            .get_mut(&node.id)
-            .ok_or(Rejection::UnknownNode(node.id))?;
-        if known.endpoint != node.endpoint {
-            return Err(Rejection::NodeIdTaken(node.id));
-        }
-        *known = Node {
-            joined_at: known.joined_at,
-            ..node.clone()
-        };
-        if let Some(labels) = self.node_labels.get_mut(&node.id) {
-            labels.configured.clone_from(&node.labels);
-            known.labels = labels.merged();
-        }
-        Ok(Answer::Done)
-    }
-
-    pub(crate) fn label_node(&mut self, id: NodeId, change: &LabelChange) -> Outcome {
-        limits::labels(&change.set)?;
-        limits::at_most("labels", change.unset.len(), limits::LABELS_MAX)?;
-        let node = self.nodes.get_mut(&id).ok_or(Rejection::UnknownNode(id))?;
-        let mut labels = match self.node_labels.get(&id) {
-            Some(labels) => labels.clone(),
-            None => NodeLabels {
-                assigned: Default::default(),
-                configured: node.labels.clone(),
-            },
-        };
-
-        for key in &change.unset {
-            if labels.assigned.remove(key).is_none() && labels.configured.contains_key(key) {
-                return Err(Rejection::Impossible(format!(
-                    "the label {key} is in the configuration of node {id}: remove it there, and restart the node"
-                )));
-            }
-        }
-        labels.assigned.extend(change.set.clone());
-        let keys: BTreeSet<_> = labels
-            .assigned
-            .keys()
-            .chain(labels.configured.keys())
-            .collect();
-        // A node whose configuration has grown past the limit can still lose labels.
-        if !change.set.is_empty() {
-            limits::at_most("labels", keys.len(), limits::LABELS_MAX)?;
-        }
-
-        node.labels = labels.merged();
-        if labels.assigned.is_empty() {
-            self.node_labels.remove(&id);
-        } else {
-            self.node_labels.insert(id, labels);
-        }
-        Ok(Answer::Done)
-    }
-
     pub(crate) fn remove_node(&mut self, id: NodeId, force: bool) -> Outcome {
         let endpoint = self
             .nodes
@@ -271,23 +144,6 @@ impl State {
         for successor in successors {
             self.add_successor(successor);
         }
-    }
-
-    /// Forgets what belongs to a VM's disk of which no whole copy is left.
-    pub(crate) fn forget_own_disk(&mut self, vm: VmId) {
-        // Without the record, the VM would start on an empty disk.
-        let is_lost = self.has_stamps() && self.is_disk_made(vm);
-        if !is_lost && !self.may_have_copy_in_trash(vm) {
-            self.forget_disk_of(vm);
-        }
-        self.add_lost_snapshots(vm, self.points_of(vm).snapshots.clone());
-        self.leave_salvages_of(vm);
-        self.drop_replicas_of(DiskId::of_vm(vm));
-        self.points
-            .vms
-            .entry(vm)
-            .and_modify(|points| points.snapshots.clear());
-        self.logins.unfinished.remove(&vm);
     }
 
     /// Removes a node from the holders of all images. An image without any copy stays in the catalog while vms use it,

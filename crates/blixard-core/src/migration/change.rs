@@ -9,7 +9,7 @@ use crate::cluster::{Actor, FeatureLevel};
 use crate::disk::{Promotion, Replica};
 use crate::limits::{self, Checked, EVENT_REASON_BYTES_MAX, STOP_TIMEOUT_MS_DEFAULT};
 use crate::state::check_reporter;
-use crate::vm::{DiskBus, Observed, Power};
+use crate::vm::{DiskBus, Observed, Phase, Placement, Power};
 use crate::{Answer, DiskId, EventKind, NodeId, Outcome, PointId, Rejection, State, UnixMs, VmId};
 
 fn outdated() -> Rejection {
@@ -384,32 +384,6 @@ impl State {
         })
     }
 
-    pub(crate) fn check_not_moving(&self, id: VmId) -> Checked {
-        let Some((vm, migration)) = self.vms.get(&id).zip(self.moves.active.get(&id)) else {
-            return Ok(());
-        };
-        let name = &vm.name;
-        let to = migration.to;
-        Err(Rejection::Impossible(format!(
-            "VM {name} is moving to node {to}: wait, or run `blixard vm migrate {name} --cancel`"
-        )))
-    }
-
-    /// Checks that no saved guest depends on the hardware and the disks of a VM.
-    pub(crate) fn check_not_suspended(&self, id: VmId) -> Checked {
-        let Some(name) = self
-            .vms
-            .get(&id)
-            .filter(|_| self.moves.suspended.contains_key(&id))
-            .map(|vm| &vm.name)
-        else {
-            return Ok(());
-        };
-        Err(Rejection::Impossible(format!(
-            "VM {name} is suspended: run `blixard vm resume {name}`, or `blixard vm stop {name}` to discard its memory"
-        )))
-    }
-
     /// Returns the event of a change that is about to be applied.
     pub(crate) fn move_event(&self, change: &MoveChange) -> Option<EventKind> {
         let node_of = |vm: &VmId| Some(self.vms.get(vm)?.placement?.node);
@@ -520,5 +494,38 @@ impl State {
             .iter()
             .find(|(holds, _)| !holds)
             .map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
+    }
+
+    /// Gives a VM to another node, without its files.
+    pub(crate) fn place_anew(&mut self, id: VmId, node: NodeId) -> Answer {
+        let Some(vm) = self.vms.get_mut(&id) else {
+            return Answer::Done;
+        };
+        let has_stopped = vm
+            .observed
+            .as_ref()
+            .is_some_and(|seen| matches!(seen.phase, Phase::Stopped { .. }));
+        if has_stopped && vm.is_run_over() {
+            vm.desired.power = Power::Off;
+        }
+        vm.epoch += 1;
+        vm.placement = Some(Placement {
+            node,
+            epoch: vm.epoch,
+        });
+        vm.observed = None;
+
+        let run = vm.desired.run;
+        self.reindex(id);
+        self.guests.remove(&id);
+        self.halts.remove(&id);
+        self.disks
+            .entry(DiskId::of_vm(id))
+            .and_modify(|disk| disk.holders.clear());
+        self.cancel_jobs(id, "the VM has failed over to another node");
+        self.abandon_run(id, "it has failed over");
+        self.assign_volumes(id);
+        self.move_protection(id, node);
+        Answer::Vm { id, run }
     }
 }

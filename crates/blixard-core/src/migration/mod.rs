@@ -6,6 +6,6 @@ mod record;
 
 pub use plan::{MoveKind, MoveMode, Obstacle, PlannedMove};
 pub use record::{
-    Cordon, Departure, Drain, EndedMove, Hypervisor, Migration, MoveChange, MoveEvent,
-    MoveEventKind, MoveStage, MoveStep, Moves,
+    Cordon, Departure, Drain, EndedMove, Migration, MoveChange, MoveEvent, MoveEventKind,
+    MoveStage, MoveStep, Moves,
 };

@@ -10,16 +10,15 @@
 //! The new node drives a move. `Cancel` ends it before `Commit`, and the log decides between the two. So a guest that has
 //! been paused for a move continues only when its node has applied one of them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::Architecture;
-use crate::host::HostAbilities;
+use crate::host::Hypervisor;
 use crate::vm::{Placement, VmName};
-use crate::{DiskId, NodeId, PointId, UnixMs, VmId};
+use crate::{DiskId, NodeId, PointId, State, UnixMs, VmId};
 
 /// Moves, and what they depend on.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -119,34 +118,6 @@ pub struct Drain {
     pub failures: BTreeMap<VmId, (u8, String)>,
     /// New nodes of the volumes that no VM has.
     pub volumes: BTreeMap<DiskId, NodeId>,
-}
-
-/// What the hypervisor of a node can run.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Hypervisor {
-    /// `kvm`, `tcg` or `fake`.
-    pub accelerator: String,
-    /// First two numbers of QEMU's version.
-    pub version: String,
-    /// Name of the host's processor, with its family, model and stepping.
-    pub processor: String,
-    /// QEMU's machine types for guests, the newest first.
-    pub machine_types: Vec<String>,
-    /// Named CPU models that guests can have.
-    pub cpu_models: BTreeSet<String>,
-    /// True if the host has no `swtpm`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub lacks_tpm: bool,
-    /// True if the host has no UEFI firmware with Secure Boot and its keys.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub lacks_secure_boot: bool,
-    /// All else that the host can do, from feature level 4 on. A node without real guests reports nothing.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub abilities: Option<Box<HostAbilities>>,
-    /// Architecture of its guests.
-    #[serde(default, skip_serializing_if = "crate::Architecture::is_default")]
-    pub architecture: Architecture,
 }
 
 /// Request, decision or report about moves.
@@ -305,5 +276,16 @@ impl fmt::Display for MoveEvent {
             MoveEventKind::Draining => write!(f, "node {node} is being drained"),
             MoveEventKind::Uncordoned => write!(f, "node {node} gets VMs again"),
         }
+    }
+}
+
+impl State {
+    /// Returns the move of a VM, if it has this id.
+    pub fn migration(&self, vm: VmId, id: PointId) -> Option<Migration> {
+        self.moves
+            .active
+            .get(&vm)
+            .copied()
+            .filter(|migration| migration.id == id)
     }
 }

@@ -103,12 +103,12 @@ impl State {
         } else {
             full_disks.remove(&node)
         } {
-            let state = if is_full {
+            let condition = if is_full {
                 "is nearly full"
             } else {
                 "has space again"
             };
-            let text = format!("the disk of node {node} {state}: {free_mib} MiB are free");
+            let text = format!("the disk of node {node} {condition}: {free_mib} MiB are free");
             self.notifications
                 .add(at, (Topic::DiskFull, !is_full, Some(node), None), text);
         }

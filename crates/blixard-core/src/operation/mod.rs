@@ -3,6 +3,8 @@
 mod change;
 mod detach;
 mod download;
+mod jobs;
+mod new_vm;
 mod plan;
 mod progress;
 mod rebalance;

@@ -13,14 +13,13 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Actor, Architecture};
-use crate::image::ImageName;
+use crate::copies::Recovery;
 use crate::migration::Migration;
 use crate::point::{JobTask, PointVolume, RestoreSource, SnapshotName};
-use crate::stamp::Recovery;
 use crate::vm::{DefineVm, Placement, VmName};
 use crate::{
-    DiskId, ErrorCode, NodeId, OperationId, PointId, ProjectName, TargetName, UnixMs, VmId,
-    VolumeName, limits,
+    DiskId, ErrorCode, ImageName, NodeId, OperationId, PointId, ProjectName, TargetName, UnixMs,
+    VmId, VolumeName, limits,
 };
 
 /// Operations that run, and the last ones that have ended.
@@ -384,6 +383,17 @@ impl Operation {
 
     pub(crate) fn is_overdue(&self, now: UnixMs) -> bool {
         self.deadline().is_some_and(|deadline| now > deadline)
+    }
+
+    /// Returns its project, or `None` if it concerns the whole cluster.
+    pub fn project(&self) -> Option<&str> {
+        let project = match (&self.vm, &self.task, self.restore_step()) {
+            (Some(vm), ..) => return Some(vm.name.project()),
+            (_, OperationTask::Download(download), _) => download.project.as_ref(),
+            (_, _, Some(RestoreStep::Importing(_, request))) => request.project.as_ref(),
+            _ => None,
+        };
+        project.map(ProjectName::as_str)
     }
 }
 

@@ -4,10 +4,11 @@
 
 use super::progress::{Progress, failed};
 use super::record::{Operation, OperationFailure, OperationTask, Restore, RestoreStep};
+use crate::copies::{Recovery, RecoverySource, VolumeSource};
 use crate::disk::{Disk, Failover, GroupName, Promotion, Replica, StorageEvent, StorageEventKind};
 use crate::limits::{Checked, STOP_TIMEOUT_MS_DEFAULT, impossible};
 use crate::point::{Job, JobTask, RestoreSource};
-use crate::stamp::{OwnCopy, Recovery, RecoverySource, VolumeSource};
+use crate::stamp::OwnCopy;
 use crate::trash::Restoration;
 use crate::vm::DefineVm;
 use crate::{DiskId, ErrorCode, EventKind, NodeId, OperationId, Rejection, State, UnixMs, VmId};

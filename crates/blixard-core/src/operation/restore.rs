@@ -95,7 +95,7 @@ impl State {
     }
 
     /// Rejects the step after an import if its restore was cancelled meanwhile, or is too late.
-    pub(crate) fn check_import_goes_on(&self, id: OperationId, at: UnixMs) -> Checked {
+    pub(super) fn check_import_goes_on(&self, id: OperationId, at: UnixMs) -> Checked {
         let has_ended = match self.operations.running.get(&id) {
             Some(operation) => !is_import(operation) || operation.is_overdue(at),
             None => {

@@ -3,12 +3,15 @@
 //! `snapshot` and `backup` have the schedules, `job` the commands, and `attachment` gives points to guests.
 
 mod attachment;
+mod lookup;
 mod record;
 mod target;
 
 pub use attachment::{
     Attachment, AttachmentChange, AttachmentSource, GuestAttachments, GuestStart,
 };
+#[doc(hidden)]
+pub use record::PointInfo;
 pub use record::{
     Backup, BackupFailure, Consistency, EndedJob, Job, JobResult, JobTask, LastBackup, Point,
     PointLogin, PointVolume, Points, Pruning, RestoreSource, Snapshot, SnapshotName, Verification,

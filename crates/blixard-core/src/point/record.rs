@@ -18,12 +18,14 @@ use serde::{Deserialize, Serialize};
 
 use super::attachment::{Attachment, AttachmentSource, GuestAttachments};
 use super::target::BackupTarget;
-use crate::image::ImageName;
 use crate::login::LoginGeneration;
 use crate::names::name_type;
-use crate::stamp::PointStamp;
+use crate::stamp::{PointStamp, Stamp, Uptime};
 use crate::vm::{BackupPolicy, Mebibytes, SnapshotPolicy, VmName};
-use crate::{ImageId, NodeId, PointId, PoolName, TargetName, UnixMs, VmId, VolumeName};
+use crate::{
+    BlobHash, ImageId, ImageName, NodeId, PointId, PointMark, PoolName, TargetName, UnixMs, VmId,
+    VolumeName,
+};
 
 name_type!(
     /// Name of a snapshot: lower-case letters, digits, `.`, `_` and `-`, at most 63.
@@ -342,6 +344,13 @@ impl Point {
             volumes: Vec::from_iter(self.volumes.iter().map(|it| it.serial.clone())),
         }
     }
+
+    /// Returns the stamp of the VM's own disk.
+    #[doc(hidden)]
+    pub fn own_stamp(&self) -> Option<&Stamp> {
+        let own = self.stamps.iter().find(|disk| disk.volume.is_none());
+        own.map(|disk| &disk.stamp)
+    }
 }
 
 impl Backup {
@@ -488,5 +497,49 @@ impl VmPoints {
         self.jobs
             .iter()
             .any(|job| matches!(job.task, JobTask::Restore(_)))
+    }
+}
+
+/// Facts about a point, which a replica stores with it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PointInfo {
+    /// Its name in the hypervisor's record of changes.
+    pub mark: PointMark,
+    /// Time just before its instant, by the clock of its node.
+    pub at: UnixMs,
+    /// Version of its disks, if nothing wrote to them.
+    pub version: Option<BlobHash>,
+    /// Authority that its guest trusted.
+    pub login: Option<PointLogin>,
+    /// Time at which the replica has asked for it, by its own clock.
+    #[serde(default)]
+    pub asked_at: Option<UnixMs>,
+    /// The same instant, as no change of that clock affects it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub asked_uptime: Option<Uptime>,
+}
+
+impl PointInfo {
+    /// Describes a point of disks that may have changed since.
+    pub fn new(mark: PointMark, at: UnixMs) -> Self {
+        Self {
+            mark,
+            at,
+            version: None,
+            login: None,
+            asked_at: None,
+            asked_uptime: None,
+        }
+    }
+
+    /// Returns true if disks of this version have not changed since the point.
+    pub fn is_current(&self, version: Option<BlobHash>) -> bool {
+        version.is_some() && self.version == version
+    }
+
+    /// Returns the point that all of some disks have, if they have the same.
+    pub fn common(points: &[Option<Self>]) -> Option<Self> {
+        let first = *points.first()?;
+        first.filter(|_| points.iter().all(|point| *point == first))
     }
 }

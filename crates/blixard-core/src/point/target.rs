@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::FeatureLevel;
 use crate::limits::{self, Checked, TARGET_TEXT_BYTES_MAX};
+use crate::{Rejection, State, TargetName};
 
 /// Length of the certificates of a target. One takes up to 2 KiB.
 const CERTIFICATES_BYTES_MAX: usize = 16 << 10;
@@ -105,5 +106,18 @@ impl fmt::Debug for BackupTarget {
         f.debug_struct("BackupTarget")
             .field("location", &self.location)
             .finish_non_exhaustive()
+    }
+}
+
+impl State {
+    /// Returns a target.
+    ///
+    /// # Errors
+    /// When the cluster has none of this name.
+    pub fn target(&self, name: &TargetName) -> Result<&BackupTarget, Rejection> {
+        self.points
+            .targets
+            .get(name)
+            .ok_or_else(|| Rejection::UnknownTarget(name.clone()))
     }
 }

@@ -1,9 +1,8 @@
 //! Defines and deletes policies. Dry runs and apply use the same plan.
 
 use crate::cluster::Actor;
-use crate::job::ScheduleSettings;
 use crate::limits::{self, POLICIES_MAX, POLICIES_PER_PROJECT_MAX, check_limit};
-use crate::vm::{Policies, Policy, PolicyChange, PolicySetting, Vm};
+use crate::vm::{Policies, Policy, PolicyChange, PolicySetting, ScheduleSettings, Vm};
 use crate::{Answer, AuditOperation, Outcome, Rejection, State, UnixMs, VmId};
 
 impl State {

@@ -1,6 +1,7 @@
 //! Pools: the folders of a host for disks, their condition, and the place of each copy in them.
 
 mod change;
+mod failure;
 mod record;
 mod relocation;
 mod space;

@@ -1,12 +1,9 @@
 //! Defines and deletes projects, and records which images they have.
 
-use super::record::Project;
-use crate::cluster::Architecture;
-use crate::image::{Image, ImageKind};
+use super::record::{Project, ProjectImage};
 use crate::limits::{self, Checked, PROJECTS_MAX, PUBLISH_MAX, check_limit, impossible, listed};
-use crate::team::{ProjectImage, TeamChange};
-use crate::vm::{BootMode, Firmware, Outbound};
-use crate::{Answer, Change, ImageId, Outcome, ProjectName, Rejection, State, UnixMs};
+use crate::vm::Outbound;
+use crate::{Answer, ImageId, Outcome, ProjectName, Rejection, State, UnixMs};
 
 /// Last labels of the names under which ssh and DNS know guests.
 const RESERVED_NAMES: [&str; 2] = ["blixard", "internal"];
@@ -143,24 +140,6 @@ impl State {
             .retain(|_, rule| rule.project.as_ref() != Some(name));
         self.retain_grants(|_, grant| grant.project.as_ref() != Some(name));
         Ok(Answer::Done)
-    }
-
-    /// Returns the change that adds an image to a project.
-    pub fn plan_project_image(
-        project: ProjectName,
-        image: Image,
-        mut mode: BootMode,
-        architecture: Architecture,
-    ) -> Change {
-        if architecture.is_arm() && image.manifest.kind() == ImageKind::Disk {
-            mode.firmware = Firmware::Uefi;
-        }
-        Change::Team(TeamChange::AddImage(Box::new(ProjectImage {
-            project,
-            image,
-            mode,
-            architecture,
-        })))
     }
 
     pub(crate) fn add_project_image(&mut self, added: &ProjectImage, at: UnixMs) -> Outcome {

@@ -7,4 +7,4 @@ mod confinement;
 mod quota;
 mod record;
 
-pub use record::{PortRange, Project, ProjectUse};
+pub use record::{PortRange, Project, ProjectImage, ProjectUse};

@@ -8,7 +8,9 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::vm::{Mebibytes, Outbound};
+use crate::cluster::Architecture;
+use crate::image::Image;
+use crate::vm::{BootMode, Mebibytes, Outbound};
 use crate::{DeviceName, LanName, PoolName, ProjectName, TargetName, limits};
 
 /// Definition of a project. A limit without a value does not apply.
@@ -205,4 +207,18 @@ impl JsonSchema for PortRange {
             "maximum": 65535,
         })
     }
+}
+
+/// Image that a project imports.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ProjectImage {
+    /// The project.
+    pub project: ProjectName,
+    /// The image.
+    pub image: Image,
+    /// Its boot mode.
+    pub mode: BootMode,
+    /// Its architecture.
+    pub architecture: Architecture,
 }

@@ -8,13 +8,6 @@ use crate::vm::{Placement, Vm};
 use crate::{Change, DiskId, NodeId, State, VmId};
 
 impl State {
-    /// Returns true if a VM's own disk is known to have been made, so that a node must not create it.
-    pub fn is_disk_made(&self, vm: VmId) -> bool {
-        self.disks
-            .get(&DiskId::of_vm(vm))
-            .is_some_and(|disk| disk.is_made)
-    }
-
     /// Returns the VMs on a node whose disk was made, and is no longer there.
     pub fn vms_with_missing_disk(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         let is_on_its_way = |vm: VmId| {

@@ -8,11 +8,10 @@ use super::{
 };
 use crate::cluster::FeatureLevel;
 use crate::disk::Volume;
-use crate::image::ImageName;
 use crate::limits::REASON_BYTES_MAX;
 use crate::migration::{Migration, MoveChange, MoveStage, MoveStep};
 use crate::vm::{GuestHalt, Observed, Phase, Placement, Power, RestartPolicy, Vm, VmDefinition};
-use crate::{Change, DiskId, ImageId, NodeId, State, UnixMs, VmId};
+use crate::{Change, DiskId, ImageId, ImageName, NodeId, State, UnixMs, VmId};
 
 /// Advice that follows the reason why a vm's folder cannot be used. Only a person can judge whether its disk is intact.
 const DAMAGED_ADVICE: &str = ". Its disk is left as it is in the vm's folder: restore that file, or delete the vm to give the disk up";

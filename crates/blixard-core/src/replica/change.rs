@@ -1,61 +1,17 @@
-//! Replicas: the decisions of the leader, the reports of nodes, and failovers.
+//! Applies the decisions of the leader about replicas, and the reports of nodes.
 
 use std::collections::BTreeSet;
 
 use crate::cluster::FeatureLevel;
-use crate::copies::Original;
 use crate::disk::{
-    DiskGroup, Failover, GroupName, Promotion, Replica, Salvage, StorageEvent, StorageEventKind,
+    Failover, GroupName, Original, Promotion, Replica, Salvage, StorageEvent, StorageEventKind,
     StorageReport,
 };
-use crate::limits::{self, Checked};
-use crate::point::PointLogin;
-use crate::stamp::OwnCopy;
 use crate::state::VmSet;
-use crate::vm::{Phase, Placement, Power, Vm, VmDefinition};
-use crate::{Answer, Change, DiskId, EventKind, NodeId, Outcome, PointId, Rejection, State, VmId};
+use crate::vm::Vm;
+use crate::{Answer, Change, DiskId, EventKind, NodeId, Outcome, Rejection, State, VmId};
 
 impl State {
-    fn existing_group(&self, id: DiskId) -> Result<DiskGroup, Rejection> {
-        self.disk_group(id).ok_or_else(|| {
-            Rejection::Impossible(format!("no VM or detached volume has the id {id}"))
-        })
-    }
-
-    fn replica_mut(&mut self, disk: DiskId, node: NodeId) -> Option<&mut Replica> {
-        self.storage
-            .replicas
-            .get_mut(&disk)?
-            .get_mut(&node)
-            .filter(|replica| replica.is_wanted())
-    }
-
-    /// Gives a node a replica in this state, unless it has one.
-    pub(crate) fn add_replica(&mut self, disk: DiskId, node: NodeId, replica: Replica) {
-        self.set_replica(disk, node, self.replica(disk, node).unwrap_or(replica));
-    }
-
-    pub(crate) fn set_replica(&mut self, disk: DiskId, node: NodeId, replica: Replica) {
-        self.storage
-            .replicas
-            .entry(disk)
-            .or_default()
-            .insert(node, replica);
-        self.reindex_disk(disk);
-    }
-
-    pub(super) fn forget_replica(&mut self, disk: DiskId, node: NodeId) {
-        if self
-            .storage
-            .replicas
-            .get_mut(&disk)
-            .is_some_and(|all| all.remove(&node).is_some() && all.is_empty())
-        {
-            self.storage.replicas.remove(&disk);
-        }
-        self.reindex_disk(disk);
-    }
-
     pub(crate) fn set_replicas(&mut self, id: DiskId, nodes: &BTreeSet<NodeId>) -> Outcome {
         let group = self.existing_group(id)?;
         if let Some(unknown) = nodes.iter().find(|node| !self.nodes.contains_key(node)) {
@@ -104,21 +60,6 @@ impl State {
                 .for_each(|node| self.add_replica(disk.id, *node, Replica::Copying));
         }
         Ok(Answer::Done)
-    }
-
-    /// Orders the deletion of all replicas of a disk that no longer exists.
-    pub(crate) fn drop_replicas_of(&mut self, disk: DiskId) {
-        self.storage.promotions.remove(&disk);
-        let replicas = self
-            .storage
-            .replicas
-            .get_mut(&disk)
-            .into_iter()
-            .flat_map(|replicas| replicas.values_mut());
-        replicas
-            .filter(|replica| replica.is_wanted())
-            .for_each(|replica| *replica = Replica::Dropped);
-        self.reindex_disk(disk);
     }
 
     /// Forgets the replicas of a removed node, and that it has volumes.
@@ -182,8 +123,8 @@ impl State {
                     }
                 }
             }
-            StorageReport::Deleted(disk, state) => {
-                if state.is_wanted() || self.replica(*disk, node) != Some(*state) {
+            StorageReport::Deleted(disk, replica) => {
+                if replica.is_wanted() || self.replica(*disk, node) != Some(*replica) {
                     return Err(Rejection::Impossible(format!(
                         "node {node} has no such order for disk {disk}"
                     )));
@@ -231,200 +172,6 @@ impl State {
             }
         }
         Ok(Answer::Done)
-    }
-
-    /// Returns the disks that a failover of a group needs. It leaves out the volumes that are being detached.
-    pub fn group_for_failover(&self, id: DiskId) -> Option<DiskGroup> {
-        let mut group = self.disk_group(id)?;
-        if group.vm().is_some() {
-            group.disks.retain(|disk| {
-                self.storage
-                    .volumes
-                    .get(&disk.id)
-                    .is_none_or(|it| !self.is_detaching(it))
-            });
-        }
-        Some(group).filter(|group| !group.disks.is_empty())
-    }
-
-    /// Checks that a node can take over a group.
-    ///
-    /// # Errors
-    /// The reason why apply would reject the failover.
-    pub fn check_failover(&self, group: &DiskGroup, to: NodeId) -> Checked {
-        self.check_has_replica(group, to)?;
-        let vm = group.vm().and_then(|vm| self.vms.get(&vm));
-        if vm.is_some_and(|vm| self.runs_under_lease(vm)) {
-            let name = &group.name;
-            return Err(Rejection::Impossible(format!(
-                "{name} is protected, and its node still has a lease: wait"
-            )));
-        }
-        self.check_replica_can_take_over(group, to)
-    }
-
-    /// Checks the same for a time at which the guest of the group has ended.
-    fn check_replica_can_take_over(&self, group: &DiskGroup, to: NodeId) -> Checked {
-        self.check_has_replica(group, to)?;
-        match group.vm().and_then(|vm| self.vms.get(&vm)) {
-            Some(vm) => self.check_can_run(vm, &self.definition(vm), to),
-            None => Ok(()),
-        }
-    }
-
-    /// Checks that a node can run a VM, apart from the space for its disks.
-    pub(crate) fn check_can_run(&self, vm: &Vm, definition: &VmDefinition, to: NodeId) -> Checked {
-        let node = self.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
-        if self.is_fenced(to) {
-            return Err(Rejection::Impossible(format!("node {to} is fenced")));
-        }
-        self.can_take_over_as(node, vm, definition)
-            .map_err(|reason| Rejection::DoesNotFit {
-                node: to,
-                reason: reason.to_string(),
-            })
-    }
-
-    fn check_has_replica(&self, group: &DiskGroup, to: NodeId) -> Checked {
-        self.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
-        // A volume may be complete although another disk of its former VM was not. The answer of its node decides.
-        let may_be_complete = self.has_stamps() && group.vm().is_none();
-        let is_usable =
-            |replica: &Replica| replica.is_whole() || may_be_complete && replica.is_wanted();
-        if !self.replicas_of(group).get(&to).is_some_and(is_usable) {
-            return Err(Rejection::Impossible(format!(
-                "node {to} has no whole replica of {}",
-                group.name
-            )));
-        }
-        let mut disks = group.disks.iter();
-        if let Some(obstacle) = disks.find_map(|disk| self.pools.obstacle_of_copy(to, disk.id)) {
-            return Err(Rejection::Impossible(format!(
-                "node {to} cannot use its replica: {obstacle}"
-            )));
-        }
-        Ok(())
-    }
-
-    pub(crate) fn fail_over(&mut self, failover: &Failover) -> Outcome {
-        let group = self
-            .group_for_failover(failover.group)
-            .ok_or(Rejection::UnknownVm)?;
-        if group.node != failover.from {
-            return Err(Rejection::Impossible(format!(
-                "{} has changed its node meanwhile",
-                group.name
-            )));
-        }
-        self.check_promotion_id(failover.to.id)?;
-        self.check_failover(&group, failover.to.node)?;
-
-        self.add_salvage(&group, failover);
-        for disk in &group.disks {
-            self.replace_by_copy(disk.id, failover.to);
-        }
-        Ok(group
-            .vm()
-            .map_or(Answer::Done, |vm| self.place_anew(vm, failover.to.node)))
-    }
-
-    pub(crate) fn check_promotion_id(&self, id: PointId) -> Checked {
-        if self
-            .storage
-            .promotions
-            .values()
-            .any(|promotion| promotion.id == id)
-            || self.storage.salvages.contains_key(&id)
-        {
-            return limits::invalid(format!("a promotion with the id {id} exists already"));
-        }
-        Ok(())
-    }
-
-    /// Begins the promotion of a copy that may lack writes.
-    pub(crate) fn replace_by_copy(&mut self, disk: DiskId, promotion: Promotion) {
-        // No other replica may count as having all data because it had the earlier content.
-        if let Some(volume) = self.storage.volumes.get_mut(&disk)
-            && self.level >= FeatureLevel::FOURTH
-        {
-            volume.releases += 1;
-        }
-        self.begin_promotion(disk, promotion);
-    }
-
-    /// Gives a VM to another node, without its files.
-    pub(crate) fn place_anew(&mut self, id: VmId, node: NodeId) -> Answer {
-        let Some(vm) = self.vms.get_mut(&id) else {
-            return Answer::Done;
-        };
-        let has_stopped = vm
-            .observed
-            .as_ref()
-            .is_some_and(|seen| matches!(seen.phase, Phase::Stopped { .. }));
-        if has_stopped && vm.is_run_over() {
-            vm.desired.power = Power::Off;
-        }
-        vm.epoch += 1;
-        vm.placement = Some(Placement {
-            node,
-            epoch: vm.epoch,
-        });
-        vm.observed = None;
-
-        let run = vm.desired.run;
-        self.reindex(id);
-        self.guests.remove(&id);
-        self.halts.remove(&id);
-        self.disks
-            .entry(DiskId::of_vm(id))
-            .and_modify(|disk| disk.holders.clear());
-        self.cancel_jobs(id, "the VM has failed over to another node");
-        self.abandon_run(id, "it has failed over");
-        self.assign_volumes(id);
-        self.move_protection(id, node);
-        Answer::Vm { id, run }
-    }
-
-    pub(crate) fn begin_promotion(&mut self, disk: DiskId, promotion: Promotion) {
-        self.storage.promotions.insert(disk, promotion);
-        self.set_own_copy(disk, OwnCopy::Unread);
-        self.set_promotion_interrupted(disk, false);
-        self.storage
-            .volumes
-            .entry(disk)
-            .and_modify(|volume| volume.node = Some(promotion.node));
-        self.reindex_disk(disk);
-    }
-
-    fn end_promotion(
-        &mut self,
-        promotion: Promotion,
-        snapshots: &[PointId],
-        login: Option<PointLogin>,
-    ) -> Checked {
-        let waiting = self
-            .storage
-            .promotions
-            .iter()
-            .filter(|(_, known)| **known == promotion);
-        let disks: Vec<DiskId> = waiting.map(|(disk, _)| *disk).collect();
-        if disks.is_empty() {
-            return Err(Rejection::Impossible(format!(
-                "no disk waits for the promotion {}",
-                promotion.id
-            )));
-        }
-
-        for disk in disks {
-            self.storage.promotions.remove(&disk);
-            self.forget_replica(disk, promotion.node);
-            let vm = disk.owning_vm();
-            if self.vms.contains_key(&vm) {
-                self.record_restore(vm, promotion.node, login);
-                self.keep_snapshots(vm, snapshots);
-            }
-        }
-        Ok(())
     }
 
     /// Returns the event of a command about volumes or replicas that is about to be applied.

@@ -4,4 +4,5 @@
 
 mod change;
 mod plan;
+mod promotion;
 mod salvage;

@@ -3,8 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::copies::Original;
-use crate::disk::{DiskGroup, Replica};
+use crate::disk::{DiskGroup, Original, Replica};
 use crate::host::{Fallbacks, HostFeature};
 use crate::pool::Space;
 use crate::state::VmSet;

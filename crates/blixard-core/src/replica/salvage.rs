@@ -15,20 +15,6 @@ fn unknown(id: PointId) -> Rejection {
 }
 
 impl Salvage {
-    fn of_snapshot(vm: VmId, at: Placement, point_at: UnixMs, snapshot: Snapshot) -> Self {
-        Self {
-            vm,
-            at,
-            point_at,
-            volumes: BTreeMap::new(),
-            saved: Some(snapshot.point),
-            name: Some(snapshot.name),
-            schedule: snapshot.schedule,
-            login: None,
-            missing_on: BTreeSet::new(),
-        }
-    }
-
     /// Returns the name that its snapshot gets, unless another snapshot has it.
     fn snapshot_name(&self) -> String {
         match &self.name {
@@ -115,25 +101,8 @@ impl State {
         }
     }
 
-    /// Has the node of a VM look for each snapshot again, after its pool has lost files. Replicas may have the others.
-    pub(crate) fn seek_snapshots_again(&mut self, vm: VmId) {
-        let Some(at) = self.vms.get(&vm).and_then(|vm| vm.placement) else {
-            return;
-        };
-        for snapshot in self.points_of(vm).snapshots.clone() {
-            let point_at = snapshot.point.created_at;
-            let entry = self.storage.salvages.entry(snapshot.point.id);
-            entry.or_insert(Salvage::of_snapshot(vm, at, point_at, snapshot));
-        }
-        self.keep_snapshots(vm, &[]);
-    }
-
     /// Keeps the records of snapshots that a VM loses, for a later restore from the trash.
-    pub(crate) fn add_lost_snapshots(
-        &mut self,
-        vm: VmId,
-        snapshots: impl IntoIterator<Item = Snapshot>,
-    ) {
+    fn add_lost_snapshots(&mut self, vm: VmId, snapshots: impl IntoIterator<Item = Snapshot>) {
         if self.level < FeatureLevel::FOURTH {
             return;
         }
@@ -168,16 +137,6 @@ impl State {
                 salvage.missing_on.insert(other);
             }
             self.storage.salvages.entry(id).or_insert(salvage);
-        }
-    }
-
-    /// Lists only those snapshots of a VM that its new node has. The others come back when they are collected.
-    pub(crate) fn keep_snapshots(&mut self, vm: VmId, present: &[PointId]) {
-        if let Some(points) = self.points.vms.get_mut(&vm) {
-            points.snapshots.retain(|it| present.contains(&it.point.id));
-            for snapshot in &points.snapshots {
-                self.storage.salvages.remove(&snapshot.point.id);
-            }
         }
     }
 
@@ -355,7 +314,7 @@ impl State {
     }
 
     /// Forgets the old files of a VM that has lost its disk. They stay, because they may be all that is left of it.
-    pub(crate) fn leave_salvages_of(&mut self, vm: VmId) {
+    fn leave_salvages_of(&mut self, vm: VmId) {
         let ended: Vec<_> = self
             .storage
             .salvages
@@ -389,5 +348,22 @@ impl State {
             (None, what) => what,
         };
         self.vm_event(salvage.vm, salvage.at.node, what)
+    }
+
+    /// Forgets what belongs to a VM's disk of which no whole copy is left.
+    pub(crate) fn forget_own_disk(&mut self, vm: VmId) {
+        // Without the record, the VM would start on an empty disk.
+        let is_lost = self.has_stamps() && self.is_disk_made(vm);
+        if !is_lost && !self.may_have_copy_in_trash(vm) {
+            self.forget_disk_of(vm);
+        }
+        self.add_lost_snapshots(vm, self.points_of(vm).snapshots.clone());
+        self.leave_salvages_of(vm);
+        self.drop_replicas_of(DiskId::of_vm(vm));
+        self.points
+            .vms
+            .entry(vm)
+            .and_modify(|points| points.snapshots.clear());
+        self.logins.unfinished.remove(&vm);
     }
 }

@@ -5,11 +5,10 @@
 //! root of the crate exports them.
 
 mod order;
+mod own;
 mod record;
 mod uptime;
 
 pub use order::{PointStamp, Stamp};
-pub use record::{
-    DiskHistory, DiskUse, OwnCopy, Recovery, RecoverySource, StampReport, VolumeSource,
-};
+pub use record::{DiskHistory, DiskUse, OwnCopy, StampReport};
 pub use uptime::{KeptTime, Uptime};

@@ -8,10 +8,10 @@
 //! or replicas of different releases would differ.
 
 use super::State;
-use crate::cluster::{Actor, Client, ClientRole};
+use crate::cluster::Actor;
 use crate::lease::AvailabilityChange;
 use crate::limits::{self, ANSWERED_MAX};
-use crate::{Answer, Change, Command, EndpointId, NodeId, Outcome, Rejection, RequestKey, UnixMs};
+use crate::{Answer, Change, Command, NodeId, Outcome, Rejection, RequestKey, UnixMs};
 
 impl State {
     /// Applies a command.
@@ -317,27 +317,6 @@ impl State {
             ));
         };
         self.check_role_for(key, required, change, at)
-    }
-
-    /// Returns the client with this key, if its permanent role for the whole cluster is `required` or higher.
-    ///
-    /// # Errors
-    /// [`Rejection::NotAllowed`], with the role that the client has and the one that it needs.
-    pub fn client_may(&self, key: EndpointId, required: ClientRole) -> Result<&Client, Rejection> {
-        let Some(client) = self.clients.get(&key) else {
-            return Err(Rejection::NotAllowed(format!(
-                "the client key {key} is not known to the cluster"
-            )));
-        };
-        if client.role >= required {
-            return Ok(client);
-        }
-        let name = &client.name;
-        let role = client.role;
-        Err(Rejection::NotAllowed(format!(
-            "this needs the role {required}, and client {name} has the role {role}: an admin can give it with `blixard \
-             cluster grant {key} --role {required}`"
-        )))
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::State;
 use super::index_tables::{Tables, VmIndex, VmSet};
 use crate::cluster::Resources;
-use crate::disk::Replica;
+use crate::disk::{Replica, Volume};
 use crate::pool::Space;
 use crate::vm::{Vm, VmDefinition, VmName};
 use crate::{DiskId, NodeId, VmId};
@@ -377,5 +377,15 @@ impl State {
     /// Returns true if a VM runs only on a node with a router.
     pub fn needs_routers(&self) -> bool {
         self.vms_in(VmSet::NeedingRouter).next().is_some()
+    }
+
+    /// Returns the volumes that a VM lists, and those that its guest may still use.
+    pub fn volumes_of(&self, vm: VmId) -> impl Iterator<Item = (DiskId, &Volume)> {
+        self.storage
+            .by_vm
+            .get(&vm)
+            .into_iter()
+            .flatten()
+            .filter_map(|id| Some((*id, self.storage.volumes.get(id)?)))
     }
 }

@@ -9,11 +9,12 @@
 //! A failure before the commit cancels the move. After the commit, each step is repeated until it succeeds.
 
 use super::PlantedBug;
-use super::copy::{PointInfo, ReplicaSource};
+use super::copy::ReplicaSource;
 use super::moves::cancellation;
 use super::tasks::NodeTask;
 use crate::disk::StorageReport;
 use crate::migration::{Migration, MoveStage, MoveStep};
+use crate::point::PointInfo;
 use crate::{DiskId, PointMark, State, VmId};
 
 /// Time for which the copy of the disks may fail again and again.

@@ -11,57 +11,10 @@
 //!
 //! A step that fails ends the round. The replica confirms and reports only a point that it has flushed.
 
-use serde::{Deserialize, Serialize};
-
 use super::{PlantedBug, StepError};
 use crate::disk::{DiskGroup, StorageReport};
-use crate::point::PointLogin;
-use crate::stamp::Uptime;
-use crate::{BlobHash, DiskId, NodeId, PointId, PointMark, State, UnixMs};
-
-/// Facts about a point, which a replica stores with it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PointInfo {
-    /// Its name in the hypervisor's record of changes.
-    pub mark: PointMark,
-    /// Time just before its instant, by the clock of its node.
-    pub at: UnixMs,
-    /// Version of its disks, if nothing wrote to them.
-    pub version: Option<BlobHash>,
-    /// Authority that its guest trusted.
-    pub login: Option<PointLogin>,
-    /// Time at which the replica has asked for it, by its own clock.
-    #[serde(default)]
-    pub asked_at: Option<UnixMs>,
-    /// The same instant, as no change of that clock affects it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub asked_uptime: Option<Uptime>,
-}
-
-impl PointInfo {
-    /// Describes a point of disks that may have changed since.
-    pub fn new(mark: PointMark, at: UnixMs) -> Self {
-        Self {
-            mark,
-            at,
-            version: None,
-            login: None,
-            asked_at: None,
-            asked_uptime: None,
-        }
-    }
-
-    /// Returns true if disks of this version have not changed since the point.
-    pub fn is_current(&self, version: Option<BlobHash>) -> bool {
-        version.is_some() && self.version == version
-    }
-
-    /// Returns the point that all of some disks have, if they have the same.
-    pub fn common(points: &[Option<Self>]) -> Option<Self> {
-        let first = *points.first()?;
-        first.filter(|_| points.iter().all(|point| *point == first))
-    }
-}
+use crate::point::PointInfo;
+use crate::{BlobHash, DiskId, NodeId, PointId, State};
 
 /// The group from which a node updates its replica.
 #[derive(Debug, Clone, PartialEq, Eq)]

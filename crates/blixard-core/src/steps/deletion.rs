@@ -2,8 +2,7 @@
 //! So a complete replica goes only after the node of the disk has answered.
 
 use crate::cluster::FeatureLevel;
-use crate::copies::Original;
-use crate::disk::{Replica, StorageReport};
+use crate::disk::{Original, Replica, StorageReport};
 use crate::{DiskId, NodeId, State};
 
 /// Facts about a replica that the state does not have.

@@ -3,11 +3,10 @@
 //! After a move, they have the point that the new node has got. After a failover, they have writes that no other node
 //! has, so the old node first saves them as a snapshot.
 
-use super::copy::PointInfo;
 use super::reason_of;
 use crate::cluster::FeatureLevel;
 use crate::disk::{Salvage, StorageReport};
-use crate::point::{Point, PointLogin};
+use crate::point::{Point, PointInfo, PointLogin};
 use crate::stamp::{OwnCopy, Stamp};
 use crate::{DiskId, NodeId, PointId, State, UnixMs, VmId};
 

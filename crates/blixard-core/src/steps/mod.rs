@@ -25,8 +25,9 @@ mod tasks;
 
 use crate::limits;
 
+pub use crate::point::PointInfo;
 pub use arrival::{Arrival, ArrivalResult, ArrivalStep};
-pub use copy::{CopyRound, CopyStep, PointInfo, ReceiveMode, ReplicaSource};
+pub use copy::{CopyRound, CopyStep, ReceiveMode, ReplicaSource};
 pub use deletion::{DeletionFacts, DeletionStep, VolumeFate};
 pub use demotion::{Demotion, OldFolder, OldGuest, SalvageFacts, SalvageStep};
 pub use departure::{DepartureStep, DepartureWatch};

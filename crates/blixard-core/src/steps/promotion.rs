@@ -1,7 +1,7 @@
 //! Replicas become the disks of a VM, or a volume. A crash may interrupt that after any disk.
 
 use super::StepError;
-use super::copy::PointInfo;
+use crate::point::PointInfo;
 use crate::{DiskId, NodeId, PointId, State, VmId};
 
 /// Promotion that a node has to carry out.

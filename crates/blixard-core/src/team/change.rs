@@ -2,7 +2,13 @@
 
 use super::record::TeamChange;
 use crate::access::RoleGrant;
-use crate::{Answer, AuditOperation, EndpointId, EventKind, Outcome, State, UnixMs};
+use crate::cluster::Architecture;
+use crate::image::{Image, ImageKind};
+use crate::project::ProjectImage;
+use crate::vm::{BootMode, Firmware};
+use crate::{
+    Answer, AuditOperation, Change, EndpointId, EventKind, Outcome, ProjectName, State, UnixMs,
+};
 
 /// Describes a grant for the audit trail.
 fn grant_words(grant: &RoleGrant, at: UnixMs) -> String {
@@ -117,5 +123,23 @@ impl State {
                 setting(object)
             }
         })
+    }
+
+    /// Returns the change that adds an image to a project.
+    pub fn plan_project_image(
+        project: ProjectName,
+        image: Image,
+        mut mode: BootMode,
+        architecture: Architecture,
+    ) -> Change {
+        if architecture.is_arm() && image.manifest.kind() == ImageKind::Disk {
+            mode.firmware = Firmware::Uefi;
+        }
+        Change::Team(TeamChange::AddImage(Box::new(ProjectImage {
+            project,
+            image,
+            mode,
+            architecture,
+        })))
     }
 }

@@ -1,13 +1,14 @@
 //! Gives and takes the grants that end or hold for one project, also by the rules of single sign-on.
 
-use super::sign_on::{Identity, IdentityProvider, SignIn, SignOnRule};
-use crate::access::{KeyGrants, RoleGrant};
+use super::record::TeamChange;
+use super::sign_on::{IdentityProvider, SignIn, SignOnRule};
+use crate::access::{Identity, KeyGrants, RoleGrant};
 use crate::cluster::{Client, ClientRole, FeatureLevel};
 use crate::limits::{
     self, Checked, GRANTS_PER_KEY_MAX, KEYS_PER_IDENTITY_MAX, LIMITED_KEYS_MAX, SIGN_ON_RULES_MAX,
     SIGN_ON_TEXT_BYTES_MAX, WORD_CHARS_MAX, check_limit,
 };
-use crate::{Answer, EndpointId, Outcome, ProjectName, Rejection, RuleId, State, UnixMs};
+use crate::{Answer, Change, EndpointId, Outcome, ProjectName, Rejection, RuleId, State, UnixMs};
 
 impl State {
     /// Checks that a role can hold in a project, or in the whole cluster.
@@ -122,39 +123,6 @@ impl State {
         }
         self.retain_grants_of(key, |grant| grant.project.as_ref() != project);
         Ok(Answer::Done)
-    }
-
-    /// Removes grants of a key. A key without any loses its address in the private network.
-    pub(crate) fn retain_grants_of(&mut self, key: EndpointId, keeps: impl Fn(&RoleGrant) -> bool) {
-        if let Some(known) = self.teams.keys.get_mut(&key) {
-            known.grants.retain(keeps);
-            if known.grants.iter().all(|grant| grant.rule.is_none()) {
-                known.identity = None;
-            }
-            if known.grants.is_empty() {
-                self.teams.keys.remove(&key);
-            }
-        }
-        if self.name_of_client(key).is_none() {
-            self.network.disconnect(key);
-        }
-    }
-
-    /// Removes grants of all keys.
-    pub(crate) fn retain_grants(&mut self, keeps: impl Fn(Option<&Identity>, &RoleGrant) -> bool) {
-        let mut affected = Vec::new();
-        for (key, known) in &self.teams.keys {
-            if !known
-                .grants
-                .iter()
-                .all(|it| keeps(known.identity.as_ref(), it))
-            {
-                affected.push((*key, known.identity.clone()));
-            }
-        }
-        for (key, identity) in affected {
-            self.retain_grants_of(key, |grant| keeps(identity.as_ref(), grant));
-        }
     }
 
     pub(super) fn set_provider(&mut self, provider: Option<&IdentityProvider>) -> Outcome {
@@ -295,5 +263,12 @@ impl State {
         {
             self.retain_grants_of(oldest, |grant| grant.rule.is_none());
         }
+    }
+
+    /// Returns the change that removes the grants which have ended, if there are any.
+    pub fn plan_expiry(&self, now: UnixMs) -> Option<Change> {
+        let mut grants = self.teams.keys.values().flat_map(|key| &key.grants);
+        let has_ended = grants.any(|grant| !grant.holds_at(now));
+        has_ended.then_some(Change::Team(TeamChange::Expire))
     }
 }

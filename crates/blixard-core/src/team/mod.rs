@@ -3,11 +3,12 @@
 //!
 //! `project` defines projects, and `access` adds up the rights of a key.
 
+mod authorize;
 mod change;
 mod claims;
 mod grants;
 mod record;
 mod sign_on;
 
-pub use record::{ProjectImage, TeamChange, Teams};
-pub use sign_on::{DeviceClient, Identity, IdentityProvider, SignIn, SignOnRule};
+pub use record::{TeamChange, Teams};
+pub use sign_on::{DeviceClient, IdentityProvider, SignIn, SignOnRule};

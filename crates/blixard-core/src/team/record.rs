@@ -6,11 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::sign_on::{IdentityProvider, SignIn, SignOnRule};
 use crate::access::{KeyGrants, RoleGrant};
-use crate::cluster::{Architecture, ClientRole};
-use crate::image::{Image, ImageName};
-use crate::project::Project;
-use crate::vm::BootMode;
-use crate::{EndpointId, ImageId, ProjectName, RuleId};
+use crate::cluster::ClientRole;
+use crate::project::{Project, ProjectImage};
+use crate::{EndpointId, ImageId, ImageName, ProjectName, RuleId};
 
 /// Projects, the grants that `State::clients` cannot describe, and single sign-on.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -75,20 +73,6 @@ pub enum TeamChange {
     RemoveRule(RuleId),
     /// Replaces the grants that a key has from rules.
     SignIn(SignIn),
-}
-
-/// Image that a project imports.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct ProjectImage {
-    /// The project.
-    pub project: ProjectName,
-    /// The image.
-    pub image: Image,
-    /// Its boot mode.
-    pub mode: BootMode,
-    /// Its architecture.
-    pub architecture: Architecture,
 }
 
 impl TeamChange {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::claims;
+use crate::access::Identity;
 use crate::cluster::ClientRole;
 use crate::limits::{self, Checked, LABELS_MAX, SIGN_ON_TEXT_BYTES_MAX, SIGN_ON_TTL_S_MAX};
 use crate::{EndpointId, ProjectName, RuleId};
@@ -264,23 +265,6 @@ impl fmt::Display for SignOnRule {
             write!(f, " issuer={issuer}")?;
         }
         Ok(())
-    }
-}
-
-/// User or CI job, as its issuer knows it.
-#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Identity {
-    /// URL of the issuer.
-    pub issuer: String,
-    /// The claim `sub`.
-    pub subject: String,
-}
-
-impl Identity {
-    /// Creates an identity.
-    pub fn new(issuer: String, subject: String) -> Self {
-        Self { issuer, subject }
     }
 }
 

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use super::record::{Deletion, DiskOwner, OwningVm, Restoration, TrashChange};
+use super::record::{Restoration, TrashChange};
 use crate::cluster::FeatureLevel;
-use crate::disk::{Disk, Failover, GroupName, Promotion, Replica, StorageEvent, StorageEventKind};
-use crate::limits::{
-    self, Checked, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most, check_limit, impossible,
+use crate::disk::{
+    Deletion, Disk, DiskOwner, Failover, GroupName, OwningVm, Promotion, Replica, StorageEvent,
+    StorageEventKind,
 };
+use crate::limits::{self, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most, check_limit, impossible};
 use crate::pool::Space;
-use crate::vm::{DefineVm, Power, Vm, VmDefinition, VolumeDefinition};
+use crate::vm::{DefineVm, Power, VolumeDefinition};
 use crate::{
     Answer, AuditOperation, Change, DiskId, EventKind, NodeId, Outcome, PointId, Rejection, State,
     UnixMs, VmId, VmOrder, VolumeName, volume,
@@ -41,24 +42,6 @@ impl State {
         self.deletions.insert(disk, Deletion::Purged);
         self.finish_deletions();
         Ok(answer)
-    }
-
-    /// Keeps the description of a disk that is about to be removed from the state, for the nodes that have its files.
-    pub(crate) fn record_deletion(&mut self, disk: DiskId) {
-        if self.level >= FeatureLevel::FOURTH
-            && let Some(owner) = self.owner_of(disk)
-        {
-            self.deletions
-                .entry(disk)
-                .or_insert(Deletion::Trashed(owner));
-        }
-    }
-
-    /// Forgets the deleted disks of which no node has files any more.
-    pub(crate) fn finish_deletions(&mut self) {
-        self.deletions.retain(|disk, _| {
-            self.vms.contains_key(&disk.owning_vm()) || self.storage.replicas.contains_key(disk)
-        });
     }
 
     pub(crate) fn restore_entry(&mut self, restoration: &Restoration, at: UnixMs) -> Outcome {
@@ -102,30 +85,6 @@ impl State {
         Ok(answer)
     }
 
-    /// Checks that a node has no work left that would delete or move the files of a disk.
-    pub(crate) fn check_no_work_on(&self, disk: DiskId, node: NodeId) -> Checked {
-        let is_dropped = self.replica(disk, node).is_some_and(|it| !it.is_wanted());
-        let is_salvaged = self.storage.salvages.values().any(|it| {
-            it.at.node == node && it.saved.is_none() && it.disks().any(|own| own == disk)
-        });
-        let is_vacated = self
-            .moves
-            .departures
-            .values()
-            .any(|it| it.at.node == node && it.disks.contains(&disk));
-        let is_promoted = self
-            .storage
-            .promotions
-            .get(&disk)
-            .is_some_and(|it| it.node == node);
-        if is_dropped || is_salvaged || is_vacated || is_promoted {
-            return impossible(format!(
-                "node {node} is still moving files of this disk: try again in a moment"
-            ));
-        }
-        Ok(())
-    }
-
     fn add_restored_vm(
         &mut self,
         id: VmId,
@@ -155,15 +114,6 @@ impl State {
             points.snapshots.clone_from(&owner.snapshots);
         }
         Ok(vec![DiskId::of_vm(id)])
-    }
-
-    /// Checks that a node can take a VM with a disk for which it has reserved no space.
-    fn check_room(&self, vm: &Vm, definition: &VmDefinition, node: NodeId) -> Checked {
-        self.check_can_run(vm, definition, node)?;
-        if self.replica(DiskId::of_vm(vm.id), node).is_some() {
-            return Ok(());
-        }
-        self.check_space(node, &Space::of_vm(definition))
     }
 
     fn add_restored_volume(
@@ -262,42 +212,6 @@ impl State {
             self.add_salvage(&group, &Failover::new(own, from, left, point_at));
         }
         Ok(disks)
-    }
-
-    /// Returns the own disk of a VM, and those `volumes` of an entry that the VM still has.
-    fn disks_of_entry(&self, vm: VmId, volumes: &[DiskId]) -> Vec<DiskId> {
-        let mut disks = vec![DiskId::of_vm(vm)];
-        for (disk, volume) in self.volumes_of(vm) {
-            if volumes.contains(&disk) && volume.is_made && !self.is_detaching(volume) {
-                disks.push(disk);
-            }
-        }
-        disks
-    }
-
-    /// Checks that an existing VM can continue from an entry of a node's trash, once its guest has ended.
-    pub(crate) fn check_entry_fits(&self, vm: &Vm, node: NodeId, volumes: &[DiskId]) -> Checked {
-        let name = &vm.name;
-        let is_here = vm.placement.is_some_and(|at| at.node == node);
-        if self.definition(vm).disks.is_empty() {
-            return impossible(format!("VM {name} has no disk"));
-        }
-        if !is_here {
-            self.check_room(vm, &self.definition(vm), node)?;
-        }
-        for disk in self.disks_of_entry(vm.id, volumes) {
-            self.check_no_work_on(disk, node)?;
-        }
-
-        // The entry would take the place of the replica, and the trash would delete those snapshots after a day.
-        let group = self.disk_group(DiskId::of_vm(vm.id));
-        if !is_here && group.is_some_and(|group| self.is_collected_from(&group, node)) {
-            return impossible(format!(
-                "the replica on node {node} has snapshots that VM {name} has yet to get back: wait, or run \
-                 `blixard vm failover {name} --to {node}` first"
-            ));
-        }
-        Ok(())
     }
 
     fn restored_name(&self, restoration: &Restoration) -> Option<GroupName> {

@@ -3,6 +3,7 @@
 //! `disk/deletion.rs` describes a deleted disk until its nodes have moved the files.
 
 mod change;
+mod newest;
 mod record;
 
-pub use record::{Deletion, DiskOwner, OwningVm, Restoration, TrashChange};
+pub use record::{Restoration, TrashChange};

@@ -1,54 +1,11 @@
-//! The cluster's part of the trash, from feature level 4 on.
+//! The commands about the trash, from feature level 4 on.
 //!
-//! Each node keeps its own trash, and the state does not list the entries. The state only describes a deleted disk until
-//! its nodes have moved the files, and orders the restore of an entry, which is a promotion.
+//! Each node keeps its own trash, and the state does not list the entries. The restore of an entry is a promotion.
 
 use serde::{Deserialize, Serialize};
 
-use crate::disk::{GroupName, Promotion};
-use crate::document::ConfigFile;
-use crate::point::{PointLogin, Snapshot};
-use crate::vm::{VmDefinition, VolumeDefinition};
-use crate::{DiskId, ImageId, NodeId, Revision, UnixMs, VmId, VolumeName};
-
-/// Owner of a disk, with all that is needed to create it again.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum DiskOwner {
-    /// A VM.
-    Vm(Box<OwningVm>),
-    /// A volume, with its serial number.
-    Volume(VolumeDefinition, VolumeName),
-}
-
-/// A VM as the owner of its disk.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct OwningVm {
-    /// Its definition.
-    pub definition: VmDefinition,
-    /// Content of its first-boot files.
-    pub files: Vec<ConfigFile>,
-    /// Image below its disk.
-    pub image: ImageId,
-    /// Its snapshots.
-    pub snapshots: Vec<Snapshot>,
-    /// Authority that its guest trusts.
-    pub login: Option<PointLogin>,
-    /// Image below those of its copies that have no stamp, if the VM has had another one since.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) first_image: Option<ImageId>,
-}
-
-/// A deleted VM or volume of which nodes still have files.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Deletion {
-    /// The files go to the trash, with this owner.
-    Trashed(DiskOwner),
-    /// The files are deleted at once.
-    Purged,
-}
+use crate::disk::{DiskOwner, Promotion};
+use crate::{DiskId, NodeId, Revision, UnixMs, VmId};
 
 /// Request of a user that concerns the trash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,25 +51,6 @@ impl Restoration {
             volumes: Vec::new(),
             from: None,
             owner: None,
-        }
-    }
-}
-
-impl OwningVm {
-    /// Leaves out what belongs to the other copies of the VM, for a new VM that gets only this disk.
-    #[doc(hidden)]
-    pub fn forget_other_copies(&mut self) {
-        self.snapshots.clear();
-        self.first_image = None;
-    }
-}
-
-impl DiskOwner {
-    /// Returns the name of the VM or volume.
-    pub fn name(&self) -> GroupName {
-        match self {
-            Self::Vm(vm) => GroupName::Vm(vm.definition.name.clone()),
-            Self::Volume(definition, _) => GroupName::Volume(definition.name.clone()),
         }
     }
 }

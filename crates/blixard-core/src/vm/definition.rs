@@ -28,14 +28,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::options::{Firmware, GuestSize};
-use super::record::{
-    LAZY_BYTES_MIN, PublishedPort, RestartPolicy, SEED_BYTES_MAX, SSH_KEYS_MAX, Strategy, VmName,
-};
+use super::record::{PublishedPort, RestartPolicy, SEED_BYTES_MAX, SSH_KEYS_MAX, Strategy, VmName};
 use crate::cluster::FeatureLevel;
 use crate::document::{ConfigFile, ConfigSource};
-use crate::image::{ImageName, Manifest};
 use crate::names::{LINE_PATTERN, TEXT_PATTERN};
-use crate::{BlobHash, LanName, NodeId, PoolName, Revision, VmId, VolumeName, limits};
+use crate::{BlobHash, ImageName, LanName, NodeId, PoolName, Revision, VmId, VolumeName, limits};
 use rpo::PATTERN;
 use text::{FILE_PATTERN, RESTART_PATTERN};
 
@@ -479,12 +476,6 @@ impl VmDefinition {
         card.publish
             .retain(|own| !ports.iter().any(|port| port.collides_with(own)));
         card.publish.extend(ports);
-    }
-
-    /// Returns true if the VM boots before its node has the complete image, which has this manifest. Only disks can be
-    /// read in parts.
-    pub fn is_lazy(&self, manifest: &Manifest) -> bool {
-        manifest.disk().is_some() && self.lazy.unwrap_or(manifest.bytes() >= LAZY_BYTES_MIN)
     }
 }
 

@@ -85,7 +85,7 @@ impl State {
         }
     }
 
-    pub(super) fn forget_definition(&mut self, id: VmId) {
+    pub(crate) fn forget_definition(&mut self, id: VmId) {
         self.definitions.0.remove(&id);
         self.vm_options.remove(&id);
         self.policies.keep_replicas(id, 0);

@@ -8,6 +8,14 @@ use super::policies::Policies;
 use super::record::Vm;
 use crate::{DiskId, State, VmId};
 
+/// Kinds of scheduled jobs that a VM has.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ScheduleSettings {
+    has_backups: bool,
+    has_verifications: bool,
+    has_snapshots: bool,
+}
+
 impl State {
     /// Returns true if a VM restarts on another node when its host is lost.
     pub fn has_ha(&self, vm: &Vm) -> bool {
@@ -107,5 +115,33 @@ impl State {
         let volumes = self.volumes_of(vm).map(|(disk, _)| disk);
         let mut disks = [DiskId::of_vm(vm)].into_iter().chain(volumes);
         disks.any(|disk| self.storage.replicas.contains_key(&disk))
+    }
+
+    pub(crate) fn schedules_of(&self, id: VmId) -> ScheduleSettings {
+        let vm = self.vms.get(&id);
+        let backup = vm.and_then(|vm| self.backup_policy(vm));
+        ScheduleSettings {
+            has_backups: backup.is_some(),
+            has_verifications: backup.is_some_and(|it| it.verify.is_some()),
+            has_snapshots: vm.and_then(|vm| self.snapshot_policy(vm)).is_some(),
+        }
+    }
+
+    /// Removes the results of the schedules that a VM no longer has, which nothing would ever replace.
+    pub(crate) fn forget_ended_schedules(&mut self, id: VmId, before: ScheduleSettings) {
+        let now = self.schedules_of(id);
+        let Some(points) = self.points.vms.get_mut(&id) else {
+            return;
+        };
+        if before.has_backups && !now.has_backups {
+            points.backup_failure = None;
+            points.retention_failure = None;
+        }
+        if !now.has_verifications {
+            points.last_verification = None;
+        }
+        if !now.has_snapshots {
+            points.snapshot_failure = None;
+        }
     }
 }

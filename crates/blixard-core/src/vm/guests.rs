@@ -1,9 +1,9 @@
 //! Facts that the state keeps about the guest of a VM: its size until a restart, and reports from inside it.
 
-use super::options::GuestReport;
-use super::record::{Phase, Power};
+use super::options::{GuestReport, GuestSize};
+use super::record::{Phase, Power, Vm};
 use crate::limits::{self, GUEST_ADDRESSES_MAX};
-use crate::{Answer, DiskId, NodeId, Outcome, Rejection, State, VmId};
+use crate::{Answer, NodeId, Outcome, Rejection, State, VmId};
 
 impl State {
     /// Frees the reservation of a vm's old size once no guest has that size.
@@ -23,37 +23,6 @@ impl State {
             .is_some_and(|seen| seen.run > resize.last_run && seen.phase == Phase::Running);
         if has_ended || has_new_guest {
             self.end_resize(id);
-        }
-    }
-
-    /// Removes what the state has about a vm apart from the vm itself.
-    pub(crate) fn forget_details(&mut self, id: VmId) {
-        self.forget_definition(id);
-        self.guests.remove(&id);
-        self.halts.remove(&id);
-        self.runs.reports.remove(&id);
-        self.runs.nested_by_default.remove(&id);
-        self.forget_disk_of(id);
-        self.logins.unfinished.remove(&id);
-        self.points.vms.remove(&id);
-        self.points.attachments.remove(&id);
-        self.moves.ended.remove(&id);
-        self.operations.ended_of_vms.remove(&id);
-        for drain in self
-            .moves
-            .cordons
-            .values_mut()
-            .filter_map(|cordon| cordon.drain.as_mut())
-        {
-            drain.failures.remove(&id);
-        }
-        self.availability.protections.remove(&id);
-        self.storage.salvages.retain(|_, salvage| salvage.vm != id);
-        self.storage.lost_snapshots.remove(&id);
-        self.drop_replicas_of(DiskId::of_vm(id));
-        self.finish_deletions();
-        for volume in self.storage.by_vm.get(&id).cloned().unwrap_or_default() {
-            self.release(volume);
         }
     }
 
@@ -82,5 +51,19 @@ impl State {
         }
         self.guests.insert(id, report.clone());
         Ok(Answer::Done)
+    }
+
+    /// Returns the size with which a vm's guest starts in a run.
+    pub fn size_in_run(&self, vm: &Vm, run: u64) -> GuestSize {
+        match self.pending_resize(vm) {
+            Some(resize) if run <= resize.last_run => resize.from,
+            Some(resize) => resize.to,
+            None => vm.reserved_size(),
+        }
+    }
+
+    /// Returns the size that the user has last asked for.
+    pub fn wanted_size(&self, vm: &Vm) -> GuestSize {
+        self.size_in_run(vm, u64::MAX)
     }
 }

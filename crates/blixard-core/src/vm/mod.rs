@@ -6,9 +6,12 @@ mod definition;
 mod definition_store;
 mod effective;
 mod guests;
+mod lookup;
+mod moving;
 mod options;
 mod policies;
 mod record;
+mod run;
 
 pub use definition::{
     Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive,
@@ -29,3 +32,5 @@ pub use record::{
 };
 
 pub(crate) use definition::{Record, compact_time};
+pub(crate) use effective::ScheduleSettings;
+pub(crate) use lookup::check_revision;

@@ -21,9 +21,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::Resources;
 use crate::document::ConfigFile;
-use crate::image::{ImageName, Manifest};
 use crate::names::{TEXT_PATTERN, name_in_project_type};
-use crate::{ErrorCode, ImageId, NodeId, UnixMs, VmId};
+use crate::{ErrorCode, ImageId, ImageName, NodeId, UnixMs, VmId};
 
 name_in_project_type!(
     /// Name of a vm, which is also its guest's host name: lower-case letters, digits and `-`, at most 63. A dot and its
@@ -270,12 +269,6 @@ impl VmSpec {
             disk_mib: self.disk_mib,
         }
     }
-
-    /// Returns true if the vm boots before its node has the complete image, which has this manifest. Only disks can be
-    /// read in parts.
-    pub fn is_lazy(&self, manifest: &Manifest) -> bool {
-        manifest.disk().is_some() && self.lazy.unwrap_or(manifest.bytes() >= LAZY_BYTES_MIN)
-    }
 }
 
 /// Desired power state of a vm.
@@ -463,11 +456,6 @@ pub struct Vm {
 }
 
 impl Vm {
-    /// Returns true unless it is certain that no guest of the VM runs, or is being launched.
-    pub fn may_have_guest(&self) -> bool {
-        self.has_been_started() && !self.is_run_over()
-    }
-
     /// Returns true if a guest may have written to the VM's present disk.
     pub(crate) fn has_been_started(&self) -> bool {
         self.placement.is_some() && self.desired.run > 0

@@ -1,6 +1,7 @@
 //! Examples and generators of the commands about stamps and recoveries.
 
-use blixard_core::copies::{Occasion, Recovery, RecoverySource, StampReport, VolumeSource};
+use blixard_core::copies::{Occasion, Recovery, RecoverySource, VolumeSource};
+use blixard_core::stamp::StampReport;
 use blixard_core::{
     Actor, BootId, BranchId, Change, DiskId, EntryId, NodeId, OperationChange, OperationId,
     RestoreSource, Stamp, State, UnixMs, VmId,

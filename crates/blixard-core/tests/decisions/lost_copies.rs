@@ -49,7 +49,7 @@ mod steps;
 
 use std::collections::BTreeMap;
 
-use blixard_core::copies::StampReport;
+use blixard_core::stamp::StampReport;
 use blixard_core::{Actor, Change, Command, FeatureLevel, NodeId, Outcome, PointId, State};
 
 use crate::containers::container;

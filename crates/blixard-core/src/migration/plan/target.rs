@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::host::RunHardware;
 use crate::placement::{Fit, Load};
 use crate::point::{JobTask, RestoreSource};
-use crate::vm::{DiskBus, Phase, Power, Vm};
+use crate::vm::{DiskBus, Phase, Vm};
 use crate::{DiskId, NodeId, State};
 
 /// Nodes whose reasons a refusal lists.
@@ -157,16 +157,6 @@ impl fmt::Display for MoveKind {
             Self::Image => "image",
             Self::Unknown => "unknown",
         })
-    }
-}
-
-impl Vm {
-    /// Returns true if the guest of the wanted run executes, as far as the state knows.
-    pub(crate) fn is_running(&self) -> bool {
-        let is_wanted = |run| self.desired.power == Power::On && run == self.desired.run;
-        self.observed
-            .as_ref()
-            .is_some_and(|seen| seen.phase == Phase::Running && is_wanted(seen.run))
     }
 }
 

@@ -13,11 +13,10 @@ use super::property::{Applies, Property};
 use super::size::Mebibytes;
 use super::text::{self, Text, shortened, traits_from_text};
 use super::{VmDefinition, is_default};
-use crate::DeviceName;
 use crate::cluster::FeatureLevel;
-use crate::image::ImageName;
 use crate::limits::{self, Checked, at_most, invalid};
 use crate::vm::options::Firmware;
+use crate::{DeviceName, ImageName};
 
 /// Highest limit of the disks' bandwidth.
 const BANDWIDTH_MIB_MAX: u64 = 1 << 20;

@@ -11,7 +11,6 @@ use serde_json::{Map, Value};
 use super::VmDefinition;
 use crate::cluster::Resources;
 use crate::document::ConfigFile;
-use crate::image::Image;
 use crate::limits::STOP_TIMEOUT_MS_DEFAULT;
 use crate::vm::options::{GuestSize, Resize, VmOptions};
 use crate::vm::record::{Desired, Power, Vm};
@@ -102,11 +101,6 @@ impl Vm {
     /// Returns the image of the VM, pinned by hash.
     pub fn image(&self) -> ImageId {
         self.spec.image
-    }
-
-    pub(crate) fn pin_image(&mut self, image: &Image) {
-        self.spec.image = image.id;
-        self.spec.image_name = image.name.clone();
     }
 
     /// Returns the resources that the VM takes from its node's capacity. They exceed those of its definition while a

@@ -1,6 +1,6 @@
 //! The true time, and the clocks of the hosts. Only the oracle and the time since a boot follow the true time.
 
-use blixard_core::copies::Uptime;
+use blixard_core::stamp::Uptime;
 use blixard_core::{BootId, Change, NodeId, Note, UnixMs};
 
 use super::World;

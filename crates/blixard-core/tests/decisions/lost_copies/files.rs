@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::copies::{FoundStamps, KeptTime, ReplicaCopy, StampFile};
+use blixard_core::copies::{FoundStamps, ReplicaCopy, StampFile};
+use blixard_core::stamp::KeptTime;
 use blixard_core::steps::PointInfo;
 use blixard_core::{DiskId, DiskOwner, ImageId, NodeId, Placement, Point, PointId, PointMark};
 

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::copies::DiskUse;
+use blixard_core::stamp::DiskUse;
 use blixard_core::{
     Change, CopyKind, DiskId, DiskLocation, DiskOwner, NodeId, PointId, PoolChange, PoolName, VmId,
 };

@@ -1,6 +1,7 @@
 //! The stamps that nodes write to their own disks, and their reports, which may be late.
 
-use blixard_core::copies::{DiskUse, Occasion, StampFile, StampReport};
+use blixard_core::copies::{Occasion, StampFile};
+use blixard_core::stamp::{DiskUse, StampReport};
 use blixard_core::{BranchId, Change, DiskId, NodeId, Stamp, State, VmId};
 
 use super::World;

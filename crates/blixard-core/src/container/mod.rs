@@ -1,0 +1,5 @@
+//! The image below the root disk of a container, which changes with each update and each way back.
+//!
+//! `definition/update.rs` begins an update.
+
+mod root_image;

@@ -1,0 +1,148 @@
+//! Lets the image of a container follow its root disk.
+//!
+//! The image changes when an update ends, and whenever the VM gets a copy from before or after an update.
+
+use crate::point::{JobResult, JobTask, RestoreSource};
+use crate::vm::{Record, Vm};
+use crate::{
+    Answer, DiskId, EventKind, ImageId, NodeId, Outcome, PointId, Rejection, State, VmId, limits,
+};
+
+#[doc(hidden)]
+impl State {
+    /// Checks that a VM can get a root disk that lies on an image.
+    ///
+    /// # Errors
+    /// The reason why not, with the next step.
+    pub fn check_can_use_image(&self, vm: &Vm, id: ImageId) -> Result<(), String> {
+        if id == vm.image() {
+            return Ok(());
+        }
+        let name = &vm.name;
+        let image = match self.image_as_in(name.project(), id) {
+            Some(image) if self.teams.has_image(name.project(), id) => image,
+            _ => {
+                let id = id.short();
+                return Err(format!(
+                    "its image, which has the id {id}, was deleted: import that image again"
+                ));
+            }
+        };
+
+        let is_alike = self.is_container(vm)
+            && image.manifest.is_container()
+            && self.architecture_of_image(id) == self.architecture_of_image(vm.image());
+        if !is_alike {
+            return Err(format!("VM {name} cannot change to image {}", image.name));
+        }
+        let needed_mib = image.disk_mib();
+        if self.definition(vm).disk_mib() < needed_mib {
+            return Err(format!(
+                "image {} needs a larger disk: run `blixard vm set {name} --disk {needed_mib}M`",
+                image.name
+            ));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn set_image_of_job(&mut self, vm: VmId, id: PointId, image: ImageId) {
+        self.remember_first_image(vm);
+        let jobs = &mut self.points.vms.entry(vm).or_default().jobs;
+        if let Some(job) = jobs.iter_mut().find(|job| job.id == id) {
+            job.image = Some(image);
+        }
+    }
+
+    /// Records the image of the copy that a restore or a promotion on a node is about to give to a VM.
+    pub(crate) fn report_image_of_copy(
+        &mut self,
+        node: NodeId,
+        id: VmId,
+        work: PointId,
+        image: ImageId,
+    ) -> Outcome {
+        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+        if vm.placement.is_none_or(|at| at.node != node) {
+            return Err(Rejection::StaleEpoch { epoch: vm.epoch });
+        }
+        self.check_can_use_image(vm, image)
+            .map_err(Rejection::Impossible)?;
+
+        if self.is_promotion_of(id, work) {
+            self.follow_root_disk(id, image);
+            return Ok(Answer::Done);
+        }
+        match self.job(id, work).map(|job| &job.task) {
+            Some(JobTask::Restore(_)) => self.set_image_of_job(id, work, image),
+            _ => return limits::invalid(format!("no restore or promotion has the id {work}")),
+        }
+        Ok(Answer::Done)
+    }
+
+    pub(crate) fn is_promotion_of(&self, vm: VmId, id: PointId) -> bool {
+        let promotion = self.storage.promotions.get(&DiskId::of_vm(vm));
+        promotion.is_some_and(|promotion| promotion.id == id)
+    }
+
+    /// Gives a VM the image on which its root disk now lies.
+    pub(crate) fn follow_root_disk(&mut self, id: VmId, image: ImageId) {
+        if self.is_other_usable_image(id, image) {
+            self.remember_first_image(id);
+            self.pin_image(id, image);
+        }
+    }
+
+    /// Returns the event of [`Self::follow_root_disk`].
+    pub(crate) fn image_event(&self, id: VmId, image: ImageId) -> Option<EventKind> {
+        if !self.is_other_usable_image(id, image) {
+            return None;
+        }
+        Some(EventKind::VmChanged {
+            vm: self.vms[&id].name.clone(),
+            properties: "image".to_owned(),
+        })
+    }
+
+    /// Returns that event for the end of a job. The command of an update has had its own.
+    pub(crate) fn image_event_of_job(
+        &self,
+        vm: VmId,
+        id: PointId,
+        result: &JobResult,
+    ) -> Option<EventKind> {
+        let job = self.job(vm, id)?;
+        let is_update = job.task == JobTask::Restore(RestoreSource::Update);
+        if is_update || !matches!(result, JobResult::Restored(_)) {
+            return None;
+        }
+        self.image_event(vm, job.image?)
+    }
+
+    fn is_other_usable_image(&self, id: VmId, image: ImageId) -> bool {
+        let Some(vm) = self.vms.get(&id) else {
+            return false;
+        };
+        vm.image() != image && self.check_can_use_image(vm, image).is_ok()
+    }
+
+    fn remember_first_image(&mut self, id: VmId) {
+        let present = self.vms[&id].image();
+        self.storage.first_images.entry(id).or_insert(present);
+    }
+
+    pub(crate) fn pin_image(&mut self, id: VmId, image: ImageId) {
+        let mut vm = self.vms[&id].clone();
+        let mut definition = self.definition(&vm).into_owned();
+        let resize = self.pending_resize(&vm);
+
+        let image = self.image_as_in(vm.name.project(), image);
+        let image = &*image.expect("the image of a VM stays in the catalog");
+        definition.image = image.name.clone();
+        vm.pin_image(image);
+        self.store(Record {
+            vm,
+            definition,
+            resize,
+        });
+    }
+}

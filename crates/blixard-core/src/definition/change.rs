@@ -1,0 +1,70 @@
+//! Applies the plan for a new or changed VM.
+
+use super::plan::DefinitionPlan;
+use crate::cluster::{Actor, FeatureLevel};
+use crate::disk::Update;
+use crate::vm::{DefineVm, Difference};
+use crate::{Answer, Outcome, State, UnixMs};
+
+impl State {
+    pub(crate) fn define_vm(&mut self, command: &DefineVm, at: UnixMs) -> Outcome {
+        let DefinitionPlan {
+            mut record,
+            differences,
+            update,
+        } = self.plan_definition(command)?;
+        if command.is_new {
+            return self.add_vm(record, command.start, at);
+        }
+        let id = command.id;
+        let Some(image) = update else {
+            self.replace_vm(record)?;
+            return Ok(Answer::Redefined { id, differences });
+        };
+
+        // The VM keeps its image for as long as it has the old root disk.
+        record.definition.image = self.definition(&self.vms[&id]).image.clone();
+        let Some(successor) = command.successor else {
+            let job = self.job_of_update(command, at);
+            self.replace_vm(record)?;
+            self.begin_update(id, job, image);
+            return Ok(Answer::Redefined { id, differences });
+        };
+
+        self.storage.updates.insert(id, Update { successor, image });
+        self.replace_vm(record)?;
+        self.begin_deletion(id);
+        let id = successor;
+        Ok(Answer::Redefined { id, differences })
+    }
+
+    /// Returns the differences that a command asks for, whether or not they are possible.
+    pub(crate) fn requested_differences(&self, command: &DefineVm) -> Vec<Difference> {
+        let Some(vm) = self.vms.get(&command.id) else {
+            return Vec::new();
+        };
+        let completed = self
+            .completed(command, Some(vm))
+            .map(|(_, definition, _)| definition);
+        self.definition(vm)
+            .differences(completed.as_ref().unwrap_or(&command.definition))
+    }
+
+    /// Changes a VM, and notes a retention that an admin sets.
+    pub(crate) fn define_vm_by(&mut self, by: Actor, command: &DefineVm, at: UnixMs) -> Outcome {
+        let policy_in = |state: &Self| state.definition(state.vms.get(&command.id)?).backup.clone();
+        let earlier_keep = policy_in(self).map(|policy| policy.keep);
+        let answer = self.define_vm(command, at)?;
+
+        // A schedule that begins, as after a pause, says nothing about the backups of earlier schedules.
+        let is_new_schedule = earlier_keep.is_none() && self.level >= FeatureLevel::FIFTH;
+        if self.level >= FeatureLevel::FOURTH
+            && !is_new_schedule
+            && self.is_admin(by, at)
+            && policy_in(self).is_some_and(|it| Some(it.keep) != earlier_keep)
+        {
+            self.record_admin_retention(command.id, at);
+        }
+        Ok(answer)
+    }
+}

@@ -1,0 +1,69 @@
+//! Finds the original of a disk, and says whether the copies of that disk are still needed.
+
+use std::collections::BTreeSet;
+
+use crate::{DiskId, NodeId, State};
+
+/// Place of a disk itself, as opposed to its replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Original {
+    /// This node has it.
+    On(NodeId),
+    /// This node is about to make it from a copy.
+    Promoting(NodeId),
+    /// No node has it. Its VM may be placed on this node, or its pool there may have failed.
+    Missing(Option<NodeId>),
+    /// A user has deleted it.
+    Deleted,
+}
+
+impl State {
+    /// Returns the place of a disk.
+    pub fn original_of(&self, disk: DiskId) -> Original {
+        if let Some(promotion) = self.storage.promotions.get(&disk) {
+            return Original::Promoting(promotion.node);
+        }
+        let on = |node| match self.pools.obstacle_of_copy(node, disk) {
+            None if !self.lacks_its_content(disk) => Original::On(node),
+            _ => Original::Missing(Some(node)),
+        };
+        if let Some(volume) = self.storage.volumes.get(&disk) {
+            return volume.node.map_or(Original::Missing(None), on);
+        }
+        let vm = self.vm_with_disk(disk);
+        let Some(vm) = vm.filter(|vm| !vm.desired.deleting) else {
+            return Original::Deleted;
+        };
+        let node = vm.placement.map(|at| at.node);
+        match (node, self.disks.get(&disk)) {
+            (Some(node), Some(record)) if record.holders.contains(&node) => on(node),
+            _ => Original::Missing(node),
+        }
+    }
+
+    /// Returns true if a failover could use a whole replica of this disk.
+    pub fn may_use_replica(&self, disk: DiskId) -> bool {
+        self.disk_group(self.group_id_of(disk))
+            .is_some_and(|group| group.disks.iter().any(|own| own.id == disk))
+    }
+
+    /// Returns the nodes that the state knows neither as lost nor as fenced. It learns of a loss only after seconds.
+    pub fn nodes_in_reach(&self) -> BTreeSet<NodeId> {
+        let nodes = self.nodes.keys().copied();
+        nodes.filter(|node| self.is_in_reach(*node)).collect()
+    }
+
+    fn is_in_reach(&self, node: NodeId) -> bool {
+        !self.history.lost.contains(&node) && !self.is_fenced(node)
+    }
+
+    /// Returns true if a disk still exists, and no node is known to have it at hand. Any copy may then be its last.
+    pub fn needs_its_copies(&self, disk: DiskId) -> bool {
+        match self.original_of(disk) {
+            Original::On(node) => !self.is_in_reach(node),
+            Original::Promoting(_) | Original::Missing(_) => true,
+            Original::Deleted => false,
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Records the snapshots that a VM has to get back from other nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::volume::Salvage;
+use crate::point::Snapshot;
+use crate::vm::Placement;
+use crate::{PointId, State, UnixMs, VmId};
+
+impl Salvage {
+    pub(crate) fn of_snapshot(
+        vm: VmId,
+        at: Placement,
+        point_at: UnixMs,
+        snapshot: Snapshot,
+    ) -> Self {
+        Self {
+            vm,
+            at,
+            point_at,
+            volumes: BTreeMap::new(),
+            saved: Some(snapshot.point),
+            name: Some(snapshot.name),
+            schedule: snapshot.schedule,
+            login: None,
+            missing_on: BTreeSet::new(),
+        }
+    }
+}
+
+impl State {
+    /// Has the node of a VM look for each snapshot again, after its pool has lost files. Replicas may have the others.
+    pub(crate) fn seek_snapshots_again(&mut self, vm: VmId) {
+        let Some(at) = self.vms.get(&vm).and_then(|vm| vm.placement) else {
+            return;
+        };
+        for snapshot in self.points_of(vm).snapshots.clone() {
+            let point_at = snapshot.point.created_at;
+            let entry = self.storage.salvages.entry(snapshot.point.id);
+            entry.or_insert(Salvage::of_snapshot(vm, at, point_at, snapshot));
+        }
+        self.keep_snapshots(vm, &[]);
+    }
+
+    /// Lists only those snapshots of a VM that its new node has. The others come back when they are collected.
+    pub(crate) fn keep_snapshots(&mut self, vm: VmId, present: &[PointId]) {
+        if let Some(points) = self.points.vms.get_mut(&vm) {
+            points.snapshots.retain(|it| present.contains(&it.point.id));
+            for snapshot in &points.snapshots {
+                self.storage.salvages.remove(&snapshot.point.id);
+            }
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Checks that a VM can take a job.
+
+use crate::limits::{
+    self, Checked, JOBS_PER_VM_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VM_MAX, check_limit, impossible,
+};
+use crate::point::{Job, JobTask, RestoreSource, VmPoints};
+use crate::vm::Vm;
+use crate::{DiskId, Rejection, State};
+
+impl State {
+    /// Checks that a VM can get a job of any kind.
+    pub(crate) fn check_takes_job(&self, vm: &Vm) -> Checked {
+        let name = &vm.name;
+        if vm.desired.deleting {
+            return Err(Rejection::VmDeleting(name.clone()));
+        }
+        self.check_not_moving(vm.id)?;
+        if self.awaits_failover(vm) || self.storage.promotions.contains_key(&DiskId::of_vm(vm.id)) {
+            return impossible(format!(
+                "VM {name} waits for a failover: see `blixard vm status {name}`"
+            ));
+        }
+        if self.points_of(vm.id).jobs.len() >= JOBS_PER_VM_MAX {
+            return impossible(format!(
+                "{JOBS_PER_VM_MAX} jobs wait for VM {name}: see `blixard vm status {name}`"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks that a VM can get a job. With `will_stop`, a restore is possible although the VM runs.
+    pub(crate) fn check_job(&self, vm: &Vm, job: &Job, will_stop: bool) -> Checked {
+        let name = &vm.name;
+        let points = self.points_of(vm.id);
+        self.check_takes_job(vm)?;
+        if job.image.is_some() {
+            return limits::invalid("only its node names the image of a job".to_owned());
+        }
+        if points.jobs.iter().any(|known| known.id == job.id) || points.has_snapshot(job.id) {
+            return limits::invalid(format!(
+                "VM {name} has a job or snapshot with the id {} already",
+                job.id
+            ));
+        }
+        if let Some(target) = job.task.target() {
+            // Only an admin deletes a backup, also on a target that the project has lost.
+            if !matches!(job.task, JobTask::DeleteBackup(..)) {
+                self.check_target_in(name.project(), target)?;
+            }
+            self.target(target)?;
+        }
+
+        match &job.task {
+            JobTask::Snapshot(snapshot) => {
+                self.check_has_disk(vm)?;
+                if points.snapshot(snapshot).is_some()
+                    || points.jobs.iter().any(|known| known.task == job.task)
+                {
+                    return impossible(format!(
+                        "VM {name} has a snapshot named {snapshot}: choose another name"
+                    ));
+                }
+                self.check_room_for_snapshot(vm)?;
+                // No user would see this rejection. The job fails instead, which the cluster reports.
+                if job.schedule.is_some() {
+                    return Ok(());
+                }
+                check_limit(self.count_all_snapshots(), SNAPSHOTS_MAX, "snapshots")
+            }
+            JobTask::DeleteSnapshot(point) => {
+                self.snapshot(vm, *point)?;
+                self.check_not_attached(*point)?;
+                let reading = JobTask::Restore(RestoreSource::Snapshot(vm.id, *point));
+                if self
+                    .points
+                    .vms
+                    .values()
+                    .flat_map(|points| &points.jobs)
+                    .any(|known| known.task == reading)
+                {
+                    return impossible(
+                        "a restore or clone reads this snapshot: wait until it has ended"
+                            .to_owned(),
+                    );
+                }
+                Ok(())
+            }
+            JobTask::Backup(_) | JobTask::ScheduledBackup(_) => {
+                if points.jobs.iter().any(|known| known.task == job.task) {
+                    return impossible(format!(
+                        "a backup of VM {name} is in progress: see `blixard vm status {name}`"
+                    ));
+                }
+                self.check_can_back_up(vm)
+            }
+            JobTask::DeleteBackup(_, point) => self.check_not_attached(*point),
+            JobTask::VerifyBackups(_) => Ok(()),
+            JobTask::Restore(source) => {
+                self.check_not_restoring(vm.id)
+                    .and(self.check_not_suspended(vm.id))?;
+                if !vm.is_off() && !will_stop {
+                    return impossible(format!(
+                        "VM {name} is not stopped: run `blixard vm stop {name}` first"
+                    ));
+                }
+                match source {
+                    RestoreSource::Backup(..) => Ok(()),
+                    RestoreSource::Snapshot(of, point) if *of == vm.id => {
+                        self.check_volumes_of_point(vm, &self.snapshot(vm, *point)?.point.volumes)
+                    }
+                    _ => limits::invalid("only a new VM can get the disk of another VM".to_owned()),
+                }
+            }
+        }
+    }
+
+    fn count_all_snapshots(&self) -> usize {
+        let counts = self.points.vms.values().map(VmPoints::count_snapshots);
+        counts.sum()
+    }
+
+    /// Checks that the node of a VM may make the snapshot of a job that the cluster has accepted.
+    ///
+    /// # Errors
+    /// When a schedule asks for it, and the cluster has no room for more snapshots.
+    pub fn check_accepted_snapshot(&self, job: &Job) -> Checked {
+        if job.schedule.is_none() {
+            return Ok(());
+        }
+        let others = self.count_all_snapshots().saturating_sub(1);
+        check_limit(others, SNAPSHOTS_MAX, "snapshots")
+    }
+
+    pub(crate) fn check_room_for_snapshot(&self, vm: &Vm) -> Checked {
+        if self.points_of(vm.id).count_snapshots() < SNAPSHOTS_PER_VM_MAX {
+            return Ok(());
+        }
+        impossible(format!(
+            "VM {} has {SNAPSHOTS_PER_VM_MAX} snapshots, the limit: delete one",
+            vm.name
+        ))
+    }
+}

@@ -1,0 +1,90 @@
+//! Deletes a VM. Its record stays until its node has moved the files to the trash.
+
+use crate::vm::{self, Power};
+use crate::{Answer, DiskId, NodeId, Outcome, Rejection, Revision, State, VmId, limits};
+
+impl State {
+    /// Checks that a VM may be deleted, and that it has the expected revision.
+    ///
+    /// # Errors
+    /// The reason why apply would reject the deletion.
+    pub fn check_deletion(&self, id: VmId, expected: Option<Revision>) -> Result<(), Rejection> {
+        let definition = self.definition(self.vms.get(&id).ok_or(Rejection::UnknownVm)?);
+        vm::check_revision(&definition, expected)?;
+        if definition.protect {
+            Err(Rejection::VmProtected(definition.name.clone()))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Deletes a vm. A placed vm stays in the state until its node has removed every file.
+    pub(crate) fn delete_vm(&mut self, id: VmId, expected: Option<Revision>) -> Outcome {
+        self.check_deletion(id, expected)?;
+        let answer = self.vms[&id].answer();
+        self.storage.updates.remove(&id);
+        self.begin_deletion(id);
+        answer
+    }
+
+    pub(crate) fn begin_deletion(&mut self, id: VmId) {
+        match self.vms.get_mut(&id).filter(|vm| vm.placement.is_some()) {
+            Some(vm) => {
+                vm.desired.deleting = true;
+                vm.desired.power = Power::Off;
+                self.abandon_run(id, "it was deleted");
+            }
+            None => self.remove_deleted_vm(id),
+        }
+    }
+
+    pub(crate) fn forget_vm(&mut self, id: VmId, node: NodeId, epoch: u64) -> Outcome {
+        let vm = self.vm_placed(id, node, epoch)?;
+        if !vm.desired.deleting {
+            return limits::invalid(format!("vm {} is not being deleted", vm.name));
+        }
+        self.remove_deleted_vm(id);
+        Ok(Answer::Done)
+    }
+
+    fn remove_deleted_vm(&mut self, id: VmId) {
+        self.record_deletion(DiskId::of_vm(id));
+        let successor = self.take_successor(id);
+        self.vms.remove(&id);
+        self.forget_details(id);
+        if let Some(successor) = successor {
+            self.add_successor(successor);
+        }
+    }
+
+    /// Removes what the state has about a vm apart from the vm itself.
+    pub(crate) fn forget_details(&mut self, id: VmId) {
+        self.forget_definition(id);
+        self.guests.remove(&id);
+        self.halts.remove(&id);
+        self.runs.reports.remove(&id);
+        self.runs.nested_by_default.remove(&id);
+        self.forget_disk_of(id);
+        self.logins.unfinished.remove(&id);
+        self.points.vms.remove(&id);
+        self.points.attachments.remove(&id);
+        self.moves.ended.remove(&id);
+        self.operations.ended_of_vms.remove(&id);
+        for drain in self
+            .moves
+            .cordons
+            .values_mut()
+            .filter_map(|cordon| cordon.drain.as_mut())
+        {
+            drain.failures.remove(&id);
+        }
+        self.availability.protections.remove(&id);
+        self.storage.salvages.retain(|_, salvage| salvage.vm != id);
+        self.storage.lost_snapshots.remove(&id);
+        self.drop_replicas_of(DiskId::of_vm(id));
+        self.finish_deletions();
+        for volume in self.storage.by_vm.get(&id).cloned().unwrap_or_default() {
+            self.release(volume);
+        }
+    }
+}

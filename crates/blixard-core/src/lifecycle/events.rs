@@ -1,0 +1,30 @@
+//! The events of a start, a stop or a deletion.
+
+use crate::vm::Power;
+use crate::{EventKind, State, VmId, VmOrder};
+
+impl State {
+    pub(crate) fn order_events(&self, id: VmId, order: VmOrder) -> Vec<EventKind> {
+        let Some(vm) = self.vms.get(&id) else {
+            return Vec::new();
+        };
+        let changes = match order {
+            VmOrder::Start => self.needs_new_run(vm),
+            VmOrder::Stop => vm.desired.power == Power::On,
+            VmOrder::Restart => true,
+            VmOrder::Delete => !vm.desired.deleting,
+        };
+        if !changes {
+            return Vec::new();
+        }
+        let vm_name = || vm.name.clone();
+        match (order, vm.placement) {
+            // The vm has no files on any node, so it is deleted at once.
+            (VmOrder::Delete, None) => vec![EventKind::VmDeleted { vm: vm_name() }],
+            _ => vec![EventKind::VmOrdered {
+                vm: vm_name(),
+                order,
+            }],
+        }
+    }
+}

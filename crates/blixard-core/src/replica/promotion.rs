@@ -1,0 +1,127 @@
+//! Checks that a replica can become a disk, and records the end of that promotion.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::disk::{DiskGroup, Promotion, Replica};
+use crate::limits::{self, Checked};
+use crate::point::PointLogin;
+use crate::vm::{Vm, VmDefinition};
+use crate::{DiskId, NodeId, PointId, Rejection, State};
+
+impl State {
+    pub(crate) fn replicas_for_failover(&self, vm: &Vm) -> BTreeMap<NodeId, Replica> {
+        self.group_for_failover(DiskId::of_vm(vm.id))
+            .map(|group| self.replicas_of(&group))
+            .unwrap_or_default()
+    }
+
+    /// Returns the nodes with a whole replica of a VM.
+    pub fn whole_replicas(&self, vm: &Vm) -> BTreeSet<NodeId> {
+        self.replicas_for_failover(vm)
+            .into_iter()
+            .filter(|(_, it)| it.is_whole())
+            .map(|(node, _)| node)
+            .collect()
+    }
+
+    /// Returns the disks that a failover of a group needs. It leaves out the volumes that are being detached.
+    pub fn group_for_failover(&self, id: DiskId) -> Option<DiskGroup> {
+        let mut group = self.disk_group(id)?;
+        if group.vm().is_some() {
+            group.disks.retain(|disk| {
+                self.storage
+                    .volumes
+                    .get(&disk.id)
+                    .is_none_or(|it| !self.is_detaching(it))
+            });
+        }
+        Some(group).filter(|group| !group.disks.is_empty())
+    }
+
+    /// Checks the same for a time at which the guest of the group has ended.
+    pub(crate) fn check_replica_can_take_over(&self, group: &DiskGroup, to: NodeId) -> Checked {
+        self.check_has_replica(group, to)?;
+        match group.vm().and_then(|vm| self.vms.get(&vm)) {
+            Some(vm) => self.check_can_run(vm, &self.definition(vm), to),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that a node can run a VM, apart from the space for its disks.
+    pub(crate) fn check_can_run(&self, vm: &Vm, definition: &VmDefinition, to: NodeId) -> Checked {
+        let node = self.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
+        if self.is_fenced(to) {
+            return Err(Rejection::Impossible(format!("node {to} is fenced")));
+        }
+        self.can_take_over_as(node, vm, definition)
+            .map_err(|reason| Rejection::DoesNotFit {
+                node: to,
+                reason: reason.to_string(),
+            })
+    }
+
+    pub(crate) fn check_has_replica(&self, group: &DiskGroup, to: NodeId) -> Checked {
+        self.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
+        // A volume may be complete although another disk of its former VM was not. The answer of its node decides.
+        let may_be_complete = self.has_stamps() && group.vm().is_none();
+        let is_usable =
+            |replica: &Replica| replica.is_whole() || may_be_complete && replica.is_wanted();
+        if !self.replicas_of(group).get(&to).is_some_and(is_usable) {
+            return Err(Rejection::Impossible(format!(
+                "node {to} has no whole replica of {}",
+                group.name
+            )));
+        }
+        let mut disks = group.disks.iter();
+        if let Some(obstacle) = disks.find_map(|disk| self.pools.obstacle_of_copy(to, disk.id)) {
+            return Err(Rejection::Impossible(format!(
+                "node {to} cannot use its replica: {obstacle}"
+            )));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_promotion_id(&self, id: PointId) -> Checked {
+        if self
+            .storage
+            .promotions
+            .values()
+            .any(|promotion| promotion.id == id)
+            || self.storage.salvages.contains_key(&id)
+        {
+            return limits::invalid(format!("a promotion with the id {id} exists already"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn end_promotion(
+        &mut self,
+        promotion: Promotion,
+        snapshots: &[PointId],
+        login: Option<PointLogin>,
+    ) -> Checked {
+        let waiting = self
+            .storage
+            .promotions
+            .iter()
+            .filter(|(_, known)| **known == promotion);
+        let disks: Vec<DiskId> = waiting.map(|(disk, _)| *disk).collect();
+        if disks.is_empty() {
+            return Err(Rejection::Impossible(format!(
+                "no disk waits for the promotion {}",
+                promotion.id
+            )));
+        }
+
+        for disk in disks {
+            self.storage.promotions.remove(&disk);
+            self.forget_replica(disk, promotion.node);
+            let vm = disk.owning_vm();
+            if self.vms.contains_key(&vm) {
+                self.record_restore(vm, promotion.node, login);
+                self.keep_snapshots(vm, snapshots);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,72 @@
+//! Says whether the node of a disk has the newest content, and has that node read the stamp again.
+
+use super::order::Stamp;
+use super::record::OwnCopy;
+use crate::cluster::FeatureLevel;
+use crate::{DiskId, State};
+
+#[doc(hidden)]
+impl State {
+    /// Returns true if nodes write stamps. An earlier release would run a guest without changing them.
+    pub fn has_stamps(&self) -> bool {
+        self.level >= FeatureLevel::FIFTH
+    }
+
+    /// Returns the newest stamp that a disk is known to have had.
+    pub fn head_of(&self, disk: DiskId) -> Option<&Stamp> {
+        Some(&self.histories.get(&disk)?.head)
+    }
+
+    pub(crate) fn own_copy(&self, disk: DiskId) -> Option<OwnCopy> {
+        Some(self.histories.get(&disk)?.own)
+    }
+
+    /// Returns true if the node of a disk has found an old copy in its place.
+    pub fn is_outdated(&self, disk: DiskId) -> bool {
+        self.own_copy(disk) == Some(OwnCopy::Outdated)
+    }
+
+    /// Returns true if the node of a disk has an old copy in its place, or has never got the disk.
+    pub(crate) fn lacks_its_content(&self, disk: DiskId) -> bool {
+        matches!(
+            self.own_copy(disk),
+            Some(OwnCopy::Outdated | OwnCopy::Unwritten)
+        )
+    }
+
+    pub(crate) fn is_promotion_interrupted(&self, disk: DiskId) -> bool {
+        let history = self.histories.get(&disk);
+        self.storage.promotions.contains_key(&disk)
+            && history.is_some_and(|history| history.is_promotion_interrupted)
+    }
+
+    /// Records whether the pool of a copy was away since the copy was chosen for a promotion.
+    pub(crate) fn set_promotion_interrupted(&mut self, disk: DiskId, is_interrupted: bool) {
+        let is_pending = self.storage.promotions.contains_key(&disk);
+        if let Some(history) = self.histories.get_mut(&disk) {
+            history.is_promotion_interrupted = is_pending && is_interrupted;
+        }
+    }
+
+    pub(crate) fn set_own_copy(&mut self, disk: DiskId, own: OwnCopy) {
+        if let Some(history) = self.histories.get_mut(&disk) {
+            history.own = own;
+        }
+    }
+
+    /// Has the node of a disk read its stamp again. A disk that is outdated stays so until then.
+    pub(crate) fn reread_stamp(&mut self, disk: DiskId) {
+        if self.own_copy(disk) == Some(OwnCopy::Current) {
+            self.set_own_copy(disk, OwnCopy::Unread);
+        }
+    }
+
+    /// Does the same after a pool was out of sight. The pool may now have another copy than a user has accepted.
+    pub(crate) fn reread_stamp_in_pool(&mut self, disk: DiskId) {
+        if self.own_copy(disk) == Some(OwnCopy::Accepted) {
+            self.set_own_copy(disk, OwnCopy::Outdated);
+        }
+        self.reread_stamp(disk);
+        self.set_promotion_interrupted(disk, true);
+    }
+}

@@ -1,0 +1,59 @@
+//! Finds a VM for a command, and checks that the command still applies to that VM.
+
+use super::definition::VmDefinition;
+use super::record::{Placement, Vm, VmName};
+use crate::{NodeId, Rejection, Revision, State, VmId};
+
+pub(crate) fn check_revision(
+    definition: &VmDefinition,
+    expected: Option<Revision>,
+) -> Result<(), Rejection> {
+    match expected.map(|expected| (expected, definition.revision())) {
+        Some((expected, revision)) if expected != revision => Err(Rejection::StaleRevision {
+            vm: definition.name.clone(),
+            revision,
+        }),
+        _ => Ok(()),
+    }
+}
+
+impl State {
+    pub(crate) fn vm_name(&self, id: VmId) -> Option<VmName> {
+        self.vms.get(&id).map(|vm| vm.name.clone())
+    }
+
+    /// Returns the vm, if it accepts orders: it must not be in deletion.
+    pub(crate) fn vm_not_deleting(&mut self, id: VmId) -> Result<&mut Vm, Rejection> {
+        let vm = self.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
+        if vm.desired.deleting {
+            Err(Rejection::VmDeleting(vm.name.clone()))
+        } else {
+            Ok(vm)
+        }
+    }
+
+    /// Returns the vm, if it is placed on `node` under `epoch`.
+    pub(crate) fn vm_placed(
+        &mut self,
+        id: VmId,
+        node: NodeId,
+        epoch: u64,
+    ) -> Result<&mut Vm, Rejection> {
+        let vm = self.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
+        if vm.placement == Some(Placement { node, epoch }) {
+            Ok(vm)
+        } else {
+            Err(Rejection::StaleEpoch { epoch: vm.epoch })
+        }
+    }
+
+    /// Returns the id that a container gets when its node has deleted its old root disk.
+    pub fn successor_of(&self, vm: VmId) -> Option<VmId> {
+        self.storage.updates.get(&vm).map(|update| update.successor)
+    }
+
+    /// Returns true if a VM is being deleted, and nothing takes its place.
+    pub(crate) fn is_leaving(&self, vm: &Vm) -> bool {
+        vm.desired.deleting && self.successor_of(vm.id).is_none()
+    }
+}
