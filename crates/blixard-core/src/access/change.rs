@@ -6,47 +6,6 @@ use crate::limits::{self, CLIENTS_MAX, check_limit};
 use crate::{Answer, EndpointId, Outcome, Rejection, State, UnixMs};
 
 impl State {
-    /// Adds a client. A known key gets the new role and name, and keeps the time when it was added.
-    pub(crate) fn grant_client(&mut self, client: &Client, at: UnixMs) -> Outcome {
-        limits::client(client)?;
-        if client.role != ClientRole::Admin && self.is_last_admin(client.key) {
-            return Err(Rejection::LastAdmin);
-        }
-        if !self.clients.contains_key(&client.key) {
-            check_limit(self.clients.len(), CLIENTS_MAX, "client keys")?;
-        }
-
-        let key = client.key;
-        let mut added_at = self.clients.get(&key).map(|known| known.added_at);
-        if let Some(known) = self.teams.keys.get_mut(&key) {
-            known.name.clone_from(&client.name);
-            added_at = added_at.or(Some(known.added_at));
-        }
-        let added_at = added_at.unwrap_or(at);
-        self.clients.insert(
-            key,
-            Client {
-                added_at,
-                ..client.clone()
-            },
-        );
-        // The permanent role replaces one that would end.
-        self.retain_grants_of(key, |grant| grant.project.is_some() || grant.rule.is_some());
-        Ok(Answer::Done)
-    }
-
-    pub(crate) fn revoke_client(&mut self, key: EndpointId) -> Outcome {
-        if self.name_of_client(key).is_none() {
-            return Err(Rejection::UnknownClient);
-        }
-        if self.is_last_admin(key) {
-            return Err(Rejection::LastAdmin);
-        }
-        self.clients.remove(&key);
-        self.retain_grants_of(key, |_| false);
-        Ok(Answer::Done)
-    }
-
     /// Returns true if this key belongs to the only admin whose role does not end. Without one, no client could grant
     /// access any more.
     pub(crate) fn is_last_admin(&self, key: EndpointId) -> bool {
@@ -89,4 +48,45 @@ impl State {
             self.retain_grants_of(key, |grant| keeps(identity.as_ref(), grant));
         }
     }
+}
+
+/// Adds a client. A known key gets the new role and name, and keeps the time when it was added.
+pub(crate) fn grant_client(state: &mut State, client: &Client, at: UnixMs) -> Outcome {
+    limits::client(client)?;
+    if client.role != ClientRole::Admin && state.is_last_admin(client.key) {
+        return Err(Rejection::LastAdmin);
+    }
+    if !state.clients.contains_key(&client.key) {
+        check_limit(state.clients.len(), CLIENTS_MAX, "client keys")?;
+    }
+
+    let key = client.key;
+    let mut added_at = state.clients.get(&key).map(|known| known.added_at);
+    if let Some(known) = state.teams.keys.get_mut(&key) {
+        known.name.clone_from(&client.name);
+        added_at = added_at.or(Some(known.added_at));
+    }
+    let added_at = added_at.unwrap_or(at);
+    state.clients.insert(
+        key,
+        Client {
+            added_at,
+            ..client.clone()
+        },
+    );
+    // The permanent role replaces one that would end.
+    state.retain_grants_of(key, |grant| grant.project.is_some() || grant.rule.is_some());
+    Ok(Answer::Done)
+}
+
+pub(crate) fn revoke_client(state: &mut State, key: EndpointId) -> Outcome {
+    if state.name_of_client(key).is_none() {
+        return Err(Rejection::UnknownClient);
+    }
+    if state.is_last_admin(key) {
+        return Err(Rejection::LastAdmin);
+    }
+    state.clients.remove(&key);
+    state.retain_grants_of(key, |_| false);
+    Ok(Answer::Done)
 }

@@ -7,3 +7,5 @@ mod record;
 mod roles;
 
 pub use record::{Identity, KeyGrants, Rights, RoleGrant};
+
+pub(crate) use change::{grant_client, revoke_client};

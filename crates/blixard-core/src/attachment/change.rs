@@ -26,86 +26,6 @@ impl State {
         ids.filter_map(|id| self.vms.get(id))
     }
 
-    pub(crate) fn change_attachments(&mut self, id: VmId, change: &AttachmentChange) -> Outcome {
-        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-        let present = self.attachments_of(id);
-        let mut points = present.map(|it| it.points.clone()).unwrap_or_default();
-        let start = present.map(|it| it.start).or(GuestStart::of(vm));
-
-        match change {
-            AttachmentChange::Attach(new) if points.iter().any(|it| it.id == new.id) => {}
-            AttachmentChange::Attach(new) => {
-                self.check_takes_disks(vm)?;
-                self.check_readable(vm, new)?;
-                let what = "snapshots and backups attached to one VM";
-                check_limit(points.len(), ATTACHMENTS_PER_VM_MAX, what)?;
-                points.push((**new).clone());
-            }
-            AttachmentChange::Detach(point) => {
-                if points.extract_if(.., |it| it.id == *point).count() == 0 {
-                    let vm = vm.name.clone();
-                    return Err(Rejection::NotAttached { vm, point: *point });
-                }
-            }
-        }
-
-        self.points.attachments.remove(&id);
-        if let Some(start) = start.filter(|_| !points.is_empty()) {
-            let attachments = GuestAttachments { start, points };
-            self.points.attachments.insert(id, attachments);
-        }
-        Ok(Answer::Done)
-    }
-
-    /// Checks that a VM has a guest that can get further disks.
-    fn check_takes_disks(&self, vm: &Vm) -> Checked {
-        self.check_not_moving(vm.id)?;
-        let name = &vm.name;
-        let definition = self.definition(vm);
-        let obstacle = if !vm.is_running() || GuestStart::of(vm).is_none() {
-            format!("VM {name} does not run: start it first")
-        } else if !definition.hardware.disk_bus.is_virtio() {
-            format!(
-                "VM {name} has SATA or NVMe, and so gets no disk while it runs: choose another VM"
-            )
-        } else if definition.on_host_shutdown == OnHostShutdown::Suspend {
-            format!(
-                "VM {name} is suspended when its host shuts down, which an attached disk prevents: choose another VM"
-            )
-        } else {
-            return Ok(());
-        };
-        Err(Rejection::Impossible(obstacle))
-    }
-
-    /// Checks that a VM may read a point. The node that proposes a backup has read its manifest.
-    fn check_readable(&self, vm: &Vm, attachment: &Attachment) -> Checked {
-        vm.name.check_same_project(&attachment.vm)?;
-        if attachment.volumes.len() > VOLUMES_PER_VM_MAX {
-            return limits::invalid(format!("{attachment} has too many volumes"));
-        }
-        match &attachment.source {
-            AttachmentSource::Snapshot(of) => {
-                let owner = self.vms.get(of).ok_or(Rejection::UnknownVm)?;
-                vm.name.check_same_project(&owner.name)?;
-                self.snapshot(owner, attachment.id).map(drop)
-            }
-            AttachmentSource::Backup(target) => {
-                self.check_target_in(vm.name.project(), target)?;
-                self.target(target)?;
-
-                let deletion = JobTask::DeleteBackup(target.clone(), attachment.id);
-                let mut jobs = self.points.vms.values().flat_map(|points| &points.jobs);
-                if self.level >= FeatureLevel::FIFTH && jobs.any(|job| job.task == deletion) {
-                    return Err(Rejection::Impossible(format!(
-                        "{attachment} is being deleted: choose another backup"
-                    )));
-                }
-                Ok(())
-            }
-        }
-    }
-
     /// Checks that no guest reads a snapshot or backup.
     ///
     /// # Errors
@@ -118,20 +38,102 @@ impl State {
             "{point} is attached to VM {name}: run `blixard backup detach {point} --from {name}` first"
         )))
     }
+}
 
-    /// Returns the reason why the guest of a VM can neither be saved nor move live, if its attachments prevent that.
-    pub(crate) fn attachment_obstacle(&self, vm: &Vm) -> Option<String> {
-        self.attachments_of(vm.id)?;
-        Some(format!(
-            "its guest has a snapshot or backup attached: run `blixard backup detach --from {}` first",
-            vm.name
-        ))
+pub(crate) fn change_attachments(
+    state: &mut State,
+    id: VmId,
+    change: &AttachmentChange,
+) -> Outcome {
+    let vm = state.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+    let present = state.attachments_of(id);
+    let mut points = present.map(|it| it.points.clone()).unwrap_or_default();
+    let start = present.map(|it| it.start).or(GuestStart::of(vm));
+
+    match change {
+        AttachmentChange::Attach(new) if points.iter().any(|it| it.id == new.id) => {}
+        AttachmentChange::Attach(new) => {
+            check_takes_disks(state, vm)?;
+            check_readable(state, vm, new)?;
+            let what = "snapshots and backups attached to one VM";
+            check_limit(points.len(), ATTACHMENTS_PER_VM_MAX, what)?;
+            points.push((**new).clone());
+        }
+        AttachmentChange::Detach(point) => {
+            if points.extract_if(.., |it| it.id == *point).count() == 0 {
+                let vm = vm.name.clone();
+                return Err(Rejection::NotAttached { vm, point: *point });
+            }
+        }
     }
 
-    /// Removes the attachments of a guest that has ended.
-    pub(crate) fn forget_ended_attachments(&mut self, id: VmId) {
-        if self.attachments_of(id).is_none() {
-            self.points.attachments.remove(&id);
+    state.points.attachments.remove(&id);
+    if let Some(start) = start.filter(|_| !points.is_empty()) {
+        let attachments = GuestAttachments { start, points };
+        state.points.attachments.insert(id, attachments);
+    }
+    Ok(Answer::Done)
+}
+
+/// Checks that a VM has a guest that can get further disks.
+fn check_takes_disks(state: &State, vm: &Vm) -> Checked {
+    state.check_not_moving(vm.id)?;
+    let name = &vm.name;
+    let definition = state.definition(vm);
+    let obstacle = if !vm.is_running() || GuestStart::of(vm).is_none() {
+        format!("VM {name} does not run: start it first")
+    } else if !definition.hardware.disk_bus.is_virtio() {
+        format!("VM {name} has SATA or NVMe, and so gets no disk while it runs: choose another VM")
+    } else if definition.on_host_shutdown == OnHostShutdown::Suspend {
+        format!(
+            "VM {name} is suspended when its host shuts down, which an attached disk prevents: choose another VM"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Rejection::Impossible(obstacle))
+}
+
+/// Checks that a VM may read a point. The node that proposes a backup has read its manifest.
+fn check_readable(state: &State, vm: &Vm, attachment: &Attachment) -> Checked {
+    vm.name.check_same_project(&attachment.vm)?;
+    if attachment.volumes.len() > VOLUMES_PER_VM_MAX {
+        return limits::invalid(format!("{attachment} has too many volumes"));
+    }
+    match &attachment.source {
+        AttachmentSource::Snapshot(of) => {
+            let owner = state.vms.get(of).ok_or(Rejection::UnknownVm)?;
+            vm.name.check_same_project(&owner.name)?;
+            state.snapshot(owner, attachment.id).map(drop)
         }
+        AttachmentSource::Backup(target) => {
+            state.check_target_in(vm.name.project(), target)?;
+            state.target(target)?;
+
+            let deletion = JobTask::DeleteBackup(target.clone(), attachment.id);
+            let mut jobs = state.points.vms.values().flat_map(|points| &points.jobs);
+            if state.level >= FeatureLevel::FIFTH && jobs.any(|job| job.task == deletion) {
+                return Err(Rejection::Impossible(format!(
+                    "{attachment} is being deleted: choose another backup"
+                )));
+            }
+            Ok(())
+        }
+    }
+}
+
+/// Returns the reason why the guest of a VM can neither be saved nor move live, if its attachments prevent that.
+pub(crate) fn attachment_obstacle(state: &State, vm: &Vm) -> Option<String> {
+    state.attachments_of(vm.id)?;
+    Some(format!(
+        "its guest has a snapshot or backup attached: run `blixard backup detach --from {}` first",
+        vm.name
+    ))
+}
+
+/// Removes the attachments of a guest that has ended.
+pub(crate) fn forget_ended_attachments(state: &mut State, id: VmId) {
+    if state.attachments_of(id).is_none() {
+        state.points.attachments.remove(&id);
     }
 }

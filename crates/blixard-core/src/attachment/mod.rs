@@ -3,3 +3,5 @@
 //! The records are in `point/attachment.rs`, because they are stored with the points of a VM.
 
 mod change;
+
+pub(crate) use change::{attachment_obstacle, change_attachments, forget_ended_attachments};

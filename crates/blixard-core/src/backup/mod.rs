@@ -8,3 +8,4 @@ mod schedule;
 mod targets;
 
 pub(crate) use schedule::credible_time;
+pub(crate) use targets::{add_target, remove_target};

@@ -5,53 +5,51 @@ use super::node::{Node, Settings};
 use crate::document::DocumentsSecret;
 use crate::{Answer, ClusterId, Outcome, Rejection, State, UnixMs, limits};
 
-impl State {
-    pub(crate) fn init_cluster(
-        &mut self,
-        cluster: ClusterId,
-        node: &Node,
-        client: &Client,
-        settings: &Settings,
-        at: UnixMs,
-    ) -> Outcome {
-        if let Some(existing) = self.cluster {
-            return Err(Rejection::ClusterExists(existing));
-        }
-        limits::node(node)?;
-        limits::client(client)?;
-        limits::settings(settings)?;
-        if client.role != ClientRole::Admin {
-            return limits::invalid("the first client of a cluster is its admin".into());
-        }
-        self.cluster = Some(cluster);
-        self.settings = *settings;
-        self.nodes.insert(
-            node.id,
-            Node {
-                joined_at: at,
-                ..node.clone()
-            },
-        );
-        self.clients.insert(
-            client.key,
-            Client {
-                added_at: at,
-                ..client.clone()
-            },
-        );
-        Ok(Answer::Done)
+pub(crate) fn init_cluster(
+    state: &mut State,
+    cluster: ClusterId,
+    node: &Node,
+    client: &Client,
+    settings: &Settings,
+    at: UnixMs,
+) -> Outcome {
+    if let Some(existing) = state.cluster {
+        return Err(Rejection::ClusterExists(existing));
     }
+    limits::node(node)?;
+    limits::client(client)?;
+    limits::settings(settings)?;
+    if client.role != ClientRole::Admin {
+        return limits::invalid("the first client of a cluster is its admin".into());
+    }
+    state.cluster = Some(cluster);
+    state.settings = *settings;
+    state.nodes.insert(
+        node.id,
+        Node {
+            joined_at: at,
+            ..node.clone()
+        },
+    );
+    state.clients.insert(
+        client.key,
+        Client {
+            added_at: at,
+            ..client.clone()
+        },
+    );
+    Ok(Answer::Done)
+}
 
-    pub(crate) fn change_settings(&mut self, settings: &Settings) -> Outcome {
-        limits::settings(settings)?;
-        self.settings = *settings;
-        Ok(Answer::Done)
-    }
+pub(crate) fn change_settings(state: &mut State, settings: &Settings) -> Outcome {
+    limits::settings(settings)?;
+    state.settings = *settings;
+    Ok(Answer::Done)
+}
 
-    /// Sets the secret of the documents, once. With a second secret, everything written under the first one would be
-    /// lost.
-    pub(crate) fn set_documents_secret(&mut self, secret: DocumentsSecret) -> Outcome {
-        self.documents_secret.get_or_insert(secret);
-        Ok(Answer::Done)
-    }
+/// Sets the secret of the documents, once. With a second secret, everything written under the first one would be
+/// lost.
+pub(crate) fn set_documents_secret(state: &mut State, secret: DocumentsSecret) -> Outcome {
+    state.documents_secret.get_or_insert(secret);
+    Ok(Answer::Done)
 }

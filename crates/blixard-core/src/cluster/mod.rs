@@ -29,4 +29,6 @@ pub use membership::{
 };
 pub use node::{Capacity, Node, Resources, SITE_LABEL, Settings, ZONE_LABEL};
 
+pub(crate) use change::{change_settings, init_cluster, set_documents_secret};
 pub(crate) use node::{COPIES_MAX, VOTERS_ALLOWED};
+pub(crate) use tokens::{check_token, create_token, revoke_token};

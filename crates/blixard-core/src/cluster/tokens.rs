@@ -18,59 +18,58 @@ impl Token {
     }
 }
 
-impl State {
-    pub(crate) fn create_token(&mut self, token: &Token, at: UnixMs) -> Outcome {
-        limits::token(token, at)?;
-        if self.tokens.contains_key(&token.id) {
-            return limits::invalid(format!("a token {} exists already", token.id));
-        }
-        let kept = self
-            .tokens
-            .values()
-            .filter(|known| !known.is_removable(at))
-            .count();
-        check_limit(kept, TOKENS_MAX, "join tokens")?;
-        self.tokens.retain(|_, known| !known.is_removable(at));
-        self.tokens.insert(
-            token.id,
-            Token {
-                created_at: at,
-                revoked: false,
-                ..token.clone()
-            },
-        );
-        Ok(Answer::Done)
+pub(crate) fn create_token(state: &mut State, token: &Token, at: UnixMs) -> Outcome {
+    limits::token(token, at)?;
+    if state.tokens.contains_key(&token.id) {
+        return limits::invalid(format!("a token {} exists already", token.id));
     }
+    let kept = state
+        .tokens
+        .values()
+        .filter(|known| !known.is_removable(at))
+        .count();
+    check_limit(kept, TOKENS_MAX, "join tokens")?;
+    state.tokens.retain(|_, known| !known.is_removable(at));
+    state.tokens.insert(
+        token.id,
+        Token {
+            created_at: at,
+            revoked: false,
+            ..token.clone()
+        },
+    );
+    Ok(Answer::Done)
+}
 
-    pub(crate) fn revoke_token(&mut self, id: TokenId) -> Outcome {
-        self.tokens
-            .get_mut(&id)
-            .ok_or(Rejection::UnknownToken(id))?
-            .revoked = true;
-        Ok(Answer::Done)
-    }
+pub(crate) fn revoke_token(state: &mut State, id: TokenId) -> Outcome {
+    state
+        .tokens
+        .get_mut(&id)
+        .ok_or(Rejection::UnknownToken(id))?
+        .revoked = true;
+    Ok(Answer::Done)
+}
 
-    /// Checks that the presented token admits a node at the time `at`. The secret is checked first, so that a token's
-    /// id alone does not reveal the token's state.
-    pub(crate) fn check_token(
-        &self,
-        presented: Option<&(TokenId, SecretHash)>,
-        at: UnixMs,
-    ) -> Result<(), Rejection> {
-        let (id, secret_hash) = presented.ok_or(Rejection::TokenMissing)?;
-        let token = self.tokens.get(id).ok_or(Rejection::UnknownToken(*id))?;
-        if token.secret_hash != *secret_hash {
-            return Err(Rejection::WrongSecret);
-        }
-        if token.revoked {
-            return Err(Rejection::TokenRevoked);
-        }
-        if token.expires_at.is_some_and(|expires_at| expires_at <= at) {
-            return Err(Rejection::TokenExpired);
-        }
-        if token.uses_left == Some(0) {
-            return Err(Rejection::TokenUsedUp);
-        }
-        Ok(())
+/// Checks that the presented token admits a node at the time `at`. The secret is checked first, so that a token's
+/// id alone does not reveal the token's state.
+pub(crate) fn check_token(
+    state: &State,
+    presented: Option<&(TokenId, SecretHash)>,
+    at: UnixMs,
+) -> Result<(), Rejection> {
+    let (id, secret_hash) = presented.ok_or(Rejection::TokenMissing)?;
+    let token = state.tokens.get(id).ok_or(Rejection::UnknownToken(*id))?;
+    if token.secret_hash != *secret_hash {
+        return Err(Rejection::WrongSecret);
     }
+    if token.revoked {
+        return Err(Rejection::TokenRevoked);
+    }
+    if token.expires_at.is_some_and(|expires_at| expires_at <= at) {
+        return Err(Rejection::TokenExpired);
+    }
+    if token.uses_left == Some(0) {
+        return Err(Rejection::TokenUsedUp);
+    }
+    Ok(())
 }

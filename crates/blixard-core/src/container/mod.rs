@@ -3,3 +3,5 @@
 //! `definition/update.rs` begins an update.
 
 mod root_image;
+
+pub(crate) use root_image::{image_event_of_job, report_image_of_copy};

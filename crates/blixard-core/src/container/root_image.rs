@@ -46,37 +46,11 @@ impl State {
     }
 
     pub(crate) fn set_image_of_job(&mut self, vm: VmId, id: PointId, image: ImageId) {
-        self.remember_first_image(vm);
+        remember_first_image(self, vm);
         let jobs = &mut self.points.vms.entry(vm).or_default().jobs;
         if let Some(job) = jobs.iter_mut().find(|job| job.id == id) {
             job.image = Some(image);
         }
-    }
-
-    /// Records the image of the copy that a restore or a promotion on a node is about to give to a VM.
-    pub(crate) fn report_image_of_copy(
-        &mut self,
-        node: NodeId,
-        id: VmId,
-        work: PointId,
-        image: ImageId,
-    ) -> Outcome {
-        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-        if vm.placement.is_none_or(|at| at.node != node) {
-            return Err(Rejection::StaleEpoch { epoch: vm.epoch });
-        }
-        self.check_can_use_image(vm, image)
-            .map_err(Rejection::Impossible)?;
-
-        if self.is_promotion_of(id, work) {
-            self.follow_root_disk(id, image);
-            return Ok(Answer::Done);
-        }
-        match self.job(id, work).map(|job| &job.task) {
-            Some(JobTask::Restore(_)) => self.set_image_of_job(id, work, image),
-            _ => return limits::invalid(format!("no restore or promotion has the id {work}")),
-        }
-        Ok(Answer::Done)
     }
 
     pub(crate) fn is_promotion_of(&self, vm: VmId, id: PointId) -> bool {
@@ -86,48 +60,21 @@ impl State {
 
     /// Gives a VM the image on which its root disk now lies.
     pub(crate) fn follow_root_disk(&mut self, id: VmId, image: ImageId) {
-        if self.is_other_usable_image(id, image) {
-            self.remember_first_image(id);
+        if is_other_usable_image(self, id, image) {
+            remember_first_image(self, id);
             self.pin_image(id, image);
         }
     }
 
-    /// Returns the event of [`Self::follow_root_disk`].
+    /// Returns the event of `follow_root_disk`.
     pub(crate) fn image_event(&self, id: VmId, image: ImageId) -> Option<EventKind> {
-        if !self.is_other_usable_image(id, image) {
+        if !is_other_usable_image(self, id, image) {
             return None;
         }
         Some(EventKind::VmChanged {
             vm: self.vms[&id].name.clone(),
             properties: "image".to_owned(),
         })
-    }
-
-    /// Returns that event for the end of a job. The command of an update has had its own.
-    pub(crate) fn image_event_of_job(
-        &self,
-        vm: VmId,
-        id: PointId,
-        result: &JobResult,
-    ) -> Option<EventKind> {
-        let job = self.job(vm, id)?;
-        let is_update = job.task == JobTask::Restore(RestoreSource::Update);
-        if is_update || !matches!(result, JobResult::Restored(_)) {
-            return None;
-        }
-        self.image_event(vm, job.image?)
-    }
-
-    fn is_other_usable_image(&self, id: VmId, image: ImageId) -> bool {
-        let Some(vm) = self.vms.get(&id) else {
-            return false;
-        };
-        vm.image() != image && self.check_can_use_image(vm, image).is_ok()
-    }
-
-    fn remember_first_image(&mut self, id: VmId) {
-        let present = self.vms[&id].image();
-        self.storage.first_images.entry(id).or_insert(present);
     }
 
     pub(crate) fn pin_image(&mut self, id: VmId, image: ImageId) {
@@ -145,4 +92,58 @@ impl State {
             resize,
         });
     }
+}
+
+/// Records the image of the copy that a restore or a promotion on a node is about to give to a VM.
+pub(crate) fn report_image_of_copy(
+    state: &mut State,
+    node: NodeId,
+    id: VmId,
+    work: PointId,
+    image: ImageId,
+) -> Outcome {
+    let vm = state.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+    if vm.placement.is_none_or(|at| at.node != node) {
+        return Err(Rejection::StaleEpoch { epoch: vm.epoch });
+    }
+    state
+        .check_can_use_image(vm, image)
+        .map_err(Rejection::Impossible)?;
+
+    if state.is_promotion_of(id, work) {
+        state.follow_root_disk(id, image);
+        return Ok(Answer::Done);
+    }
+    match state.job(id, work).map(|job| &job.task) {
+        Some(JobTask::Restore(_)) => state.set_image_of_job(id, work, image),
+        _ => return limits::invalid(format!("no restore or promotion has the id {work}")),
+    }
+    Ok(Answer::Done)
+}
+
+/// Returns that event for the end of a job. The command of an update has had its own.
+pub(crate) fn image_event_of_job(
+    state: &State,
+    vm: VmId,
+    id: PointId,
+    result: &JobResult,
+) -> Option<EventKind> {
+    let job = state.job(vm, id)?;
+    let is_update = job.task == JobTask::Restore(RestoreSource::Update);
+    if is_update || !matches!(result, JobResult::Restored(_)) {
+        return None;
+    }
+    state.image_event(vm, job.image?)
+}
+
+fn is_other_usable_image(state: &State, id: VmId, image: ImageId) -> bool {
+    let Some(vm) = state.vms.get(&id) else {
+        return false;
+    };
+    vm.image() != image && state.check_can_use_image(vm, image).is_ok()
+}
+
+fn remember_first_image(state: &mut State, id: VmId) {
+    let present = state.vms[&id].image();
+    state.storage.first_images.entry(id).or_insert(present);
 }

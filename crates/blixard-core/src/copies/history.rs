@@ -4,9 +4,10 @@
 //! begins. Points come too often for the log, so the data directory notes them.
 
 use super::file::{FoundStamps, StampFile};
+use super::images::{check_image_of_copy, image_for_stamp};
 use crate::disk::{Replica, StorageReport};
 use crate::limits::impossible;
-use crate::stamp::{DiskHistory, DiskUse, OwnCopy, Stamp, StampReport};
+use crate::stamp::{self, DiskHistory, DiskUse, OwnCopy, Stamp, StampReport};
 use crate::vm::Phase;
 use crate::{Answer, BootId, BranchId, DiskId, ImageId, NodeId, Outcome, State, UnixMs, VmId};
 
@@ -56,22 +57,9 @@ impl State {
             return false;
         }
         let is_known = self.histories.get(&disk).is_some_and(|history| {
-            history.own == OwnCopy::Current && !self.contradicts_use(&history.head)
+            history.own == OwnCopy::Current && !contradicts_use(self, &history.head)
         });
         !is_known && self.is_settled_on(disk, me)
-    }
-
-    /// Returns true if a guest runs on a disk with a closed stamp, or if no guest has a disk with an open one.
-    fn contradicts_use(&self, stamp: &Stamp) -> bool {
-        let Some(vm) = self.vm_with_disk(self.group_id_of(stamp.disk)) else {
-            return stamp.is_open();
-        };
-        if stamp.is_open() {
-            return vm.is_run_over();
-        }
-        let observed = vm.observed.as_ref();
-        observed.is_some_and(|observed| observed.phase == Phase::Running)
-            && self.use_of(stamp.disk) == DiskUse::Open
     }
 
     /// Returns the stamp that a node has to give one of its own disks for a use.
@@ -86,8 +74,8 @@ impl State {
         usage: DiskUse,
         occasion: Occasion,
     ) -> Result<StampFile, StampReport> {
-        let mut stamp = self.present_stamp(disk, found, occasion)?;
-        if self.check_image_of_copy(disk, Some(&stamp)).is_err() {
+        let mut stamp = present_stamp(self, disk, found, occasion)?;
+        if check_image_of_copy(self, disk, Some(&stamp)).is_err() {
             let written = self.head_of(disk).into_iter().chain(found.stamp());
             let newest = written.max_by_key(|stamp| stamp.order());
             return Err(StampReport::Outdated(newest.cloned().unwrap_or(stamp)));
@@ -96,7 +84,7 @@ impl State {
         // After a crash, nothing proves that the disk has all points which were taken of it.
         let opened_in = found.beside.as_ref().and_then(|file| file.opened_in);
         if stamp.is_open() && opened_in != Some(occasion.boot) {
-            stamp = self.begin_branch(disk, Some(&stamp), None, occasion);
+            stamp = begin_branch(self, disk, Some(&stamp), None, occasion);
         }
 
         Ok(match usage {
@@ -108,46 +96,6 @@ impl State {
         })
     }
 
-    fn present_stamp(
-        &self,
-        disk: DiskId,
-        found: &FoundStamps,
-        occasion: Occasion,
-    ) -> Result<Stamp, StampReport> {
-        let all_known = self.head_of(disk).into_iter().chain(&found.noted);
-        let Some(known) = all_known.max_by_key(|stamp| stamp.order()) else {
-            return Ok(match found.stamp() {
-                Some(stamp) => stamp.clone(),
-                // The disk is new, or an earlier release has made it.
-                None => self.begin_branch(disk, Some(&Stamp::of_unstamped(disk)), None, occasion),
-            });
-        };
-
-        match found.stamp() {
-            Some(stamp) if !stamp.is_behind(known) => Ok(stamp.clone()),
-            stamp if self.own_copy(disk) == Some(OwnCopy::Accepted) => {
-                Ok(self.branch_after(disk, stamp, Some(known), occasion))
-            }
-            _ => Err(StampReport::Outdated(known.clone())),
-        }
-    }
-
-    /// Returns the first stamp of a disk that continues from the copy `origin`. `replaced` is the content that a user's
-    /// command has chosen to replace. Content that was lost is not replaced, so its copies stay.
-    fn begin_branch(
-        &self,
-        disk: DiskId,
-        origin: Option<&Stamp>,
-        replaced: Option<&Stamp>,
-        occasion: Occasion,
-    ) -> Stamp {
-        let mut stamp = self.branch_after(disk, origin, replaced, occasion);
-        if let Some(replaced) = replaced {
-            stamp.replace(replaced);
-        }
-        stamp
-    }
-
     /// Returns the first stamp of a disk that a restore has written. A root disk then lies on `image`.
     pub fn stamp_of_restore(
         &self,
@@ -157,29 +105,9 @@ impl State {
         image: ImageId,
         occasion: Occasion,
     ) -> Stamp {
-        let mut stamp = self.begin_branch(disk, origin, replaced, occasion);
+        let mut stamp = begin_branch(self, disk, origin, replaced, occasion);
         if stamp.image().is_some() {
             stamp.set_image(Some(image));
-        }
-        stamp
-    }
-
-    /// Begins a branch whose number is also above that of `other`.
-    fn branch_after(
-        &self,
-        disk: DiskId,
-        origin: Option<&Stamp>,
-        other: Option<&Stamp>,
-        occasion: Occasion,
-    ) -> Stamp {
-        let known = [self.head_of(disk), origin, other].into_iter();
-        let highest = known.flatten().map(|stamp| stamp.order().0).max();
-        let number = highest.unwrap_or(0).saturating_add(1);
-
-        let mut stamp = Stamp::new(disk, number, occasion.branch, occasion.at);
-        stamp.set_image(self.image_for_stamp(disk, origin));
-        if let Some(origin) = origin {
-            stamp.descend_from(origin);
         }
         stamp
     }
@@ -209,31 +137,25 @@ impl State {
             Some(migration) if migration.is_committed() => whole_branch.as_ref(),
             _ => replica,
         };
-        Some(self.begin_branch(disk, origin, displaced, occasion))
+        Some(begin_branch(self, disk, origin, displaced, occasion))
     }
 
     /// Returns false if the copy of a promotion has gone back since it was chosen. Its node then promotes the copy with
     /// the stamp and the note that it has, so that the disk counts as outdated until a user has chosen again.
     pub fn is_as_chosen(&self, disk: DiskId, found: &FoundStamps) -> bool {
-        !(self.is_promotion_interrupted(disk) && found.has_gone_back())
+        !(stamp::is_promotion_interrupted(self, disk) && found.has_gone_back())
     }
 
     /// Returns the report for a promotion whose copies have no common point, unless the state knows that.
     pub fn report_of_lost_point(&self, disks: &[DiskId], me: NodeId) -> Option<StorageReport> {
         let is_news = |disk: &DiskId| {
-            self.is_promotion_interrupted(*disk)
+            stamp::is_promotion_interrupted(self, *disk)
                 && self.replica(*disk, me).is_some_and(Replica::is_whole)
         };
         disks.iter().any(is_news).then(|| StorageReport::Copied {
             disks: disks.to_vec(),
             is_whole: false,
         })
-    }
-
-    /// Returns true if the copy that a node has to promote has returned incomplete with its pool.
-    pub(super) fn has_lost_its_point(&self, disk: DiskId, node: NodeId) -> bool {
-        self.is_promotion_interrupted(disk)
-            && !self.replica(disk, node).is_some_and(Replica::is_whole)
     }
 
     /// Returns the content that a restore replaces in the folder of one of this node's disks.
@@ -283,67 +205,152 @@ impl State {
         }
         Ok(())
     }
+}
 
-    pub(crate) fn report_stamp(&mut self, node: NodeId, report: &StampReport) -> Outcome {
-        let stamp = report.stamp();
-        let disk = stamp.disk;
-        stamp.check()?;
-        if self.node_of_disk(disk) != Some(node) || !self.is_settled_on(disk, node) {
-            return impossible(format!("disk {disk} is not at hand on node {node}"));
-        }
+/// Returns true if a guest runs on a disk with a closed stamp, or if no guest has a disk with an open one.
+fn contradicts_use(state: &State, stamp: &Stamp) -> bool {
+    let Some(vm) = state.vm_with_disk(state.group_id_of(stamp.disk)) else {
+        return stamp.is_open();
+    };
+    if stamp.is_open() {
+        return vm.is_run_over();
+    }
+    let observed = vm.observed.as_ref();
+    observed.is_some_and(|observed| observed.phase == Phase::Running)
+        && state.use_of(stamp.disk) == DiskUse::Open
+}
 
-        let history = self.histories.entry(disk).or_insert(DiskHistory {
-            head: stamp.clone(),
-            own: OwnCopy::Unread,
-            is_promotion_interrupted: false,
+fn present_stamp(
+    state: &State,
+    disk: DiskId,
+    found: &FoundStamps,
+    occasion: Occasion,
+) -> Result<Stamp, StampReport> {
+    let all_known = state.head_of(disk).into_iter().chain(&found.noted);
+    let Some(known) = all_known.max_by_key(|stamp| stamp.order()) else {
+        return Ok(match found.stamp() {
+            Some(stamp) => stamp.clone(),
+            // The disk is new, or an earlier release has made it.
+            None => begin_branch(
+                state,
+                disk,
+                Some(&Stamp::of_unstamped(disk)),
+                None,
+                occasion,
+            ),
         });
-        // Reports may overtake each other.
-        if stamp.is_behind(&history.head) {
-            return impossible(format!("disk {disk} has had a later stamp"));
-        }
-        let was_outdated = history.own == OwnCopy::Outdated;
-        history.head = stamp.clone();
-        history.own = match report {
-            StampReport::Current(_) => OwnCopy::Current,
-            StampReport::Outdated(_) if history.own == OwnCopy::Accepted => OwnCopy::Accepted,
-            StampReport::Outdated(_) => OwnCopy::Outdated,
-        };
+    };
 
-        // The snapshots of a VM lie beside its disk, and have gone back with it.
-        if history.own == OwnCopy::Outdated {
-            self.seek_snapshots_again(disk.owning_vm());
-        } else if was_outdated {
-            // The right pool has taken the place of the old one.
-            self.seek_lost_snapshots(disk.owning_vm(), stamp.at);
+    match found.stamp() {
+        Some(stamp) if !stamp.is_behind(known) => Ok(stamp.clone()),
+        stamp if state.own_copy(disk) == Some(OwnCopy::Accepted) => {
+            Ok(branch_after(state, disk, stamp, Some(known), occasion))
         }
-        if let Some(image) = self.image_in_report(report) {
-            self.follow_root_disk(disk.owning_vm(), image);
-        }
-        Ok(Answer::Done)
+        _ => Err(StampReport::Outdated(known.clone())),
+    }
+}
+
+/// Returns the first stamp of a disk that continues from the copy `origin`. `replaced` is the content that a user's
+/// command has chosen to replace. Content that was lost is not replaced, so its copies stay.
+fn begin_branch(
+    state: &State,
+    disk: DiskId,
+    origin: Option<&Stamp>,
+    replaced: Option<&Stamp>,
+    occasion: Occasion,
+) -> Stamp {
+    let mut stamp = branch_after(state, disk, origin, replaced, occasion);
+    if let Some(replaced) = replaced {
+        stamp.replace(replaced);
+    }
+    stamp
+}
+
+/// Begins a branch whose number is also above that of `other`.
+fn branch_after(
+    state: &State,
+    disk: DiskId,
+    origin: Option<&Stamp>,
+    other: Option<&Stamp>,
+    occasion: Occasion,
+) -> Stamp {
+    let known = [state.head_of(disk), origin, other].into_iter();
+    let highest = known.flatten().map(|stamp| stamp.order().0).max();
+    let number = highest.unwrap_or(0).saturating_add(1);
+
+    let mut stamp = Stamp::new(disk, number, occasion.branch, occasion.at);
+    stamp.set_image(image_for_stamp(state, disk, origin));
+    if let Some(origin) = origin {
+        stamp.descend_from(origin);
+    }
+    stamp
+}
+
+/// Returns true if the copy that a node has to promote has returned incomplete with its pool.
+pub(super) fn has_lost_its_point(state: &State, disk: DiskId, node: NodeId) -> bool {
+    stamp::is_promotion_interrupted(state, disk)
+        && !state.replica(disk, node).is_some_and(Replica::is_whole)
+}
+
+pub(crate) fn report_stamp(state: &mut State, node: NodeId, report: &StampReport) -> Outcome {
+    let stamp = report.stamp();
+    let disk = stamp.disk;
+    stamp.check()?;
+    if state.node_of_disk(disk) != Some(node) || !state.is_settled_on(disk, node) {
+        return impossible(format!("disk {disk} is not at hand on node {node}"));
     }
 
-    /// Has a node read the closed stamps of a VM that has just become protected. A closed stamp of such a VM proves
-    /// that no guest has written, but an unprotected guest may have begun without a report.
-    pub(crate) fn reread_stamps_of_unheard_guest(&mut self, vm: VmId) {
-        if !self.vms[&vm].may_have_guest() {
-            return;
-        }
-        for disk in self.disks_of_guest(vm) {
-            if self.head_of(disk).is_some_and(|head| !head.is_open()) {
-                self.reread_stamp(disk);
-            }
-        }
+    let history = state.histories.entry(disk).or_insert(DiskHistory {
+        head: stamp.clone(),
+        own: OwnCopy::Unread,
+        is_promotion_interrupted: false,
+    });
+    // Reports may overtake each other.
+    if stamp.is_behind(&history.head) {
+        return impossible(format!("disk {disk} has had a later stamp"));
     }
+    let was_outdated = history.own == OwnCopy::Outdated;
+    history.head = stamp.clone();
+    history.own = match report {
+        StampReport::Current(_) => OwnCopy::Current,
+        StampReport::Outdated(_) if history.own == OwnCopy::Accepted => OwnCopy::Accepted,
+        StampReport::Outdated(_) => OwnCopy::Outdated,
+    };
 
-    /// Checks that each history belongs to a disk.
-    pub(crate) fn check_histories(&self) -> Result<(), String> {
-        for (disk, history) in &self.histories {
-            let exists =
-                self.storage.volumes.contains_key(disk) || self.vm_with_disk(*disk).is_some();
-            if !exists || history.head.disk != *disk {
-                return Err(format!("the unknown disk {disk} has a history"));
-            }
-        }
-        Ok(())
+    // The snapshots of a VM lie beside its disk, and have gone back with it.
+    if history.own == OwnCopy::Outdated {
+        state.seek_snapshots_again(disk.owning_vm());
+    } else if was_outdated {
+        // The right pool has taken the place of the old one.
+        state.seek_lost_snapshots(disk.owning_vm(), stamp.at);
     }
+    if let Some(image) = state.image_in_report(report) {
+        state.follow_root_disk(disk.owning_vm(), image);
+    }
+    Ok(Answer::Done)
+}
+
+/// Has a node read the closed stamps of a VM that has just become protected. A closed stamp of such a VM proves
+/// that no guest has written, but an unprotected guest may have begun without a report.
+pub(crate) fn reread_stamps_of_unheard_guest(state: &mut State, vm: VmId) {
+    if !state.vms[&vm].may_have_guest() {
+        return;
+    }
+    for disk in state.disks_of_guest(vm) {
+        if state.head_of(disk).is_some_and(|head| !head.is_open()) {
+            state.reread_stamp(disk);
+        }
+    }
+}
+
+/// Checks that each history belongs to a disk.
+pub(crate) fn check_histories(state: &State) -> Result<(), String> {
+    for (disk, history) in &state.histories {
+        let exists =
+            state.storage.volumes.contains_key(disk) || state.vm_with_disk(*disk).is_some();
+        if !exists || history.head.disk != *disk {
+            return Err(format!("the unknown disk {disk} has a history"));
+        }
+    }
+    Ok(())
 }

@@ -12,16 +12,10 @@ use crate::{DiskId, ImageId, NodeId, State, VmId};
 
 #[doc(hidden)]
 impl State {
-    /// Returns the image for the stamp of a disk that continues from a copy.
-    pub(super) fn image_for_stamp(&self, disk: DiskId, origin: Option<&Stamp>) -> Option<ImageId> {
-        let vm = self.vm_with_disk(disk)?;
-        self.is_container(vm).then(|| self.image_below(vm, origin))
-    }
-
     /// Returns the image that the own disk of a VM has according to a report.
     pub(crate) fn image_in_report(&self, report: &StampReport) -> Option<ImageId> {
         match report {
-            StampReport::Current(stamp) => self.image_for_stamp(stamp.disk, Some(stamp)),
+            StampReport::Current(stamp) => image_for_stamp(self, stamp.disk, Some(stamp)),
             StampReport::Outdated(_) => None,
         }
     }
@@ -30,18 +24,6 @@ impl State {
     pub fn is_on_present_image(&self, stamp: &Stamp) -> bool {
         let vm = self.vm_with_disk(stamp.disk);
         vm.is_none_or(|vm| self.image_below(vm, Some(stamp)) == vm.image())
-    }
-
-    /// Checks that a guest could use a copy of a disk, as far as its image is concerned.
-    pub(super) fn check_image_of_copy(
-        &self,
-        disk: DiskId,
-        stamp: Option<&Stamp>,
-    ) -> Result<(), String> {
-        match self.vm_with_disk(disk) {
-            Some(vm) => self.check_can_use_image(vm, self.image_below(vm, stamp)),
-            None => Ok(()),
-        }
     }
 
     /// Returns the snapshots of a VM for a client. Those from before an update name their image.
@@ -55,17 +37,6 @@ impl State {
             }
         }
         snapshots
-    }
-
-    /// Returns true while the guest of a container has to wait until its node has read the image in the stamp.
-    pub(crate) fn awaits_image_of_disk(&self, vm: VmId, node: NodeId) -> bool {
-        let disk = DiskId::of_vm(vm);
-        self.has_changed_image(vm)
-            && matches!(
-                self.own_copy(disk),
-                Some(OwnCopy::Unread | OwnCopy::Accepted)
-            )
-            && self.is_settled_on(disk, node)
     }
 
     /// Returns true if the file of a replica may lie on another image than its VM. The next point then fills a new file.
@@ -94,4 +65,39 @@ impl State {
         }
         owner
     }
+}
+
+/// Returns the image for the stamp of a disk that continues from a copy.
+pub(super) fn image_for_stamp(
+    state: &State,
+    disk: DiskId,
+    origin: Option<&Stamp>,
+) -> Option<ImageId> {
+    let vm = state.vm_with_disk(disk)?;
+    state
+        .is_container(vm)
+        .then(|| state.image_below(vm, origin))
+}
+
+/// Checks that a guest could use a copy of a disk, as far as its image is concerned.
+pub(super) fn check_image_of_copy(
+    state: &State,
+    disk: DiskId,
+    stamp: Option<&Stamp>,
+) -> Result<(), String> {
+    match state.vm_with_disk(disk) {
+        Some(vm) => state.check_can_use_image(vm, state.image_below(vm, stamp)),
+        None => Ok(()),
+    }
+}
+
+/// Returns true while the guest of a container has to wait until its node has read the image in the stamp.
+pub(crate) fn awaits_image_of_disk(state: &State, vm: VmId, node: NodeId) -> bool {
+    let disk = DiskId::of_vm(vm);
+    state.has_changed_image(vm)
+        && matches!(
+            state.own_copy(disk),
+            Some(OwnCopy::Unread | OwnCopy::Accepted)
+        )
+        && state.is_settled_on(disk, node)
 }

@@ -39,4 +39,7 @@ pub use planner::{Candidate, CopyContent, CopyPlace, CopyRank, FoundCopy, Loss, 
 pub use record::{Recovery, RecoverySource, VolumeSource};
 pub use rules::{BackupAge, Overwrite};
 
+pub(crate) use history::{check_histories, report_stamp, reread_stamps_of_unheard_guest};
+pub(crate) use images::awaits_image_of_disk;
 pub(crate) use last_copies::advice_on_trash;
+pub(crate) use recovery::check_has_its_data;

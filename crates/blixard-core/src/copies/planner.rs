@@ -8,7 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::history::has_lost_its_point;
+use super::images::check_image_of_copy;
+use super::last_copies::{failure_of_pool, obstacle_of_promotion};
 use super::record::{Recovery, RecoverySource, VolumeSource};
+use super::recovery::check_replica_is_usable;
 use crate::disk::Original;
 use crate::point::{Point, RestoreSource};
 use crate::stamp::Stamp;
@@ -144,57 +148,13 @@ impl State {
         disks
     }
 
-    /// Returns the reason why no guest can use a disk, as the end of a sentence about that disk.
-    fn problem_of_disk(&self, disk: DiskId, reachable: &BTreeSet<NodeId>) -> Option<String> {
-        let node = match self.original_of(disk) {
-            Original::Deleted => return None,
-            Original::Missing(None) => return Some("was on a node that was removed".to_owned()),
-            Original::On(node) | Original::Promoting(node) | Original::Missing(Some(node)) => node,
-        };
-        if !reachable.contains(&node) {
-            return Some(format!("is on node {node}, which does not answer"));
-        }
-        if let Some(failure) = self.failure_of_pool(node, disk) {
-            return Some(format!("is on node {node}, where {failure}"));
-        }
-        if let Some(group) = self.disk_group(disk)
-            && let Some(failure) = self.obstacle_of_promotion(&group)
-        {
-            return Some(format!(
-                "waits on node {node} for a detached volume, but {failure}"
-            ));
-        }
-        if self.has_lost_its_point(disk, node) {
-            return Some(format!(
-                "was to continue from a copy on node {node}, which has returned incomplete with its pool"
-            ));
-        }
-
-        let vm = self.vm_with_disk(self.group_id_of(disk));
-        if vm.is_some_and(|vm| self.points_of(vm.id).is_restoring()) {
-            return None;
-        }
-        if self.is_outdated(disk) {
-            if let Err(reason) = self.check_image_of_copy(disk, self.head_of(disk)) {
-                return Some(format!("on node {node} cannot be used, because {reason}"));
-            }
-            return Some(format!(
-                "on node {node} is an old copy, and lacks later writes"
-            ));
-        }
-        let is_lost = self
-            .vm_with_disk(disk)
-            .is_some_and(|vm| self.has_lost_disk(vm));
-        (is_lost || self.lacks_its_content(disk)).then(|| "is lost".to_owned())
-    }
-
     /// Returns the reason why a VM cannot run on its present disks.
     pub fn problem_of_disks(&self, vm: &Vm, reachable: &BTreeSet<NodeId>) -> Option<String> {
         if vm.desired.deleting {
             return None;
         }
         self.needed_disks(vm).into_iter().find_map(|disk| {
-            let problem = self.problem_of_disk(disk, reachable)?;
+            let problem = problem_of_disk(self, disk, reachable)?;
             Some(match self.storage.volumes.get(&disk) {
                 Some(volume) => format!("its volume {} {problem}", volume.definition.name),
                 None => format!("its disk {problem}"),
@@ -202,28 +162,10 @@ impl State {
         })
     }
 
-    /// Describes the content of a snapshot or backup of a VM.
-    fn content_of_point(&self, vm: &Vm, point: &Point) -> CopyContent {
-        let mut disks = BTreeMap::from([(DiskId::of_vm(vm.id), point.own_stamp().cloned())]);
-        for (id, volume) in self.volumes_of(vm.id) {
-            let serial = &volume.serial;
-            if point.volumes.iter().any(|own| own.serial == *serial) {
-                let mut stamps = point.stamps.iter();
-                let stamped = stamps.find(|disk| disk.volume.as_ref() == Some(serial));
-                disks.insert(id, stamped.map(|disk| disk.stamp.clone()));
-            }
-        }
-        CopyContent {
-            at: Some(point.created_at),
-            disks,
-            version: None,
-        }
-    }
-
     /// Describes a snapshot or backup as a copy of a VM. It is of no use if the VM lacks one of its volumes.
     pub fn copy_of_point(&self, vm: &Vm, place: CopyPlace, point: &Point) -> FoundCopy {
         let fits = self.check_volumes_of_point(vm, &point.volumes);
-        let content = fits.map(|()| self.content_of_point(vm, point));
+        let content = fits.map(|()| content_of_point(self, vm, point));
         FoundCopy {
             place,
             content: content.map_err(|rejection| rejection.to_string()),
@@ -238,7 +180,7 @@ impl State {
         };
         // Only the end of a promotion shows which snapshots have come with the copy.
         let is_arriving = self.storage.promotions.contains_key(&own);
-        if is_arriving || !reachable.contains(&node) || self.failure_of_pool(node, own).is_some() {
+        if is_arriving || !reachable.contains(&node) || failure_of_pool(self, node, own).is_some() {
             return Vec::new();
         }
         let snapshots = self.points_of(vm.id).snapshots.iter();
@@ -260,50 +202,10 @@ impl State {
         nodes
     }
 
-    /// Returns the copies of a VM that the state knows. It does not know the points of replicas, nor the trash.
-    fn recorded_copies(&self, vm: &Vm, reachable: &BTreeSet<NodeId>) -> Vec<FoundCopy> {
-        let disks = self.needed_disks(vm);
-        let mut found = Vec::new();
-        for node in self.nodes_with_disks_of(vm).intersection(reachable) {
-            let mut own = CopyContent::default();
-            let mut replica = CopyContent::default();
-            for disk in disks.iter().copied() {
-                let head = self.head_of(disk);
-                if self.original_of(disk) == Original::On(*node) {
-                    own.disks.insert(disk, head.cloned());
-                } else if self.node_of_disk(disk) == Some(*node) {
-                    if self.is_outdated(disk) {
-                        own.disks.insert(disk, None);
-                    }
-                } else if self
-                    .replica(disk, *node)
-                    .is_some_and(|copy| copy.is_whole())
-                {
-                    // A replica is seconds behind, unless its node finds otherwise.
-                    replica.disks.insert(disk, head.cloned());
-                }
-            }
-            for (place, content) in [
-                (CopyPlace::Disk(*node), own),
-                (CopyPlace::Replica(*node), replica),
-            ] {
-                let content = Ok(content);
-                found.push(FoundCopy { place, content });
-            }
-        }
-
-        found.extend(self.snapshots_as_copies(vm, reachable));
-        if let Some(last) = &self.points_of(vm.id).last_backup {
-            let place = CopyPlace::Backup(last.target.clone(), Some(last.point.id));
-            found.push(self.copy_of_point(vm, place, &last.point));
-        }
-        found
-    }
-
     /// Returns the reason why a VM cannot run on its present disks, with the next step.
     pub fn advice_on_vm(&self, vm: &Vm, reachable: &BTreeSet<NodeId>) -> Option<String> {
         let problem = self.problem_of_disks(vm, reachable)?;
-        let found = self.recorded_copies(vm, reachable);
+        let found = recorded_copies(self, vm, reachable);
         let options = self.plan_recovery_of(vm, &found, reachable, UnixMs(0));
         let name = &vm.name;
         if let Some(best) = options.best() {
@@ -318,7 +220,7 @@ impl State {
         // A recovery leaves a volume behind only with a copy of the VM's own disk, or with an empty one in its place.
         if !self.is_disk_made(vm.id) {
             let mut disks = self.needed_disks(vm).into_iter();
-            let lost = disks.find(|disk| self.problem_of_disk(*disk, reachable).is_some())?;
+            let lost = disks.find(|disk| problem_of_disk(self, *disk, reachable).is_some())?;
             let detach = self.name_of_disk(lost)?.command("detach");
             advice += &format!(", and {detach} goes on without the volume");
         }
@@ -412,6 +314,108 @@ impl State {
     }
 }
 
+/// Returns the reason why no guest can use a disk, as the end of a sentence about that disk.
+fn problem_of_disk(state: &State, disk: DiskId, reachable: &BTreeSet<NodeId>) -> Option<String> {
+    let node = match state.original_of(disk) {
+        Original::Deleted => return None,
+        Original::Missing(None) => return Some("was on a node that was removed".to_owned()),
+        Original::On(node) | Original::Promoting(node) | Original::Missing(Some(node)) => node,
+    };
+    if !reachable.contains(&node) {
+        return Some(format!("is on node {node}, which does not answer"));
+    }
+    if let Some(failure) = failure_of_pool(state, node, disk) {
+        return Some(format!("is on node {node}, where {failure}"));
+    }
+    if let Some(group) = state.disk_group(disk)
+        && let Some(failure) = obstacle_of_promotion(state, &group)
+    {
+        return Some(format!(
+            "waits on node {node} for a detached volume, but {failure}"
+        ));
+    }
+    if has_lost_its_point(state, disk, node) {
+        return Some(format!(
+            "was to continue from a copy on node {node}, which has returned incomplete with its pool"
+        ));
+    }
+
+    let vm = state.vm_with_disk(state.group_id_of(disk));
+    if vm.is_some_and(|vm| state.points_of(vm.id).is_restoring()) {
+        return None;
+    }
+    if state.is_outdated(disk) {
+        if let Err(reason) = check_image_of_copy(state, disk, state.head_of(disk)) {
+            return Some(format!("on node {node} cannot be used, because {reason}"));
+        }
+        return Some(format!(
+            "on node {node} is an old copy, and lacks later writes"
+        ));
+    }
+    let is_lost = state
+        .vm_with_disk(disk)
+        .is_some_and(|vm| state.has_lost_disk(vm));
+    (is_lost || state.lacks_its_content(disk)).then(|| "is lost".to_owned())
+}
+
+/// Describes the content of a snapshot or backup of a VM.
+fn content_of_point(state: &State, vm: &Vm, point: &Point) -> CopyContent {
+    let mut disks = BTreeMap::from([(DiskId::of_vm(vm.id), point.own_stamp().cloned())]);
+    for (id, volume) in state.volumes_of(vm.id) {
+        let serial = &volume.serial;
+        if point.volumes.iter().any(|own| own.serial == *serial) {
+            let mut stamps = point.stamps.iter();
+            let stamped = stamps.find(|disk| disk.volume.as_ref() == Some(serial));
+            disks.insert(id, stamped.map(|disk| disk.stamp.clone()));
+        }
+    }
+    CopyContent {
+        at: Some(point.created_at),
+        disks,
+        version: None,
+    }
+}
+
+/// Returns the copies of a VM that the state knows. It does not know the points of replicas, nor the trash.
+fn recorded_copies(state: &State, vm: &Vm, reachable: &BTreeSet<NodeId>) -> Vec<FoundCopy> {
+    let disks = state.needed_disks(vm);
+    let mut found = Vec::new();
+    for node in state.nodes_with_disks_of(vm).intersection(reachable) {
+        let mut own = CopyContent::default();
+        let mut replica = CopyContent::default();
+        for disk in disks.iter().copied() {
+            let head = state.head_of(disk);
+            if state.original_of(disk) == Original::On(*node) {
+                own.disks.insert(disk, head.cloned());
+            } else if state.node_of_disk(disk) == Some(*node) {
+                if state.is_outdated(disk) {
+                    own.disks.insert(disk, None);
+                }
+            } else if state
+                .replica(disk, *node)
+                .is_some_and(|copy| copy.is_whole())
+            {
+                // A replica is seconds behind, unless its node finds otherwise.
+                replica.disks.insert(disk, head.cloned());
+            }
+        }
+        for (place, content) in [
+            (CopyPlace::Disk(*node), own),
+            (CopyPlace::Replica(*node), replica),
+        ] {
+            let content = Ok(content);
+            found.push(FoundCopy { place, content });
+        }
+    }
+
+    found.extend(state.snapshots_as_copies(vm, reachable));
+    if let Some(last) = &state.points_of(vm.id).last_backup {
+        let place = CopyPlace::Backup(last.target.clone(), Some(last.point.id));
+        found.push(state.copy_of_point(vm, place, &last.point));
+    }
+    found
+}
+
 /// Key that sorts the copies of a disk.
 pub type CopyRank = (Option<(u32, u64)>, Option<(u32, u64)>);
 
@@ -486,7 +490,7 @@ impl Planner<'_> {
     }
 
     fn is_at_hand(&self, disk: DiskId) -> bool {
-        self.state.problem_of_disk(disk, self.reachable).is_none()
+        problem_of_disk(self.state, disk, self.reachable).is_none()
     }
 
     /// Returns true if a replica was made while nothing wrote to the disks, and nothing has since.
@@ -564,7 +568,7 @@ impl Planner<'_> {
         let mut replicas = Vec::new();
         for (place, content) in copies {
             if let (CopyPlace::Replica(node), Some(stamp)) = (place, content.disks.get(&disk))
-                && state.check_replica_is_usable(disk, *node).is_ok()
+                && check_replica_is_usable(state, disk, *node).is_ok()
             {
                 replicas.push((state.rank_of_copy(disk, stamp.as_ref()), content.at, *node));
             }
@@ -600,7 +604,7 @@ impl Planner<'_> {
         if let Some(stamp) = content.disks.get(&own)
             && !matches!(place, CopyPlace::Backup(..))
         {
-            self.state.check_image_of_copy(own, stamp.as_ref())?;
+            check_image_of_copy(self.state, own, stamp.as_ref())?;
         }
 
         let mut recovery = Recovery {

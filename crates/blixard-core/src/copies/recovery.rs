@@ -1,5 +1,6 @@
 //! The checks that a recovery has to pass, and the starts that need one.
 
+use super::last_copies::{obstacle_of_pool, way_to_awaited_volume};
 use super::record::{Recovery, RecoverySource, VolumeSource};
 use crate::disk::{DiskGroup, Original};
 use crate::limits::{Checked, impossible};
@@ -19,39 +20,12 @@ impl State {
             && !self.points_of(vm.id).is_restoring()
     }
 
-    /// Returns a disk of a VM's guest that is older than it has been, or was never written.
-    fn outdated_disk_of(&self, vm: VmId) -> Option<DiskId> {
-        let mut disks = self.disks_of_guest(vm).into_iter();
-        disks.find(|disk| self.lacks_its_content(*disk))
-    }
-
     /// Returns true if a recovery has to wait for the end of a VM's guest. A VM whose failover waits for its promotion
     /// has no guest, and its node reports no end of one.
     pub fn has_guest_to_stop(&self, vm: &Vm) -> bool {
         let awaits_promotion = self.storage.promotions.contains_key(&DiskId::of_vm(vm.id))
             && !self.moves.active.contains_key(&vm.id);
         vm.may_have_guest() && !awaits_promotion
-    }
-
-    /// Refuses the start of a VM that would run on an old or empty disk.
-    pub(crate) fn check_has_its_data(&self, id: VmId) -> Checked {
-        if !self.has_stamps() {
-            return Ok(());
-        }
-        let Some(vm) = self.vms.get(&id) else {
-            return Ok(());
-        };
-        // A VM that waits for a failover starts with it.
-        let is_lost = self.has_lost_disk(vm) && !self.awaits_failover(vm);
-        if !is_lost && self.outdated_disk_of(id).is_none() {
-            return Ok(());
-        }
-        let advice = self.advice_on_vm(vm, &self.nodes_in_reach());
-        impossible(format!(
-            "VM {} cannot start: {}",
-            vm.name,
-            advice.unwrap_or_default()
-        ))
     }
 
     /// Checks that the image and the volumes for which the restore of a VM waits can arrive.
@@ -90,7 +64,7 @@ impl State {
                 ));
             }
         }
-        match self.way_to_awaited_volume(id, &self.nodes_in_reach()) {
+        match way_to_awaited_volume(self, id, &self.nodes_in_reach()) {
             Some(obstacle) if self.has_stamps() => Err(obstacle),
             _ => Ok(()),
         }
@@ -112,7 +86,7 @@ impl State {
         }
         self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
         for (disk, source) in &recovery.volumes {
-            self.check_volume_source(vm, *disk, *source)?;
+            check_volume_source(self, vm, *disk, *source)?;
         }
 
         let own = DiskId::of_vm(vm.id);
@@ -130,7 +104,7 @@ impl State {
             RecoverySource::Replica => {
                 let group = self.group_of_recovery(recovery)?;
                 for disk in &group.disks {
-                    self.check_replica_is_usable(disk.id, node)?;
+                    check_replica_is_usable(self, disk.id, node)?;
                 }
                 self.check_can_run(vm, &self.definition(vm), node)
             }
@@ -142,7 +116,7 @@ impl State {
                 let volumes = Vec::from_iter(recovery.volumes_of_copy());
                 self.check_entry_fits(vm, node, &volumes)
             }
-            RecoverySource::Point(source) => self.check_point_fits(vm, source, recovery),
+            RecoverySource::Point(source) => check_point_fits(self, vm, source, recovery),
         }
     }
 
@@ -157,96 +131,128 @@ impl State {
         }
         Ok(group)
     }
+}
 
-    fn check_volume_source(&self, vm: &Vm, disk: DiskId, source: VolumeSource) -> Checked {
-        let mut volumes = self.volumes_of(vm.id);
-        if !volumes.any(|(id, _)| id == disk) {
-            return impossible(format!("the volumes of VM {} have changed", vm.name));
+/// Returns a disk of a VM's guest that is older than it has been, or was never written.
+fn outdated_disk_of(state: &State, vm: VmId) -> Option<DiskId> {
+    let mut disks = state.disks_of_guest(vm).into_iter();
+    disks.find(|disk| state.lacks_its_content(*disk))
+}
+
+/// Refuses the start of a VM that would run on an old or empty disk.
+pub(crate) fn check_has_its_data(state: &State, id: VmId) -> Checked {
+    if !state.has_stamps() {
+        return Ok(());
+    }
+    let Some(vm) = state.vms.get(&id) else {
+        return Ok(());
+    };
+    // A VM that waits for a failover starts with it.
+    let is_lost = state.has_lost_disk(vm) && !state.awaits_failover(vm);
+    if !is_lost && outdated_disk_of(state, id).is_none() {
+        return Ok(());
+    }
+    let advice = state.advice_on_vm(vm, &state.nodes_in_reach());
+    impossible(format!(
+        "VM {} cannot start: {}",
+        vm.name,
+        advice.unwrap_or_default()
+    ))
+}
+
+fn check_volume_source(state: &State, vm: &Vm, disk: DiskId, source: VolumeSource) -> Checked {
+    let mut volumes = state.volumes_of(vm.id);
+    if !volumes.any(|(id, _)| id == disk) {
+        return impossible(format!("the volumes of VM {} have changed", vm.name));
+    }
+    match source {
+        VolumeSource::Replica(node) => check_replica_is_usable(state, disk, node),
+        VolumeSource::SameCopy | VolumeSource::Detached => Ok(()),
+    }
+}
+
+/// Checks that a node keeps a replica of a disk, and can read it. The state need not count that replica as whole:
+/// after a pool has gone back, each disk of a group is complete, although they are not from one instant.
+pub(super) fn check_replica_is_usable(state: &State, disk: DiskId, node: NodeId) -> Checked {
+    let name = state.name_of_disk(disk).ok_or(Rejection::UnknownVm)?;
+    // A restore on the node of a replica drops that replica, and may then fail. The node keeps the replica for as long
+    // as it has a snapshot that its VM has yet to get.
+    let mut salvages = state.storage.salvages.values();
+    let is_kept = state.node_of_disk(disk) == Some(node)
+        && salvages.any(|salvage| DiskId::of_vm(salvage.vm) == disk && salvage.at.node == node);
+    if !state
+        .replica(disk, node)
+        .is_some_and(|replica| replica.is_wanted() || is_kept)
+    {
+        return impossible(format!("node {node} has no replica of {name}"));
+    }
+    match state.pools.obstacle_of_copy(node, disk) {
+        Some(obstacle) => impossible(format!("node {node} cannot use its replica: {obstacle}")),
+        None => Ok(()),
+    }
+}
+
+/// Checks that a node can write a snapshot, a backup or an empty disk for a VM.
+fn check_point_fits(
+    state: &State,
+    vm: &Vm,
+    source: &RestoreSource,
+    recovery: &Recovery,
+) -> Checked {
+    let name = &vm.name;
+    let node = recovery.node;
+    let is_here = vm.placement.is_some_and(|at| at.node == node);
+    let definition = state.definition(vm);
+    if definition.disks.is_empty() {
+        return impossible(format!("VM {name} has no disk"));
+    }
+    match source {
+        RestoreSource::Empty => {}
+        RestoreSource::Backup(target, _) => {
+            state.check_target_in(name.project(), target)?;
+            state.target(target)?;
         }
-        match source {
-            VolumeSource::Replica(node) => self.check_replica_is_usable(disk, node),
-            VolumeSource::SameCopy | VolumeSource::Detached => Ok(()),
+        RestoreSource::Snapshot(of, point) if *of == vm.id && is_here => {
+            state.snapshot(vm, *point)?;
+        }
+        _ => return impossible(format!("node {node} does not have that copy of VM {name}")),
+    }
+
+    let own = DiskId::of_vm(vm.id);
+    let disks = Vec::from_iter([own].into_iter().chain(recovery.volumes_of_copy()));
+    // A failed pool comes first, because it may be the reason why other work on the node does not end.
+    for disk in &disks {
+        let pool = state.pool_of_disk(*disk).unwrap_or_default();
+        if let Some(obstacle) = obstacle_of_pool(state, node, &pool) {
+            return impossible(format!("on node {node}, {obstacle}"));
         }
     }
 
-    /// Checks that a node keeps a replica of a disk, and can read it. The state need not count that replica as whole:
-    /// after a pool has gone back, each disk of a group is complete, although they are not from one instant.
-    pub(super) fn check_replica_is_usable(&self, disk: DiskId, node: NodeId) -> Checked {
-        let name = self.name_of_disk(disk).ok_or(Rejection::UnknownVm)?;
-        // A restore on the node of a replica drops that replica, and may then fail. The node keeps the replica for as long
-        // as it has a snapshot that its VM has yet to get.
-        let mut salvages = self.storage.salvages.values();
-        let is_kept = self.node_of_disk(disk) == Some(node)
-            && salvages.any(|salvage| DiskId::of_vm(salvage.vm) == disk && salvage.at.node == node);
-        if !self
-            .replica(disk, node)
-            .is_some_and(|replica| replica.is_wanted() || is_kept)
-        {
-            return impossible(format!("node {node} has no replica of {name}"));
-        }
-        match self.pools.obstacle_of_copy(node, disk) {
-            Some(obstacle) => impossible(format!("node {node} cannot use its replica: {obstacle}")),
-            None => Ok(()),
-        }
-    }
-
-    /// Checks that a node can write a snapshot, a backup or an empty disk for a VM.
-    fn check_point_fits(&self, vm: &Vm, source: &RestoreSource, recovery: &Recovery) -> Checked {
-        let name = &vm.name;
-        let node = recovery.node;
-        let is_here = vm.placement.is_some_and(|at| at.node == node);
-        let definition = self.definition(vm);
-        if definition.disks.is_empty() {
-            return impossible(format!("VM {name} has no disk"));
-        }
-        match source {
-            RestoreSource::Empty => {}
-            RestoreSource::Backup(target, _) => {
-                self.check_target_in(name.project(), target)?;
-                self.target(target)?;
-            }
-            RestoreSource::Snapshot(of, point) if *of == vm.id && is_here => {
-                self.snapshot(vm, *point)?;
-            }
-            _ => return impossible(format!("node {node} does not have that copy of VM {name}")),
-        }
-
-        let own = DiskId::of_vm(vm.id);
-        let disks = Vec::from_iter([own].into_iter().chain(recovery.volumes_of_copy()));
-        // A failed pool comes first, because it may be the reason why other work on the node does not end.
-        for disk in &disks {
-            let pool = self.pool_of_disk(*disk).unwrap_or_default();
-            if let Some(obstacle) = self.obstacle_of_pool(node, &pool) {
+    let mut needed = Space::default();
+    for disk in disks {
+        let pool = state.pool_of_disk(disk).unwrap_or_default();
+        if state.node_of_disk(disk) == Some(node) {
+            // The present file has to go to the trash, even if the disk is to get another pool.
+            let is_lost = state
+                .pools
+                .location(node, disk)
+                .is_some_and(|place| place.is_lost);
+            if !is_lost && let Some(obstacle) = state.pools.obstacle_of_copy(node, disk) {
                 return impossible(format!("on node {node}, {obstacle}"));
             }
+            continue;
         }
-
-        let mut needed = Space::default();
-        for disk in disks {
-            let pool = self.pool_of_disk(disk).unwrap_or_default();
-            if self.node_of_disk(disk) == Some(node) {
-                // The present file has to go to the trash, even if the disk is to get another pool.
-                let is_lost = self
-                    .pools
-                    .location(node, disk)
-                    .is_some_and(|place| place.is_lost);
-                if !is_lost && let Some(obstacle) = self.pools.obstacle_of_copy(node, disk) {
-                    return impossible(format!("on node {node}, {obstacle}"));
-                }
-                continue;
-            }
-            self.check_no_work_on(disk, node)?;
-            // A replica has reserved the space.
-            if self.replica(disk, node).is_none() {
-                let volume = self.storage.volumes.get(&disk);
-                let mib = volume.map_or(definition.disk_mib(), |volume| volume.definition.size.0);
-                needed.add(&pool, mib);
-            }
+        state.check_no_work_on(disk, node)?;
+        // A replica has reserved the space.
+        if state.replica(disk, node).is_none() {
+            let volume = state.storage.volumes.get(&disk);
+            let mib = volume.map_or(definition.disk_mib(), |volume| volume.definition.size.0);
+            needed.add(&pool, mib);
         }
-        self.check_space(node, &needed)?;
-        if is_here {
-            return Ok(());
-        }
-        self.check_can_run(vm, &definition, node)
     }
+    state.check_space(node, &needed)?;
+    if is_here {
+        return Ok(());
+    }
+    state.check_can_run(vm, &definition, node)
 }

@@ -59,30 +59,10 @@ impl State {
         // Until the VM has collected the snapshot of its last writes, only the old node has that snapshot. The pool of
         // the old node may have returned without the snapshot since the report.
         let is_there = |snapshot: PointId| in_folder.contains(&snapshot);
-        if incoming.supersedes(held) || self.is_in_snapshot(held, is_there) {
+        if incoming.supersedes(held) || is_in_snapshot(self, held, is_there) {
             return Overwrite::Allowed;
         }
         Overwrite::SetAside
-    }
-
-    /// Returns true if a snapshot that no schedule deletes has all content of a copy. A snapshot that the VM has not
-    /// collected yet counts if `is_there` accepts it.
-    fn is_in_snapshot(&self, copy: &Stamp, is_there: impl Fn(PointId) -> bool) -> bool {
-        let vm = match self.storage.volumes.get(&copy.disk) {
-            Some(volume) => volume.vm,
-            None => Some(copy.disk.owning_vm()),
-        };
-        let listed = vm.into_iter().flat_map(|vm| &self.points_of(vm).snapshots);
-        let listed = listed.filter(|snapshot| snapshot.schedule.is_none());
-        let salvages = self.storage.salvages.values();
-        let last_writes = salvages.filter(|salvage| salvage.name.is_none());
-        let uncollected = last_writes.filter_map(|salvage| salvage.saved.as_ref());
-
-        listed
-            .map(|snapshot| &snapshot.point)
-            .chain(uncollected.filter(|point| is_there(point.id)))
-            .flat_map(|point| &point.stamps)
-            .any(|disk| disk.stamp.contains(copy))
     }
 
     /// Returns true if a copy may expire: the disk is at hand and has superseded it, or a user has deleted the disk.
@@ -103,7 +83,7 @@ impl State {
             head => head,
         };
         history.own == OwnCopy::Current && head.supersedes(copy)
-            || self.is_in_snapshot(copy, |_| true)
+            || is_in_snapshot(self, copy, |_| true)
     }
 
     /// Returns true if each disk of a point is superseded by one of the `kept` points, or may expire without them.
@@ -184,4 +164,24 @@ impl State {
             && copy.is_on_branch_of(&history.head)
             && copy.contains(&history.head)
     }
+}
+
+/// Returns true if a snapshot that no schedule deletes has all content of a copy. A snapshot that the VM has not
+/// collected yet counts if `is_there` accepts it.
+fn is_in_snapshot(state: &State, copy: &Stamp, is_there: impl Fn(PointId) -> bool) -> bool {
+    let vm = match state.storage.volumes.get(&copy.disk) {
+        Some(volume) => volume.vm,
+        None => Some(copy.disk.owning_vm()),
+    };
+    let listed = vm.into_iter().flat_map(|vm| &state.points_of(vm).snapshots);
+    let listed = listed.filter(|snapshot| snapshot.schedule.is_none());
+    let salvages = state.storage.salvages.values();
+    let last_writes = salvages.filter(|salvage| salvage.name.is_none());
+    let uncollected = last_writes.filter_map(|salvage| salvage.saved.as_ref());
+
+    listed
+        .map(|snapshot| &snapshot.point)
+        .chain(uncollected.filter(|point| is_there(point.id)))
+        .flat_map(|point| &point.stamps)
+        .any(|disk| disk.stamp.contains(copy))
 }

@@ -11,57 +11,57 @@ impl State {
     pub fn version_at_rest(&self, group: &DiskGroup) -> Option<BlobHash> {
         let vm = group.vm().and_then(|vm| self.vms.get(&vm));
         if let Some(vm) = vm {
-            let has_no_guest = vm.is_run_over() || self.stopped_move(vm).is_some();
+            let has_no_guest = vm.is_run_over() || stopped_move(self, vm).is_some();
             if !has_no_guest || self.points_of(vm.id).is_restoring() {
                 return None;
             }
         }
 
         let facts = if self.level >= FeatureLevel::FOURTH {
-            self.facts_of_version(group, vm)
+            facts_of_version(self, group, vm)
         } else {
-            self.facts_of_released_version(group, vm).into_bytes()
+            facts_of_released_version(self, group, vm).into_bytes()
         };
         Some(BlobHash(*blake3::hash(&facts).as_bytes()))
     }
+}
 
-    /// Returns the id of a move for which the guest of a VM has stopped.
-    fn stopped_move(&self, vm: &Vm) -> Option<PointId> {
-        let migration = self.moves.active.get(&vm.id)?;
-        (migration.stage == MoveStage::Stopped).then_some(migration.id)
-    }
+/// Returns the id of a move for which the guest of a VM has stopped.
+fn stopped_move(state: &State, vm: &Vm) -> Option<PointId> {
+    let migration = state.moves.active.get(&vm.id)?;
+    (migration.stage == MoveStage::Stopped).then_some(migration.id)
+}
 
-    fn last_job(&self, vm: &Vm) -> Option<PointId> {
-        self.points_of(vm.id).ended.back().map(|job| job.id)
-    }
+fn last_job(state: &State, vm: &Vm) -> Option<PointId> {
+    state.points_of(vm.id).ended.back().map(|job| job.id)
+}
 
-    fn facts_of_version(&self, group: &DiskGroup, vm: Option<&Vm>) -> Vec<u8> {
-        let of_vm = vm.map(|vm| {
-            // A restart policy starts several guests in one run. The end of the last one tells them apart.
-            let end = vm.observed.as_ref().map(|it| (it.since, it.restarts));
-            let work = (self.stopped_move(vm), self.last_job(vm));
-            (vm.epoch, vm.desired.run, end, work)
-        });
-        let of_disks = group.disks.iter().map(|disk| {
-            let volume = self.storage.volumes.get(&disk.id);
-            (disk.id, disk.size.0, volume.map(|it| it.releases))
-        });
-        postcard::to_stdvec(&(group.node, of_vm, Vec::from_iter(of_disks)))
-            .expect("plain data always encodes into memory")
-    }
+fn facts_of_version(state: &State, group: &DiskGroup, vm: Option<&Vm>) -> Vec<u8> {
+    let of_vm = vm.map(|vm| {
+        // A restart policy starts several guests in one run. The end of the last one tells them apart.
+        let end = vm.observed.as_ref().map(|it| (it.since, it.restarts));
+        let work = (stopped_move(state, vm), last_job(state, vm));
+        (vm.epoch, vm.desired.run, end, work)
+    });
+    let of_disks = group.disks.iter().map(|disk| {
+        let volume = state.storage.volumes.get(&disk.id);
+        (disk.id, disk.size.0, volume.map(|it| it.releases))
+    });
+    postcard::to_stdvec(&(group.node, of_vm, Vec::from_iter(of_disks)))
+        .expect("plain data always encodes into memory")
+}
 
-    /// Returns the text that release 0.3.0 hashes. Nodes of both releases must get the same version.
-    fn facts_of_released_version(&self, group: &DiskGroup, vm: Option<&Vm>) -> String {
-        let mut facts = format!("{:?}", group.node);
-        if let Some(vm) = vm {
-            facts.extend(self.stopped_move(vm).map(|id| format!(" {id}")));
-            facts += &format!(" {} {} {:?}", vm.epoch, vm.desired.run, self.last_job(vm));
-        }
-        for disk in &group.disks {
-            let volume = self.storage.volumes.get(&disk.id);
-            let releases = volume.map(|volume| volume.releases);
-            facts += &format!(" {} {} {releases:?}", disk.id, disk.size);
-        }
-        facts
+/// Returns the text that release 0.3.0 hashes. Nodes of both releases must get the same version.
+fn facts_of_released_version(state: &State, group: &DiskGroup, vm: Option<&Vm>) -> String {
+    let mut facts = format!("{:?}", group.node);
+    if let Some(vm) = vm {
+        facts.extend(stopped_move(state, vm).map(|id| format!(" {id}")));
+        facts += &format!(" {} {} {:?}", vm.epoch, vm.desired.run, last_job(state, vm));
     }
+    for disk in &group.disks {
+        let volume = state.storage.volumes.get(&disk.id);
+        let releases = volume.map(|volume| volume.releases);
+        facts += &format!(" {} {} {releases:?}", disk.id, disk.size);
+    }
+    facts
 }

@@ -1,10 +1,11 @@
 //! Applies the plan for a new or changed VM.
 
-use super::plan::DefinitionPlan;
+use super::plan::{self, DefinitionPlan};
+use super::update::begin_update;
 use crate::cluster::{Actor, FeatureLevel};
 use crate::disk::Update;
 use crate::vm::{DefineVm, Difference};
-use crate::{Answer, Outcome, State, UnixMs};
+use crate::{Answer, Outcome, State, UnixMs, lifecycle};
 
 impl State {
     pub(crate) fn define_vm(&mut self, command: &DefineVm, at: UnixMs) -> Outcome {
@@ -14,7 +15,7 @@ impl State {
             update,
         } = self.plan_definition(command)?;
         if command.is_new {
-            return self.add_vm(record, command.start, at);
+            return lifecycle::add_vm(self, record, command.start, at);
         }
         let id = command.id;
         let Some(image) = update else {
@@ -27,7 +28,7 @@ impl State {
         let Some(successor) = command.successor else {
             let job = self.job_of_update(command, at);
             self.replace_vm(record)?;
-            self.begin_update(id, job, image);
+            begin_update(self, id, job, image);
             return Ok(Answer::Redefined { id, differences });
         };
 
@@ -43,28 +44,32 @@ impl State {
         let Some(vm) = self.vms.get(&command.id) else {
             return Vec::new();
         };
-        let completed = self
-            .completed(command, Some(vm))
-            .map(|(_, definition, _)| definition);
+        let completed =
+            plan::completed(self, command, Some(vm)).map(|(_, definition, _)| definition);
         self.definition(vm)
             .differences(completed.as_ref().unwrap_or(&command.definition))
     }
+}
 
-    /// Changes a VM, and notes a retention that an admin sets.
-    pub(crate) fn define_vm_by(&mut self, by: Actor, command: &DefineVm, at: UnixMs) -> Outcome {
-        let policy_in = |state: &Self| state.definition(state.vms.get(&command.id)?).backup.clone();
-        let earlier_keep = policy_in(self).map(|policy| policy.keep);
-        let answer = self.define_vm(command, at)?;
+/// Changes a VM, and notes a retention that an admin sets.
+pub(crate) fn define_vm_by(
+    state: &mut State,
+    by: Actor,
+    command: &DefineVm,
+    at: UnixMs,
+) -> Outcome {
+    let policy_in = |state: &State| state.definition(state.vms.get(&command.id)?).backup.clone();
+    let earlier_keep = policy_in(state).map(|policy| policy.keep);
+    let answer = state.define_vm(command, at)?;
 
-        // A schedule that begins, as after a pause, says nothing about the backups of earlier schedules.
-        let is_new_schedule = earlier_keep.is_none() && self.level >= FeatureLevel::FIFTH;
-        if self.level >= FeatureLevel::FOURTH
-            && !is_new_schedule
-            && self.is_admin(by, at)
-            && policy_in(self).is_some_and(|it| Some(it.keep) != earlier_keep)
-        {
-            self.record_admin_retention(command.id, at);
-        }
-        Ok(answer)
+    // A schedule that begins, as after a pause, says nothing about the backups of earlier schedules.
+    let is_new_schedule = earlier_keep.is_none() && state.level >= FeatureLevel::FIFTH;
+    if state.level >= FeatureLevel::FOURTH
+        && !is_new_schedule
+        && state.is_admin(by, at)
+        && policy_in(state).is_some_and(|it| Some(it.keep) != earlier_keep)
+    {
+        state.record_admin_retention(command.id, at);
     }
+    Ok(answer)
 }

@@ -12,4 +12,6 @@ mod update;
 
 pub use plan::DefinitionPlan;
 
+pub(crate) use change::define_vm_by;
 pub(crate) use check::definition;
+pub(crate) use released::{change_vm, create_vm};

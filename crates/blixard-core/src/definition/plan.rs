@@ -1,6 +1,7 @@
 //! Plans the creation or change of a VM. A dry run and apply use the same plan.
 
 use super::check;
+use super::update::{is_update, update_steps};
 use crate::cluster::FeatureLevel;
 use crate::document::{ConfigFile, ConfigSource};
 use crate::image::Image;
@@ -9,7 +10,10 @@ use crate::vm::{
     self, Applies, DefineVm, Difference, Firmware, GuestSize, Mebibytes, Network, Record, Resize,
     Vm, VmDefinition,
 };
-use crate::{Change, DiskId, ImageId, Rejection, State, UnixMs, VmId};
+use crate::{
+    Change, DiskId, ImageId, Rejection, State, UnixMs, VmId, device, network, placement, project,
+    volume,
+};
 
 /// Result that a [`DefineVm`] would have.
 #[derive(Debug, Clone)]
@@ -43,14 +47,14 @@ impl State {
     /// # Errors
     /// The reason why apply would reject the command.
     pub fn plan_definition(&self, command: &DefineVm) -> Result<DefinitionPlan, Rejection> {
-        if self.is_update(command) {
-            return self.plan_update(command);
+        if is_update(self, command) {
+            return plan_update(self, command);
         }
         if !command.is_new {
-            return self.plan_change(command);
+            return plan_change(self, command);
         }
-        let (image, definition, files) = self.completed(command, None)?;
-        let record = self.new_record(command.id, definition, image.id, files)?;
+        let (image, definition, files) = completed(self, command, None)?;
+        let record = new_record(self, command.id, definition, image.id, files)?;
         Ok(DefinitionPlan {
             record,
             differences: Vec::new(),
@@ -61,7 +65,7 @@ impl State {
     /// Returns the path of the first property in a command that exceeds its limits.
     pub fn invalid_field(&self, command: &DefineVm) -> Option<&'static str> {
         let before = self.vms.get(&command.id);
-        let (image, definition, files) = self.completed(command, before).ok()?;
+        let (image, definition, files) = completed(self, command, before).ok()?;
         let invalid = check::definition(&definition, &files, &image).err()?;
         Some(invalid.field)
     }
@@ -73,7 +77,7 @@ impl State {
     /// Below feature level 3, when the definition of a new VM cannot be completed from its image.
     pub fn change_for(&self, command: DefineVm) -> Result<Change, Rejection> {
         if self.level < FeatureLevel::THIRD && command.is_new {
-            let (image, definition, files) = self.completed(&command, None)?;
+            let (image, definition, files) = completed(self, &command, None)?;
             let record = Record::new(command.id, definition, image.id, files, UnixMs(0));
             if let Some(spec) = Self::whole_spec(&record) {
                 let id = command.id;
@@ -89,425 +93,423 @@ impl State {
         }
         Ok(Change::DefineVm(Box::new(command)))
     }
+}
 
-    /// Checks the complete definition of a new VM.
-    pub(super) fn new_record(
-        &self,
-        id: VmId,
-        definition: VmDefinition,
-        image: ImageId,
-        files: Vec<ConfigFile>,
-    ) -> Result<Record, Rejection> {
-        if !self.teams.has_image(definition.name.project(), image) {
-            return Err(Rejection::UnknownImage);
-        }
-        check::definition(
-            &definition,
-            &files,
-            &*self
-                .image_as_in(definition.name.project(), image)
-                .ok_or(Rejection::UnknownImage)?,
-        )?;
-        self.check_confinement(&definition)?;
-        self.check_pin(&definition)?;
-        self.check_policy(&definition)?;
-        if self.vms.contains_key(&id) || self.storage.volumes.contains_key(&DiskId::of_vm(id)) {
-            return limits::invalid(format!("a vm with the id {id} exists already"));
-        }
-        if self.vm_named(&definition.name).is_some() {
-            return Err(Rejection::VmNameTaken(definition.name));
-        }
-        check_limit(self.vms.len(), VMS_MAX, "vms")?;
-        self.check_volumes(id, None, &definition)?;
-        self.check_cards(id, &definition)?;
-        self.check_cds(&definition)?;
-        self.check_pool_in(
-            definition.name.project(),
-            DiskId::of_vm(id),
-            &definition.pool,
-        )?;
-        self.check_pool_of(DiskId::of_vm(id), &definition.pool)?;
-        self.check_added_devices(&definition.hardware.devices, None)?;
-        self.check_vm_quota(id, &definition)?;
-        Ok(Record::new(id, definition, image, files, UnixMs(0)))
+/// Checks the complete definition of a new VM.
+pub(super) fn new_record(
+    state: &State,
+    id: VmId,
+    definition: VmDefinition,
+    image: ImageId,
+    files: Vec<ConfigFile>,
+) -> Result<Record, Rejection> {
+    if !state.teams.has_image(definition.name.project(), image) {
+        return Err(Rejection::UnknownImage);
+    }
+    check::definition(
+        &definition,
+        &files,
+        &*state
+            .image_as_in(definition.name.project(), image)
+            .ok_or(Rejection::UnknownImage)?,
+    )?;
+    project::check_confinement(state, &definition)?;
+    check_pin(state, &definition)?;
+    state.check_policy(&definition)?;
+    if state.vms.contains_key(&id) || state.storage.volumes.contains_key(&DiskId::of_vm(id)) {
+        return limits::invalid(format!("a vm with the id {id} exists already"));
+    }
+    if state.vm_named(&definition.name).is_some() {
+        return Err(Rejection::VmNameTaken(definition.name));
+    }
+    check_limit(state.vms.len(), VMS_MAX, "vms")?;
+    volume::check_volumes(state, id, None, &definition)?;
+    network::check_cards(state, id, &definition)?;
+    check_cds(state, &definition)?;
+    state.check_pool_in(
+        definition.name.project(),
+        DiskId::of_vm(id),
+        &definition.pool,
+    )?;
+    state.check_pool_of(DiskId::of_vm(id), &definition.pool)?;
+    state.check_added_devices(&definition.hardware.devices, None)?;
+    project::check_vm_quota(state, id, &definition)?;
+    Ok(Record::new(id, definition, image, files, UnixMs(0)))
+}
+
+/// Checks the complete definition of an existing VM, and reserves what its guests may need.
+pub(super) fn changed_record(
+    state: &State,
+    before: &Vm,
+    definition: VmDefinition,
+    files: Vec<ConfigFile>,
+) -> Result<Record, Rejection> {
+    state
+        .check_not_moving(before.id)
+        .and(state.check_not_suspended(before.id))?;
+    check::definition(
+        &definition,
+        &files,
+        &*state
+            .image_as_in(before.name.project(), before.image())
+            .ok_or(Rejection::UnknownImage)?,
+    )?;
+    project::check_confinement(state, &definition)?;
+    state.check_policy(&definition)?;
+    volume::check_volumes(
+        state,
+        before.id,
+        before.placement.map(|placement| placement.node),
+        &definition,
+    )?;
+    network::check_cards(state, before.id, &definition)?;
+    check_cds(state, &definition)?;
+    state.check_pool_in(
+        before.name.project(),
+        DiskId::of_vm(before.id),
+        &definition.pool,
+    )?;
+    state.check_pool_of(DiskId::of_vm(before.id), &definition.pool)?;
+    let present = state.definition(before);
+    state.check_added_devices(
+        &definition.hardware.devices,
+        Some(&present.hardware.devices),
+    )?;
+    project::check_vm_quota(state, before.id, &definition)?;
+    let mut record = Record::replacing(before, definition, files);
+
+    let to = record.definition.size();
+    let reserved = before.reserved_size();
+    if before.may_have_guest()
+        && (to != state.wanted_size(before) || state.pending_resize(before).is_some())
+    {
+        // A guest of an earlier run may still be shutting down, so the reservation does not shrink yet.
+        let vcpus = to.vcpus.max(reserved.vcpus);
+        let memory_mib = to.memory_mib.max(reserved.memory_mib);
+        record.vm.reserve(GuestSize { vcpus, memory_mib });
+        let last_run = before.desired.run;
+        record.resize = Some(Resize {
+            last_run,
+            from: state.size_in_run(before, last_run),
+            to,
+        });
     }
 
-    /// Checks the complete definition of an existing VM, and reserves what its guests may need.
-    pub(super) fn changed_record(
-        &self,
-        before: &Vm,
-        definition: VmDefinition,
-        files: Vec<ConfigFile>,
-    ) -> Result<Record, Rejection> {
-        self.check_not_moving(before.id)
-            .and(self.check_not_suspended(before.id))?;
-        check::definition(
-            &definition,
-            &files,
-            &*self
-                .image_as_in(before.name.project(), before.image())
-                .ok_or(Rejection::UnknownImage)?,
-        )?;
-        self.check_confinement(&definition)?;
-        self.check_policy(&definition)?;
-        self.check_volumes(
-            before.id,
-            before.placement.map(|placement| placement.node),
-            &definition,
-        )?;
-        self.check_cards(before.id, &definition)?;
-        self.check_cds(&definition)?;
-        self.check_pool_in(
-            before.name.project(),
-            DiskId::of_vm(before.id),
-            &definition.pool,
-        )?;
-        self.check_pool_of(DiskId::of_vm(before.id), &definition.pool)?;
-        let present = self.definition(before);
-        self.check_added_devices(
-            &definition.hardware.devices,
-            Some(&present.hardware.devices),
-        )?;
-        self.check_vm_quota(before.id, &definition)?;
-        let mut record = Record::replacing(before, definition, files);
-
-        let to = record.definition.size();
-        let reserved = before.reserved_size();
-        if before.may_have_guest()
-            && (to != self.wanted_size(before) || self.pending_resize(before).is_some())
-        {
-            // A guest of an earlier run may still be shutting down, so the reservation does not shrink yet.
-            let vcpus = to.vcpus.max(reserved.vcpus);
-            let memory_mib = to.memory_mib.max(reserved.memory_mib);
-            record.vm.reserve(GuestSize { vcpus, memory_mib });
-            let last_run = before.desired.run;
-            record.resize = Some(Resize {
-                last_run,
-                from: self.size_in_run(before, last_run),
-                to,
-            });
-        }
-
-        if let Some(node) = before
-            .placement
-            .and_then(|placement| self.nodes.get(&placement.node))
-        {
-            let refusal = self.can_grow(node, before, &record);
-            refusal.map_err(|reason| Rejection::DoesNotFit {
-                node: node.id,
-                reason: reason.to_string(),
-            })?;
-        }
-        Ok(record)
+    if let Some(node) = before
+        .placement
+        .and_then(|placement| state.nodes.get(&placement.node))
+    {
+        let refusal = placement::can_grow(state, node, before, &record);
+        refusal.map_err(|reason| Rejection::DoesNotFit {
+            node: node.id,
+            reason: reason.to_string(),
+        })?;
     }
+    Ok(record)
+}
 
-    fn plan_change(&self, command: &DefineVm) -> Result<DefinitionPlan, Rejection> {
-        let before = self.vms.get(&command.id).ok_or(Rejection::UnknownVm)?;
-        if before.desired.deleting {
-            return Err(Rejection::VmDeleting(before.name.clone()));
-        }
-        let old = self.definition(before);
-        vm::check_revision(&old, command.revision)?;
-        before.name.check_same_project(&command.definition.name)?;
+fn plan_change(state: &State, command: &DefineVm) -> Result<DefinitionPlan, Rejection> {
+    let before = state.vms.get(&command.id).ok_or(Rejection::UnknownVm)?;
+    if before.desired.deleting {
+        return Err(Rejection::VmDeleting(before.name.clone()));
+    }
+    let old = state.definition(before);
+    vm::check_revision(&old, command.revision)?;
+    before.name.check_same_project(&command.definition.name)?;
 
-        let (_, new, files) = self.completed(command, Some(before))?;
-        let mut differences = old.differences(&new);
-        for difference in &mut differences {
-            self.refine(difference, before, &new)?;
-        }
-        if differences.is_empty() {
-            // Another order of ports or keys leaves the revision as it is.
-            let record = Record {
-                vm: before.clone(),
-                definition: old.into_owned(),
-                resize: self.pending_resize(before),
-            };
-            return Ok(DefinitionPlan {
-                record,
-                differences,
-                update: None,
-            });
-        }
-
-        if new.name != before.name && self.vm_named(&new.name).is_some() {
-            return Err(Rejection::VmNameTaken(new.name));
-        }
-        // The node of an unchanged pin may have been removed.
-        if new.placement.node != old.placement.node {
-            self.check_pin(&new)?;
-        }
-        Ok(DefinitionPlan {
-            record: self.changed_record(before, new, files)?,
+    let (_, new, files) = completed(state, command, Some(before))?;
+    let mut differences = old.differences(&new);
+    for difference in &mut differences {
+        refine(state, difference, before, &new)?;
+    }
+    if differences.is_empty() {
+        // Another order of ports or keys leaves the revision as it is.
+        let record = Record {
+            vm: before.clone(),
+            definition: old.into_owned(),
+            resize: state.pending_resize(before),
+        };
+        return Ok(DefinitionPlan {
+            record,
             differences,
             update: None,
-        })
+        });
     }
 
-    fn plan_update(&self, command: &DefineVm) -> Result<DefinitionPlan, Rejection> {
-        let steps = self.update_steps(command)?;
-        let mut plan = self.plan_change(&steps.change)?;
-        plan.record.definition.image = command.definition.image.clone();
-        plan.differences.insert(0, steps.difference);
-        plan.update = Some(steps.image);
-        Ok(plan)
+    if new.name != before.name && state.vm_named(&new.name).is_some() {
+        return Err(Rejection::VmNameTaken(new.name));
     }
-
-    /// Adapts a difference to the state of its VM. Rejects one that can never take effect.
-    fn refine(
-        &self,
-        difference: &mut Difference,
-        vm: &Vm,
-        new: &VmDefinition,
-    ) -> Result<(), Rejection> {
-        let Difference {
-            property, from, to, ..
-        } = &*difference;
-        // A VM that waits for the restore of its disk may have no node yet.
-        let is_blank = !vm.has_been_started()
-            && !self.points_of(vm.id).is_restoring()
-            && !self.awaits_failover(vm);
-        let (applies, note) = match difference.applies {
-            Applies::Never if property != "image" && is_blank => (Applies::NextStart, None),
-            Applies::Never if property == "disks" => {
-                return Err(Rejection::Impossible(format!(
-                    "the disk of VM {} has {from}, and cannot shrink to {to}: keep its size",
-                    vm.name
-                )));
-            }
-            Applies::Never => {
-                return Err(Rejection::Impossible(format!(
-                    "`{property}` of VM {} cannot change from {from} to {to}: that needs a new VM with a new disk",
-                    vm.name
-                )));
-            }
-            // Ports and rules would otherwise describe a network that the guest is not in.
-            Applies::NextStart if property == "network_cards.network" && vm.may_have_guest() => {
-                return Err(Rejection::Impossible(format!(
-                    "the network of VM {0} cannot change while it runs: first `blixard vm stop {0}`",
-                    vm.name
-                )));
-            }
-            // The choice to configure the network at each boot reaches cloud-init only after it has configured it.
-            Applies::NextStart
-                if property == "network_cards.network"
-                    && !is_blank
-                    && self.gets_first_lan(vm, new) =>
-            {
-                (
-                    Applies::NextStart,
-                    Some(
-                        "cloud-init configures the new card at the second boot from now".to_owned(),
-                    ),
-                )
-            }
-            Applies::NextStart if vm.may_have_guest() && self.grows(vm, new, property) => (
-                Applies::NextStart,
-                Some("a running guest gets it at once if it can".to_owned()),
-            ),
-            Applies::Now
-                if property == "volumes" && vm.may_have_guest() && self.loses_volume(vm, new) =>
-            {
-                (
-                    Applies::Now,
-                    Some("a guest keeps a volume while it may have it mounted".to_owned()),
-                )
-            }
-            Applies::Now
-                if property == "hardware.devices"
-                    && vm.may_have_guest()
-                    && self.changes_pci_devices(vm, new) =>
-            {
-                (
-                    Applies::NextStart,
-                    Some("a running guest keeps its PCI devices".to_owned()),
-                )
-            }
-            Applies::Now if property == "pool" && !is_blank => (
-                Applies::Now,
-                Some(format!(
-                    "the disk moves in the background: see `blixard vm show {}`",
-                    vm.name
-                )),
-            ),
-            Applies::Now if property == "hardware.cds" && self.changes_drives(vm, new) => (
-                Applies::NextStart,
-                Some("a running guest keeps its number of drives".to_owned()),
-            ),
-            Applies::NextStart if !is_blank && new.hardware.loss_by(property).is_some() => (
-                Applies::NextStart,
-                new.hardware.loss_by(property).map(str::to_owned),
-            ),
-            Applies::FirstBoot if vm.has_been_started() => (
-                Applies::FirstBoot,
-                Some(
-                    "the guest has had its first boot, which cloud-init does not repeat".to_owned(),
-                ),
-            ),
-            Applies::NextPlacement => match vm
-                .placement
-                .and_then(|placement| self.nodes.get(&placement.node))
-            {
-                None => (Applies::Now, None),
-                Some(node) => match self.breaks_rules(node, vm, new) {
-                    None => (Applies::Now, None),
-                    Some(reason) => (
-                        Applies::NextPlacement,
-                        Some(format!(
-                            "the VM stays on node {} until `blixard vm migrate`: {reason}",
-                            node.id
-                        )),
-                    ),
-                },
-            },
-            applies => (applies, None),
-        };
-        difference.applies = applies;
-        difference.note = note;
-        Ok(())
+    // The node of an unchanged pin may have been removed.
+    if new.placement.node != old.placement.node {
+        check_pin(state, &new)?;
     }
+    Ok(DefinitionPlan {
+        record: changed_record(state, before, new, files)?,
+        differences,
+        update: None,
+    })
+}
 
-    fn changes_drives(&self, vm: &Vm, new: &VmDefinition) -> bool {
-        let drives = |definition: &VmDefinition| {
-            definition
-                .hardware
-                .cds
-                .len()
-                .max(self.boot_mode(vm).cdrom.into())
-        };
-        vm.may_have_guest() && drives(&self.definition(vm)) != drives(new)
-    }
+fn plan_update(state: &State, command: &DefineVm) -> Result<DefinitionPlan, Rejection> {
+    let steps = update_steps(state, command)?;
+    let mut plan = plan_change(state, &steps.change)?;
+    plan.record.definition.image = command.definition.image.clone();
+    plan.differences.insert(0, steps.difference);
+    plan.update = Some(steps.image);
+    Ok(plan)
+}
 
-    fn gets_first_lan(&self, vm: &Vm, new: &VmDefinition) -> bool {
-        new.lan_cards().next().is_some() && self.definition(vm).lan_cards().next().is_none()
-    }
-
-    fn loses_volume(&self, vm: &Vm, new: &VmDefinition) -> bool {
-        self.definition(vm)
-            .volumes
-            .iter()
-            .any(|name| !new.volumes.contains(name))
-    }
-
-    /// Returns true if the property is a size that a running guest may be able to take.
-    fn grows(&self, vm: &Vm, new: &VmDefinition, property: &str) -> bool {
-        let running = self.size_in_run(vm, vm.desired.run);
-        property == "vcpus" && new.vcpus > running.vcpus
-            || property == "memory" && new.memory.0 > running.memory_mib
-    }
-
-    /// Returns the image that a command names, its definition with what follows from the image and the present VM, and
-    /// the content of its files.
-    pub(super) fn completed(
-        &self,
-        command: &DefineVm,
-        before: Option<&Vm>,
-    ) -> Result<(std::borrow::Cow<'_, Image>, VmDefinition, Vec<ConfigFile>), Rejection> {
-        let mut definition = command.definition.clone();
-        let project = definition.name.project();
-        let id = match before {
-            Some(vm) => Some(vm.image()),
-            None => self
-                .image_in(project, &definition.image)
-                .map(|image| image.id),
-        };
-        let image = id.and_then(|id| self.image_as_in(project, id));
-        let image = image.ok_or(Rejection::UnknownImage)?;
-        if let Some(vm) = before
-            && !self.is_other_image(vm, &definition.image)
-        {
-            definition.image.clone_from(&self.definition(vm).image);
-        }
-
-        if definition.firmware == Some(Firmware::Bios)
-            && self.architecture_of_image(image.id).is_arm()
-        {
+/// Adapts a difference to the state of its VM. Rejects one that can never take effect.
+fn refine(
+    state: &State,
+    difference: &mut Difference,
+    vm: &Vm,
+    new: &VmDefinition,
+) -> Result<(), Rejection> {
+    let Difference {
+        property, from, to, ..
+    } = &*difference;
+    // A VM that waits for the restore of its disk may have no node yet.
+    let is_blank = !vm.has_been_started()
+        && !state.points_of(vm.id).is_restoring()
+        && !state.awaits_failover(vm);
+    let (applies, note) = match difference.applies {
+        Applies::Never if property != "image" && is_blank => (Applies::NextStart, None),
+        Applies::Never if property == "disks" => {
             return Err(Rejection::Impossible(format!(
-                "image {} is for arm64, which has no BIOS: leave --firmware out",
+                "the disk of VM {} has {from}, and cannot shrink to {to}: keep its size",
+                vm.name
+            )));
+        }
+        Applies::Never => {
+            return Err(Rejection::Impossible(format!(
+                "`{property}` of VM {} cannot change from {from} to {to}: that needs a new VM with a new disk",
+                vm.name
+            )));
+        }
+        // Ports and rules would otherwise describe a network that the guest is not in.
+        Applies::NextStart if property == "network_cards.network" && vm.may_have_guest() => {
+            return Err(Rejection::Impossible(format!(
+                "the network of VM {0} cannot change while it runs: first `blixard vm stop {0}`",
+                vm.name
+            )));
+        }
+        // The choice to configure the network at each boot reaches cloud-init only after it has configured it.
+        Applies::NextStart
+            if property == "network_cards.network"
+                && !is_blank
+                && gets_first_lan(state, vm, new) =>
+        {
+            (
+                Applies::NextStart,
+                Some("cloud-init configures the new card at the second boot from now".to_owned()),
+            )
+        }
+        Applies::NextStart if vm.may_have_guest() && grows(state, vm, new, property) => (
+            Applies::NextStart,
+            Some("a running guest gets it at once if it can".to_owned()),
+        ),
+        Applies::Now
+            if property == "volumes" && vm.may_have_guest() && loses_volume(state, vm, new) =>
+        {
+            (
+                Applies::Now,
+                Some("a guest keeps a volume while it may have it mounted".to_owned()),
+            )
+        }
+        Applies::Now
+            if property == "hardware.devices"
+                && vm.may_have_guest()
+                && device::changes_pci_devices(state, vm, new) =>
+        {
+            (
+                Applies::NextStart,
+                Some("a running guest keeps its PCI devices".to_owned()),
+            )
+        }
+        Applies::Now if property == "pool" && !is_blank => (
+            Applies::Now,
+            Some(format!(
+                "the disk moves in the background: see `blixard vm show {}`",
+                vm.name
+            )),
+        ),
+        Applies::Now if property == "hardware.cds" && changes_drives(state, vm, new) => (
+            Applies::NextStart,
+            Some("a running guest keeps its number of drives".to_owned()),
+        ),
+        Applies::NextStart if !is_blank && new.hardware.loss_by(property).is_some() => (
+            Applies::NextStart,
+            new.hardware.loss_by(property).map(str::to_owned),
+        ),
+        Applies::FirstBoot if vm.has_been_started() => (
+            Applies::FirstBoot,
+            Some("the guest has had its first boot, which cloud-init does not repeat".to_owned()),
+        ),
+        Applies::NextPlacement => match vm
+            .placement
+            .and_then(|placement| state.nodes.get(&placement.node))
+        {
+            None => (Applies::Now, None),
+            Some(node) => match placement::breaks_rules(state, node, vm, new) {
+                None => (Applies::Now, None),
+                Some(reason) => (
+                    Applies::NextPlacement,
+                    Some(format!(
+                        "the VM stays on node {} until `blixard vm migrate`: {reason}",
+                        node.id
+                    )),
+                ),
+            },
+        },
+        applies => (applies, None),
+    };
+    difference.applies = applies;
+    difference.note = note;
+    Ok(())
+}
+
+fn changes_drives(state: &State, vm: &Vm, new: &VmDefinition) -> bool {
+    let drives = |definition: &VmDefinition| {
+        definition
+            .hardware
+            .cds
+            .len()
+            .max(state.boot_mode(vm).cdrom.into())
+    };
+    vm.may_have_guest() && drives(&state.definition(vm)) != drives(new)
+}
+
+fn gets_first_lan(state: &State, vm: &Vm, new: &VmDefinition) -> bool {
+    new.lan_cards().next().is_some() && state.definition(vm).lan_cards().next().is_none()
+}
+
+fn loses_volume(state: &State, vm: &Vm, new: &VmDefinition) -> bool {
+    state
+        .definition(vm)
+        .volumes
+        .iter()
+        .any(|name| !new.volumes.contains(name))
+}
+
+/// Returns true if the property is a size that a running guest may be able to take.
+fn grows(state: &State, vm: &Vm, new: &VmDefinition, property: &str) -> bool {
+    let running = state.size_in_run(vm, vm.desired.run);
+    property == "vcpus" && new.vcpus > running.vcpus
+        || property == "memory" && new.memory.0 > running.memory_mib
+}
+
+/// Returns the image that a command names, its definition with what follows from the image and the present VM, and
+/// the content of its files.
+pub(super) fn completed<'a>(
+    state: &'a State,
+    command: &DefineVm,
+    before: Option<&Vm>,
+) -> Result<(std::borrow::Cow<'a, Image>, VmDefinition, Vec<ConfigFile>), Rejection> {
+    let mut definition = command.definition.clone();
+    let project = definition.name.project();
+    let id = match before {
+        Some(vm) => Some(vm.image()),
+        None => state
+            .image_in(project, &definition.image)
+            .map(|image| image.id),
+    };
+    let image = id.and_then(|id| state.image_as_in(project, id));
+    let image = image.ok_or(Rejection::UnknownImage)?;
+    if let Some(vm) = before
+        && !state.is_other_image(vm, &definition.image)
+    {
+        definition.image.clone_from(&state.definition(vm).image);
+    }
+
+    if definition.firmware == Some(Firmware::Bios) && state.architecture_of_image(image.id).is_arm()
+    {
+        return Err(Rejection::Impossible(format!(
+            "image {} is for arm64, which has no BIOS: leave --firmware out",
+            image.name
+        )));
+    }
+
+    let is_cd = definition.cdrom || state.boot_mode_of_image(image.id).cdrom;
+    let base_mib = image.disk_mib();
+    match (definition.disks.first(), before) {
+        (None, Some(vm)) => definition.disks.clone_from(&state.definition(vm).disks),
+        (None, None) if is_cd => {
+            return Err(Rejection::Impossible(format!(
+                "image {} is a CD: give the size of the disk to install on, as in --disk 20G",
                 image.name
             )));
         }
-
-        let is_cd = definition.cdrom || self.boot_mode_of_image(image.id).cdrom;
-        let base_mib = image.disk_mib();
-        match (definition.disks.first(), before) {
-            (None, Some(vm)) => definition.disks.clone_from(&self.definition(vm).disks),
-            (None, None) if is_cd => {
-                return Err(Rejection::Impossible(format!(
-                    "image {} is a CD: give the size of the disk to install on, as in --disk 20G",
-                    image.name
-                )));
-            }
-            (None, None) => definition.set_disk_size(Mebibytes(base_mib)),
-            (Some(disk), None) if disk.size.0 < base_mib => {
-                return Err(Rejection::Impossible(format!(
-                    "a disk of {} MiB is smaller than that of image {}, {base_mib} MiB",
-                    disk.size.0, image.name
-                )));
-            }
-            (Some(_), _) => {}
+        (None, None) => definition.set_disk_size(Mebibytes(base_mib)),
+        (Some(disk), None) if disk.size.0 < base_mib => {
+            return Err(Rejection::Impossible(format!(
+                "a disk of {} MiB is smaller than that of image {}, {base_mib} MiB",
+                disk.size.0, image.name
+            )));
         }
-        normalize(&mut definition, is_cd);
-        if let Some(card) = (!definition.network_cards.is_empty()).then(|| definition.card_mut())
-            && card.network.is_none()
-        {
-            card.network = match before {
-                Some(vm) => self.definition(vm).card().network.clone(),
-                None => (self.level >= FeatureLevel::THIRD).then_some(Network::Private),
-            };
-        }
-
-        self.complete_in_project(&mut definition);
-
-        let present = before.map(|vm| self.definition(vm));
-        let volumes_before = present.as_ref().map_or(&[][..], |it| &it.volumes);
-        definition
-            .container
-            .complete(volumes_before, &definition.volumes);
-        let present = present.as_ref().map(|it| &it.hardware);
-        definition.hardware.complete(present, self.level);
-
-        let known = || {
-            command
-                .files
-                .iter()
-                .chain(before.map_or(&[][..], Vm::config_files))
+        (Some(_), _) => {}
+    }
+    normalize(&mut definition, is_cd);
+    if let Some(card) = (!definition.network_cards.is_empty()).then(|| definition.card_mut())
+        && card.network.is_none()
+    {
+        card.network = match before {
+            Some(vm) => state.definition(vm).card().network.clone(),
+            None => (state.level >= FeatureLevel::THIRD).then_some(Network::Private),
         };
-        let file = |source: &ConfigSource| match known().find(|file| file.source == *source) {
-            Some(file) => Ok(file.clone()),
-            None => Err(Rejection::Impossible(format!(
-                "the content of {} was not read: try again",
-                source.path
-            ))),
-        };
-        limits::at_most(
-            "files from documents",
-            definition.first_boot.files.len(),
-            limits::CONFIG_FILES_MAX,
-        )?;
-        let files = definition
-            .first_boot
+    }
+
+    project::complete_in_project(state, &mut definition);
+
+    let present = before.map(|vm| state.definition(vm));
+    let volumes_before = present.as_ref().map_or(&[][..], |it| &it.volumes);
+    definition
+        .container
+        .complete(volumes_before, &definition.volumes);
+    let present = present.as_ref().map(|it| &it.hardware);
+    definition.hardware.complete(present, state.level);
+
+    let known = || {
+        command
             .files
             .iter()
-            .map(file)
-            .collect::<Result<_, _>>()?;
-        Ok((image, definition, files))
-    }
+            .chain(before.map_or(&[][..], Vm::config_files))
+    };
+    let file = |source: &ConfigSource| match known().find(|file| file.source == *source) {
+        Some(file) => Ok(file.clone()),
+        None => Err(Rejection::Impossible(format!(
+            "the content of {} was not read: try again",
+            source.path
+        ))),
+    };
+    limits::at_most(
+        "files from documents",
+        definition.first_boot.files.len(),
+        limits::CONFIG_FILES_MAX,
+    )?;
+    let files = definition
+        .first_boot
+        .files
+        .iter()
+        .map(file)
+        .collect::<Result<_, _>>()?;
+    Ok((image, definition, files))
+}
 
-    fn check_cds(&self, definition: &VmDefinition) -> Result<(), Rejection> {
-        let project = definition.name.project();
-        definition
-            .hardware
-            .cd_images()
-            .try_for_each(|name| self.disk_image_in(project, name).map(drop))
-    }
+fn check_cds(state: &State, definition: &VmDefinition) -> Result<(), Rejection> {
+    let project = definition.name.project();
+    definition
+        .hardware
+        .cd_images()
+        .try_for_each(|name| state.disk_image_in(project, name).map(drop))
+}
 
-    fn check_pin(&self, definition: &VmDefinition) -> Result<(), Rejection> {
-        let unknown = definition
-            .placement
-            .node
-            .filter(|node| !self.nodes.contains_key(node));
-        unknown.map_or(Ok(()), |node| Err(Rejection::UnknownNode(node)))
-    }
+fn check_pin(state: &State, definition: &VmDefinition) -> Result<(), Rejection> {
+    let unknown = definition
+        .placement
+        .node
+        .filter(|node| !state.nodes.contains_key(node));
+    unknown.map_or(Ok(()), |node| Err(Rejection::UnknownNode(node)))
 }
 
 /// Removes what has no effect: a disk without a size, and the lazy boot of a CD.

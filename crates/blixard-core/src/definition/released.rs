@@ -4,37 +4,12 @@
 #![allow(deprecated, reason = "this module reads the deprecated forms")]
 
 use super::check::{description, kernel_has_no_firmware};
-use super::plan::normalize;
+use super::plan::{changed_record, new_record, normalize};
 use crate::image::ImageKind;
 use crate::vm::{Record, Vm, VmChange, VmDefinition, VmName, VmOptions, VmSpec};
-use crate::{Outcome, Rejection, State, UnixMs, VmId, limits};
+use crate::{Outcome, Rejection, State, UnixMs, VmId, lifecycle, limits, project};
 
 impl State {
-    pub(crate) fn create_vm(
-        &mut self,
-        id: VmId,
-        name: &VmName,
-        spec: &VmSpec,
-        start: bool,
-        at: UnixMs,
-    ) -> Outcome {
-        let image = self
-            .images
-            .get(&spec.image)
-            .ok_or(Rejection::UnknownImage)?;
-        let mut definition = VmDefinition::from_released(name, spec, &VmOptions::default());
-        definition.image = self.name_of_image_in(name.project(), image).clone();
-        self.complete_in_project(&mut definition);
-
-        let record = self.new_record(id, definition, spec.image, spec.config_files.clone())?;
-        self.add_vm(record, start, at)
-    }
-
-    pub(crate) fn change_vm(&mut self, id: VmId, change: &VmChange) -> Outcome {
-        let record = self.record_after(id, change)?;
-        self.replace_vm(record)
-    }
-
     /// Returns a vm and its options as a change would leave them.
     ///
     /// # Errors
@@ -81,6 +56,31 @@ impl State {
 
         let is_cd = definition.cdrom;
         normalize(&mut definition, is_cd);
-        self.changed_record(before, definition, before.config_files().to_vec())
+        changed_record(self, before, definition, before.config_files().to_vec())
     }
+}
+
+pub(crate) fn create_vm(
+    state: &mut State,
+    id: VmId,
+    name: &VmName,
+    spec: &VmSpec,
+    start: bool,
+    at: UnixMs,
+) -> Outcome {
+    let image = state
+        .images
+        .get(&spec.image)
+        .ok_or(Rejection::UnknownImage)?;
+    let mut definition = VmDefinition::from_released(name, spec, &VmOptions::default());
+    definition.image = state.name_of_image_in(name.project(), image).clone();
+    project::complete_in_project(state, &mut definition);
+
+    let record = new_record(state, id, definition, spec.image, spec.config_files.clone())?;
+    lifecycle::add_vm(state, record, start, at)
+}
+
+pub(crate) fn change_vm(state: &mut State, id: VmId, change: &VmChange) -> Outcome {
+    let record = state.record_after(id, change)?;
+    state.replace_vm(record)
 }

@@ -92,60 +92,6 @@ impl State {
             .find(lists_it)
     }
 
-    pub(crate) fn change_devices(&mut self, by: Actor, change: &DeviceChange) -> Outcome {
-        match change {
-            DeviceChange::Define(device) => {
-                self.check_device(device)?;
-                let own = self
-                    .devices
-                    .by_node
-                    .entry(device.definition.node)
-                    .or_default();
-                own.insert(device.definition.name.clone(), (**device).clone());
-            }
-            DeviceChange::Remove(node, name) => self.remove_device(*node, name)?,
-            DeviceChange::Report(node, problems) => {
-                check_reporter(by, *node)?;
-                limits::at_most("devices", problems.len(), DEVICES_PER_NODE_MAX)?;
-                problems
-                    .values()
-                    .try_for_each(|problem| limits::reason(problem))?;
-                for (name, device) in self.devices.by_node.get_mut(node).into_iter().flatten() {
-                    device.problem = problems.get(name).cloned();
-                }
-            }
-        }
-        Ok(Answer::Done)
-    }
-
-    fn remove_device(&mut self, node: NodeId, name: &DeviceName) -> Checked {
-        let unknown = || Rejection::UnknownDevice(node, name.clone());
-        self.devices.get(node, name).ok_or_else(unknown)?;
-        let is_last = self.devices.named(name).count() == 1;
-        let lists_it = |vm: &&Vm| self.definition(vm).hardware.devices.contains(name);
-        let user = match is_last {
-            true => self.vms.values().find(lists_it),
-            false => self.vm_with_device(node, name),
-        };
-        if let Some(Vm { name: vm, .. }) = user {
-            return impossible(format!(
-                "VM {vm} has device {name}: first `blixard vm set {vm} --unset device`"
-            ));
-        }
-
-        self.devices.by_node.entry(node).or_default().remove(name);
-        self.devices
-            .by_node
-            .retain(|_, devices| !devices.is_empty());
-        // A later device of this name is another one.
-        if is_last {
-            for project in self.teams.projects.values_mut() {
-                project.devices.remove(name);
-            }
-        }
-        Ok(())
-    }
-
     /// Checks that a host has each of the devices that a VM or project gains.
     pub(crate) fn check_added_devices(
         &self,
@@ -161,23 +107,78 @@ impl State {
             )),
         }
     }
+}
 
-    /// Returns the reason why the guest of a VM cannot be saved, if its devices prevent that.
-    pub(crate) fn device_obstacle(&self, vm: &Vm) -> Option<String> {
-        let definition = self.definition(vm);
-        let name = definition.hardware.devices.first()?;
-        Some(format!("its guest has the device {name}: stop it instead"))
+pub(crate) fn change_devices(state: &mut State, by: Actor, change: &DeviceChange) -> Outcome {
+    match change {
+        DeviceChange::Define(device) => {
+            state.check_device(device)?;
+            let own = state
+                .devices
+                .by_node
+                .entry(device.definition.node)
+                .or_default();
+            own.insert(device.definition.name.clone(), (**device).clone());
+        }
+        DeviceChange::Remove(node, name) => remove_device(state, *node, name)?,
+        DeviceChange::Report(node, problems) => {
+            check_reporter(by, *node)?;
+            limits::at_most("devices", problems.len(), DEVICES_PER_NODE_MAX)?;
+            problems
+                .values()
+                .try_for_each(|problem| limits::reason(problem))?;
+            for (name, device) in state.devices.by_node.get_mut(node).into_iter().flatten() {
+                device.problem = problems.get(name).cloned();
+            }
+        }
+    }
+    Ok(Answer::Done)
+}
+
+fn remove_device(state: &mut State, node: NodeId, name: &DeviceName) -> Checked {
+    let unknown = || Rejection::UnknownDevice(node, name.clone());
+    state.devices.get(node, name).ok_or_else(unknown)?;
+    let is_last = state.devices.named(name).count() == 1;
+    let lists_it = |vm: &&Vm| state.definition(vm).hardware.devices.contains(name);
+    let user = match is_last {
+        true => state.vms.values().find(lists_it),
+        false => state.vm_with_device(node, name),
+    };
+    if let Some(Vm { name: vm, .. }) = user {
+        return impossible(format!(
+            "VM {vm} has device {name}: first `blixard vm set {vm} --unset device`"
+        ));
     }
 
-    /// Returns true if a VM gains or loses a PCI device, which its running guest cannot.
-    pub(crate) fn changes_pci_devices(&self, vm: &Vm, new: &VmDefinition) -> bool {
-        let old = self.definition(vm);
-        let mut changed = old
-            .hardware
-            .devices
-            .symmetric_difference(&new.hardware.devices);
-        changed.any(|name| self.devices.named(name).any(Device::is_pci))
+    state.devices.by_node.entry(node).or_default().remove(name);
+    state
+        .devices
+        .by_node
+        .retain(|_, devices| !devices.is_empty());
+    // A later device of this name is another one.
+    if is_last {
+        for project in state.teams.projects.values_mut() {
+            project.devices.remove(name);
+        }
     }
+    Ok(())
+}
+
+/// Returns the reason why the guest of a VM cannot be saved, if its devices prevent that.
+pub(crate) fn device_obstacle(state: &State, vm: &Vm) -> Option<String> {
+    let definition = state.definition(vm);
+    let name = definition.hardware.devices.first()?;
+    Some(format!("its guest has the device {name}: stop it instead"))
+}
+
+/// Returns true if a VM gains or loses a PCI device, which its running guest cannot.
+pub(crate) fn changes_pci_devices(state: &State, vm: &Vm, new: &VmDefinition) -> bool {
+    let old = state.definition(vm);
+    let mut changed = old
+        .hardware
+        .devices
+        .symmetric_difference(&new.hardware.devices);
+    changed.any(|name| state.devices.named(name).any(Device::is_pci))
 }
 
 impl DeviceChange {

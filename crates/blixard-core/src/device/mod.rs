@@ -6,3 +6,5 @@ mod record;
 pub use record::{
     Device, DeviceChange, DeviceDefinition, DeviceIds, Devices, PciAddress, PciGroup, UsbPort,
 };
+
+pub(crate) use change::{change_devices, changes_pci_devices, device_obstacle};

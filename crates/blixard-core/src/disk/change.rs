@@ -10,68 +10,11 @@ use crate::vm::{Phase, Placement, Vm};
 use crate::{Answer, DiskId, NodeId, Outcome, Rejection, State, VmId};
 
 impl State {
-    /// Adds the record of a placed VM's own disk, if the feature level has such records.
-    pub(crate) fn add_disk_of(&mut self, vm: VmId) {
-        if self.level >= FeatureLevel::THIRD {
-            self.disks
-                .entry(DiskId::of_vm(vm))
-                .or_insert(Disk::new(vm, BTreeSet::new(), false));
-        }
-    }
-
-    /// Adds the records for the VMs that were placed before the level rose.
-    ///
-    /// A guest that runs from a disk image certainly has its disk. For all other VMs only their node knows that, and
-    /// reports it. A wrong guess would keep a VM from its first start.
-    pub(crate) fn add_disks_of_placed_vms(&mut self) {
-        for vm in self.vms.values() {
-            let Some(placement) = vm.placement else {
-                continue;
-            };
-            let is_running = vm
-                .observed
-                .as_ref()
-                .is_some_and(|observed| observed.phase == Phase::Running);
-            let has_base = self
-                .images
-                .get(&vm.image())
-                .is_some_and(|image| image.manifest.disk().is_some());
-
-            let is_made = is_running && has_base;
-            let holders = is_made.then_some(placement.node).into_iter().collect();
-            self.disks
-                .insert(DiskId::of_vm(vm.id), Disk::new(vm.id, holders, is_made));
-        }
-    }
-
     /// Removes the record of a VM's own disk, which a user has deleted or given up.
     pub(crate) fn forget_disk_of(&mut self, vm: VmId) {
         self.disks.remove(&DiskId::of_vm(vm));
         self.histories.remove(&DiskId::of_vm(vm));
         self.storage.first_images.remove(&vm);
-    }
-
-    pub(crate) fn report_vm_disk(
-        &mut self,
-        id: DiskId,
-        node: NodeId,
-        epoch: u64,
-        present: bool,
-    ) -> Outcome {
-        let disk = self.disks.get_mut(&id).ok_or(Rejection::UnknownVm)?;
-        let vm = self.vms.get(&disk.vm).ok_or(Rejection::UnknownVm)?;
-        if vm.placement != Some(Placement { node, epoch }) {
-            return Err(Rejection::StaleEpoch { epoch: vm.epoch });
-        }
-
-        if present {
-            disk.holders.insert(node);
-            disk.is_made = true;
-        } else {
-            disk.holders.remove(&node);
-        }
-        self.reread_stamp(id);
-        Ok(Answer::Done)
     }
 
     /// Checks that a VM has a disk of which a point can be made.
@@ -116,4 +59,63 @@ impl State {
             .get(&DiskId::of_vm(vm))
             .is_some_and(|disk| disk.is_made)
     }
+}
+
+/// Adds the record of a placed VM's own disk, if the feature level has such records.
+pub(crate) fn add_disk_of(state: &mut State, vm: VmId) {
+    if state.level >= FeatureLevel::THIRD {
+        state
+            .disks
+            .entry(DiskId::of_vm(vm))
+            .or_insert(Disk::new(vm, BTreeSet::new(), false));
+    }
+}
+
+/// Adds the records for the VMs that were placed before the level rose.
+///
+/// A guest that runs from a disk image certainly has its disk. For all other VMs only their node knows that, and
+/// reports it. A wrong guess would keep a VM from its first start.
+pub(crate) fn add_disks_of_placed_vms(state: &mut State) {
+    for vm in state.vms.values() {
+        let Some(placement) = vm.placement else {
+            continue;
+        };
+        let is_running = vm
+            .observed
+            .as_ref()
+            .is_some_and(|observed| observed.phase == Phase::Running);
+        let has_base = state
+            .images
+            .get(&vm.image())
+            .is_some_and(|image| image.manifest.disk().is_some());
+
+        let is_made = is_running && has_base;
+        let holders = is_made.then_some(placement.node).into_iter().collect();
+        state
+            .disks
+            .insert(DiskId::of_vm(vm.id), Disk::new(vm.id, holders, is_made));
+    }
+}
+
+pub(crate) fn report_vm_disk(
+    state: &mut State,
+    id: DiskId,
+    node: NodeId,
+    epoch: u64,
+    present: bool,
+) -> Outcome {
+    let disk = state.disks.get_mut(&id).ok_or(Rejection::UnknownVm)?;
+    let vm = state.vms.get(&disk.vm).ok_or(Rejection::UnknownVm)?;
+    if vm.placement != Some(Placement { node, epoch }) {
+        return Err(Rejection::StaleEpoch { epoch: vm.epoch });
+    }
+
+    if present {
+        disk.holders.insert(node);
+        disk.is_made = true;
+    } else {
+        disk.holders.remove(&node);
+    }
+    state.reread_stamp(id);
+    Ok(Answer::Done)
 }

@@ -121,16 +121,6 @@ impl State {
         })
     }
 
-    /// Returns true if a volume belongs to the group of its VM.
-    fn is_with_vm(&self, volume: &Volume) -> bool {
-        let Some(vm) = volume.vm.and_then(|vm| self.vms.get(&vm)) else {
-            return false;
-        };
-        volume.is_made
-            && volume.node == node_of(vm)
-            && (volume.node.is_some() || self.awaits_failover(vm))
-    }
-
     /// Returns the node of the VM that lists a volume.
     pub(crate) fn node_awaiting(&self, volume: &Volume) -> Option<NodeId> {
         if self.is_detaching(volume) {
@@ -142,7 +132,7 @@ impl State {
     /// Returns the volumes whose files the guest of a VM can use.
     pub fn ready_volumes(&self, vm: VmId) -> impl Iterator<Item = (DiskId, &Volume)> {
         self.volumes_of(vm).filter(|(id, volume)| {
-            self.is_with_vm(volume) && !self.storage.promotions.contains_key(id)
+            is_with_vm(self, volume) && !self.storage.promotions.contains_key(id)
         })
     }
 
@@ -197,7 +187,7 @@ impl State {
     /// Returns the group with this id. A VM that is being deleted is none, and no group has a disk that was never made.
     pub fn disk_group(&self, id: DiskId) -> Option<DiskGroup> {
         if let Some(volume) = self.storage.volumes.get(&id) {
-            return (volume.is_made && !self.is_with_vm(volume)).then(|| DiskGroup {
+            return (volume.is_made && !is_with_vm(self, volume)).then(|| DiskGroup {
                 id,
                 name: GroupName::Volume(volume.definition.name.clone()),
                 node: volume.node,
@@ -220,7 +210,7 @@ impl State {
         let own = own.filter(|_| self.is_disk_made(vm.id));
         let volumes = || {
             self.volumes_of(vm.id)
-                .filter(|(_, volume)| self.is_with_vm(volume))
+                .filter(|(_, volume)| is_with_vm(self, volume))
         };
         let disks: Vec<_> = own
             .into_iter()
@@ -247,17 +237,9 @@ impl State {
         })
     }
 
-    fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = (DiskId, &Volume)> {
-        let volumes = self
-            .disks_on(node)
-            .into_iter()
-            .filter_map(|id| Some((id, self.storage.volumes.get(&id)?)));
-        volumes.filter(move |(_, volume)| volume.node == Some(node))
-    }
-
     /// Returns the groups that a node has.
     pub fn groups_on(&self, node: NodeId) -> impl Iterator<Item = DiskGroup> {
-        let volumes = self.volumes_on(node).map(|(id, _)| id);
+        let volumes = volumes_on(self, node).map(|(id, _)| id);
         self.vms_on(node)
             .map(|vm| DiskId::of_vm(vm.id))
             .chain(volumes)
@@ -270,7 +252,7 @@ impl State {
             .storage
             .volumes
             .get(&disk)
-            .filter(|volume| self.is_with_vm(volume));
+            .filter(|volume| is_with_vm(self, volume));
         volume
             .and_then(|volume| volume.vm)
             .map_or(disk, DiskId::of_vm)
@@ -353,7 +335,7 @@ impl State {
     /// Returns all work that a node has with volumes and replicas.
     pub fn disk_duties(&self, me: NodeId) -> BTreeSet<DiskDuty> {
         let mut duties = BTreeSet::new();
-        for (id, volume) in self.volumes_on(me) {
+        for (id, volume) in volumes_on(self, me) {
             let has_source = volume.source.is_none_or(|id| {
                 self.images
                     .get(&id)
@@ -460,4 +442,22 @@ impl State {
         let volumes = self.ready_volumes(vm).map(|(id, _)| id);
         [DiskId::of_vm(vm)].into_iter().chain(volumes).collect()
     }
+}
+
+/// Returns true if a volume belongs to the group of its VM.
+fn is_with_vm(state: &State, volume: &Volume) -> bool {
+    let Some(vm) = volume.vm.and_then(|vm| state.vms.get(&vm)) else {
+        return false;
+    };
+    volume.is_made
+        && volume.node == node_of(vm)
+        && (volume.node.is_some() || state.awaits_failover(vm))
+}
+
+fn volumes_on(state: &State, node: NodeId) -> impl Iterator<Item = (DiskId, &Volume)> {
+    let volumes = state
+        .disks_on(node)
+        .into_iter()
+        .filter_map(|id| Some((id, state.storage.volumes.get(&id)?)));
+    volumes.filter(move |(_, volume)| volume.node == Some(node))
 }

@@ -22,4 +22,6 @@ pub use volume::{
     StorageReport, Volume,
 };
 
+pub(crate) use change::{add_disk_of, add_disks_of_placed_vms, report_vm_disk};
+pub(crate) use replicas::{existing_group, forget_replica, replica_mut};
 pub(crate) use volume::Update;

@@ -51,19 +51,19 @@ impl State {
     /// Returns the nodes that the state knows neither as lost nor as fenced. It learns of a loss only after seconds.
     pub fn nodes_in_reach(&self) -> BTreeSet<NodeId> {
         let nodes = self.nodes.keys().copied();
-        nodes.filter(|node| self.is_in_reach(*node)).collect()
-    }
-
-    fn is_in_reach(&self, node: NodeId) -> bool {
-        !self.history.lost.contains(&node) && !self.is_fenced(node)
+        nodes.filter(|node| is_in_reach(self, *node)).collect()
     }
 
     /// Returns true if a disk still exists, and no node is known to have it at hand. Any copy may then be its last.
     pub fn needs_its_copies(&self, disk: DiskId) -> bool {
         match self.original_of(disk) {
-            Original::On(node) => !self.is_in_reach(node),
+            Original::On(node) => !is_in_reach(self, node),
             Original::Promoting(_) | Original::Missing(_) => true,
             Original::Deleted => false,
         }
     }
+}
+
+fn is_in_reach(state: &State, node: NodeId) -> bool {
+    !state.history.lost.contains(&node) && !state.is_fenced(node)
 }

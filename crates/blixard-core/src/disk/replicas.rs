@@ -6,20 +6,6 @@ use crate::stamp::OwnCopy;
 use crate::{DiskId, NodeId, Rejection, State};
 
 impl State {
-    pub(crate) fn existing_group(&self, id: DiskId) -> Result<DiskGroup, Rejection> {
-        self.disk_group(id).ok_or_else(|| {
-            Rejection::Impossible(format!("no VM or detached volume has the id {id}"))
-        })
-    }
-
-    pub(crate) fn replica_mut(&mut self, disk: DiskId, node: NodeId) -> Option<&mut Replica> {
-        self.storage
-            .replicas
-            .get_mut(&disk)?
-            .get_mut(&node)
-            .filter(|replica| replica.is_wanted())
-    }
-
     /// Gives a node a replica in this state, unless it has one.
     pub(crate) fn add_replica(&mut self, disk: DiskId, node: NodeId, replica: Replica) {
         self.set_replica(disk, node, self.replica(disk, node).unwrap_or(replica));
@@ -31,18 +17,6 @@ impl State {
             .entry(disk)
             .or_default()
             .insert(node, replica);
-        self.reindex_disk(disk);
-    }
-
-    pub(crate) fn forget_replica(&mut self, disk: DiskId, node: NodeId) {
-        if self
-            .storage
-            .replicas
-            .get_mut(&disk)
-            .is_some_and(|all| all.remove(&node).is_some() && all.is_empty())
-        {
-            self.storage.replicas.remove(&disk);
-        }
         self.reindex_disk(disk);
     }
 
@@ -71,4 +45,31 @@ impl State {
             .and_modify(|volume| volume.node = Some(promotion.node));
         self.reindex_disk(disk);
     }
+}
+
+pub(crate) fn existing_group(state: &State, id: DiskId) -> Result<DiskGroup, Rejection> {
+    state
+        .disk_group(id)
+        .ok_or_else(|| Rejection::Impossible(format!("no VM or detached volume has the id {id}")))
+}
+
+pub(crate) fn replica_mut(state: &mut State, disk: DiskId, node: NodeId) -> Option<&mut Replica> {
+    state
+        .storage
+        .replicas
+        .get_mut(&disk)?
+        .get_mut(&node)
+        .filter(|replica| replica.is_wanted())
+}
+
+pub(crate) fn forget_replica(state: &mut State, disk: DiskId, node: NodeId) {
+    if state
+        .storage
+        .replicas
+        .get_mut(&disk)
+        .is_some_and(|all| all.remove(&node).is_some() && all.is_empty())
+    {
+        state.storage.replicas.remove(&disk);
+    }
+    state.reindex_disk(disk);
 }

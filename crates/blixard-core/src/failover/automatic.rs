@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::manual::ReplicaPoint;
+use super::manual::{ReplicaPoint, are_complete};
 use crate::copies::CopyRank;
 use crate::disk::{DiskGroup, Promotion, Replica};
 use crate::lease::AvailabilityChange;
@@ -14,7 +14,7 @@ use crate::limits::EVENT_REASON_BYTES_MAX;
 use crate::placement::Load;
 use crate::state::VmSet;
 use crate::vm::{Placement, Rpo, Vm};
-use crate::{DiskId, EventKind, NodeId, PointId, State, UnixMs, VmId};
+use crate::{DiskId, EventKind, NodeId, PointId, State, UnixMs, VmId, pool};
 
 /// Voters below which the loss of a host can end the majority, so that a lease would only pause guests.
 pub(super) const VOTERS_MIN: usize = 3;
@@ -133,7 +133,7 @@ impl State {
         let rank = group.map(|group| self.rank_of_replica(&group, &point.stamps));
         CopyAge {
             rank: rank.unwrap_or_default(),
-            is_complete: self.are_complete(&point.stamps),
+            is_complete: are_complete(self, &point.stamps),
             ..CopyAge::new(point.at, age_ms.unwrap_or(UNKNOWN_AGE_MS))
         }
     }
@@ -144,53 +144,10 @@ impl State {
         definition.disks.is_empty() && definition.volumes.is_empty()
     }
 
-    /// Returns the reason why no failover of a VM with `ha` is possible, so that its guest need not depend on a lease.
-    fn lacks_for_failover(&self, vm: &Vm, voters: usize) -> Option<ProtectionGap> {
-        let name = &vm.name;
-        if voters < VOTERS_MIN {
-            let advice = "add hosts, or a small one with `blixard node --witness`, and see `blixard cluster voters`";
-            return Some(ProtectionGap::new(
-                format!("the cluster has fewer than {VOTERS_MIN} voters"),
-                advice,
-            ));
-        }
-        if let Some(node) = self.definition(vm).placement.node {
-            let advice = format!("run `blixard vm set {name} --unset node`");
-            return Some(ProtectionGap::new(
-                format!("it is pinned to node {node}"),
-                advice,
-            ));
-        }
-        if vm.placement.is_none() {
-            return Some(ProtectionGap::new(
-                "it has no node",
-                format!("see `blixard vm explain {name}`"),
-            ));
-        }
-
-        let replicas = self.replicas_for_failover(vm);
-        if self.is_stateless(vm) || replicas.values().any(|replica| replica.is_whole()) {
-            return None;
-        }
-        Some(match replicas.keys().next() {
-            Some(node) => ProtectionGap::new(
-                format!("its replica on node {node} is not whole yet"),
-                format!("wait; `blixard vm show {name}` shows the progress"),
-            ),
-            None if self.disk_group(DiskId::of_vm(vm.id)).is_none() => {
-                ProtectionGap::new("it has no disk yet", "its first start makes one")
-            }
-            None => ProtectionGap::new(
-                "it has no replica",
-                "a replica needs another node that answers, has disk space, and can run the VM: see `blixard vm explain`",
-            ),
-        })
-    }
-
     /// Returns the protections that have to begin or end in a cluster with this many voters.
     pub fn plan_protections(&self, voters: usize) -> Vec<AvailabilityChange> {
         let change = |vm: &Vm| {
-            let is_wanted = self.has_ha(vm) && self.lacks_for_failover(vm, voters).is_none();
+            let is_wanted = self.has_ha(vm) && lacks_for_failover(self, vm, voters).is_none();
             match (
                 is_wanted,
                 self.availability.protections.contains_key(&vm.id),
@@ -264,7 +221,8 @@ impl State {
         now: UnixMs,
         copy: impl Fn(VmId, NodeId) -> Option<CopyAge>,
     ) -> Vec<Move> {
-        self.moves(
+        moves(
+            self,
             &self.loads(None),
             self.movable_vms(lost),
             &(open - lost),
@@ -281,132 +239,6 @@ impl State {
             return None;
         }
         Some(AvailabilityChange::of_move(planned, now))
-    }
-
-    pub(super) fn moves<'a>(
-        &'a self,
-        loads: &BTreeMap<NodeId, Load<'a>>,
-        vms: Vec<&'a Vm>,
-        open: &BTreeSet<NodeId>,
-        (now, set_aside): (UnixMs, &BTreeSet<NodeId>),
-        copy: &dyn Fn(VmId, NodeId) -> Option<CopyAge>,
-    ) -> Vec<Move> {
-        let mut room = Room {
-            before: loads,
-            changed: BTreeMap::new(),
-        };
-        let is_open = |node: &NodeId| open.contains(node) && !self.is_fenced(*node);
-
-        let mut moves = Vec::new();
-        for (vm, from) in vms.into_iter().filter_map(|vm| Some((vm, vm.placement?))) {
-            let is_stateless = self.is_stateless(vm);
-            let definition = self.definition(vm);
-            let nodes = if is_stateless {
-                self.nodes.keys().copied().collect()
-            } else {
-                self.whole_replicas(vm)
-            };
-            let fenced_at = self
-                .availability
-                .leases
-                .get(&from.node)
-                .and_then(|lease| lease.fenced_at);
-            let fenced_ms = fenced_at.map_or(0, |at| now.since_ms(at));
-
-            let limit = definition.max_loss();
-            let copies = nodes.iter().filter_map(|node| copy(vm.id, *node));
-            let recent =
-                Vec::from_iter(copies.filter(|copy| copy.refusal(vm, limit, fenced_ms).is_none()));
-
-            let choice = |node: NodeId| {
-                let member = self
-                    .nodes
-                    .get(&node)
-                    .filter(|_| is_open(&node))
-                    .ok_or("it is lost")?;
-                // A volume that is being detached stays behind, so its pool does not matter.
-                let group = self.group_for_failover(DiskId::of_vm(vm.id));
-                let mut disks = group.iter().flat_map(DiskGroup::disk_ids);
-                if let Some(obstacle) =
-                    disks.find_map(|disk| self.pools.obstacle_of_copy(node, disk))
-                {
-                    return Err(obstacle);
-                }
-                let fit = self
-                    .can_restart(member, vm, room.load(node), is_open)
-                    .map_err(|why| why.to_string())?;
-                let copy = if is_stateless {
-                    None
-                } else {
-                    Some(copy(vm.id, node).ok_or("it reports no point")?)
-                };
-                // The age of a replica may be unknown. It is recent enough if it has all writes of one that is.
-                if let Some(copy) = copy
-                    && let Some(refusal) = copy.refusal(vm, limit, fenced_ms)
-                    && !recent.iter().any(|other| copy.has_writes_of(*other))
-                {
-                    return Err(refusal);
-                }
-                let age_ms = copy.map(|copy| copy.age_ms);
-                Ok((
-                    (
-                        set_aside.contains(&node),
-                        Reverse(copy.map(|copy| copy.rank)),
-                        age_ms,
-                        self.fallbacks_on(node, &definition),
-                        fit.cost(definition.placement.strategy),
-                        node,
-                    ),
-                    copy,
-                ))
-            };
-            // A user has asked for the saved guest, and only a user may give its memory up.
-            let choice = |node: NodeId| {
-                if self.moves.suspended.contains_key(&vm.id) {
-                    let name = &vm.name;
-                    return Err(format!(
-                        "it lacks the saved memory; `blixard vm failover {name}` accepts that"
-                    ));
-                }
-                choice(node)
-            };
-            let choices: Vec<_> = nodes
-                .into_iter()
-                .filter(|it| *it != from.node)
-                .map(|it| (it, choice(it)))
-                .collect();
-
-            let best = choices
-                .iter()
-                .filter_map(|(_, choice)| choice.as_ref().ok())
-                .min_by_key(|(rank, _)| *rank);
-            moves.push(match best.copied() {
-                Some(((.., node), copy)) => {
-                    room.changed
-                        .entry(node)
-                        .or_insert_with(|| loads[&node].clone())
-                        .add(self, vm);
-                    Move {
-                        vm: vm.id,
-                        from,
-                        to: Ok(node),
-                        copy,
-                    }
-                }
-                None => {
-                    let refusals = choices
-                        .into_iter()
-                        .filter_map(|(node, choice)| Some((node, choice.err()?)));
-                    Move {
-                        vm: vm.id,
-                        from,
-                        to: Err(summary(refusals)),
-                        copy: None,
-                    }
-                }
-            });
-        }
-        moves
     }
 
     /// Returns an entry for each selected VM with `ha`: none if it is protected, otherwise the reason.
@@ -438,7 +270,8 @@ impl State {
         let fresh = |_, _| Some(CopyAge::new(UnixMs(0), 0));
         let moves_of = |node| {
             let lost = BTreeSet::from([node]);
-            self.moves(
+            moves(
+                self,
                 &loads,
                 self.movable_vms(&lost),
                 &(&open - &lost),
@@ -452,92 +285,264 @@ impl State {
             .map(|it| (it.vm, it))
             .collect();
         vms.into_iter()
-            .map(|vm| (vm.id, self.gap(vm, moves.remove(&vm.id))))
+            .map(|vm| (vm.id, gap(self, vm, moves.remove(&vm.id))))
             .collect()
     }
+}
 
-    fn gap(&self, vm: &Vm, planned: Option<Move>) -> Option<ProtectionGap> {
-        const ROOM: &str =
-            "start or add a node, or make room; `blixard cluster what-if` shows the plan";
-
-        let voters = self
-            .history
-            .voters
-            .iter()
-            .filter(|voter| self.nodes.contains_key(voter))
-            .count();
-        if let Some(gap) = self.lacks_for_failover(vm, voters) {
-            return Some(gap);
-        }
-        let name = &vm.name;
-        let definition = self.definition(vm);
-        let protection = self
-            .availability
-            .protections
-            .get(&vm.id)
-            .filter(|protection| protection.is_enforced);
-        let lost = self.history.voters.intersection(&self.history.lost).count();
-        let is_voter = |at: Placement| {
-            self.history.voters.contains(&at.node) && !self.history.lost.contains(&at.node)
-        };
-        let watchdog_failure = vm
-            .placement
-            .and_then(|at| self.availability.watchdog_failures.get(&at.node));
-        let is_behind = !self
-            .replicas_for_failover(vm)
-            .values()
-            .any(|replica| *replica == Replica::Whole);
-
-        Some(
-            match (
-                protection.map(|protection| &protection.obstacle),
-                planned.map(|planned| planned.to),
-            ) {
-                (None, _) if !vm.should_run() => {
-                    ProtectionGap::new("it does not run", "HA begins with its next start")
-                }
-                (None, _) => ProtectionGap::new(
-                    "its guard does not enforce the lease yet",
-                    "wait a moment; if this lasts, `blixard doctor` on its node says why",
-                ),
-                (Some(Some(obstacle)), _) => {
-                    let place = if self.has_to_leave_pool(vm.id) {
-                        "failed pool"
-                    } else {
-                        "lost node"
-                    };
-                    ProtectionGap::new(format!("it cannot leave its {place} ({obstacle})"), ROOM)
-                }
-                (_, Some(Err(reason))) => {
-                    ProtectionGap::new(format!("no other node could take it ({reason})"), ROOM)
-                }
-                _ if (lost + usize::from(vm.placement.is_some_and(is_voter))) * 2 >= voters => {
-                    ProtectionGap::new(
-                        "the loss of its node would end the majority",
-                        "bring back the lost voters",
-                    )
-                }
-                _ if let Some(failure) = watchdog_failure => ProtectionGap::new(
-                    format!("nothing fences its host if the kernel hangs ({failure})"),
-                    "repair the device, or remove the setting `watchdog` of its node",
-                ),
-                _ if self.is_stateless(vm) => return None,
-                _ if is_behind => ProtectionGap::new(
-                    "its replica has fallen behind",
-                    format!("`blixard vm show {name}` shows the cause"),
-                ),
-                _ if self.rpo_of(vm).ms() > definition.max_loss().ms() => ProtectionGap::new(
-                    format!(
-                        "its replica may lack {}, and a failover accepts {}",
-                        self.rpo_of(vm),
-                        definition.max_loss()
-                    ),
-                    format!("change --rpo or --max-loss with `blixard vm set {name}`"),
-                ),
-                _ => return None,
-            },
-        )
+/// Returns the reason why no failover of a VM with `ha` is possible, so that its guest need not depend on a lease.
+fn lacks_for_failover(state: &State, vm: &Vm, voters: usize) -> Option<ProtectionGap> {
+    let name = &vm.name;
+    if voters < VOTERS_MIN {
+        let advice = "add hosts, or a small one with `blixard node --witness`, and see `blixard cluster voters`";
+        return Some(ProtectionGap::new(
+            format!("the cluster has fewer than {VOTERS_MIN} voters"),
+            advice,
+        ));
     }
+    if let Some(node) = state.definition(vm).placement.node {
+        let advice = format!("run `blixard vm set {name} --unset node`");
+        return Some(ProtectionGap::new(
+            format!("it is pinned to node {node}"),
+            advice,
+        ));
+    }
+    if vm.placement.is_none() {
+        return Some(ProtectionGap::new(
+            "it has no node",
+            format!("see `blixard vm explain {name}`"),
+        ));
+    }
+
+    let replicas = state.replicas_for_failover(vm);
+    if state.is_stateless(vm) || replicas.values().any(|replica| replica.is_whole()) {
+        return None;
+    }
+    Some(match replicas.keys().next() {
+        Some(node) => ProtectionGap::new(
+            format!("its replica on node {node} is not whole yet"),
+            format!("wait; `blixard vm show {name}` shows the progress"),
+        ),
+        None if state.disk_group(DiskId::of_vm(vm.id)).is_none() => {
+            ProtectionGap::new("it has no disk yet", "its first start makes one")
+        }
+        None => ProtectionGap::new(
+            "it has no replica",
+            "a replica needs another node that answers, has disk space, and can run the VM: see `blixard vm explain`",
+        ),
+    })
+}
+
+pub(super) fn moves<'a>(
+    state: &'a State,
+    loads: &BTreeMap<NodeId, Load<'a>>,
+    vms: Vec<&'a Vm>,
+    open: &BTreeSet<NodeId>,
+    (now, set_aside): (UnixMs, &BTreeSet<NodeId>),
+    copy: &dyn Fn(VmId, NodeId) -> Option<CopyAge>,
+) -> Vec<Move> {
+    let mut room = Room {
+        before: loads,
+        changed: BTreeMap::new(),
+    };
+    let is_open = |node: &NodeId| open.contains(node) && !state.is_fenced(*node);
+
+    let mut moves = Vec::new();
+    for (vm, from) in vms.into_iter().filter_map(|vm| Some((vm, vm.placement?))) {
+        let is_stateless = state.is_stateless(vm);
+        let definition = state.definition(vm);
+        let nodes = if is_stateless {
+            state.nodes.keys().copied().collect()
+        } else {
+            state.whole_replicas(vm)
+        };
+        let fenced_at = state
+            .availability
+            .leases
+            .get(&from.node)
+            .and_then(|lease| lease.fenced_at);
+        let fenced_ms = fenced_at.map_or(0, |at| now.since_ms(at));
+
+        let limit = definition.max_loss();
+        let copies = nodes.iter().filter_map(|node| copy(vm.id, *node));
+        let recent =
+            Vec::from_iter(copies.filter(|copy| copy.refusal(vm, limit, fenced_ms).is_none()));
+
+        let choice = |node: NodeId| {
+            let member = state
+                .nodes
+                .get(&node)
+                .filter(|_| is_open(&node))
+                .ok_or("it is lost")?;
+            // A volume that is being detached stays behind, so its pool does not matter.
+            let group = state.group_for_failover(DiskId::of_vm(vm.id));
+            let mut disks = group.iter().flat_map(DiskGroup::disk_ids);
+            if let Some(obstacle) = disks.find_map(|disk| state.pools.obstacle_of_copy(node, disk))
+            {
+                return Err(obstacle);
+            }
+            let fit = state
+                .can_restart(member, vm, room.load(node), is_open)
+                .map_err(|why| why.to_string())?;
+            let copy = if is_stateless {
+                None
+            } else {
+                Some(copy(vm.id, node).ok_or("it reports no point")?)
+            };
+            // The age of a replica may be unknown. It is recent enough if it has all writes of one that is.
+            if let Some(copy) = copy
+                && let Some(refusal) = copy.refusal(vm, limit, fenced_ms)
+                && !recent.iter().any(|other| copy.has_writes_of(*other))
+            {
+                return Err(refusal);
+            }
+            let age_ms = copy.map(|copy| copy.age_ms);
+            Ok((
+                (
+                    set_aside.contains(&node),
+                    Reverse(copy.map(|copy| copy.rank)),
+                    age_ms,
+                    state.fallbacks_on(node, &definition),
+                    fit.cost(definition.placement.strategy),
+                    node,
+                ),
+                copy,
+            ))
+        };
+        // A user has asked for the saved guest, and only a user may give its memory up.
+        let choice = |node: NodeId| {
+            if state.moves.suspended.contains_key(&vm.id) {
+                let name = &vm.name;
+                return Err(format!(
+                    "it lacks the saved memory; `blixard vm failover {name}` accepts that"
+                ));
+            }
+            choice(node)
+        };
+        let choices: Vec<_> = nodes
+            .into_iter()
+            .filter(|it| *it != from.node)
+            .map(|it| (it, choice(it)))
+            .collect();
+
+        let best = choices
+            .iter()
+            .filter_map(|(_, choice)| choice.as_ref().ok())
+            .min_by_key(|(rank, _)| *rank);
+        moves.push(match best.copied() {
+            Some(((.., node), copy)) => {
+                room.changed
+                    .entry(node)
+                    .or_insert_with(|| loads[&node].clone())
+                    .add(state, vm);
+                Move {
+                    vm: vm.id,
+                    from,
+                    to: Ok(node),
+                    copy,
+                }
+            }
+            None => {
+                let refusals = choices
+                    .into_iter()
+                    .filter_map(|(node, choice)| Some((node, choice.err()?)));
+                Move {
+                    vm: vm.id,
+                    from,
+                    to: Err(summary(refusals)),
+                    copy: None,
+                }
+            }
+        });
+    }
+    moves
+}
+
+fn gap(state: &State, vm: &Vm, planned: Option<Move>) -> Option<ProtectionGap> {
+    const ROOM: &str =
+        "start or add a node, or make room; `blixard cluster what-if` shows the plan";
+
+    let voters = state
+        .history
+        .voters
+        .iter()
+        .filter(|voter| state.nodes.contains_key(voter))
+        .count();
+    if let Some(gap) = lacks_for_failover(state, vm, voters) {
+        return Some(gap);
+    }
+    let name = &vm.name;
+    let definition = state.definition(vm);
+    let protection = state
+        .availability
+        .protections
+        .get(&vm.id)
+        .filter(|protection| protection.is_enforced);
+    let lost = state
+        .history
+        .voters
+        .intersection(&state.history.lost)
+        .count();
+    let is_voter = |at: Placement| {
+        state.history.voters.contains(&at.node) && !state.history.lost.contains(&at.node)
+    };
+    let watchdog_failure = vm
+        .placement
+        .and_then(|at| state.availability.watchdog_failures.get(&at.node));
+    let is_behind = !state
+        .replicas_for_failover(vm)
+        .values()
+        .any(|replica| *replica == Replica::Whole);
+
+    Some(
+        match (
+            protection.map(|protection| &protection.obstacle),
+            planned.map(|planned| planned.to),
+        ) {
+            (None, _) if !vm.should_run() => {
+                ProtectionGap::new("it does not run", "HA begins with its next start")
+            }
+            (None, _) => ProtectionGap::new(
+                "its guard does not enforce the lease yet",
+                "wait a moment; if this lasts, `blixard doctor` on its node says why",
+            ),
+            (Some(Some(obstacle)), _) => {
+                let place = if pool::has_to_leave_pool(state, vm.id) {
+                    "failed pool"
+                } else {
+                    "lost node"
+                };
+                ProtectionGap::new(format!("it cannot leave its {place} ({obstacle})"), ROOM)
+            }
+            (_, Some(Err(reason))) => {
+                ProtectionGap::new(format!("no other node could take it ({reason})"), ROOM)
+            }
+            _ if (lost + usize::from(vm.placement.is_some_and(is_voter))) * 2 >= voters => {
+                ProtectionGap::new(
+                    "the loss of its node would end the majority",
+                    "bring back the lost voters",
+                )
+            }
+            _ if let Some(failure) = watchdog_failure => ProtectionGap::new(
+                format!("nothing fences its host if the kernel hangs ({failure})"),
+                "repair the device, or remove the setting `watchdog` of its node",
+            ),
+            _ if state.is_stateless(vm) => return None,
+            _ if is_behind => ProtectionGap::new(
+                "its replica has fallen behind",
+                format!("`blixard vm show {name}` shows the cause"),
+            ),
+            _ if state.rpo_of(vm).ms() > definition.max_loss().ms() => ProtectionGap::new(
+                format!(
+                    "its replica may lack {}, and a failover accepts {}",
+                    state.rpo_of(vm),
+                    definition.max_loss()
+                ),
+                format!("change --rpo or --max-loss with `blixard vm set {name}`"),
+            ),
+            _ => return None,
+        },
+    )
 }
 
 /// Joins the reasons of nodes, as far as they fit into an event.

@@ -8,7 +8,10 @@ use crate::lease::{
 use crate::limits::{self, Checked, EVENT_REASON_BYTES_MAX, LEASE_MS_MAX, listed};
 use crate::migration::Migration;
 use crate::vm::{Placement, Vm};
-use crate::{Answer, DiskId, EventKind, HolderId, NodeId, Outcome, Rejection, State, UnixMs, VmId};
+use crate::{
+    Answer, DiskId, EventKind, HolderId, NodeId, Outcome, Rejection, State, UnixMs, VmId, copies,
+    pool, replica,
+};
 
 fn check_length(length_ms: u64) -> Checked {
     if length_ms <= LEASE_MS_MAX {
@@ -19,196 +22,6 @@ fn check_length(length_ms: u64) -> Checked {
 }
 
 impl State {
-    pub(crate) fn change_availability(
-        &mut self,
-        change: &AvailabilityChange,
-        at: UnixMs,
-    ) -> Outcome {
-        match *change {
-            AvailabilityChange::SetHolder {
-                node,
-                epoch,
-                holder,
-                length_ms,
-            } => {
-                check_length(length_ms)?;
-                self.lease_mut(node, epoch)?;
-                let epoch = self.next_number();
-                let fenced_at = holder.is_none().then_some(at);
-                self.availability.leases.insert(
-                    node,
-                    Lease {
-                        epoch,
-                        holder,
-                        length_ms,
-                        fenced_at,
-                    },
-                );
-
-                if holder.is_none() {
-                    self.cancel_moves(
-                        |_, it| it.from.node == node || it.to == node,
-                        "one of its nodes was fenced",
-                    );
-                }
-                // The new holder may have a guest of its own, from a copy of the data directory.
-                let protected = self.availability.protections.clone();
-                let is_handed_over = |vm, it: &Migration| {
-                    protected.get(&vm).is_some_and(|it| it.is_enforced) && it.from.node == node
-                };
-                self.cancel_moves(
-                    is_handed_over,
-                    "the lease of its node has passed to another holder",
-                );
-                let here: Vec<VmId> = self
-                    .protected_vms()
-                    .filter(|it| it.1.node == node)
-                    .map(|it| it.0.id)
-                    .collect();
-                for vm in here {
-                    self.protection_mut(vm)?.obstacle = None;
-                }
-            }
-            AvailabilityChange::SetLength {
-                node,
-                epoch,
-                length_ms,
-            } => {
-                check_length(length_ms)?;
-                self.lease_mut(node, epoch)?.length_ms = length_ms;
-            }
-            AvailabilityChange::Protect(id) => {
-                let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-                let is_new = self.has_ha(vm) && !self.availability.protections.contains_key(&id);
-                // The new node of a move may have prepared a guest without the lease.
-                self.check_not_moving(id)?;
-                self.add_lease(
-                    vm.placement
-                        .filter(|_| is_new)
-                        .ok_or_else(lease::outdated)?
-                        .node,
-                );
-                let number = self.next_number();
-                self.availability.protections.insert(
-                    id,
-                    Protection {
-                        number,
-                        is_enforced: false,
-                        obstacle: None,
-                        is_evicted: false,
-                    },
-                );
-                self.reread_stamps_of_unheard_guest(id);
-            }
-            AvailabilityChange::Unprotect(id) => drop(
-                self.availability
-                    .protections
-                    .remove(&id)
-                    .ok_or_else(lease::outdated)?,
-            ),
-            AvailabilityChange::Enforced { vm, at, number } => {
-                let is_here = self.vms.get(&vm).is_some_and(|vm| vm.placement == Some(at));
-                let protection =
-                    Some(self.protection_mut(vm)?).filter(|it| is_here && it.number == number);
-                protection.ok_or_else(lease::outdated)?.is_enforced = true;
-            }
-            AvailabilityChange::MoveVm {
-                vm,
-                epoch,
-                to,
-                point_at,
-            } => return self.move_vm(vm, epoch, to, point_at),
-            AvailabilityChange::Strand { vm, ref reason } => {
-                limits::at_most("bytes in a reason", reason.len(), EVENT_REASON_BYTES_MAX)?;
-                if !self.has_to_leave_pool(vm) {
-                    self.vm_without_guest(vm)?;
-                }
-                let protection = self.protection_mut(vm)?;
-                protection.obstacle = Some(reason.clone());
-            }
-            AvailabilityChange::Evict { vm, epoch } => self.evict(vm, epoch)?,
-            AvailabilityChange::ReportWatchdog { node, ref failure } => {
-                self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
-                failure.as_deref().map_or(Ok(()), limits::reason)?;
-                let failures = &mut self.availability.watchdog_failures;
-                match failure {
-                    Some(failure) => failures.insert(node, failure.clone()),
-                    None => failures.remove(&node),
-                };
-            }
-        }
-        Ok(Answer::Done)
-    }
-
-    fn evict(&mut self, id: VmId, epoch: u64) -> Checked {
-        let is_same_placement = self.vms.get(&id).is_some_and(|vm| vm.epoch == epoch);
-        if !is_same_placement || !self.has_to_leave_pool(id) || self.is_evicted(id) {
-            return Err(lease::outdated());
-        }
-        let protection = self.protection_mut(id)?;
-        protection.is_evicted = true;
-        protection.obstacle = None;
-
-        // A guest without its disk cannot shut down in order.
-        if let Some(vm) = self.vms.get_mut(&id) {
-            vm.desired.stop_timeout_ms = 0;
-            vm.begin_run();
-        }
-        Ok(())
-    }
-
-    /// Returns a VM whose guest certainly does not execute: its guard enforces a lease that has ended, or its node has
-    /// completed its eviction.
-    fn vm_without_guest(&self, id: VmId) -> Result<(&Vm, Placement), Rejection> {
-        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-        let is_enforced = self
-            .availability
-            .protections
-            .get(&id)
-            .is_some_and(|protection| protection.is_enforced);
-        Ok((
-            vm,
-            vm.placement
-                .filter(|at| {
-                    is_enforced && (self.is_fenced(at.node) || self.has_ended_eviction(vm))
-                })
-                .ok_or_else(lease::outdated)?,
-        ))
-    }
-
-    fn move_vm(
-        &mut self,
-        id: VmId,
-        epoch: u64,
-        to: Promotion,
-        point_at: Option<UnixMs>,
-    ) -> Outcome {
-        let (vm, from) = self.vm_without_guest(id)?;
-        if from.epoch != epoch || !vm.should_run() || !self.has_ha(vm) || self.is_fenced(to.node) {
-            return Err(lease::outdated());
-        }
-        let node = self
-            .nodes
-            .get(&to.node)
-            .ok_or(Rejection::UnknownNode(to.node))?;
-        self.can_restart(node, vm, &self.load_of(to.node), |_| true)
-            .map_err(|reason| Rejection::DoesNotFit {
-                node: to.node,
-                reason: reason.to_string(),
-            })?;
-
-        match point_at {
-            Some(point_at) => self.fail_over(&Failover::new(
-                DiskId::of_vm(id),
-                Some(from.node),
-                to,
-                point_at,
-            )),
-            None if self.is_stateless(vm) => Ok(self.place_anew(id, to.node)),
-            None => Err(lease::outdated()),
-        }
-    }
-
     /// Checks that the node of a VM may hand it to another one, given the holder in the node's permit. A copy of a data
     /// directory may not while the original can execute the guest.
     pub fn check_handover(&self, vm: VmId, holder: Option<HolderId>) -> Result<(), &'static str> {
@@ -227,91 +40,6 @@ impl State {
         }
     }
 
-    /// Checks that no protected guest may execute on a node that is to be removed. Its VMs could start elsewhere at once.
-    pub(crate) fn check_lease_ended(&self, node: NodeId) -> Checked {
-        let vms = listed(
-            self.vms_on(node)
-                .filter(|vm| self.runs_under_lease(vm))
-                .map(|vm| &vm.name),
-        );
-        if vms.is_empty() {
-            return Ok(());
-        }
-        Err(Rejection::Impossible(format!(
-            "node {node} still has a lease for the protected VMs {vms}: turn its host off and wait for their failover, \
-             or stop them"
-        )))
-    }
-
-    /// Returns the event of a change that is about to be applied.
-    pub(crate) fn availability_event(&self, change: &AvailabilityChange) -> Option<EventKind> {
-        use AvailabilityEventKind::*;
-
-        let protection = |vm: &VmId| self.availability.protections.get(vm);
-        let (id, what) = match change {
-            AvailabilityChange::SetHolder { node, holder, .. }
-                if holder.is_none() != self.is_fenced(*node) =>
-            {
-                let what = if holder.is_none() { Fenced } else { Unfenced };
-                return Some(EventKind::Availability(AvailabilityEvent {
-                    node: *node,
-                    vm: None,
-                    what,
-                }));
-            }
-            AvailabilityChange::Enforced { vm, .. } if !protection(vm)?.is_enforced => {
-                (vm, Protected)
-            }
-            AvailabilityChange::Unprotect(vm) if protection(vm)?.is_enforced => (vm, Unprotected),
-            AvailabilityChange::Strand { vm, reason } if protection(vm)?.obstacle.is_none() => {
-                (vm, Stranded(reason.clone()))
-            }
-            AvailabilityChange::MoveVm {
-                vm, to, point_at, ..
-            } => {
-                let from = self.vms.get(vm)?.placement?.node;
-                let point_at = *point_at;
-                let what = if self.is_fenced(from) {
-                    Restarted { from, point_at }
-                } else {
-                    LeftPool { from, point_at }
-                };
-                return self.vm_event(*vm, to.node, what);
-            }
-            _ => return None,
-        };
-        self.vm_event(*id, self.vms.get(id)?.placement?.node, what)
-    }
-
-    /// Checks that leases and protections belong to what exists.
-    pub(crate) fn check_availability(&self) -> Result<(), String> {
-        let leases = &self.availability.leases;
-        let protections = &self.availability.protections;
-        let with_lease = self
-            .protected_vms()
-            .filter(|(_, at, _)| leases.contains_key(&at.node));
-        let rules = [
-            (
-                leases.keys().all(|node| self.nodes.contains_key(node)),
-                "an unknown node has a lease",
-            ),
-            (
-                leases
-                    .values()
-                    .all(|it| it.holder.is_none() || it.fenced_at.is_none()),
-                "a fenced node holds its lease",
-            ),
-            (
-                with_lease.count() == protections.len(),
-                "a protected VM has no node with a lease",
-            ),
-        ];
-        rules
-            .iter()
-            .find(|(holds, _)| !holds)
-            .map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
-    }
-
     /// Checks that a node can take over a group.
     ///
     /// # Errors
@@ -325,29 +53,7 @@ impl State {
                 "{name} is protected, and its node still has a lease: wait"
             )));
         }
-        self.check_replica_can_take_over(group, to)
-    }
-
-    pub(crate) fn fail_over(&mut self, failover: &Failover) -> Outcome {
-        let group = self
-            .group_for_failover(failover.group)
-            .ok_or(Rejection::UnknownVm)?;
-        if group.node != failover.from {
-            return Err(Rejection::Impossible(format!(
-                "{} has changed its node meanwhile",
-                group.name
-            )));
-        }
-        self.check_promotion_id(failover.to.id)?;
-        self.check_failover(&group, failover.to.node)?;
-
-        self.add_salvage(&group, failover);
-        for disk in &group.disks {
-            self.replace_by_copy(disk.id, failover.to);
-        }
-        Ok(group
-            .vm()
-            .map_or(Answer::Done, |vm| self.place_anew(vm, failover.to.node)))
+        replica::check_replica_can_take_over(self, group, to)
     }
 
     /// Begins the promotion of a copy that may lack writes.
@@ -360,4 +66,301 @@ impl State {
         }
         self.begin_promotion(disk, promotion);
     }
+}
+
+pub(crate) fn change_availability(
+    state: &mut State,
+    change: &AvailabilityChange,
+    at: UnixMs,
+) -> Outcome {
+    match *change {
+        AvailabilityChange::SetHolder {
+            node,
+            epoch,
+            holder,
+            length_ms,
+        } => {
+            check_length(length_ms)?;
+            lease::lease_mut(state, node, epoch)?;
+            let epoch = state.next_number();
+            let fenced_at = holder.is_none().then_some(at);
+            state.availability.leases.insert(
+                node,
+                Lease {
+                    epoch,
+                    holder,
+                    length_ms,
+                    fenced_at,
+                },
+            );
+
+            if holder.is_none() {
+                state.cancel_moves(
+                    |_, it| it.from.node == node || it.to == node,
+                    "one of its nodes was fenced",
+                );
+            }
+            // The new holder may have a guest of its own, from a copy of the data directory.
+            let protected = state.availability.protections.clone();
+            let is_handed_over = |vm, it: &Migration| {
+                protected.get(&vm).is_some_and(|it| it.is_enforced) && it.from.node == node
+            };
+            state.cancel_moves(
+                is_handed_over,
+                "the lease of its node has passed to another holder",
+            );
+            let here: Vec<VmId> = state
+                .protected_vms()
+                .filter(|it| it.1.node == node)
+                .map(|it| it.0.id)
+                .collect();
+            for vm in here {
+                state.protection_mut(vm)?.obstacle = None;
+            }
+        }
+        AvailabilityChange::SetLength {
+            node,
+            epoch,
+            length_ms,
+        } => {
+            check_length(length_ms)?;
+            lease::lease_mut(state, node, epoch)?.length_ms = length_ms;
+        }
+        AvailabilityChange::Protect(id) => {
+            let vm = state.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+            let is_new = state.has_ha(vm) && !state.availability.protections.contains_key(&id);
+            // The new node of a move may have prepared a guest without the lease.
+            state.check_not_moving(id)?;
+            state.add_lease(
+                vm.placement
+                    .filter(|_| is_new)
+                    .ok_or_else(lease::outdated)?
+                    .node,
+            );
+            let number = state.next_number();
+            state.availability.protections.insert(
+                id,
+                Protection {
+                    number,
+                    is_enforced: false,
+                    obstacle: None,
+                    is_evicted: false,
+                },
+            );
+            copies::reread_stamps_of_unheard_guest(state, id);
+        }
+        AvailabilityChange::Unprotect(id) => drop(
+            state
+                .availability
+                .protections
+                .remove(&id)
+                .ok_or_else(lease::outdated)?,
+        ),
+        AvailabilityChange::Enforced { vm, at, number } => {
+            let is_here = state
+                .vms
+                .get(&vm)
+                .is_some_and(|vm| vm.placement == Some(at));
+            let protection =
+                Some(state.protection_mut(vm)?).filter(|it| is_here && it.number == number);
+            protection.ok_or_else(lease::outdated)?.is_enforced = true;
+        }
+        AvailabilityChange::MoveVm {
+            vm,
+            epoch,
+            to,
+            point_at,
+        } => return move_vm(state, vm, epoch, to, point_at),
+        AvailabilityChange::Strand { vm, ref reason } => {
+            limits::at_most("bytes in a reason", reason.len(), EVENT_REASON_BYTES_MAX)?;
+            if !pool::has_to_leave_pool(state, vm) {
+                vm_without_guest(state, vm)?;
+            }
+            let protection = state.protection_mut(vm)?;
+            protection.obstacle = Some(reason.clone());
+        }
+        AvailabilityChange::Evict { vm, epoch } => evict(state, vm, epoch)?,
+        AvailabilityChange::ReportWatchdog { node, ref failure } => {
+            state.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
+            failure.as_deref().map_or(Ok(()), limits::reason)?;
+            let failures = &mut state.availability.watchdog_failures;
+            match failure {
+                Some(failure) => failures.insert(node, failure.clone()),
+                None => failures.remove(&node),
+            };
+        }
+    }
+    Ok(Answer::Done)
+}
+
+fn evict(state: &mut State, id: VmId, epoch: u64) -> Checked {
+    let is_same_placement = state.vms.get(&id).is_some_and(|vm| vm.epoch == epoch);
+    if !is_same_placement || !pool::has_to_leave_pool(state, id) || state.is_evicted(id) {
+        return Err(lease::outdated());
+    }
+    let protection = state.protection_mut(id)?;
+    protection.is_evicted = true;
+    protection.obstacle = None;
+
+    // A guest without its disk cannot shut down in order.
+    if let Some(vm) = state.vms.get_mut(&id) {
+        vm.desired.stop_timeout_ms = 0;
+        vm.begin_run();
+    }
+    Ok(())
+}
+
+/// Returns a VM whose guest certainly does not execute: its guard enforces a lease that has ended, or its node has
+/// completed its eviction.
+fn vm_without_guest(state: &State, id: VmId) -> Result<(&Vm, Placement), Rejection> {
+    let vm = state.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+    let is_enforced = state
+        .availability
+        .protections
+        .get(&id)
+        .is_some_and(|protection| protection.is_enforced);
+    Ok((
+        vm,
+        vm.placement
+            .filter(|at| is_enforced && (state.is_fenced(at.node) || state.has_ended_eviction(vm)))
+            .ok_or_else(lease::outdated)?,
+    ))
+}
+
+fn move_vm(
+    state: &mut State,
+    id: VmId,
+    epoch: u64,
+    to: Promotion,
+    point_at: Option<UnixMs>,
+) -> Outcome {
+    let (vm, from) = vm_without_guest(state, id)?;
+    if from.epoch != epoch || !vm.should_run() || !state.has_ha(vm) || state.is_fenced(to.node) {
+        return Err(lease::outdated());
+    }
+    let node = state
+        .nodes
+        .get(&to.node)
+        .ok_or(Rejection::UnknownNode(to.node))?;
+    state
+        .can_restart(node, vm, &state.load_of(to.node), |_| true)
+        .map_err(|reason| Rejection::DoesNotFit {
+            node: to.node,
+            reason: reason.to_string(),
+        })?;
+
+    match point_at {
+        Some(point_at) => fail_over(
+            state,
+            &Failover::new(DiskId::of_vm(id), Some(from.node), to, point_at),
+        ),
+        None if state.is_stateless(vm) => Ok(state.place_anew(id, to.node)),
+        None => Err(lease::outdated()),
+    }
+}
+
+/// Checks that no protected guest may execute on a node that is to be removed. Its VMs could start elsewhere at once.
+pub(crate) fn check_lease_ended(state: &State, node: NodeId) -> Checked {
+    let vms = listed(
+        state
+            .vms_on(node)
+            .filter(|vm| state.runs_under_lease(vm))
+            .map(|vm| &vm.name),
+    );
+    if vms.is_empty() {
+        return Ok(());
+    }
+    Err(Rejection::Impossible(format!(
+        "node {node} still has a lease for the protected VMs {vms}: turn its host off and wait for their failover, \
+         or stop them"
+    )))
+}
+
+/// Returns the event of a change that is about to be applied.
+pub(crate) fn availability_event(state: &State, change: &AvailabilityChange) -> Option<EventKind> {
+    use AvailabilityEventKind::*;
+
+    let protection = |vm: &VmId| state.availability.protections.get(vm);
+    let (id, what) = match change {
+        AvailabilityChange::SetHolder { node, holder, .. }
+            if holder.is_none() != state.is_fenced(*node) =>
+        {
+            let what = if holder.is_none() { Fenced } else { Unfenced };
+            return Some(EventKind::Availability(AvailabilityEvent {
+                node: *node,
+                vm: None,
+                what,
+            }));
+        }
+        AvailabilityChange::Enforced { vm, .. } if !protection(vm)?.is_enforced => (vm, Protected),
+        AvailabilityChange::Unprotect(vm) if protection(vm)?.is_enforced => (vm, Unprotected),
+        AvailabilityChange::Strand { vm, reason } if protection(vm)?.obstacle.is_none() => {
+            (vm, Stranded(reason.clone()))
+        }
+        AvailabilityChange::MoveVm {
+            vm, to, point_at, ..
+        } => {
+            let from = state.vms.get(vm)?.placement?.node;
+            let point_at = *point_at;
+            let what = if state.is_fenced(from) {
+                Restarted { from, point_at }
+            } else {
+                LeftPool { from, point_at }
+            };
+            return state.vm_event(*vm, to.node, what);
+        }
+        _ => return None,
+    };
+    state.vm_event(*id, state.vms.get(id)?.placement?.node, what)
+}
+
+/// Checks that leases and protections belong to what exists.
+pub(crate) fn check_availability(state: &State) -> Result<(), String> {
+    let leases = &state.availability.leases;
+    let protections = &state.availability.protections;
+    let with_lease = state
+        .protected_vms()
+        .filter(|(_, at, _)| leases.contains_key(&at.node));
+    let rules = [
+        (
+            leases.keys().all(|node| state.nodes.contains_key(node)),
+            "an unknown node has a lease",
+        ),
+        (
+            leases
+                .values()
+                .all(|it| it.holder.is_none() || it.fenced_at.is_none()),
+            "a fenced node holds its lease",
+        ),
+        (
+            with_lease.count() == protections.len(),
+            "a protected VM has no node with a lease",
+        ),
+    ];
+    rules
+        .iter()
+        .find(|(holds, _)| !holds)
+        .map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
+}
+
+pub(crate) fn fail_over(state: &mut State, failover: &Failover) -> Outcome {
+    let group = state
+        .group_for_failover(failover.group)
+        .ok_or(Rejection::UnknownVm)?;
+    if group.node != failover.from {
+        return Err(Rejection::Impossible(format!(
+            "{} has changed its node meanwhile",
+            group.name
+        )));
+    }
+    state.check_promotion_id(failover.to.id)?;
+    state.check_failover(&group, failover.to.node)?;
+
+    state.add_salvage(&group, failover);
+    for disk in &group.disks {
+        state.replace_by_copy(disk.id, failover.to);
+    }
+    Ok(group
+        .vm()
+        .map_or(Answer::Done, |vm| state.place_anew(vm, failover.to.node)))
 }

@@ -89,9 +89,9 @@ impl State {
         proposal: &Proposal,
         is_visible: impl Fn(&str) -> bool,
     ) -> Vec<String> {
-        let had_voters = self.has_voters_for_failover(&Proposal::default());
-        let keeps_voters = self.has_voters_for_failover(proposal);
-        let policies = self.policies_after(proposal);
+        let had_voters = has_voters_for_failover(self, &Proposal::default());
+        let keeps_voters = has_voters_for_failover(self, proposal);
+        let policies = policies_after(self, proposal);
         let definitions: BTreeMap<&VmName, &VmDefinition> = proposal
             .definitions
             .iter()
@@ -129,7 +129,7 @@ impl State {
             ));
         }
         if let Some(node) = proposal.removed_node {
-            let names = self.names_with_only_replica_on(node, is_visible);
+            let names = names_with_only_replica_on(self, node, is_visible);
             if !names.is_empty() {
                 sentences.push(format!(
                     "Node {node} has the only replica of {}. A new one needs another host, and a whole copy.",
@@ -139,41 +139,41 @@ impl State {
         }
         sentences
     }
+}
 
-    fn has_voters_for_failover(&self, proposal: &Proposal) -> bool {
-        let members = self.nodes.keys();
-        let remaining = members.filter(|node| Some(**node) != proposal.removed_node);
-        let wanted = proposal.voters.unwrap_or(self.settings.voters);
-        remaining.count().min(wanted.into()) >= VOTERS_MIN
-    }
+fn has_voters_for_failover(state: &State, proposal: &Proposal) -> bool {
+    let members = state.nodes.keys();
+    let remaining = members.filter(|node| Some(**node) != proposal.removed_node);
+    let wanted = proposal.voters.unwrap_or(state.settings.voters);
+    remaining.count().min(wanted.into()) >= VOTERS_MIN
+}
 
-    fn policies_after(&self, proposal: &Proposal) -> Policies {
-        let mut policies = self.policies.clone();
-        for name in &proposal.deleted_policies {
-            policies.set(name, None);
-        }
-        for policy in &proposal.policies {
-            policies.set(&policy.name, Some(policy));
-        }
-        policies
+fn policies_after(state: &State, proposal: &Proposal) -> Policies {
+    let mut policies = state.policies.clone();
+    for name in &proposal.deleted_policies {
+        policies.set(name, None);
     }
+    for policy in &proposal.policies {
+        policies.set(&policy.name, Some(policy));
+    }
+    policies
+}
 
-    /// Returns the VMs and volumes whose only whole replica is on a node.
-    fn names_with_only_replica_on(
-        &self,
-        node: NodeId,
-        is_visible: impl Fn(&str) -> bool,
-    ) -> BTreeSet<String> {
-        let mut names = BTreeSet::new();
-        for (disk, replicas) in &self.storage.replicas {
-            let whole = replicas.iter().filter(|(_, replica)| replica.is_whole());
-            if whole.map(|(own, _)| *own).eq([node])
-                && let Some(name) = self.name_of_disk(self.group_id_of(*disk))
-                && is_visible(ProjectName::of_name(name.as_str()))
-            {
-                names.insert(name.as_str().to_owned());
-            }
+/// Returns the VMs and volumes whose only whole replica is on a node.
+fn names_with_only_replica_on(
+    state: &State,
+    node: NodeId,
+    is_visible: impl Fn(&str) -> bool,
+) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for (disk, replicas) in &state.storage.replicas {
+        let whole = replicas.iter().filter(|(_, replica)| replica.is_whole());
+        if whole.map(|(own, _)| *own).eq([node])
+            && let Some(name) = state.name_of_disk(state.group_id_of(*disk))
+            && is_visible(ProjectName::of_name(name.as_str()))
+        {
+            names.insert(name.as_str().to_owned());
         }
-        names
     }
+    names
 }

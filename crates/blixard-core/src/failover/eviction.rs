@@ -3,17 +3,17 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::automatic::{CopyAge, Move};
+use super::automatic::{self, CopyAge, Move};
 use crate::lease::AvailabilityChange;
 use crate::vm::Vm;
-use crate::{NodeId, State, UnixMs, VmId};
+use crate::{NodeId, State, UnixMs, VmId, pool};
 
 impl State {
     /// Returns the VMs that have to leave a failed pool, in the order in which they do.
     #[doc(hidden)]
     pub fn vms_in_failed_pools(&self) -> Vec<&Vm> {
         let protected = self.protected_vms().map(|(vm, ..)| vm);
-        let mut vms = Vec::from_iter(protected.filter(|vm| self.has_to_leave_pool(vm.id)));
+        let mut vms = Vec::from_iter(protected.filter(|vm| pool::has_to_leave_pool(self, vm.id)));
         vms.sort_by_key(|vm| (Reverse(self.definition(vm).priority), vm.created_at, vm.id));
         vms
     }
@@ -34,19 +34,19 @@ impl State {
             return Vec::new();
         }
         let set_aside = self.nodes_set_aside(now);
-        let moves = self.moves(&self.loads(None), vms, open, (now, &set_aside), &copy);
+        let moves = automatic::moves(self, &self.loads(None), vms, open, (now, &set_aside), &copy);
         let steps = moves
             .into_iter()
-            .map(|planned| self.step_of_eviction(planned, now));
+            .map(|planned| step_of_eviction(self, planned, now));
         steps.flatten().collect()
     }
+}
 
-    fn step_of_eviction(&self, planned: Move, now: UnixMs) -> Option<AvailabilityChange> {
-        let vm = planned.vm;
-        if planned.to.is_err() || self.has_ended_eviction(&self.vms[&vm]) {
-            return self.step_of_move(planned, now);
-        }
-        let epoch = planned.from.epoch;
-        (!self.is_evicted(vm)).then_some(AvailabilityChange::Evict { vm, epoch })
+fn step_of_eviction(state: &State, planned: Move, now: UnixMs) -> Option<AvailabilityChange> {
+    let vm = planned.vm;
+    if planned.to.is_err() || state.has_ended_eviction(&state.vms[&vm]) {
+        return state.step_of_move(planned, now);
     }
+    let epoch = planned.from.epoch;
+    (!state.is_evicted(vm)).then_some(AvailabilityChange::Evict { vm, epoch })
 }

@@ -120,9 +120,9 @@ impl State {
                         to: *node,
                         point_at: point.at,
                         is_current: version.is_some() && point.version == version
-                            || self.are_complete(&point.stamps),
+                            || are_complete(self, &point.stamps),
                         lacking_snapshots: self.snapshots_lacked(group, point.snapshots.as_deref()),
-                        loses_memory: self.is_suspended(group),
+                        loses_memory: is_suspended(self, group),
                     };
                     plans.push((plan, self.rank_of_replica(group, &point.stamps)));
                 }
@@ -142,7 +142,7 @@ impl State {
             })
             .map(|(plan, _)| plan)
             .ok_or_else(|| {
-                refusals.extend(self.advice_on_volumes(group));
+                refusals.extend(advice_on_volumes(self, group));
                 // A failover may have overtaken a restore on that node, whose entry is then still in the trash.
                 if lacks_files && !from_answers && self.level >= FeatureLevel::FOURTH {
                     refusals.push(copies::advice_on_trash(name));
@@ -151,21 +151,10 @@ impl State {
             })
     }
 
-    /// Returns true if the disks of a replica have every write.
-    pub(super) fn are_complete(&self, stamps: &[Stamp]) -> bool {
-        !stamps.is_empty() && stamps.iter().all(|stamp| self.has_all_writes(stamp))
-    }
-
     pub(crate) fn rank_of_replica(&self, group: &DiskGroup, stamps: &[Stamp]) -> CopyRank {
         let first = group.disks[0].id;
         let stamp = stamps.iter().find(|stamp| stamp.disk == first);
         self.rank_of_copy(first, stamp)
-    }
-
-    fn is_suspended(&self, group: &DiskGroup) -> bool {
-        group
-            .vm()
-            .is_some_and(|vm| self.moves.suspended.contains_key(&vm))
     }
 
     /// Returns the snapshots of a group that are not among the `present` ones of a replica, if those are known.
@@ -184,27 +173,6 @@ impl State {
             .collect()
     }
 
-    /// Names the way to fail over with a VM's own disk alone, if a node has that.
-    fn advice_on_volumes(&self, group: &DiskGroup) -> Option<String> {
-        if group.disks.len() < 2 || !self.has_whole_replica(group.id) {
-            return None;
-        }
-        let volumes = group
-            .disks
-            .iter()
-            .filter_map(|it| self.storage.volumes.get(&it.id));
-        // The saved memory keeps a suspended VM from giving up a volume.
-        let stop = if self.is_suspended(group) {
-            format!("{} and ", group.name.command("stop"))
-        } else {
-            String::new()
-        };
-        Some(format!(
-            "if a replica lacks one of the volumes {}, run {stop}`blixard volume detach NAME --force` to go on without it",
-            listed(volumes.map(|volume| &volume.definition.name))
-        ))
-    }
-
     /// Checks that the disks of a group may be taken from a node that answers.
     ///
     /// # Errors
@@ -213,7 +181,7 @@ impl State {
         let Some(node) = group.node else {
             return Ok(());
         };
-        if let Some(name) = group.name.vm().filter(|_| self.is_suspended(group)) {
+        if let Some(name) = group.name.vm().filter(|_| is_suspended(self, group)) {
             return Err(format!(
                 "VM {name} is suspended, and only node {node} has its memory: run `blixard vm resume {name}` and \
                  `blixard vm migrate {name}`, or discard the memory with `blixard vm stop {name}`"
@@ -227,4 +195,36 @@ impl State {
         }
         Ok(())
     }
+}
+
+/// Returns true if the disks of a replica have every write.
+pub(super) fn are_complete(state: &State, stamps: &[Stamp]) -> bool {
+    !stamps.is_empty() && stamps.iter().all(|stamp| state.has_all_writes(stamp))
+}
+
+fn is_suspended(state: &State, group: &DiskGroup) -> bool {
+    group
+        .vm()
+        .is_some_and(|vm| state.moves.suspended.contains_key(&vm))
+}
+
+/// Names the way to fail over with a VM's own disk alone, if a node has that.
+fn advice_on_volumes(state: &State, group: &DiskGroup) -> Option<String> {
+    if group.disks.len() < 2 || !state.has_whole_replica(group.id) {
+        return None;
+    }
+    let volumes = group
+        .disks
+        .iter()
+        .filter_map(|it| state.storage.volumes.get(&it.id));
+    // The saved memory keeps a suspended VM from giving up a volume.
+    let stop = if is_suspended(state, group) {
+        format!("{} and ", group.name.command("stop"))
+    } else {
+        String::new()
+    };
+    Some(format!(
+        "if a replica lacks one of the volumes {}, run {stop}`blixard volume detach NAME --force` to go on without it",
+        listed(volumes.map(|volume| &volume.definition.name))
+    ))
 }

@@ -11,3 +11,7 @@ mod manual;
 pub use automatic::{CopyAge, Move, ProtectionGap};
 pub use endings::Proposal;
 pub use manual::{FailoverPlan, ReplicaAnswer, ReplicaPoint};
+
+pub(crate) use change::{
+    availability_event, change_availability, check_availability, check_lease_ended, fail_over,
+};

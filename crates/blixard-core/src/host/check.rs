@@ -46,7 +46,7 @@ impl State {
         vm: &Vm,
         definition: &VmDefinition,
     ) -> Result<(), Unfit> {
-        if self.is_unreported(node) {
+        if is_unreported(self, node) {
             return Err(Unfit::Unreported);
         }
         if let Some(unfit) = self
@@ -72,15 +72,6 @@ impl State {
         }
     }
 
-    /// Returns true for a node whose first report is due. Below feature level 4 and without real guests, no node has
-    /// abilities, and all count as able.
-    fn is_unreported(&self, node: NodeId) -> bool {
-        let hypervisors = &self.moves.hypervisors;
-        !hypervisors.contains_key(&node)
-            && hypervisors.values().any(|other| other.abilities.is_some())
-            && self.nodes.get(&node).is_some_and(|node| !node.is_witness())
-    }
-
     /// Returns the reason why a node cannot keep disks in a pool, however small they are.
     pub(crate) fn missing_pool(&self, node: NodeId, name: &PoolName) -> Option<Unfit> {
         if name.is_default() {
@@ -91,33 +82,6 @@ impl State {
         };
         let problem = pool.status.problem.as_ref()?;
         Some(Unfit::Pool(format!("cannot use pool {name} ({problem})")))
-    }
-
-    fn missing_pools_and_devices(
-        &self,
-        node: NodeId,
-        vm: &Vm,
-        definition: &VmDefinition,
-    ) -> Vec<Unfit> {
-        let of_volumes = self
-            .volumes_of(vm.id)
-            .filter(|(_, volume)| !self.is_detaching(volume))
-            .map(|(_, volume)| &volume.definition.pool);
-        let pools = [&definition.pool].into_iter().chain(of_volumes);
-        let mut missing = Vec::from_iter(pools.filter_map(|pool| self.missing_pool(node, pool)));
-
-        for name in &definition.hardware.devices {
-            let text = match self.devices.get(node, name) {
-                None => format!("has no device {name}"),
-                // A guest starts without a USB device, and gets it when it is plugged in.
-                Some(device) => match device.problem.as_ref().filter(|_| device.is_pci()) {
-                    Some(problem) => format!("cannot use device {name} ({problem})"),
-                    None => continue,
-                },
-            };
-            missing.push(Unfit::Feature(text));
-        }
-        missing
     }
 
     /// Lists the virtual hardware, the pools and the devices of a definition that a host lacks.
@@ -133,7 +97,7 @@ impl State {
             let text = format!("runs {offered} guests, and the VM's image is for {needed}");
             return vec![Unfit::Feature(text)];
         }
-        let mut missing = self.missing_pools_and_devices(node, vm, definition);
+        let mut missing = missing_pools_and_devices(self, node, vm, definition);
         let Some(hypervisor) = self.moves.hypervisors.get(&node) else {
             return missing;
         };
@@ -168,6 +132,45 @@ impl State {
         }
         missing
     }
+}
+
+/// Returns true for a node whose first report is due. Below feature level 4 and without real guests, no node has
+/// abilities, and all count as able.
+fn is_unreported(state: &State, node: NodeId) -> bool {
+    let hypervisors = &state.moves.hypervisors;
+    !hypervisors.contains_key(&node)
+        && hypervisors.values().any(|other| other.abilities.is_some())
+        && state
+            .nodes
+            .get(&node)
+            .is_some_and(|node| !node.is_witness())
+}
+
+fn missing_pools_and_devices(
+    state: &State,
+    node: NodeId,
+    vm: &Vm,
+    definition: &VmDefinition,
+) -> Vec<Unfit> {
+    let of_volumes = state
+        .volumes_of(vm.id)
+        .filter(|(_, volume)| !state.is_detaching(volume))
+        .map(|(_, volume)| &volume.definition.pool);
+    let pools = [&definition.pool].into_iter().chain(of_volumes);
+    let mut missing = Vec::from_iter(pools.filter_map(|pool| state.missing_pool(node, pool)));
+
+    for name in &definition.hardware.devices {
+        let text = match state.devices.get(node, name) {
+            None => format!("has no device {name}"),
+            // A guest starts without a USB device, and gets it when it is plugged in.
+            Some(device) => match device.problem.as_ref().filter(|_| device.is_pci()) {
+                Some(problem) => format!("cannot use device {name} ({problem})"),
+                None => continue,
+            },
+        };
+        missing.push(Unfit::Feature(text));
+    }
+    missing
 }
 
 /// Returns true if a VM cannot run without a feature.

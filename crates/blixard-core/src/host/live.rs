@@ -24,33 +24,6 @@ pub struct RunHardware {
 }
 
 impl State {
-    /// Returns the hardware that a guest has if it was started with its present definition and QEMU.
-    pub(crate) fn likely_hardware(&self, vm: &Vm) -> Option<RunHardware> {
-        let node = vm.placement?.node;
-        let definition = self.definition(vm);
-        let Hypervisor {
-            accelerator,
-            version,
-            machine_types,
-            architecture,
-            ..
-        } = self.moves.hypervisors.get(&node)?.clone();
-        let is_kernel = self.images.get(&vm.image())?.manifest.kind() != ImageKind::Disk;
-        let machine_type = match is_kernel && !definition.needs_pc() && !architecture.is_arm() {
-            true => machine_types.into_iter().find(|name| name == MICROVM),
-            false => self
-                .shared_machine_type_for(architecture)
-                .or(machine_types.first())
-                .cloned(),
-        };
-        Some(RunHardware {
-            accelerator,
-            version,
-            machine_type,
-            cpu_model: self.cpu_model_on(node, &definition),
-        })
-    }
-
     /// Checks that a node can continue the running guest of a VM.
     ///
     /// # Errors
@@ -121,45 +94,77 @@ impl State {
             _ => {}
         }
         match &there.abilities {
-            Some(host) => self.check_run(vm, host, run.accelerator == TCG),
+            Some(host) => check_run(self, vm, host, run.accelerator == TCG),
             None => Ok(()),
         }
     }
+}
 
-    /// Checks that a host has what the guest of a VM has got at its boot.
-    fn check_run(&self, vm: &Vm, host: &HostAbilities, is_emulated: bool) -> Result<(), String> {
-        let definition = self.definition(vm);
-        let run = self.runs.reports.get(&vm.id).cloned().unwrap_or_default();
-        let mut needed = run.cpu_features.clone();
-        if is_emulated && let Some(own) = vm.placement.and_then(|at| self.abilities_of(at.node)) {
-            let enabled = own.cpu_features.difference(&run.disabled_features);
-            needed.extend(
-                enabled
-                    .filter(|name| LATE_EMULATED.contains(&name.as_str()))
-                    .cloned(),
-            );
-        }
-        let lacked = Vec::from_iter(needed.difference(&host.cpu_features));
-        if !lacked.is_empty() {
-            return Err(format!(
-                "lacks the processor features {}; a restart gives the guest those that all hosts have",
-                listed(lacked.into_iter())
-            ));
-        }
+/// Returns the hardware that a guest has if it was started with its present definition and QEMU.
+pub(crate) fn likely_hardware(state: &State, vm: &Vm) -> Option<RunHardware> {
+    let node = vm.placement?.node;
+    let definition = state.definition(vm);
+    let Hypervisor {
+        accelerator,
+        version,
+        machine_types,
+        architecture,
+        ..
+    } = state.moves.hypervisors.get(&node)?.clone();
+    let is_kernel = state.images.get(&vm.image())?.manifest.kind() != ImageKind::Disk;
+    let machine_type = match is_kernel && !definition.needs_pc() && !architecture.is_arm() {
+        true => machine_types.into_iter().find(|name| name == MICROVM),
+        false => state
+            .shared_machine_type_for(architecture)
+            .or(machine_types.first())
+            .cloned(),
+    };
+    Some(RunHardware {
+        accelerator,
+        version,
+        machine_type,
+        cpu_model: state.cpu_model_on(node, &definition),
+    })
+}
 
-        let sizes = host.firmware_sizes(definition.hardware.needs_secure_firmware());
-        if run.uefi_bytes.is_some_and(|bytes| !sizes.contains(&bytes)) {
-            return Err("has UEFI firmware of another size than the guest".to_owned());
-        }
-
-        if definition.card().is_private()
-            && !run.has_user_network
-            && host.lacking.contains_key(&HostFeature::Router)
-        {
-            return Err("has no router for the guest's private network".to_owned());
-        }
-        Ok(())
+/// Checks that a host has what the guest of a VM has got at its boot.
+fn check_run(
+    state: &State,
+    vm: &Vm,
+    host: &HostAbilities,
+    is_emulated: bool,
+) -> Result<(), String> {
+    let definition = state.definition(vm);
+    let run = state.runs.reports.get(&vm.id).cloned().unwrap_or_default();
+    let mut needed = run.cpu_features.clone();
+    if is_emulated && let Some(own) = vm.placement.and_then(|at| state.abilities_of(at.node)) {
+        let enabled = own.cpu_features.difference(&run.disabled_features);
+        needed.extend(
+            enabled
+                .filter(|name| LATE_EMULATED.contains(&name.as_str()))
+                .cloned(),
+        );
     }
+    let lacked = Vec::from_iter(needed.difference(&host.cpu_features));
+    if !lacked.is_empty() {
+        return Err(format!(
+            "lacks the processor features {}; a restart gives the guest those that all hosts have",
+            listed(lacked.into_iter())
+        ));
+    }
+
+    let sizes = host.firmware_sizes(definition.hardware.needs_secure_firmware());
+    if run.uefi_bytes.is_some_and(|bytes| !sizes.contains(&bytes)) {
+        return Err("has UEFI firmware of another size than the guest".to_owned());
+    }
+
+    if definition.card().is_private()
+        && !run.has_user_network
+        && host.lacking.contains_key(&HostFeature::Router)
+    {
+        return Err("has no router for the guest's private network".to_owned());
+    }
+    Ok(())
 }
 
 /// Checks that the registers of an ARM guest exist on another host. They are those of the core under KVM, and otherwise

@@ -14,4 +14,6 @@ mod shared;
 pub use live::RunHardware;
 pub use record::{HostAbilities, HostFeature, Hypervisor, Lack, RunReport, Runs, WorkloadHealth};
 
+pub(crate) use change::{forget_health, report_hypervisor, report_run};
 pub(crate) use check::{Fallbacks, Unfit};
+pub(crate) use live::likely_hardware;

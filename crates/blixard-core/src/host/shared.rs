@@ -51,11 +51,6 @@ const NESTING: [&str; 2] = ["svm", "vmx"];
 const FAST_NESTING: [&str; 2] = ["npt", "nrip-save"];
 
 impl State {
-    fn hypervisors_for(&self, architecture: Architecture) -> impl Iterator<Item = &Hypervisor> {
-        let all = self.moves.hypervisors.values();
-        all.filter(move |it| it.architecture == architecture)
-    }
-
     /// Returns the newest version of the PC that all hypervisors for x86-64 have, if they share one.
     pub fn shared_machine_type(&self) -> Option<&String> {
         self.shared_machine_type_for(Architecture::Amd64)
@@ -63,10 +58,7 @@ impl State {
 
     /// Returns the newest machine type that all hypervisors for an architecture have, if they share one.
     pub fn shared_machine_type_for(&self, architecture: Architecture) -> Option<&String> {
-        let all = || {
-            self.hypervisors_for(architecture)
-                .filter(|it| !it.machine_types.is_empty())
-        };
+        let all = || hypervisors_for(self, architecture).filter(|it| !it.machine_types.is_empty());
         let is_shared =
             |name: &&String| *name != MICROVM && all().all(|it| it.machine_types.contains(name));
         all().next()?.machine_types.iter().find(is_shared)
@@ -84,10 +76,8 @@ impl State {
             .hypervisors
             .get(&node)
             .filter(|own| own.accelerator == KVM && !own.architecture.is_arm())?;
-        let with_kvm = || {
-            self.hypervisors_for(Architecture::Amd64)
-                .filter(|it| it.accelerator == KVM)
-        };
+        let with_kvm =
+            || hypervisors_for(self, Architecture::Amd64).filter(|it| it.accelerator == KVM);
         SHARED_MODELS
             .into_iter()
             .find(|name| with_kvm().all(|it| it.cpu_models.contains(*name)))
@@ -98,57 +88,62 @@ impl State {
     pub fn cpu_features_on(&self, node: NodeId, vm: &Vm) -> BTreeMap<String, bool> {
         match self.moves.hypervisors.get(&node) {
             Some(own) if own.architecture.is_arm() => BTreeMap::new(),
-            Some(own) if own.accelerator == TCG => self.features_for_emulation(),
-            _ => self.features_for_kvm(node, vm),
+            Some(own) if own.accelerator == TCG => features_for_emulation(self),
+            _ => features_for_kvm(self, node, vm),
         }
     }
+}
 
-    /// Turns off what one of the hosts without KVM cannot emulate.
-    fn features_for_emulation(&self) -> BTreeMap<String, bool> {
-        let mut features = BTreeMap::new();
-        for other in self.hypervisors_for(Architecture::Amd64) {
-            if let Some(host) = &other.abilities
-                && other.accelerator == TCG
-            {
-                let lacked = LATE_EMULATED
-                    .into_iter()
-                    .filter(|name| !host.cpu_features.contains(*name));
-                features.extend(lacked.map(|name| (name.to_owned(), false)));
-            }
+fn hypervisors_for(state: &State, architecture: Architecture) -> impl Iterator<Item = &Hypervisor> {
+    let all = state.moves.hypervisors.values();
+    all.filter(move |it| it.architecture == architecture)
+}
+
+/// Turns off what one of the hosts without KVM cannot emulate.
+fn features_for_emulation(state: &State) -> BTreeMap<String, bool> {
+    let mut features = BTreeMap::new();
+    for other in hypervisors_for(state, Architecture::Amd64) {
+        if let Some(host) = &other.abilities
+            && other.accelerator == TCG
+        {
+            let lacked = LATE_EMULATED
+                .into_iter()
+                .filter(|name| !host.cpu_features.contains(*name));
+            features.extend(lacked.map(|name| (name.to_owned(), false)));
         }
-        features
+    }
+    features
+}
+
+fn features_for_kvm(state: &State, node: NodeId, vm: &Vm) -> BTreeMap<String, bool> {
+    let definition = state.definition(vm);
+    let mut features = BTreeMap::new();
+    let keeps_nesting =
+        state.level < FeatureLevel::FOURTH || state.runs.nested_by_default.contains(&vm.id);
+    if !definition.hardware.nested.unwrap_or(keeps_nesting) {
+        features.extend(NESTING.map(|name| (name.to_owned(), false)));
     }
 
-    fn features_for_kvm(&self, node: NodeId, vm: &Vm) -> BTreeMap<String, bool> {
-        let definition = self.definition(vm);
-        let mut features = BTreeMap::new();
-        let keeps_nesting =
-            self.level < FeatureLevel::FOURTH || self.runs.nested_by_default.contains(&vm.id);
-        if !definition.hardware.nested.unwrap_or(keeps_nesting) {
-            features.extend(NESTING.map(|name| (name.to_owned(), false)));
+    // The host's own processor has all other features.
+    let (Some(own), Some(model)) = (
+        state.abilities_of(node),
+        state.cpu_model_on(node, &definition),
+    ) else {
+        return features;
+    };
+    let mut added = Vec::from(DEFENCES);
+    for other in hypervisors_for(state, Architecture::Amd64) {
+        if let Some(host) = &other.abilities
+            && host.cpu_vendor == own.cpu_vendor
+            && other.cpu_models.contains(&model)
+        {
+            added.retain(|name| host.cpu_features.contains(*name));
         }
-
-        // The host's own processor has all other features.
-        let (Some(own), Some(model)) = (
-            self.abilities_of(node),
-            self.cpu_model_on(node, &definition),
-        ) else {
-            return features;
-        };
-        let mut added = Vec::from(DEFENCES);
-        for other in self.hypervisors_for(Architecture::Amd64) {
-            if let Some(host) = &other.abilities
-                && host.cpu_vendor == own.cpu_vendor
-                && other.cpu_models.contains(&model)
-            {
-                added.retain(|name| host.cpu_features.contains(*name));
-            }
-        }
-        if definition.hardware.nested == Some(true) {
-            added.extend(NESTING.into_iter().chain(FAST_NESTING));
-        }
-        added.retain(|name| own.cpu_features.contains(*name));
-        features.extend(added.into_iter().map(|name| (name.to_owned(), true)));
-        features
     }
+    if definition.hardware.nested == Some(true) {
+        added.extend(NESTING.into_iter().chain(FAST_NESTING));
+    }
+    added.retain(|name| own.cpu_features.contains(*name));
+    features.extend(added.into_iter().map(|name| (name.to_owned(), true)));
+    features
 }

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::boot::{BootRecord, check};
-use super::prefetch::{PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX};
+use super::names::{make_way_for_shared, name_hidden_image};
+use super::prefetch::{PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX, prefetches_in_progress};
 use super::record::{Image, ImageKind, Prefetch, PrefetchReason};
 use crate::cluster::Architecture;
 use crate::limits::{self, Checked, IMAGES_MAX, check_limit, listed};
@@ -11,36 +12,9 @@ use crate::vm::{BootMode, Firmware};
 use crate::{Answer, Change, ImageId, NodeId, Outcome, Rejection, State, UnixMs};
 
 impl State {
-    /// Adds an image that all projects share, also one that only some have had.
-    pub(crate) fn add_image(&mut self, image: &Image, at: UnixMs) -> Outcome {
-        self.check_new_image(image)?;
-        if self.images.len() < IMAGES_MAX || self.images.contains_key(&image.id) {
-            self.make_way_for_shared(image);
-        }
-        let answer = self.add_to_catalog(image, at)?;
-        self.teams.image_projects.remove(&image.id);
-        self.name_hidden_image(image);
-        Ok(answer)
-    }
-
-    fn check_new_image(&self, image: &Image) -> Checked {
-        limits::image(image)?;
-        if image.holders.is_empty() {
-            return limits::invalid(format!("no node holds image {}", image.name));
-        }
-        if let Some(node) = image
-            .holders
-            .iter()
-            .find(|node| !self.nodes.contains_key(node))
-        {
-            return Err(Rejection::UnknownNode(*node));
-        }
-        Ok(())
-    }
-
     /// Adds an image. The same content under the same name is one image: importing it again adds its holders.
     pub(crate) fn add_to_catalog(&mut self, image: &Image, at: UnixMs) -> Outcome {
-        self.check_new_image(image)?;
+        check_new_image(self, image)?;
         if let Some(known) = self.images.get_mut(&image.id) {
             if known.name != image.name {
                 return Err(Rejection::ImageKnownAs(known.name.clone()));
@@ -68,36 +42,6 @@ impl State {
             },
         );
         Ok(Answer::Image(image.id))
-    }
-
-    pub(crate) fn add_image_for(
-        &mut self,
-        image: &Image,
-        mode: BootMode,
-        architecture: Architecture,
-        at: UnixMs,
-    ) -> Outcome {
-        let is_used = self.vms_using(image.id).next().is_some();
-        let known = self.architecture_of_image(image.id);
-        if is_used && known != architecture {
-            return Err(Rejection::Impossible(format!(
-                "the cluster has this image for {known}, and VMs use it: delete them first"
-            )));
-        }
-        let answer = self.add_image(image, at)?;
-        if is_used {
-            return Ok(answer);
-        }
-
-        self.boot_modes.remove(&image.id);
-        self.architectures.remove(&image.id);
-        if mode != BootMode::default() {
-            self.boot_modes.insert(image.id, mode);
-        }
-        if !architecture.is_default() {
-            self.architectures.insert(image.id, architecture);
-        }
-        Ok(answer)
     }
 
     /// Returns the change that adds an image, with the lowest feature level that can express it. `chosen` is the
@@ -128,12 +72,6 @@ impl State {
             mode,
             architecture,
         }
-    }
-
-    pub(crate) fn delete_image(&mut self, id: ImageId) -> Outcome {
-        self.check_image_unused(id, |_| true)?;
-        self.forget_image(id);
-        Ok(Answer::Done)
     }
 
     /// Checks that no VM or volume of the selected projects needs an image.
@@ -184,116 +122,6 @@ impl State {
         }
     }
 
-    /// Adds a prefetch. The limits are checked again, because other commands were applied since the leader decided.
-    pub(crate) fn prefetch(
-        &mut self,
-        id: ImageId,
-        node: NodeId,
-        reason: &PrefetchReason,
-        at: UnixMs,
-    ) -> Outcome {
-        let member = self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
-        let image = self.images.get(&id).ok_or(Rejection::UnknownImage)?;
-        let is_assigned = self.prefetches_of(id).any(|(known, _)| known == node);
-        if image.holders.contains(&node) || image.wanted.contains(&node) || is_assigned {
-            return Ok(Answer::Done);
-        }
-        if !member.shares_images {
-            return limits::invalid(format!("node {node} shares no images"));
-        }
-        limits::prefetch_reason(reason)?;
-        let in_progress = self.prefetches_in_progress();
-        check_limit(
-            in_progress.values().sum(),
-            PREFETCHES_MAX,
-            "copies ahead of need",
-        )?;
-        let on_node = in_progress.get(&node).copied().unwrap_or(0);
-        check_limit(
-            on_node,
-            PREFETCHES_PER_NODE_MAX,
-            "copies ahead of need on one node",
-        )?;
-        let prefetch = Prefetch {
-            reason: reason.clone(),
-            at,
-            is_refused: false,
-        };
-        self.prefetches
-            .entry(id)
-            .or_default()
-            .insert(node, prefetch);
-        Ok(Answer::Done)
-    }
-
-    /// Ends a prefetch. With `refused_at`, the node has refused it at that time, and the refusal is kept. Without it,
-    /// the prefetch is removed.
-    pub(crate) fn end_prefetch(
-        &mut self,
-        id: ImageId,
-        node: NodeId,
-        refused_at: Option<UnixMs>,
-    ) -> Outcome {
-        let known = self
-            .prefetches
-            .get_mut(&id)
-            .and_then(|nodes| nodes.get_mut(&node));
-        match (known, refused_at) {
-            (Some(prefetch), Some(at)) => {
-                prefetch.is_refused = true;
-                prefetch.at = at;
-            }
-            (Some(_), None) => self.forget_prefetch(id, node),
-            (None, _) => {}
-        }
-        Ok(Answer::Done)
-    }
-
-    pub(crate) fn want_copy(&mut self, id: ImageId, node: NodeId) -> Outcome {
-        let member = self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
-        let image = self.images.get_mut(&id).ok_or(Rejection::UnknownImage)?;
-        if image.holders.contains(&node) {
-            return Ok(Answer::Done);
-        }
-        if !member.shares_images {
-            return limits::invalid(format!("node {node} shares no images"));
-        }
-        image.wanted.insert(node);
-        self.forget_prefetch(id, node);
-        Ok(Answer::Done)
-    }
-
-    /// Releases a node's copy of an image. The same checks apply to a copy that the state does not record; accepting
-    /// that request changes nothing.
-    pub(crate) fn release_copy(&mut self, id: ImageId, node: NodeId) -> Outcome {
-        let image = self.images.get(&id).ok_or(Rejection::UnknownImage)?;
-        if let Err(reason) = self.may_release(id, node) {
-            return Err(Rejection::CopyNeeded {
-                image: image.name.clone(),
-                node,
-                reason: reason.to_string(),
-            });
-        }
-        if let Some(image) = self.images.get_mut(&id) {
-            image.holders.remove(&node);
-        }
-        Ok(Answer::Done)
-    }
-
-    /// Applies a node's report on its copy. An image whose last copy is gone stays in the catalog, so that users see
-    /// the loss.
-    pub(crate) fn report_copy(&mut self, id: ImageId, node: NodeId, present: bool) -> Outcome {
-        let image = self.images.get_mut(&id).ok_or(Rejection::UnknownImage)?;
-        if present {
-            image.wanted.remove(&node);
-            image.holders.insert(node);
-            self.forget_prefetch(id, node);
-        } else {
-            image.holders.remove(&node);
-        }
-        Ok(Answer::Done)
-    }
-
     /// Returns true if the cluster should store this record for the image.
     pub fn wants_boot(&self, image: ImageId, record: &BootRecord) -> bool {
         let fits = self
@@ -305,14 +133,191 @@ impl State {
             .get(&image)
             .is_none_or(|known| record.is_better_than(known))
     }
+}
 
-    /// Records what a boot reads. Two nodes may report a boot at the same time. The second gets the same answer as the
-    /// first.
-    pub(crate) fn record_boot(&mut self, id: ImageId, record: &BootRecord) -> Outcome {
-        check(record, self.images.get(&id).ok_or(Rejection::UnknownImage)?)?;
-        if self.wants_boot(id, record) {
-            self.boots.insert(id, record.clone());
-        }
-        Ok(Answer::Done)
+/// Adds an image that all projects share, also one that only some have had.
+pub(crate) fn add_image(state: &mut State, image: &Image, at: UnixMs) -> Outcome {
+    check_new_image(state, image)?;
+    if state.images.len() < IMAGES_MAX || state.images.contains_key(&image.id) {
+        make_way_for_shared(state, image);
     }
+    let answer = state.add_to_catalog(image, at)?;
+    state.teams.image_projects.remove(&image.id);
+    name_hidden_image(state, image);
+    Ok(answer)
+}
+
+fn check_new_image(state: &State, image: &Image) -> Checked {
+    limits::image(image)?;
+    if image.holders.is_empty() {
+        return limits::invalid(format!("no node holds image {}", image.name));
+    }
+    if let Some(node) = image
+        .holders
+        .iter()
+        .find(|node| !state.nodes.contains_key(node))
+    {
+        return Err(Rejection::UnknownNode(*node));
+    }
+    Ok(())
+}
+
+pub(crate) fn add_image_for(
+    state: &mut State,
+    image: &Image,
+    mode: BootMode,
+    architecture: Architecture,
+    at: UnixMs,
+) -> Outcome {
+    let is_used = state.vms_using(image.id).next().is_some();
+    let known = state.architecture_of_image(image.id);
+    if is_used && known != architecture {
+        return Err(Rejection::Impossible(format!(
+            "the cluster has this image for {known}, and VMs use it: delete them first"
+        )));
+    }
+    let answer = add_image(state, image, at)?;
+    if is_used {
+        return Ok(answer);
+    }
+
+    state.boot_modes.remove(&image.id);
+    state.architectures.remove(&image.id);
+    if mode != BootMode::default() {
+        state.boot_modes.insert(image.id, mode);
+    }
+    if !architecture.is_default() {
+        state.architectures.insert(image.id, architecture);
+    }
+    Ok(answer)
+}
+
+pub(crate) fn delete_image(state: &mut State, id: ImageId) -> Outcome {
+    state.check_image_unused(id, |_| true)?;
+    state.forget_image(id);
+    Ok(Answer::Done)
+}
+
+/// Adds a prefetch. The limits are checked again, because other commands were applied since the leader decided.
+pub(crate) fn prefetch(
+    state: &mut State,
+    id: ImageId,
+    node: NodeId,
+    reason: &PrefetchReason,
+    at: UnixMs,
+) -> Outcome {
+    let member = state.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
+    let image = state.images.get(&id).ok_or(Rejection::UnknownImage)?;
+    let is_assigned = state.prefetches_of(id).any(|(known, _)| known == node);
+    if image.holders.contains(&node) || image.wanted.contains(&node) || is_assigned {
+        return Ok(Answer::Done);
+    }
+    if !member.shares_images {
+        return limits::invalid(format!("node {node} shares no images"));
+    }
+    limits::prefetch_reason(reason)?;
+    let in_progress = prefetches_in_progress(state);
+    check_limit(
+        in_progress.values().sum(),
+        PREFETCHES_MAX,
+        "copies ahead of need",
+    )?;
+    let on_node = in_progress.get(&node).copied().unwrap_or(0);
+    check_limit(
+        on_node,
+        PREFETCHES_PER_NODE_MAX,
+        "copies ahead of need on one node",
+    )?;
+    let prefetch = Prefetch {
+        reason: reason.clone(),
+        at,
+        is_refused: false,
+    };
+    state
+        .prefetches
+        .entry(id)
+        .or_default()
+        .insert(node, prefetch);
+    Ok(Answer::Done)
+}
+
+/// Ends a prefetch. With `refused_at`, the node has refused it at that time, and the refusal is kept. Without it,
+/// the prefetch is removed.
+pub(crate) fn end_prefetch(
+    state: &mut State,
+    id: ImageId,
+    node: NodeId,
+    refused_at: Option<UnixMs>,
+) -> Outcome {
+    let known = state
+        .prefetches
+        .get_mut(&id)
+        .and_then(|nodes| nodes.get_mut(&node));
+    match (known, refused_at) {
+        (Some(prefetch), Some(at)) => {
+            prefetch.is_refused = true;
+            prefetch.at = at;
+        }
+        (Some(_), None) => state.forget_prefetch(id, node),
+        (None, _) => {}
+    }
+    Ok(Answer::Done)
+}
+
+pub(crate) fn want_copy(state: &mut State, id: ImageId, node: NodeId) -> Outcome {
+    let member = state.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
+    let image = state.images.get_mut(&id).ok_or(Rejection::UnknownImage)?;
+    if image.holders.contains(&node) {
+        return Ok(Answer::Done);
+    }
+    if !member.shares_images {
+        return limits::invalid(format!("node {node} shares no images"));
+    }
+    image.wanted.insert(node);
+    state.forget_prefetch(id, node);
+    Ok(Answer::Done)
+}
+
+/// Releases a node's copy of an image. The same checks apply to a copy that the state does not record; accepting
+/// that request changes nothing.
+pub(crate) fn release_copy(state: &mut State, id: ImageId, node: NodeId) -> Outcome {
+    let image = state.images.get(&id).ok_or(Rejection::UnknownImage)?;
+    if let Err(reason) = state.may_release(id, node) {
+        return Err(Rejection::CopyNeeded {
+            image: image.name.clone(),
+            node,
+            reason: reason.to_string(),
+        });
+    }
+    if let Some(image) = state.images.get_mut(&id) {
+        image.holders.remove(&node);
+    }
+    Ok(Answer::Done)
+}
+
+/// Applies a node's report on its copy. An image whose last copy is gone stays in the catalog, so that users see
+/// the loss.
+pub(crate) fn report_copy(state: &mut State, id: ImageId, node: NodeId, present: bool) -> Outcome {
+    let image = state.images.get_mut(&id).ok_or(Rejection::UnknownImage)?;
+    if present {
+        image.wanted.remove(&node);
+        image.holders.insert(node);
+        state.forget_prefetch(id, node);
+    } else {
+        image.holders.remove(&node);
+    }
+    Ok(Answer::Done)
+}
+
+/// Records what a boot reads. Two nodes may report a boot at the same time. The second gets the same answer as the
+/// first.
+pub(crate) fn record_boot(state: &mut State, id: ImageId, record: &BootRecord) -> Outcome {
+    check(
+        record,
+        state.images.get(&id).ok_or(Rejection::UnknownImage)?,
+    )?;
+    if state.wants_boot(id, record) {
+        state.boots.insert(id, record.clone());
+    }
+    Ok(Answer::Done)
 }

@@ -38,10 +38,10 @@ impl State {
     /// decides ties.
     pub fn plan_copies(&self, present: &BTreeSet<NodeId>) -> Vec<(ImageId, NodeId)> {
         let sharing_nodes = self.sharing_nodes(present);
-        let reports = self.space_reports();
+        let reports = space_reports(self);
         let mut held_bytes = self.held_bytes();
         let mut plan = Vec::new();
-        for image in self.images_by_age() {
+        for image in images_by_age(self) {
             if !image
                 .holders
                 .iter()
@@ -89,7 +89,7 @@ impl State {
     /// copy was wanted says so, and once more if the lack lasts. After that, [`plan_copies`](Self::plan_copies) chooses
     /// another node for the copy.
     pub fn plan_space_reports(&self, node: NodeId, now: UnixMs) -> BTreeSet<ImageId> {
-        let reports = self.space_reports();
+        let reports = space_reports(self);
         // More reports would only evict each other from the events.
         if reports.len() > EVENTS_MAX / 4 {
             return BTreeSet::new();
@@ -106,45 +106,12 @@ impl State {
         wanted.filter(is_due).map(|image| image.id).collect()
     }
 
-    /// Returns the times at which nodes reported a lack of disk space for a copy, since they were to fetch it. The list
-    /// is empty for a node that reported only other failures.
-    fn space_reports(&self) -> BTreeMap<(&ImageName, NodeId), Vec<UnixMs>> {
-        let mut reports: BTreeMap<(&ImageName, NodeId), Vec<UnixMs>> = BTreeMap::new();
-        for event in &self.history.events {
-            match &event.what {
-                EventKind::ImageWanted { image, node } => {
-                    reports.remove(&(image, *node));
-                }
-                EventKind::ImageFailing {
-                    image,
-                    node,
-                    reason,
-                    ..
-                } => {
-                    let reports = reports.entry((image, *node)).or_default();
-                    if reason.starts_with(NO_SPACE) {
-                        reports.push(event.at);
-                    }
-                }
-                _ => {}
-            }
-        }
-        reports
-    }
-
     /// Returns the nodes of a set that can fetch and provide images.
     pub(crate) fn sharing_nodes(&self, present: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let shares = |id: &NodeId| {
             present.contains(id) && self.nodes.get(id).is_some_and(|node| node.shares_images)
         };
         self.nodes.keys().copied().filter(shares).collect()
-    }
-
-    /// Returns all images, oldest first. The id decides ties.
-    pub(super) fn images_by_age(&self) -> Vec<&Image> {
-        let mut images: Vec<_> = self.images.values().collect();
-        images.sort_by_key(|image| (image.added_at, image.id));
-        images
     }
 
     /// Returns the bytes of images that each node holds or has to fetch.
@@ -158,4 +125,37 @@ impl State {
         }
         held_bytes
     }
+}
+
+/// Returns the times at which nodes reported a lack of disk space for a copy, since they were to fetch it. The list
+/// is empty for a node that reported only other failures.
+fn space_reports(state: &State) -> BTreeMap<(&ImageName, NodeId), Vec<UnixMs>> {
+    let mut reports: BTreeMap<(&ImageName, NodeId), Vec<UnixMs>> = BTreeMap::new();
+    for event in &state.history.events {
+        match &event.what {
+            EventKind::ImageWanted { image, node } => {
+                reports.remove(&(image, *node));
+            }
+            EventKind::ImageFailing {
+                image,
+                node,
+                reason,
+                ..
+            } => {
+                let reports = reports.entry((image, *node)).or_default();
+                if reason.starts_with(NO_SPACE) {
+                    reports.push(event.at);
+                }
+            }
+            _ => {}
+        }
+    }
+    reports
+}
+
+/// Returns all images, oldest first. The id decides ties.
+pub(super) fn images_by_age(state: &State) -> Vec<&Image> {
+    let mut images: Vec<_> = state.images.values().collect();
+    images.sort_by_key(|image| (image.added_at, image.id));
+    images
 }

@@ -22,5 +22,10 @@ pub use record::{
 };
 
 pub(crate) use boot::check;
+pub(crate) use change::{
+    add_image, add_image_for, delete_image, end_prefetch, prefetch, record_boot, release_copy,
+    report_copy, want_copy,
+};
 pub(crate) use chunks::INDEX_BYTES_MAX;
-pub(crate) use prefetch::SITES_MAX;
+pub(crate) use names::check_name_in;
+pub(crate) use prefetch::{SITES_MAX, count_start, prefetches_in_progress};

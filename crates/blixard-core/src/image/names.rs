@@ -77,38 +77,18 @@ impl State {
         self.level >= FeatureLevel::FIFTH
     }
 
-    /// Checks that a project can have an image under its name.
-    pub(crate) fn check_name_in(&self, project: &str, image: &Image) -> Checked {
-        if let Some(named) = self.image_in(project, &image.name) {
-            if named.id == image.id {
-                return Ok(());
-            }
-            return Err(Rejection::ImageNameTaken(image.name.clone()));
-        }
-        match self.images.get(&image.id) {
-            Some(known) if self.teams.has_image(project, known.id) => Err(Rejection::ImageKnownAs(
-                self.name_of_image_in(project, known).clone(),
-            )),
-            _ => Ok(()),
-        }
-    }
-
     /// Returns an image that a project imports, under the name that the catalog has or can have for it.
     pub(crate) fn for_catalog(&self, image: &Image) -> Image {
         let name = match self.images.get(&image.id) {
             _ if !self.has_image_names() => image.name.clone(),
             Some(known) => known.name.clone(),
-            None if self.image_named(&image.name).is_some() => self.unused_name(image),
+            None if self.image_named(&image.name).is_some() => unused_name(self, image),
             None => image.name.clone(),
         };
         Image {
             name,
             ..image.clone()
         }
-    }
-
-    fn unused_name(&self, image: &Image) -> ImageName {
-        made_up_name(image, |name| self.image_named(name).is_none())
     }
 
     /// Records the name that a project has for an image of the catalog.
@@ -129,61 +109,81 @@ impl State {
             }
         }
     }
+}
 
-    /// Renames the images of projects that are in the way of an image which all projects are to share.
-    pub(super) fn make_way_for_shared(&mut self, image: &Image) {
-        let is_private = |id: ImageId| self.teams.image_projects.contains_key(&id);
-        let is_known = self.images.contains_key(&image.id);
-        let namesake = self.image_named(&image.name);
-        let namesake = namesake.filter(|other| other.id != image.id);
-        // The catalog refuses a second shared name for a content, and a second shared content for a name.
-        if !self.has_image_names()
-            || is_known && !is_private(image.id)
-            || namesake.is_some_and(|other| !is_private(other.id))
-        {
-            return;
+/// Checks that a project can have an image under its name.
+pub(crate) fn check_name_in(state: &State, project: &str, image: &Image) -> Checked {
+    if let Some(named) = state.image_in(project, &image.name) {
+        if named.id == image.id {
+            return Ok(());
         }
+        return Err(Rejection::ImageNameTaken(image.name.clone()));
+    }
+    match state.images.get(&image.id) {
+        Some(known) if state.teams.has_image(project, known.id) => Err(Rejection::ImageKnownAs(
+            state.name_of_image_in(project, known).clone(),
+        )),
+        _ => Ok(()),
+    }
+}
 
-        if let Some(other) = namesake {
-            let name = self.unused_name(other);
-            self.rename_in_catalog(other.id, name);
-        }
-        if is_known {
-            self.rename_in_catalog(image.id, image.name.clone());
-        }
+fn unused_name(state: &State, image: &Image) -> ImageName {
+    made_up_name(image, |name| state.image_named(name).is_none())
+}
+
+/// Renames the images of projects that are in the way of an image which all projects are to share.
+pub(super) fn make_way_for_shared(state: &mut State, image: &Image) {
+    let is_private = |id: ImageId| state.teams.image_projects.contains_key(&id);
+    let is_known = state.images.contains_key(&image.id);
+    let namesake = state.image_named(&image.name);
+    let namesake = namesake.filter(|other| other.id != image.id);
+    // The catalog refuses a second shared name for a content, and a second shared content for a name.
+    if !state.has_image_names()
+        || is_known && !is_private(image.id)
+        || namesake.is_some_and(|other| !is_private(other.id))
+    {
+        return;
     }
 
-    /// Makes up a name for a shared image in each project that has its name for another image. So the name that a project
-    /// has for an image always leads to that image.
-    pub(super) fn name_hidden_image(&mut self, image: &Image) {
-        let others = self.teams.image_names.values().flatten();
-        let hiding = others.filter(|(project, name)| {
-            let own = self.name_of_image_in(project.as_str(), image);
-            *name == own
-                && self
-                    .image_in(project.as_str(), own)
-                    .is_some_and(|named| named.id != image.id)
+    if let Some(other) = namesake {
+        let name = unused_name(state, other);
+        rename_in_catalog(state, other.id, name);
+    }
+    if is_known {
+        rename_in_catalog(state, image.id, image.name.clone());
+    }
+}
+
+/// Makes up a name for a shared image in each project that has its name for another image. So the name that a project
+/// has for an image always leads to that image.
+pub(super) fn name_hidden_image(state: &mut State, image: &Image) {
+    let others = state.teams.image_names.values().flatten();
+    let hiding = others.filter(|(project, name)| {
+        let own = state.name_of_image_in(project.as_str(), image);
+        *name == own
+            && state
+                .image_in(project.as_str(), own)
+                .is_some_and(|named| named.id != image.id)
+    });
+    for project in Vec::from_iter(hiding.map(|(project, _)| project.clone())) {
+        let name = made_up_name(image, |name| {
+            state.image_in(project.as_str(), name).is_none()
         });
-        for project in Vec::from_iter(hiding.map(|(project, _)| project.clone())) {
-            let name = made_up_name(image, |name| {
-                self.image_in(project.as_str(), name).is_none()
-            });
-            self.set_name_in(&project, image.id, &name);
-        }
+        state.set_name_in(&project, image.id, &name);
     }
+}
 
-    /// Gives the image of some projects another name in the catalog. Each of them keeps the name that it has.
-    fn rename_in_catalog(&mut self, id: ImageId, name: ImageName) {
-        let mut kept = Vec::new();
-        for project in &self.teams.image_projects[&id] {
-            let own = self.name_of_image_in(project.as_str(), &self.images[&id]);
-            kept.push((project.clone(), own.clone()));
-        }
-        if let Some(image) = self.images.get_mut(&id) {
-            image.name = name;
-        }
-        for (project, own) in kept {
-            self.set_name_in(&project, id, &own);
-        }
+/// Gives the image of some projects another name in the catalog. Each of them keeps the name that it has.
+fn rename_in_catalog(state: &mut State, id: ImageId, name: ImageName) {
+    let mut kept = Vec::new();
+    for project in &state.teams.image_projects[&id] {
+        let own = state.name_of_image_in(project.as_str(), &state.images[&id]);
+        kept.push((project.clone(), own.clone()));
+    }
+    if let Some(image) = state.images.get_mut(&id) {
+        image.name = name;
+    }
+    for (project, own) in kept {
+        state.set_name_in(&project, id, &own);
     }
 }

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::copies::images_by_age;
 use super::record::{Prefetch, PrefetchReason, Starts};
 use crate::cluster::SITE_LABEL;
 use crate::{ImageId, NodeId, State, UnixMs};
@@ -68,17 +69,17 @@ impl State {
         let reasons = self
             .images
             .keys()
-            .map(|image| (*image, self.prefetch_reasons(*image, steady, now)));
+            .map(|image| (*image, prefetch_reasons(self, *image, steady, now)));
         let reasons: BTreeMap<ImageId, Vec<PrefetchReason>> =
             reasons.filter(|(_, reasons)| !reasons.is_empty()).collect();
         if reasons.is_empty() {
             return Vec::new();
         }
         let mut held_bytes = self.held_bytes();
-        let mut in_progress = self.prefetches_in_progress();
+        let mut in_progress = prefetches_in_progress(self);
         let mut room = PREFETCHES_MAX.saturating_sub(in_progress.values().sum());
         let mut plan = Vec::new();
-        for image in self.images_by_age() {
+        for image in images_by_age(self) {
             let Some(reasons) = reasons.get(&image.id) else {
                 continue;
             };
@@ -110,7 +111,7 @@ impl State {
                         (sharing_nodes.clone(), self.settings.copies.into())
                     }
                     PrefetchReason::Site(site) => {
-                        let at_site = |node: &NodeId| self.site_of(*node) == Some(site.as_str());
+                        let at_site = |node: &NodeId| site_of(self, *node) == Some(site.as_str());
                         (
                             sharing_nodes.iter().copied().filter(at_site).collect(),
                             SITE_COPIES,
@@ -148,7 +149,7 @@ impl State {
     ) -> Vec<(ImageId, NodeId)> {
         let mut ends = Vec::new();
         for image in self.prefetches.keys().copied() {
-            let reasons = self.prefetch_reasons(image, steady, now);
+            let reasons = prefetch_reasons(self, image, steady, now);
             for (node, prefetch) in self.prefetches_of(image) {
                 let is_over = match prefetch.is_refused {
                     true => now.since_ms(prefetch.at) >= REFUSED_FOR_MS,
@@ -170,78 +171,79 @@ impl State {
             .flatten()
             .map(|(node, prefetch)| (*node, prefetch))
     }
+}
 
-    /// Counts the prefetches in progress on each node.
-    pub(crate) fn prefetches_in_progress(&self) -> BTreeMap<NodeId, usize> {
-        let mut in_progress = BTreeMap::new();
-        for (node, prefetch) in self.prefetches.values().flatten() {
-            if !prefetch.is_refused {
-                *in_progress.entry(*node).or_default() += 1;
-            }
+/// Counts the prefetches in progress on each node.
+pub(crate) fn prefetches_in_progress(state: &State) -> BTreeMap<NodeId, usize> {
+    let mut in_progress = BTreeMap::new();
+    for (node, prefetch) in state.prefetches.values().flatten() {
+        if !prefetch.is_refused {
+            *in_progress.entry(*node).or_default() += 1;
         }
-        in_progress
     }
+    in_progress
+}
 
-    /// Returns all reasons for more copies of an image.
-    fn prefetch_reasons(
-        &self,
-        image: ImageId,
-        steady: &BTreeSet<NodeId>,
-        now: UnixMs,
-    ) -> Vec<PrefetchReason> {
-        let Some(record) = self.images.get(&image) else {
-            return Vec::new();
-        };
-        let mut reasons = Vec::new();
-        let is_failing = |node: &&NodeId| self.nodes.contains_key(node) && !steady.contains(node);
-        let answering = record.holders.intersection(steady).count();
-        if answering < usize::from(self.settings.copies) {
-            reasons.extend(
-                record
-                    .holders
-                    .iter()
-                    .filter(is_failing)
-                    .copied()
-                    .map(PrefetchReason::Failing),
-            );
-        }
-        for (site, starts) in self.starts.get(&image).into_iter().flatten() {
-            // Apply rejects a reason with an empty site, and the leader would propose it again in every round.
-            if !site.is_empty() && starts.is_frequent(now) {
-                reasons.push(PrefetchReason::Site(site.clone()));
-            }
-        }
-        reasons
-    }
-
-    fn site_of(&self, node: NodeId) -> Option<&str> {
-        self.nodes
-            .get(&node)?
-            .labels
-            .get(SITE_LABEL)
-            .map(String::as_str)
-    }
-
-    /// Counts a start of a guest with this image on a node, for the node's site.
-    pub(crate) fn count_start(&mut self, image: ImageId, node: NodeId, at: UnixMs) {
-        let Some(site) = self.site_of(node).map(str::to_owned) else {
-            return;
-        };
-        let sites = self.starts.entry(image).or_default();
-        if !sites.contains_key(&site) && sites.len() >= SITES_MAX {
-            let oldest = sites
+/// Returns all reasons for more copies of an image.
+fn prefetch_reasons(
+    state: &State,
+    image: ImageId,
+    steady: &BTreeSet<NodeId>,
+    now: UnixMs,
+) -> Vec<PrefetchReason> {
+    let Some(record) = state.images.get(&image) else {
+        return Vec::new();
+    };
+    let mut reasons = Vec::new();
+    let is_failing = |node: &&NodeId| state.nodes.contains_key(node) && !steady.contains(node);
+    let answering = record.holders.intersection(steady).count();
+    if answering < usize::from(state.settings.copies) {
+        reasons.extend(
+            record
+                .holders
                 .iter()
-                .min_by_key(|(_, starts)| starts.since)
-                .map(|(site, _)| site.clone());
-            if let Some(site) = oldest {
-                sites.remove(&site);
-            }
-        }
-        let starts = sites.entry(site).or_insert(Starts {
-            since: at,
-            ..Starts::default()
-        });
-        *starts = starts.at(at);
-        starts.recent = starts.recent.saturating_add(1);
+                .filter(is_failing)
+                .copied()
+                .map(PrefetchReason::Failing),
+        );
     }
+    for (site, starts) in state.starts.get(&image).into_iter().flatten() {
+        // Apply rejects a reason with an empty site, and the leader would propose it again in every round.
+        if !site.is_empty() && starts.is_frequent(now) {
+            reasons.push(PrefetchReason::Site(site.clone()));
+        }
+    }
+    reasons
+}
+
+fn site_of(state: &State, node: NodeId) -> Option<&str> {
+    state
+        .nodes
+        .get(&node)?
+        .labels
+        .get(SITE_LABEL)
+        .map(String::as_str)
+}
+
+/// Counts a start of a guest with this image on a node, for the node's site.
+pub(crate) fn count_start(state: &mut State, image: ImageId, node: NodeId, at: UnixMs) {
+    let Some(site) = site_of(state, node).map(str::to_owned) else {
+        return;
+    };
+    let sites = state.starts.entry(image).or_default();
+    if !sites.contains_key(&site) && sites.len() >= SITES_MAX {
+        let oldest = sites
+            .iter()
+            .min_by_key(|(_, starts)| starts.since)
+            .map(|(site, _)| site.clone());
+        if let Some(site) = oldest {
+            sites.remove(&site);
+        }
+    }
+    let starts = sites.entry(site).or_insert(Starts {
+        since: at,
+        ..Starts::default()
+    });
+    *starts = starts.at(at);
+    starts.recent = starts.recent.saturating_add(1);
 }

@@ -65,84 +65,6 @@ impl VmPoints {
 }
 
 impl State {
-    pub(crate) fn add_job(&mut self, id: VmId, job: &Job, at: UnixMs) -> Outcome {
-        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-        self.check_job(vm, job, false)?;
-
-        let points = self.points.vms.entry(id).or_default();
-        points.jobs.push(job.clone());
-        match &job.task {
-            JobTask::DeleteSnapshot(point) => points
-                .snapshots
-                .retain(|snapshot| snapshot.point.id != *point),
-            JobTask::DeleteBackup(_, point) => {
-                drop(points.last_backup.take_if(|last| last.point.id == *point))
-            }
-            JobTask::Restore(_) => self.hold_for_restore(id),
-            JobTask::ScheduledBackup(_) => points.end_late_verification(at),
-            JobTask::Snapshot(_) | JobTask::Backup(_) | JobTask::VerifyBackups(_) => {}
-        }
-        Ok(Answer::Done)
-    }
-
-    /// Cancels the snapshots, backups and verifications of a VM: all, or only the one with this id.
-    pub(crate) fn cancel_points(&mut self, id: VmId, only: Option<PointId>, at: UnixMs) -> Outcome {
-        let name = &self.vms.get(&id).ok_or(Rejection::UnknownVm)?.name;
-        let can_end = |job: &Job| job.task.can_be_cancelled() && only.is_none_or(|id| id == job.id);
-        let mut jobs = self.points_of(id).jobs.clone();
-        jobs.retain(can_end);
-        if jobs.is_empty() {
-            return impossible(format!("VM {name} has no snapshot or backup in progress"));
-        }
-
-        let points = self.points.vms.entry(id).or_default();
-        let reason = "it was cancelled";
-        points.cancel(can_end, reason);
-        for Job {
-            id, task, schedule, ..
-        } in jobs
-        {
-            if schedule.is_some() {
-                let reason = reason.to_owned();
-                points.snapshot_failure = Some(BackupFailure { at, reason });
-            }
-            match task {
-                // Its node may have stored a part of it, or all.
-                JobTask::Snapshot(_) => {
-                    points.jobs.push(Job::new(
-                        PointId(id.0.map(|byte| !byte)),
-                        JobTask::DeleteSnapshot(id),
-                    ));
-                }
-                // Without a failure, the schedule would repeat it at once.
-                JobTask::ScheduledBackup(_) => {
-                    points.backup_failure = Some(BackupFailure {
-                        at,
-                        reason: reason.to_owned(),
-                    });
-                }
-                JobTask::VerifyBackups(_) => {
-                    let failure = Some(reason.to_owned());
-                    points.last_verification = Some(Verification { at, failure });
-                }
-                _ => {}
-            }
-        }
-        Ok(Answer::Done)
-    }
-
-    /// Ends the job of a restore, if it has one. Its node may have replaced the disks just before.
-    pub(crate) fn cancel_restore(&mut self, vm: VmId, job: PointId) {
-        if self.job(vm, job).is_none() {
-            return;
-        }
-        let points = self.points.vms.entry(vm).or_default();
-        points.record_end(job, Some("it was cancelled".to_owned()));
-        for disk in self.disks_of_guest(vm) {
-            self.reread_stamp(disk);
-        }
-    }
-
     /// Keeps a VM off. It counts as started from now on, because its disk will have the data of a guest.
     pub(crate) fn hold_for_restore(&mut self, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id) else {
@@ -159,57 +81,141 @@ impl State {
             .entry(id)
             .and_modify(|points| points.cancel(|_| true, reason));
     }
+}
 
-    /// Checks that points and jobs belong to what exists, and keep their limits.
-    pub(crate) fn check_points(&self) -> Result<(), String> {
-        if let Some(id) = self
-            .points
-            .attachments
-            .keys()
-            .find(|id| !self.vms.contains_key(id))
-        {
-            return Err(format!("the unknown VM {id} has attachments"));
+pub(crate) fn add_job(state: &mut State, id: VmId, job: &Job, at: UnixMs) -> Outcome {
+    let vm = state.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+    state.check_job(vm, job, false)?;
+
+    let points = state.points.vms.entry(id).or_default();
+    points.jobs.push(job.clone());
+    match &job.task {
+        JobTask::DeleteSnapshot(point) => points
+            .snapshots
+            .retain(|snapshot| snapshot.point.id != *point),
+        JobTask::DeleteBackup(_, point) => {
+            drop(points.last_backup.take_if(|last| last.point.id == *point))
         }
-        for (id, points) in &self.points.vms {
-            let vm = self
-                .vms
-                .get(id)
-                .ok_or_else(|| format!("there are points of the unknown VM {id}"))?;
-            let names: BTreeSet<_> = points
-                .snapshots
-                .iter()
-                .map(|snapshot| &snapshot.name)
-                .collect();
-            let mut targets = points.jobs.iter().filter_map(|job| job.task.target());
-            let broken = [
-                (
-                    names.len() != points.snapshots.len(),
-                    "two snapshots of one name",
-                ),
-                (
-                    names.len() > SNAPSHOTS_PER_VM_MAX || points.jobs.len() > JOBS_PER_VM_MAX,
-                    "too many snapshots or jobs",
-                ),
-                (
-                    !names.is_empty() && vm.placement.is_none() && !self.awaits_failover(vm),
-                    "snapshots, but no node",
-                ),
-                (
-                    points.is_restoring() && vm.desired.power == Power::On,
-                    "a restore while it is on",
-                ),
-                (
-                    targets.any(|target| self.target(target).is_err()),
-                    "a job for an unknown target",
-                ),
-            ];
-            if let Some((_, what)) = broken.iter().find(|(is_broken, _)| *is_broken) {
-                return Err(format!("VM {} has {what}", vm.name));
-            }
-        }
-        self.vms
-            .values()
-            .try_for_each(|vm| self.check_policy(&self.definition(vm)))
-            .map_err(|broken| broken.to_string())
+        JobTask::Restore(_) => state.hold_for_restore(id),
+        JobTask::ScheduledBackup(_) => points.end_late_verification(at),
+        JobTask::Snapshot(_) | JobTask::Backup(_) | JobTask::VerifyBackups(_) => {}
     }
+    Ok(Answer::Done)
+}
+
+/// Cancels the snapshots, backups and verifications of a VM: all, or only the one with this id.
+pub(crate) fn cancel_points(
+    state: &mut State,
+    id: VmId,
+    only: Option<PointId>,
+    at: UnixMs,
+) -> Outcome {
+    let name = &state.vms.get(&id).ok_or(Rejection::UnknownVm)?.name;
+    let can_end = |job: &Job| job.task.can_be_cancelled() && only.is_none_or(|id| id == job.id);
+    let mut jobs = state.points_of(id).jobs.clone();
+    jobs.retain(can_end);
+    if jobs.is_empty() {
+        return impossible(format!("VM {name} has no snapshot or backup in progress"));
+    }
+
+    let points = state.points.vms.entry(id).or_default();
+    let reason = "it was cancelled";
+    points.cancel(can_end, reason);
+    for Job {
+        id, task, schedule, ..
+    } in jobs
+    {
+        if schedule.is_some() {
+            let reason = reason.to_owned();
+            points.snapshot_failure = Some(BackupFailure { at, reason });
+        }
+        match task {
+            // Its node may have stored a part of it, or all.
+            JobTask::Snapshot(_) => {
+                points.jobs.push(Job::new(
+                    PointId(id.0.map(|byte| !byte)),
+                    JobTask::DeleteSnapshot(id),
+                ));
+            }
+            // Without a failure, the schedule would repeat it at once.
+            JobTask::ScheduledBackup(_) => {
+                points.backup_failure = Some(BackupFailure {
+                    at,
+                    reason: reason.to_owned(),
+                });
+            }
+            JobTask::VerifyBackups(_) => {
+                let failure = Some(reason.to_owned());
+                points.last_verification = Some(Verification { at, failure });
+            }
+            _ => {}
+        }
+    }
+    Ok(Answer::Done)
+}
+
+/// Ends the job of a restore, if it has one. Its node may have replaced the disks just before.
+pub(crate) fn cancel_restore(state: &mut State, vm: VmId, job: PointId) {
+    if state.job(vm, job).is_none() {
+        return;
+    }
+    let points = state.points.vms.entry(vm).or_default();
+    points.record_end(job, Some("it was cancelled".to_owned()));
+    for disk in state.disks_of_guest(vm) {
+        state.reread_stamp(disk);
+    }
+}
+
+/// Checks that points and jobs belong to what exists, and keep their limits.
+pub(crate) fn check_points(state: &State) -> Result<(), String> {
+    if let Some(id) = state
+        .points
+        .attachments
+        .keys()
+        .find(|id| !state.vms.contains_key(id))
+    {
+        return Err(format!("the unknown VM {id} has attachments"));
+    }
+    for (id, points) in &state.points.vms {
+        let vm = state
+            .vms
+            .get(id)
+            .ok_or_else(|| format!("there are points of the unknown VM {id}"))?;
+        let names: BTreeSet<_> = points
+            .snapshots
+            .iter()
+            .map(|snapshot| &snapshot.name)
+            .collect();
+        let mut targets = points.jobs.iter().filter_map(|job| job.task.target());
+        let broken = [
+            (
+                names.len() != points.snapshots.len(),
+                "two snapshots of one name",
+            ),
+            (
+                names.len() > SNAPSHOTS_PER_VM_MAX || points.jobs.len() > JOBS_PER_VM_MAX,
+                "too many snapshots or jobs",
+            ),
+            (
+                !names.is_empty() && vm.placement.is_none() && !state.awaits_failover(vm),
+                "snapshots, but no node",
+            ),
+            (
+                points.is_restoring() && vm.desired.power == Power::On,
+                "a restore while it is on",
+            ),
+            (
+                targets.any(|target| state.target(target).is_err()),
+                "a job for an unknown target",
+            ),
+        ];
+        if let Some((_, what)) = broken.iter().find(|(is_broken, _)| *is_broken) {
+            return Err(format!("VM {} has {what}", vm.name));
+        }
+    }
+    state
+        .vms
+        .values()
+        .try_for_each(|vm| state.check_policy(&state.definition(vm)))
+        .map_err(|broken| broken.to_string())
 }

@@ -65,7 +65,7 @@ impl State {
                 if job.schedule.is_some() {
                     return Ok(());
                 }
-                check_limit(self.count_all_snapshots(), SNAPSHOTS_MAX, "snapshots")
+                check_limit(count_all_snapshots(self), SNAPSHOTS_MAX, "snapshots")
             }
             JobTask::DeleteSnapshot(point) => {
                 self.snapshot(vm, *point)?;
@@ -114,11 +114,6 @@ impl State {
         }
     }
 
-    fn count_all_snapshots(&self) -> usize {
-        let counts = self.points.vms.values().map(VmPoints::count_snapshots);
-        counts.sum()
-    }
-
     /// Checks that the node of a VM may make the snapshot of a job that the cluster has accepted.
     ///
     /// # Errors
@@ -127,7 +122,7 @@ impl State {
         if job.schedule.is_none() {
             return Ok(());
         }
-        let others = self.count_all_snapshots().saturating_sub(1);
+        let others = count_all_snapshots(self).saturating_sub(1);
         check_limit(others, SNAPSHOTS_MAX, "snapshots")
     }
 
@@ -140,4 +135,9 @@ impl State {
             vm.name
         ))
     }
+}
+
+fn count_all_snapshots(state: &State) -> usize {
+    let counts = state.points.vms.values().map(VmPoints::count_snapshots);
+    counts.sum()
 }

@@ -4,3 +4,5 @@
 
 mod change;
 mod check;
+
+pub(crate) use change::{add_job, cancel_points, cancel_restore, check_points};

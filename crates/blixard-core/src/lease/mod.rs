@@ -15,4 +15,4 @@ pub use record::{
     LeaseRequest, Permit, Protection,
 };
 
-pub(crate) use protection::outdated;
+pub(crate) use protection::{lease_mut, move_protection, outdated};

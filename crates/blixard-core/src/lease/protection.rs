@@ -85,14 +85,6 @@ impl State {
         self.availability.last_number
     }
 
-    pub(crate) fn lease_mut(&mut self, node: NodeId, epoch: u64) -> Result<&mut Lease, Rejection> {
-        self.availability
-            .leases
-            .get_mut(&node)
-            .filter(|lease| lease.epoch == epoch)
-            .ok_or_else(outdated)
-    }
-
     pub(crate) fn protection_mut(&mut self, vm: VmId) -> Result<&mut Protection, Rejection> {
         self.availability
             .protections
@@ -109,15 +101,6 @@ impl State {
                 fenced_at: None,
             };
             self.availability.leases.insert(node, lease);
-        }
-    }
-
-    /// Keeps a VM protected on its new node.
-    pub(crate) fn move_protection(&mut self, vm: VmId, to: NodeId) {
-        if let Some(protection) = self.availability.protections.get_mut(&vm) {
-            protection.obstacle = None;
-            protection.is_evicted = false;
-            self.add_lease(to);
         }
     }
 
@@ -160,6 +143,28 @@ impl State {
             observed.run == vm.desired.run && matches!(observed.phase, Phase::Failed { .. })
         });
         waits && self.is_evicted(vm.id)
+    }
+}
+
+pub(crate) fn lease_mut(
+    state: &mut State,
+    node: NodeId,
+    epoch: u64,
+) -> Result<&mut Lease, Rejection> {
+    state
+        .availability
+        .leases
+        .get_mut(&node)
+        .filter(|lease| lease.epoch == epoch)
+        .ok_or_else(outdated)
+}
+
+/// Keeps a VM protected on its new node.
+pub(crate) fn move_protection(state: &mut State, vm: VmId, to: NodeId) {
+    if let Some(protection) = state.availability.protections.get_mut(&vm) {
+        protection.obstacle = None;
+        protection.is_evicted = false;
+        state.add_lease(to);
     }
 }
 

@@ -1,8 +1,11 @@
 //! Starts, stops and places VMs, and records what their nodes report.
 
 use crate::pool::Space;
-use crate::vm::{GuestHalt, Observed, Phase, Placement, Power, Vm};
-use crate::{Answer, DiskId, NodeId, Outcome, Rejection, State, UnixMs, VmId, limits};
+use crate::vm::{self, GuestHalt, Observed, Phase, Placement, Power, Vm};
+use crate::{
+    Answer, DiskId, NodeId, Outcome, Rejection, State, UnixMs, VmId, attachment, copies, disk,
+    host, image, limits, placement,
+};
 
 impl Vm {
     pub(super) fn answer(&self) -> Outcome {
@@ -19,57 +22,6 @@ impl Vm {
 }
 
 impl State {
-    /// Starts a vm. A vm that runs, or is about to run, keeps its run.
-    pub(crate) fn start_vm(&mut self, id: VmId) -> Outcome {
-        self.check_not_restoring(id)?;
-        let needs_run = self.vms.get(&id).is_some_and(|vm| self.needs_new_run(vm));
-        if needs_run {
-            self.check_not_moving(id)?;
-            self.check_has_its_data(id)?;
-        }
-        let vm = self.vm_not_deleting(id)?;
-        if needs_run {
-            vm.begin_run();
-        }
-        vm.answer()
-    }
-
-    /// Returns true if a start of the VM begins another run.
-    pub(super) fn needs_new_run(&self, vm: &Vm) -> bool {
-        let is_reported = vm.observed.as_ref().map(|it| it.run) == Some(vm.desired.run);
-        let has_failed = is_reported && self.halts.get(&vm.id) == Some(&GuestHalt::Failed);
-        has_failed || !vm.should_run()
-    }
-
-    /// Stops a vm. A second stop can shorten the time that the guest has to shut down, but not extend it.
-    pub(crate) fn stop_vm(&mut self, id: VmId, timeout_ms: u64) -> Outcome {
-        limits::stop_timeout(timeout_ms)?;
-        let vm = self.vm_not_deleting(id)?;
-        let stop_timeout_ms = match vm.desired.power {
-            Power::On => timeout_ms,
-            Power::Off => timeout_ms.min(vm.desired.stop_timeout_ms),
-        };
-        vm.desired.power = Power::Off;
-        vm.desired.stop_timeout_ms = stop_timeout_ms;
-        let answer = vm.answer();
-        self.cancel_moves(|moving, _| moving == id, "it was stopped");
-        self.moves.suspended.remove(&id);
-        answer
-    }
-
-    pub(crate) fn restart_vm(&mut self, id: VmId, timeout_ms: u64) -> Outcome {
-        limits::stop_timeout(timeout_ms)?;
-        self.check_not_restoring(id)?;
-        self.check_not_moving(id)?;
-        self.check_has_its_data(id)?;
-        let vm = self.vm_not_deleting(id)?;
-        vm.desired.stop_timeout_ms = timeout_ms;
-        vm.begin_run();
-        let answer = vm.answer();
-        self.moves.suspended.remove(&id);
-        answer
-    }
-
     /// Places a vm. Everything but reachability is checked again, because other commands were applied since the
     /// scheduler decided.
     pub(crate) fn place_vm(&mut self, id: VmId, node: NodeId, epoch: u64) -> Outcome {
@@ -90,110 +42,160 @@ impl State {
             return Err(Rejection::StaleEpoch { epoch: vm.epoch });
         }
         let member = self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
-        self.can_carry(member, vm)
-            .map_err(|reason| Rejection::DoesNotFit {
-                node,
-                reason: reason.to_string(),
-            })?;
-        let vm = self.vm_not_deleting(id)?;
+        placement::can_carry(self, member, vm).map_err(|reason| Rejection::DoesNotFit {
+            node,
+            reason: reason.to_string(),
+        })?;
+        let vm = vm::vm_not_deleting(self, id)?;
         vm.epoch = epoch;
         vm.placement = Some(Placement { node, epoch });
         vm.observed = None;
         let answer = vm.answer();
         self.reindex(id);
-        self.add_disk_of(id);
+        disk::add_disk_of(self, id);
         self.drop_replicas_of(DiskId::of_vm(id));
         self.assign_volumes(id);
         assert!(
-            self.is_within_capacity(id, node),
+            is_within_capacity(self, id, node),
             "the vms on node {node} exceed its capacity"
         );
         answer
     }
+}
 
-    /// Checks invariant 7 of `ARCHITECTURE.md` apart from the decision: no resource that the vm takes is promised
-    /// beyond the node's capacity. A resource that the vm does not take may be over capacity already, if the node has
-    /// shrunk.
-    fn is_within_capacity(&self, id: VmId, node: NodeId) -> bool {
-        let (Some(vm), Some(member)) = (self.vms.get(&id), self.nodes.get(&node)) else {
-            return false;
-        };
-        let needs = Space::of_vm(&self.definition(vm));
-        let used = self.used_on(node);
-        let offered = member.capacity.allocatable();
-        used.vcpus <= offered.vcpus
-            && used.memory_mib <= offered.memory_mib
-            && (needs.default_mib == 0 || used.disk_mib <= offered.disk_mib)
-            && needs
-                .named
-                .keys()
-                .all(|pool| self.reserved_in(node, pool) <= self.allocatable_in(member, pool))
+/// Starts a vm. A vm that runs, or is about to run, keeps its run.
+pub(crate) fn start_vm(state: &mut State, id: VmId) -> Outcome {
+    state.check_not_restoring(id)?;
+    let needs_run = state
+        .vms
+        .get(&id)
+        .is_some_and(|vm| needs_new_run(state, vm));
+    if needs_run {
+        state.check_not_moving(id)?;
+        copies::check_has_its_data(state, id)?;
     }
+    let vm = vm::vm_not_deleting(state, id)?;
+    if needs_run {
+        vm.begin_run();
+    }
+    vm.answer()
+}
 
-    pub(crate) fn report_vm(
-        &mut self,
-        id: VmId,
-        node: NodeId,
-        observed: &Observed,
-        at: UnixMs,
-    ) -> Outcome {
-        match &observed.phase {
-            Phase::Stopped {
-                reason: Some(reason),
-            }
-            | Phase::Failed { reason, .. } => limits::reason(reason)?,
-            Phase::Stopped { reason: None }
-            | Phase::Preparing
-            | Phase::Running
-            | Phase::Stopping => {}
+/// Returns true if a start of the VM begins another run.
+pub(super) fn needs_new_run(state: &State, vm: &Vm) -> bool {
+    let is_reported = vm.observed.as_ref().map(|it| it.run) == Some(vm.desired.run);
+    let has_failed = is_reported && state.halts.get(&vm.id) == Some(&GuestHalt::Failed);
+    has_failed || !vm.should_run()
+}
+
+/// Stops a vm. A second stop can shorten the time that the guest has to shut down, but not extend it.
+pub(crate) fn stop_vm(state: &mut State, id: VmId, timeout_ms: u64) -> Outcome {
+    limits::stop_timeout(timeout_ms)?;
+    let vm = vm::vm_not_deleting(state, id)?;
+    let stop_timeout_ms = match vm.desired.power {
+        Power::On => timeout_ms,
+        Power::Off => timeout_ms.min(vm.desired.stop_timeout_ms),
+    };
+    vm.desired.power = Power::Off;
+    vm.desired.stop_timeout_ms = stop_timeout_ms;
+    let answer = vm.answer();
+    state.cancel_moves(|moving, _| moving == id, "it was stopped");
+    state.moves.suspended.remove(&id);
+    answer
+}
+
+pub(crate) fn restart_vm(state: &mut State, id: VmId, timeout_ms: u64) -> Outcome {
+    limits::stop_timeout(timeout_ms)?;
+    state.check_not_restoring(id)?;
+    state.check_not_moving(id)?;
+    copies::check_has_its_data(state, id)?;
+    let vm = vm::vm_not_deleting(state, id)?;
+    vm.desired.stop_timeout_ms = timeout_ms;
+    vm.begin_run();
+    let answer = vm.answer();
+    state.moves.suspended.remove(&id);
+    answer
+}
+
+/// Checks invariant 7 of `ARCHITECTURE.md` apart from the decision: no resource that the vm takes is promised
+/// beyond the node's capacity. A resource that the vm does not take may be over capacity already, if the node has
+/// shrunk.
+fn is_within_capacity(state: &State, id: VmId, node: NodeId) -> bool {
+    let (Some(vm), Some(member)) = (state.vms.get(&id), state.nodes.get(&node)) else {
+        return false;
+    };
+    let needs = Space::of_vm(&state.definition(vm));
+    let used = state.used_on(node);
+    let offered = member.capacity.allocatable();
+    used.vcpus <= offered.vcpus
+        && used.memory_mib <= offered.memory_mib
+        && (needs.default_mib == 0 || used.disk_mib <= offered.disk_mib)
+        && needs
+            .named
+            .keys()
+            .all(|pool| state.reserved_in(node, pool) <= state.allocatable_in(member, pool))
+}
+
+pub(crate) fn report_vm(
+    state: &mut State,
+    id: VmId,
+    node: NodeId,
+    observed: &Observed,
+    at: UnixMs,
+) -> Outcome {
+    match &observed.phase {
+        Phase::Stopped {
+            reason: Some(reason),
         }
-        let vm = self.vm_placed(id, node, observed.epoch)?;
-        if observed.run > vm.desired.run {
-            let reported = observed.run;
-            let desired = vm.desired.run;
-            return limits::invalid(format!(
-                "run {reported} of vm {} was reported, and run {desired} is the last",
-                vm.name
-            ));
-        }
-        if vm
-            .observed
-            .as_ref()
-            .is_some_and(|known| known.run > observed.run)
-        {
-            return Err(Rejection::StaleEpoch { epoch: vm.epoch });
-        }
-        let is_new_phase = !vm
-            .observed
-            .as_ref()
-            .is_some_and(|before| before.is_same_phase_as(observed));
-        let image = vm.image();
-        vm.observed = Some(observed.clone());
-        self.halts.remove(&id);
-        self.forget_ended_attachments(id);
-        if observed.phase == Phase::Running && is_new_phase {
-            self.count_start(image, node, at);
-        }
-        if observed.phase == Phase::Running
-            && self
-                .moves
-                .suspended
-                .get(&id)
-                .is_some_and(|run| *run < observed.run)
-        {
-            self.moves.suspended.remove(&id);
-        }
-        if is_new_phase {
-            self.guests.remove(&id);
-            self.forget_health(id);
-        }
-        // A start may have begun a branch, and a short run may have ended before its node has reported the open disks.
-        if observed.phase == Phase::Running || self.vms[&id].is_run_over() {
-            for disk in self.disks_of_guest(id) {
-                self.reread_stamp(disk);
-            }
-        }
-        self.finish_resize(id);
-        Ok(Answer::Done)
+        | Phase::Failed { reason, .. } => limits::reason(reason)?,
+        Phase::Stopped { reason: None } | Phase::Preparing | Phase::Running | Phase::Stopping => {}
     }
+    let vm = vm::vm_placed(state, id, node, observed.epoch)?;
+    if observed.run > vm.desired.run {
+        let reported = observed.run;
+        let desired = vm.desired.run;
+        return limits::invalid(format!(
+            "run {reported} of vm {} was reported, and run {desired} is the last",
+            vm.name
+        ));
+    }
+    if vm
+        .observed
+        .as_ref()
+        .is_some_and(|known| known.run > observed.run)
+    {
+        return Err(Rejection::StaleEpoch { epoch: vm.epoch });
+    }
+    let is_new_phase = !vm
+        .observed
+        .as_ref()
+        .is_some_and(|before| before.is_same_phase_as(observed));
+    let image = vm.image();
+    vm.observed = Some(observed.clone());
+    state.halts.remove(&id);
+    attachment::forget_ended_attachments(state, id);
+    if observed.phase == Phase::Running && is_new_phase {
+        image::count_start(state, image, node, at);
+    }
+    if observed.phase == Phase::Running
+        && state
+            .moves
+            .suspended
+            .get(&id)
+            .is_some_and(|run| *run < observed.run)
+    {
+        state.moves.suspended.remove(&id);
+    }
+    if is_new_phase {
+        state.guests.remove(&id);
+        host::forget_health(state, id);
+    }
+    // A start may have begun a branch, and a short run may have ended before its node has reported the open disks.
+    if observed.phase == Phase::Running || state.vms[&id].is_run_over() {
+        for disk in state.disks_of_guest(id) {
+            state.reread_stamp(disk);
+        }
+    }
+    state.finish_resize(id);
+    Ok(Answer::Done)
 }

@@ -18,15 +18,6 @@ impl State {
         }
     }
 
-    /// Deletes a vm. A placed vm stays in the state until its node has removed every file.
-    pub(crate) fn delete_vm(&mut self, id: VmId, expected: Option<Revision>) -> Outcome {
-        self.check_deletion(id, expected)?;
-        let answer = self.vms[&id].answer();
-        self.storage.updates.remove(&id);
-        self.begin_deletion(id);
-        answer
-    }
-
     pub(crate) fn begin_deletion(&mut self, id: VmId) {
         match self.vms.get_mut(&id).filter(|vm| vm.placement.is_some()) {
             Some(vm) => {
@@ -34,32 +25,13 @@ impl State {
                 vm.desired.power = Power::Off;
                 self.abandon_run(id, "it was deleted");
             }
-            None => self.remove_deleted_vm(id),
-        }
-    }
-
-    pub(crate) fn forget_vm(&mut self, id: VmId, node: NodeId, epoch: u64) -> Outcome {
-        let vm = self.vm_placed(id, node, epoch)?;
-        if !vm.desired.deleting {
-            return limits::invalid(format!("vm {} is not being deleted", vm.name));
-        }
-        self.remove_deleted_vm(id);
-        Ok(Answer::Done)
-    }
-
-    fn remove_deleted_vm(&mut self, id: VmId) {
-        self.record_deletion(DiskId::of_vm(id));
-        let successor = self.take_successor(id);
-        self.vms.remove(&id);
-        self.forget_details(id);
-        if let Some(successor) = successor {
-            self.add_successor(successor);
+            None => remove_deleted_vm(self, id),
         }
     }
 
     /// Removes what the state has about a vm apart from the vm itself.
     pub(crate) fn forget_details(&mut self, id: VmId) {
-        self.forget_definition(id);
+        vm::forget_definition(self, id);
         self.guests.remove(&id);
         self.halts.remove(&id);
         self.runs.reports.remove(&id);
@@ -86,5 +58,33 @@ impl State {
         for volume in self.storage.by_vm.get(&id).cloned().unwrap_or_default() {
             self.release(volume);
         }
+    }
+}
+
+/// Deletes a vm. A placed vm stays in the state until its node has removed every file.
+pub(crate) fn delete_vm(state: &mut State, id: VmId, expected: Option<Revision>) -> Outcome {
+    state.check_deletion(id, expected)?;
+    let answer = state.vms[&id].answer();
+    state.storage.updates.remove(&id);
+    state.begin_deletion(id);
+    answer
+}
+
+pub(crate) fn forget_vm(state: &mut State, id: VmId, node: NodeId, epoch: u64) -> Outcome {
+    let vm = vm::vm_placed(state, id, node, epoch)?;
+    if !vm.desired.deleting {
+        return limits::invalid(format!("vm {} is not being deleted", vm.name));
+    }
+    remove_deleted_vm(state, id);
+    Ok(Answer::Done)
+}
+
+fn remove_deleted_vm(state: &mut State, id: VmId) {
+    state.record_deletion(DiskId::of_vm(id));
+    let successor = state.take_successor(id);
+    state.vms.remove(&id);
+    state.forget_details(id);
+    if let Some(successor) = successor {
+        state.add_successor(successor);
     }
 }

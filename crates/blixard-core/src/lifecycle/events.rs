@@ -1,5 +1,6 @@
 //! The events of a start, a stop or a deletion.
 
+use super::change::needs_new_run;
 use crate::vm::Power;
 use crate::{EventKind, State, VmId, VmOrder};
 
@@ -9,7 +10,7 @@ impl State {
             return Vec::new();
         };
         let changes = match order {
-            VmOrder::Start => self.needs_new_run(vm),
+            VmOrder::Start => needs_new_run(self, vm),
             VmOrder::Stop => vm.desired.power == Power::On,
             VmOrder::Restart => true,
             VmOrder::Delete => !vm.desired.deleting,

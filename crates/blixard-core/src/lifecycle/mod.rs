@@ -5,3 +5,8 @@ mod creation;
 mod deletion;
 mod events;
 mod successors;
+
+pub(crate) use change::{report_vm, restart_vm, start_vm, stop_vm};
+pub(crate) use creation::add_vm;
+pub(crate) use deletion::{delete_vm, forget_vm};
+pub(crate) use successors::check_successor;

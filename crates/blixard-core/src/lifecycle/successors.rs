@@ -15,14 +15,6 @@ pub(crate) struct Successor {
 }
 
 impl State {
-    pub(crate) fn check_successor(&self, successor: VmId) -> Checked {
-        let disk = DiskId::of_vm(successor);
-        if self.owner_of(disk).is_some() || self.storage.replicas.contains_key(&disk) {
-            return limits::invalid(format!("a disk with the id {disk} exists already"));
-        }
-        Ok(())
-    }
-
     /// Ends the update of a VM that is about to be removed. The successor gets the VM's address.
     pub(crate) fn take_successor(&mut self, id: VmId) -> Option<Successor> {
         let Update { successor, image } = self.storage.updates.remove(&id)?;
@@ -46,4 +38,12 @@ impl State {
             let _ = self.place_vm(id, node, 1);
         }
     }
+}
+
+pub(crate) fn check_successor(state: &State, successor: VmId) -> Checked {
+    let disk = DiskId::of_vm(successor);
+    if state.owner_of(disk).is_some() || state.storage.replicas.contains_key(&disk) {
+        return limits::invalid(format!("a disk with the id {disk} exists already"));
+    }
+    Ok(())
 }

@@ -34,45 +34,44 @@ impl State {
             .filter_map(|id| self.vms.get(id));
         vms.filter(|vm| !vm.desired.deleting && self.definition(vm).first_boot.login)
     }
+}
 
-    pub(crate) fn rotate_logins(&mut self, secret: LoginSecret) -> Outcome {
-        let earlier = self.current_login();
-        if let Some(earlier) = earlier {
-            // This includes VMs without logins, because a user may have turned them off after the first boot.
-            for vm in self.vms.values().filter(|vm| vm.has_been_started()) {
-                self.logins.unfinished.entry(vm.id).or_insert(earlier);
-            }
+pub(crate) fn rotate_logins(state: &mut State, secret: LoginSecret) -> Outcome {
+    let earlier = state.current_login();
+    if let Some(earlier) = earlier {
+        // This includes VMs without logins, because a user may have turned them off after the first boot.
+        for vm in state.vms.values().filter(|vm| vm.has_been_started()) {
+            state.logins.unfinished.entry(vm.id).or_insert(earlier);
         }
-
-        let number = earlier
-            .map_or(0, |earlier| earlier.number)
-            .saturating_add(1);
-        self.logins.current = Some(LoginGeneration::new(number, secret));
-        Ok(Answer::Done)
     }
 
-    pub(crate) fn report_login(
-        &mut self,
-        id: VmId,
-        generation: u64,
-        is_exclusive: bool,
-    ) -> Outcome {
-        self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-        let current = self
-            .current_login()
-            .filter(|current| current.number == generation);
-        let current = current.ok_or_else(|| {
-            Rejection::Impossible("the login secret has been rotated again".into())
-        })?;
-        let Some(trusted) = self.logins.unfinished.get_mut(&id) else {
-            return Ok(Answer::Done);
-        };
+    let number = earlier
+        .map_or(0, |earlier| earlier.number)
+        .saturating_add(1);
+    state.logins.current = Some(LoginGeneration::new(number, secret));
+    Ok(Answer::Done)
+}
 
-        if is_exclusive {
-            self.logins.unfinished.remove(&id);
-        } else {
-            *trusted = current;
-        }
-        Ok(Answer::Done)
+pub(crate) fn report_login(
+    state: &mut State,
+    id: VmId,
+    generation: u64,
+    is_exclusive: bool,
+) -> Outcome {
+    state.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+    let current = state
+        .current_login()
+        .filter(|current| current.number == generation);
+    let current = current
+        .ok_or_else(|| Rejection::Impossible("the login secret has been rotated again".into()))?;
+    let Some(trusted) = state.logins.unfinished.get_mut(&id) else {
+        return Ok(Answer::Done);
+    };
+
+    if is_exclusive {
+        state.logins.unfinished.remove(&id);
+    } else {
+        *trusted = current;
     }
+    Ok(Answer::Done)
 }

@@ -4,3 +4,5 @@ mod change;
 mod record;
 
 pub use record::{LoginGeneration, LoginSecret, Logins};
+
+pub(crate) use change::{report_login, rotate_logins};

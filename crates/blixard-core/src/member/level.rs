@@ -1,7 +1,7 @@
 //! Rises of the feature level, and the commands and nodes that a level allows.
 
 use crate::cluster::{FeatureLevel, Node};
-use crate::{Answer, Change, Outcome, Rejection, State};
+use crate::{Answer, Change, Outcome, Rejection, State, disk};
 
 impl State {
     /// Returns the next feature level, if the records of all members allow it.
@@ -28,29 +28,29 @@ impl State {
             "this needs feature level {needed}, and the cluster has level {level}: see `blixard cluster upgrade`"
         )))
     }
+}
 
-    /// Checks that a node can read what the cluster writes. The rejection is one that all releases can decode.
-    pub(super) fn check_version(&self, node: &Node) -> Result<(), Rejection> {
-        if self.level.is_readable_by(&node.version) {
-            return Ok(());
-        }
-        Err(Rejection::NotAllowed(format!(
-            "node {} runs Blixard {}, and the cluster has feature level {}: install Blixard {} or newer",
-            node.id,
-            node.version,
-            self.level,
-            self.level.first_release()
-        )))
+/// Checks that a node can read what the cluster writes. The rejection is one that all releases can decode.
+pub(super) fn check_version(state: &State, node: &Node) -> Result<(), Rejection> {
+    if state.level.is_readable_by(&node.version) {
+        return Ok(());
     }
+    Err(Rejection::NotAllowed(format!(
+        "node {} runs Blixard {}, and the cluster has feature level {}: install Blixard {} or newer",
+        node.id,
+        node.version,
+        state.level,
+        state.level.first_release()
+    )))
+}
 
-    pub(crate) fn raise_level(&mut self, level: FeatureLevel) -> Outcome {
-        if self.level < FeatureLevel::THIRD && level >= FeatureLevel::THIRD {
-            self.add_disks_of_placed_vms();
-        }
-        if self.level < FeatureLevel::FOURTH && level >= FeatureLevel::FOURTH {
-            self.runs.nested_by_default = self.vms.keys().copied().collect();
-        }
-        self.level = self.level.max(level);
-        Ok(Answer::Done)
+pub(crate) fn raise_level(state: &mut State, level: FeatureLevel) -> Outcome {
+    if state.level < FeatureLevel::THIRD && level >= FeatureLevel::THIRD {
+        disk::add_disks_of_placed_vms(state);
     }
+    if state.level < FeatureLevel::FOURTH && level >= FeatureLevel::FOURTH {
+        state.runs.nested_by_default = state.vms.keys().copied().collect();
+    }
+    state.level = state.level.max(level);
+    Ok(Answer::Done)
 }

@@ -12,3 +12,7 @@ mod zones;
 
 pub use recovery::{LogStatus, RecoveryPlan, RecoveryRefusal};
 pub use zones::Zone;
+
+pub(crate) use admission::{admit_node, label_node, name_host, update_node};
+pub(crate) use level::raise_level;
+pub(crate) use removal::{recover, remove_node};

@@ -1,6 +1,6 @@
 //! Moves, cordons, drains and suspended guests.
 
-use super::plan::{ATTEMPTS_MAX, MoveMode};
+use super::plan::{ATTEMPTS_MAX, MoveMode, check_target, move_mode};
 use super::record::{
     Cordon, Departure, Drain, EndedMove, Migration, MoveChange, MoveEvent, MoveEventKind,
     MoveStage, MoveStep,
@@ -10,7 +10,10 @@ use crate::disk::{Promotion, Replica};
 use crate::limits::{self, Checked, EVENT_REASON_BYTES_MAX, STOP_TIMEOUT_MS_DEFAULT};
 use crate::state::check_reporter;
 use crate::vm::{DiskBus, Observed, Phase, Placement, Power};
-use crate::{Answer, DiskId, EventKind, NodeId, Outcome, PointId, Rejection, State, UnixMs, VmId};
+use crate::{
+    Answer, DiskId, EventKind, NodeId, Outcome, PointId, Rejection, State, UnixMs, VmId,
+    attachment, device, host, lease,
+};
 
 fn outdated() -> Rejection {
     Rejection::Impossible("the move has ended, or is at another stage".to_owned())
@@ -21,65 +24,6 @@ fn check_reason(reason: &str) -> Checked {
 }
 
 impl State {
-    pub(crate) fn change_moves(&mut self, change: &MoveChange, by: Actor) -> Outcome {
-        match change {
-            MoveChange::Begin(vm, migration) => self.begin_move(*vm, *migration)?,
-            MoveChange::Step(vm, id, step) => self.step_move(*vm, *id, step, by)?,
-            MoveChange::Vacated(id) => {
-                check_reporter(
-                    by,
-                    self.moves.departures.get(id).ok_or_else(outdated)?.at.node,
-                )?;
-                self.moves.departures.remove(id);
-            }
-            MoveChange::Suspend(vm) => return self.suspend(*vm),
-            MoveChange::NotSuspended(id, run, reason) => {
-                check_reason(reason)?;
-                let is_awaited = self.moves.suspended.get(id) == Some(run);
-                let vm = self
-                    .vms
-                    .get_mut(id)
-                    .filter(|_| is_awaited)
-                    .ok_or(Rejection::UnknownVm)?;
-                check_reporter(by, vm.placement.ok_or(Rejection::UnknownVm)?.node)?;
-                vm.desired.power = Power::On;
-                self.moves.suspended.remove(id);
-            }
-            MoveChange::Cordon(node) => self.set_cordon(*node, Some(Cordon::default()))?,
-            MoveChange::Drain(node, allows_cold) => {
-                let volumes = self
-                    .moves
-                    .drain_of(*node)
-                    .map(|drain| drain.volumes.clone())
-                    .unwrap_or_default();
-                let drain = Drain {
-                    allows_cold: *allows_cold,
-                    volumes,
-                    ..Drain::default()
-                };
-                self.set_cordon(*node, Some(Cordon { drain: Some(drain) }))?;
-            }
-            MoveChange::Uncordon(node) => self.set_cordon(*node, None)?,
-            MoveChange::SendVolume(id, to) => {
-                let node = self.storage.volumes.get(id).and_then(|volume| volume.node);
-                let node = node
-                    .filter(|node| node != to && self.nodes.contains_key(to))
-                    .ok_or_else(outdated)?;
-                let drain = self
-                    .moves
-                    .cordons
-                    .get_mut(&node)
-                    .and_then(|cordon| cordon.drain.as_mut());
-                drain.ok_or_else(outdated)?.volumes.insert(*id, *to);
-            }
-            MoveChange::ReportHypervisor(node, hypervisor) => {
-                check_reporter(by, *node)?;
-                return self.report_hypervisor(*node, hypervisor);
-            }
-        }
-        Ok(Answer::Done)
-    }
-
     pub(crate) fn set_cordon(&mut self, node: NodeId, cordon: Option<Cordon>) -> Checked {
         self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
         match cordon {
@@ -94,19 +38,19 @@ impl State {
         let to = migration.to;
         let refusal =
             |reason: String| Rejection::Impossible(format!("VM {} cannot move: {reason}", vm.name));
-        let mode = self
-            .move_mode(vm, !migration.is_live)
-            .map_err(|obstacle| refusal(obstacle.reason))?;
+        let mode =
+            move_mode(self, vm, !migration.is_live).map_err(|obstacle| refusal(obstacle.reason))?;
         let is_current =
             vm.placement == Some(migration.from) && migration.is_live == (mode == MoveMode::Live);
-        let is_new = migration.stage == MoveStage::Copying && !self.is_move_id_taken(migration.id);
+        let is_new = migration.stage == MoveStage::Copying && !is_move_id_taken(self, migration.id);
         if !is_current || !is_new || to == migration.from.node {
             return Err(refusal(
                 "it has changed since the move was planned; try again".to_owned(),
             ));
         }
         // Only the VM's node knows the hardware of the guest. The new node checks that before it copies anything.
-        self.check_target(
+        check_target(
+            self,
             vm,
             MoveMode::Cold,
             (to, &self.load_of(to)),
@@ -129,21 +73,6 @@ impl State {
         Ok(())
     }
 
-    fn is_move_id_taken(&self, id: PointId) -> bool {
-        self.moves.departures.contains_key(&id)
-            || self
-                .moves
-                .active
-                .values()
-                .any(|migration| migration.id == id)
-            || self.moves.ended.values().any(|ended| ended.id == id)
-            || self
-                .storage
-                .promotions
-                .values()
-                .any(|promotion| promotion.id == id)
-    }
-
     pub(crate) fn step_move(
         &mut self,
         vm: VmId,
@@ -156,8 +85,8 @@ impl State {
             (MoveStep::Cancel(_), MoveStage::Committed, _) => return Err(outdated()),
             (MoveStep::Cancel(reason), ..) => {
                 check_reason(reason)?;
-                self.count_failure(vm, &migration, reason, by);
-                self.end_move(vm, Err(reason));
+                count_failure(self, vm, &migration, reason, by);
+                end_move(self, vm, Err(reason));
                 return Ok(());
             }
             (MoveStep::ShutDown, MoveStage::Copying, false) => {
@@ -178,12 +107,12 @@ impl State {
             (MoveStep::Commit { disks, point }, MoveStage::Copying, true)
             | (MoveStep::Commit { disks, point }, MoveStage::Stopped, false) => {
                 check_reporter(by, migration.to)?;
-                self.commit_move(vm, &migration, disks, *point)?;
+                commit_move(self, vm, &migration, disks, *point)?;
                 MoveStage::Committed
             }
             (MoveStep::Arrived(pause_ms), MoveStage::Committed, _) => {
                 check_reporter(by, migration.to)?;
-                self.end_move(vm, Ok(*pause_ms));
+                end_move(self, vm, Ok(*pause_ms));
                 return Ok(());
             }
             _ => return Err(outdated()),
@@ -192,96 +121,6 @@ impl State {
             .active
             .insert(vm, Migration { stage, ..migration });
         Ok(())
-    }
-
-    /// Notes a cancelled move in the drain of its node. A drain does not repeat what a user has cancelled.
-    fn count_failure(&mut self, vm: VmId, migration: &Migration, reason: &str, by: Actor) {
-        let drain = self
-            .moves
-            .cordons
-            .get_mut(&migration.from.node)
-            .and_then(|cordon| cordon.drain.as_mut());
-        if let Some((count, last)) = drain.map(|drain| drain.failures.entry(vm).or_default()) {
-            *count = if matches!(by, Actor::Client(_)) {
-                ATTEMPTS_MAX
-            } else {
-                count.saturating_add(1)
-            };
-            reason.clone_into(last);
-        }
-    }
-
-    fn commit_move(
-        &mut self,
-        id: VmId,
-        migration: &Migration,
-        disks: &[DiskId],
-        point: Option<(PointId, UnixMs)>,
-    ) -> Checked {
-        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-        let group = self.disk_group(DiskId::of_vm(id));
-        let has_all = group
-            .iter()
-            .flat_map(|group| &group.disks)
-            .map(|disk| &disk.id)
-            .eq(disks)
-            && disks.iter().all(|disk| {
-                self.replica(*disk, migration.to)
-                    .is_some_and(Replica::is_whole)
-            });
-        if !has_all || point.is_none() != disks.is_empty() || self.is_fenced(migration.to) {
-            return Err(Rejection::Impossible(format!(
-                "node {} lacks a disk of VM {}",
-                migration.to, vm.name
-            )));
-        }
-
-        let observed = vm.observed.clone();
-        let report = self.guests.get(&id).cloned();
-        for disk in disks {
-            self.begin_promotion(*disk, Promotion::new(migration.id, migration.to));
-            // The leader drops these replicas, if others are enough, once the new node has promoted its own.
-            self.set_replica(*disk, migration.from.node, Replica::Whole);
-        }
-        self.moves.active.remove(&id);
-        self.place_anew(id, migration.to);
-        self.moves.departures.insert(
-            migration.id,
-            Departure {
-                vm: id,
-                at: migration.from,
-                disks: disks.to_vec(),
-                point,
-            },
-        );
-
-        if let Some(vm) = self.vms.get_mut(&id).filter(|_| migration.is_live) {
-            vm.observed = observed.map(|observed| Observed {
-                epoch: vm.epoch,
-                ..observed
-            });
-            self.guests.extend(report.map(|report| (id, report)));
-        }
-        Ok(())
-    }
-
-    /// Ends the move of a VM, if it has one: with the pause that was measured, or with the reason for its failure.
-    fn end_move(&mut self, vm: VmId, result: Result<Option<u64>, &str>) {
-        let Some(Migration { id, from, to, .. }) = self.moves.active.remove(&vm) else {
-            return;
-        };
-        let pause_ms = result.ok().flatten();
-        let failure = result.err().map(str::to_owned);
-        self.moves.ended.insert(
-            vm,
-            EndedMove {
-                id,
-                from: from.node,
-                to,
-                pause_ms,
-                failure,
-            },
-        );
     }
 
     /// Ends the moves of the selected VMs that are not committed.
@@ -295,93 +134,14 @@ impl State {
             .arrivals()
             .filter(|(vm, migration)| is_selected(*vm, migration));
         for vm in selected.map(|(vm, _)| vm).collect::<Vec<_>>() {
-            self.end_move(vm, Err(reason));
+            end_move(self, vm, Err(reason));
         }
     }
 
     /// Forgets the move and the saved guest of a VM whose files are lost or deleted.
     pub(crate) fn abandon_run(&mut self, vm: VmId, reason: &str) {
-        self.end_move(vm, Err(reason));
+        end_move(self, vm, Err(reason));
         self.moves.suspended.remove(&vm);
-    }
-
-    pub(crate) fn remove_moves_of(&mut self, node: NodeId) {
-        self.cancel_moves(
-            |_, migration| migration.to == node,
-            "its new node was removed",
-        );
-        self.moves
-            .departures
-            .retain(|_, departure| departure.at.node != node);
-        self.moves.cordons.remove(&node);
-        self.moves.hypervisors.remove(&node);
-        for drain in self
-            .moves
-            .cordons
-            .values_mut()
-            .filter_map(|cordon| cordon.drain.as_mut())
-        {
-            drain.volumes.retain(|_, to| *to != node);
-        }
-    }
-
-    fn suspend(&mut self, id: VmId) -> Outcome {
-        self.check_not_moving(id)?;
-        if let Some(vm) = self.vms.get(&id)
-            && let Some(reason) = self
-                .attachment_obstacle(vm)
-                .or_else(|| self.device_obstacle(vm))
-        {
-            let text = format!("VM {} cannot be suspended, because {reason}", vm.name);
-            return Err(Rejection::Impossible(text));
-        }
-        // The saved guest would need a volume that the VM loses as soon as that guest has ended.
-        let mut volumes = self.volumes_of(id).map(|(_, volume)| volume);
-        if self.level >= FeatureLevel::FIFTH
-            && let Some(volume) = volumes.find(|volume| self.is_detaching(volume))
-        {
-            let name = &volume.definition.name;
-            return Err(Rejection::Impossible(format!(
-                "the guest has yet to release volume {name}: unmount it there, or run `blixard volume detach {name} \
-                 --force`, and suspend the VM afterwards"
-            )));
-        }
-        drop(volumes);
-
-        let shrinks = self
-            .vms
-            .get(&id)
-            .is_some_and(|vm| self.wanted_size(vm) != vm.reserved_size());
-        let is_suspended = self.moves.suspended.contains_key(&id);
-        let has_nvme = self
-            .vms
-            .get(&id)
-            .is_some_and(|vm| self.definition(vm).hardware.disk_bus == DiskBus::Nvme);
-        let vm = self.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
-        if vm.is_running() && shrinks {
-            return Err(Rejection::Impossible(format!(
-                "VM {} gets a smaller size at its next start: restart it first",
-                vm.name
-            )));
-        } else if vm.is_running() && has_nvme {
-            return Err(Rejection::Impossible(format!(
-                "QEMU cannot save a guest with NVMe: stop VM {} instead, or give it another --disk-bus",
-                vm.name
-            )));
-        } else if vm.is_running() {
-            vm.desired.power = Power::Off;
-            vm.desired.stop_timeout_ms = STOP_TIMEOUT_MS_DEFAULT;
-            self.moves.suspended.insert(id, vm.desired.run);
-        } else if !is_suspended || vm.desired.power == Power::On {
-            return Err(Rejection::Impossible(format!(
-                "VM {} does not run, so it cannot be suspended",
-                vm.name
-            )));
-        }
-        Ok(Answer::Vm {
-            id,
-            run: vm.desired.run,
-        })
     }
 
     /// Returns the event of a change that is about to be applied.
@@ -425,77 +185,6 @@ impl State {
         }))
     }
 
-    /// Returns the object of the audit entry for a request of a client.
-    pub(crate) fn move_object(&self, change: &MoveChange) -> Option<String> {
-        let name = |id: &VmId| {
-            self.vms
-                .get(id)
-                .map_or_else(|| id.to_string(), |vm| vm.name.to_string())
-        };
-        Some(match change {
-            MoveChange::Begin(vm, it) => {
-                format!("migrate vm={} to={} live={}", name(vm), it.to, it.is_live)
-            }
-            MoveChange::Step(vm, _, MoveStep::Cancel(_)) => format!("cancel vm={}", name(vm)),
-            MoveChange::Suspend(vm) => format!("suspend vm={}", name(vm)),
-            MoveChange::Cordon(node) => format!("cordon node={node}"),
-            MoveChange::Drain(node, allows_cold) => format!("drain node={node} cold={allows_cold}"),
-            MoveChange::Uncordon(node) => format!("uncordon node={node}"),
-            _ => return None,
-        })
-    }
-
-    /// Checks that moves, cordons and saved guests belong to what exists.
-    pub(crate) fn check_moves(&self) -> Result<(), String> {
-        let moves = &self.moves;
-        let is_member = |node: &NodeId| self.nodes.contains_key(node);
-        let placement = |vm: &VmId| {
-            self.vms
-                .get(vm)
-                .filter(|vm| !vm.desired.deleting)
-                .and_then(|vm| vm.placement)
-        };
-        let is_placed = |(vm, it): (&VmId, &Migration)| match placement(vm) {
-            Some(at) if it.is_committed() => (at.node, at.epoch) == (it.to, it.from.epoch + 1),
-            at => at == Some(it.from) && is_member(&it.to),
-        };
-        let mut nodes = moves
-            .departures
-            .values()
-            .map(|it| &it.at.node)
-            .chain(moves.cordons.keys())
-            .chain(moves.hypervisors.keys());
-        let rules = [
-            (
-                moves.active.iter().all(is_placed),
-                "a VM is not where its move has it",
-            ),
-            (
-                moves.ended.keys().all(|vm| self.vms.contains_key(vm)),
-                "an unknown VM has moved",
-            ),
-            (
-                nodes.all(is_member),
-                "an unknown node has files, a cordon or a hypervisor",
-            ),
-            (
-                moves.suspended.keys().all(|vm| placement(vm).is_some()),
-                "a suspended VM has no node",
-            ),
-            (
-                moves
-                    .suspended
-                    .keys()
-                    .all(|vm| !moves.active.contains_key(vm)),
-                "a suspended VM moves",
-            ),
-        ];
-        rules
-            .iter()
-            .find(|(holds, _)| !holds)
-            .map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
-    }
-
     /// Gives a VM to another node, without its files.
     pub(crate) fn place_anew(&mut self, id: VmId, node: NodeId) -> Answer {
         let Some(vm) = self.vms.get_mut(&id) else {
@@ -525,7 +214,324 @@ impl State {
         self.cancel_jobs(id, "the VM has failed over to another node");
         self.abandon_run(id, "it has failed over");
         self.assign_volumes(id);
-        self.move_protection(id, node);
+        lease::move_protection(self, id, node);
         Answer::Vm { id, run }
     }
+}
+
+pub(crate) fn change_moves(state: &mut State, change: &MoveChange, by: Actor) -> Outcome {
+    match change {
+        MoveChange::Begin(vm, migration) => state.begin_move(*vm, *migration)?,
+        MoveChange::Step(vm, id, step) => state.step_move(*vm, *id, step, by)?,
+        MoveChange::Vacated(id) => {
+            check_reporter(
+                by,
+                state.moves.departures.get(id).ok_or_else(outdated)?.at.node,
+            )?;
+            state.moves.departures.remove(id);
+        }
+        MoveChange::Suspend(vm) => return suspend(state, *vm),
+        MoveChange::NotSuspended(id, run, reason) => {
+            check_reason(reason)?;
+            let is_awaited = state.moves.suspended.get(id) == Some(run);
+            let vm = state
+                .vms
+                .get_mut(id)
+                .filter(|_| is_awaited)
+                .ok_or(Rejection::UnknownVm)?;
+            check_reporter(by, vm.placement.ok_or(Rejection::UnknownVm)?.node)?;
+            vm.desired.power = Power::On;
+            state.moves.suspended.remove(id);
+        }
+        MoveChange::Cordon(node) => state.set_cordon(*node, Some(Cordon::default()))?,
+        MoveChange::Drain(node, allows_cold) => {
+            let volumes = state
+                .moves
+                .drain_of(*node)
+                .map(|drain| drain.volumes.clone())
+                .unwrap_or_default();
+            let drain = Drain {
+                allows_cold: *allows_cold,
+                volumes,
+                ..Drain::default()
+            };
+            state.set_cordon(*node, Some(Cordon { drain: Some(drain) }))?;
+        }
+        MoveChange::Uncordon(node) => state.set_cordon(*node, None)?,
+        MoveChange::SendVolume(id, to) => {
+            let node = state.storage.volumes.get(id).and_then(|volume| volume.node);
+            let node = node
+                .filter(|node| node != to && state.nodes.contains_key(to))
+                .ok_or_else(outdated)?;
+            let drain = state
+                .moves
+                .cordons
+                .get_mut(&node)
+                .and_then(|cordon| cordon.drain.as_mut());
+            drain.ok_or_else(outdated)?.volumes.insert(*id, *to);
+        }
+        MoveChange::ReportHypervisor(node, hypervisor) => {
+            check_reporter(by, *node)?;
+            return host::report_hypervisor(state, *node, hypervisor);
+        }
+    }
+    Ok(Answer::Done)
+}
+
+fn is_move_id_taken(state: &State, id: PointId) -> bool {
+    state.moves.departures.contains_key(&id)
+        || state
+            .moves
+            .active
+            .values()
+            .any(|migration| migration.id == id)
+        || state.moves.ended.values().any(|ended| ended.id == id)
+        || state
+            .storage
+            .promotions
+            .values()
+            .any(|promotion| promotion.id == id)
+}
+
+/// Notes a cancelled move in the drain of its node. A drain does not repeat what a user has cancelled.
+fn count_failure(state: &mut State, vm: VmId, migration: &Migration, reason: &str, by: Actor) {
+    let drain = state
+        .moves
+        .cordons
+        .get_mut(&migration.from.node)
+        .and_then(|cordon| cordon.drain.as_mut());
+    if let Some((count, last)) = drain.map(|drain| drain.failures.entry(vm).or_default()) {
+        *count = if matches!(by, Actor::Client(_)) {
+            ATTEMPTS_MAX
+        } else {
+            count.saturating_add(1)
+        };
+        reason.clone_into(last);
+    }
+}
+
+fn commit_move(
+    state: &mut State,
+    id: VmId,
+    migration: &Migration,
+    disks: &[DiskId],
+    point: Option<(PointId, UnixMs)>,
+) -> Checked {
+    let vm = state.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+    let group = state.disk_group(DiskId::of_vm(id));
+    let has_all = group
+        .iter()
+        .flat_map(|group| &group.disks)
+        .map(|disk| &disk.id)
+        .eq(disks)
+        && disks.iter().all(|disk| {
+            state
+                .replica(*disk, migration.to)
+                .is_some_and(Replica::is_whole)
+        });
+    if !has_all || point.is_none() != disks.is_empty() || state.is_fenced(migration.to) {
+        return Err(Rejection::Impossible(format!(
+            "node {} lacks a disk of VM {}",
+            migration.to, vm.name
+        )));
+    }
+
+    let observed = vm.observed.clone();
+    let report = state.guests.get(&id).cloned();
+    for disk in disks {
+        state.begin_promotion(*disk, Promotion::new(migration.id, migration.to));
+        // The leader drops these replicas, if others are enough, once the new node has promoted its own.
+        state.set_replica(*disk, migration.from.node, Replica::Whole);
+    }
+    state.moves.active.remove(&id);
+    state.place_anew(id, migration.to);
+    state.moves.departures.insert(
+        migration.id,
+        Departure {
+            vm: id,
+            at: migration.from,
+            disks: disks.to_vec(),
+            point,
+        },
+    );
+
+    if let Some(vm) = state.vms.get_mut(&id).filter(|_| migration.is_live) {
+        vm.observed = observed.map(|observed| Observed {
+            epoch: vm.epoch,
+            ..observed
+        });
+        state.guests.extend(report.map(|report| (id, report)));
+    }
+    Ok(())
+}
+
+/// Ends the move of a VM, if it has one: with the pause that was measured, or with the reason for its failure.
+fn end_move(state: &mut State, vm: VmId, result: Result<Option<u64>, &str>) {
+    let Some(Migration { id, from, to, .. }) = state.moves.active.remove(&vm) else {
+        return;
+    };
+    let pause_ms = result.ok().flatten();
+    let failure = result.err().map(str::to_owned);
+    state.moves.ended.insert(
+        vm,
+        EndedMove {
+            id,
+            from: from.node,
+            to,
+            pause_ms,
+            failure,
+        },
+    );
+}
+
+pub(crate) fn remove_moves_of(state: &mut State, node: NodeId) {
+    state.cancel_moves(
+        |_, migration| migration.to == node,
+        "its new node was removed",
+    );
+    state
+        .moves
+        .departures
+        .retain(|_, departure| departure.at.node != node);
+    state.moves.cordons.remove(&node);
+    state.moves.hypervisors.remove(&node);
+    for drain in state
+        .moves
+        .cordons
+        .values_mut()
+        .filter_map(|cordon| cordon.drain.as_mut())
+    {
+        drain.volumes.retain(|_, to| *to != node);
+    }
+}
+
+fn suspend(state: &mut State, id: VmId) -> Outcome {
+    state.check_not_moving(id)?;
+    if let Some(vm) = state.vms.get(&id)
+        && let Some(reason) = attachment::attachment_obstacle(state, vm)
+            .or_else(|| device::device_obstacle(state, vm))
+    {
+        let text = format!("VM {} cannot be suspended, because {reason}", vm.name);
+        return Err(Rejection::Impossible(text));
+    }
+    // The saved guest would need a volume that the VM loses as soon as that guest has ended.
+    let mut volumes = state.volumes_of(id).map(|(_, volume)| volume);
+    if state.level >= FeatureLevel::FIFTH
+        && let Some(volume) = volumes.find(|volume| state.is_detaching(volume))
+    {
+        let name = &volume.definition.name;
+        return Err(Rejection::Impossible(format!(
+            "the guest has yet to release volume {name}: unmount it there, or run `blixard volume detach {name} \
+             --force`, and suspend the VM afterwards"
+        )));
+    }
+    drop(volumes);
+
+    let shrinks = state
+        .vms
+        .get(&id)
+        .is_some_and(|vm| state.wanted_size(vm) != vm.reserved_size());
+    let is_suspended = state.moves.suspended.contains_key(&id);
+    let has_nvme = state
+        .vms
+        .get(&id)
+        .is_some_and(|vm| state.definition(vm).hardware.disk_bus == DiskBus::Nvme);
+    let vm = state.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
+    if vm.is_running() && shrinks {
+        return Err(Rejection::Impossible(format!(
+            "VM {} gets a smaller size at its next start: restart it first",
+            vm.name
+        )));
+    } else if vm.is_running() && has_nvme {
+        return Err(Rejection::Impossible(format!(
+            "QEMU cannot save a guest with NVMe: stop VM {} instead, or give it another --disk-bus",
+            vm.name
+        )));
+    } else if vm.is_running() {
+        vm.desired.power = Power::Off;
+        vm.desired.stop_timeout_ms = STOP_TIMEOUT_MS_DEFAULT;
+        state.moves.suspended.insert(id, vm.desired.run);
+    } else if !is_suspended || vm.desired.power == Power::On {
+        return Err(Rejection::Impossible(format!(
+            "VM {} does not run, so it cannot be suspended",
+            vm.name
+        )));
+    }
+    Ok(Answer::Vm {
+        id,
+        run: vm.desired.run,
+    })
+}
+
+/// Returns the object of the audit entry for a request of a client.
+pub(crate) fn move_object(state: &State, change: &MoveChange) -> Option<String> {
+    let name = |id: &VmId| {
+        state
+            .vms
+            .get(id)
+            .map_or_else(|| id.to_string(), |vm| vm.name.to_string())
+    };
+    Some(match change {
+        MoveChange::Begin(vm, it) => {
+            format!("migrate vm={} to={} live={}", name(vm), it.to, it.is_live)
+        }
+        MoveChange::Step(vm, _, MoveStep::Cancel(_)) => format!("cancel vm={}", name(vm)),
+        MoveChange::Suspend(vm) => format!("suspend vm={}", name(vm)),
+        MoveChange::Cordon(node) => format!("cordon node={node}"),
+        MoveChange::Drain(node, allows_cold) => format!("drain node={node} cold={allows_cold}"),
+        MoveChange::Uncordon(node) => format!("uncordon node={node}"),
+        _ => return None,
+    })
+}
+
+/// Checks that moves, cordons and saved guests belong to what exists.
+pub(crate) fn check_moves(state: &State) -> Result<(), String> {
+    let moves = &state.moves;
+    let is_member = |node: &NodeId| state.nodes.contains_key(node);
+    let placement = |vm: &VmId| {
+        state
+            .vms
+            .get(vm)
+            .filter(|vm| !vm.desired.deleting)
+            .and_then(|vm| vm.placement)
+    };
+    let is_placed = |(vm, it): (&VmId, &Migration)| match placement(vm) {
+        Some(at) if it.is_committed() => (at.node, at.epoch) == (it.to, it.from.epoch + 1),
+        at => at == Some(it.from) && is_member(&it.to),
+    };
+    let mut nodes = moves
+        .departures
+        .values()
+        .map(|it| &it.at.node)
+        .chain(moves.cordons.keys())
+        .chain(moves.hypervisors.keys());
+    let rules = [
+        (
+            moves.active.iter().all(is_placed),
+            "a VM is not where its move has it",
+        ),
+        (
+            moves.ended.keys().all(|vm| state.vms.contains_key(vm)),
+            "an unknown VM has moved",
+        ),
+        (
+            nodes.all(is_member),
+            "an unknown node has files, a cordon or a hypervisor",
+        ),
+        (
+            moves.suspended.keys().all(|vm| placement(vm).is_some()),
+            "a suspended VM has no node",
+        ),
+        (
+            moves
+                .suspended
+                .keys()
+                .all(|vm| !moves.active.contains_key(vm)),
+            "a suspended VM moves",
+        ),
+    ];
+    rules
+        .iter()
+        .find(|(holds, _)| !holds)
+        .map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
 }

@@ -9,3 +9,5 @@ pub use record::{
     Cordon, Departure, Drain, EndedMove, Migration, MoveChange, MoveEvent, MoveEventKind,
     MoveStage, MoveStep, Moves,
 };
+
+pub(crate) use change::{change_moves, check_moves, move_object, remove_moves_of};

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::addresses::Subnet;
+use super::guests::choose_subnet;
 use super::lan::LanDefinition;
 use crate::cluster::Actor;
 use crate::limits::{self, Checked, LANS_MAX, check_limit, listed};
@@ -38,98 +39,99 @@ impl State {
 
         match self.lans.defined.get(name) {
             Some(present) if present == lan => Ok(()),
-            Some(_) => self.check_no_cards(name, "change"),
+            Some(_) => check_no_cards(self, name, "change"),
             None => check_limit(self.lans.defined.len(), LANS_MAX, "networks"),
         }
     }
+}
 
-    pub(crate) fn define_lan(&mut self, lan: &LanDefinition) -> Outcome {
-        self.check_lan(lan)?;
-        if self
-            .lans
-            .defined
-            .insert(lan.name.clone(), lan.clone())
-            .as_ref()
-            != Some(lan)
-        {
-            self.forget_offers(&lan.name);
-        }
-        Ok(Answer::Done)
+pub(crate) fn define_lan(state: &mut State, lan: &LanDefinition) -> Outcome {
+    state.check_lan(lan)?;
+    if state
+        .lans
+        .defined
+        .insert(lan.name.clone(), lan.clone())
+        .as_ref()
+        != Some(lan)
+    {
+        forget_offers(state, &lan.name);
     }
+    Ok(Answer::Done)
+}
 
-    pub(crate) fn delete_lan(&mut self, name: &LanName) -> Outcome {
-        self.lan(name)?;
-        self.check_no_cards(name, "be deleted")?;
-        self.lans.defined.remove(name);
-        for project in self.teams.projects.values_mut() {
-            project.lans.remove(name);
-        }
-        self.forget_offers(name);
-        Ok(Answer::Done)
+pub(crate) fn delete_lan(state: &mut State, name: &LanName) -> Outcome {
+    state.lan(name)?;
+    check_no_cards(state, name, "be deleted")?;
+    state.lans.defined.remove(name);
+    for project in state.teams.projects.values_mut() {
+        project.lans.remove(name);
     }
+    forget_offers(state, name);
+    Ok(Answer::Done)
+}
 
-    pub(crate) fn report_networks(
-        &mut self,
-        node: NodeId,
-        networks: &BTreeSet<Network>,
-    ) -> Outcome {
-        let exists =
-            |network: &&Network| !matches!(network, Network::Lan(name) if self.lan(name).is_err());
-        let networks = networks.iter().filter(exists).cloned().collect();
-        self.lans.offered.insert(node, networks);
-        Ok(Answer::Done)
-    }
+pub(crate) fn report_networks(
+    state: &mut State,
+    node: NodeId,
+    networks: &BTreeSet<Network>,
+) -> Outcome {
+    let exists =
+        |network: &&Network| !matches!(network, Network::Lan(name) if state.lan(name).is_err());
+    let networks = networks.iter().filter(exists).cloned().collect();
+    state.lans.offered.insert(node, networks);
+    Ok(Answer::Done)
+}
 
-    pub(crate) fn connect_client(&mut self, by: Actor, node: NodeId, session: u32) -> Outcome {
-        let Actor::Client(key) = by else {
-            return Err(Rejection::NotAllowed("only a client connects".into()));
-        };
-        if !self.nodes.contains_key(&node) {
-            return Err(Rejection::UnknownNode(node));
-        }
-        match self
-            .network
-            .connect(key, node, session, self.choose_subnet())
-        {
-            Some(()) => Ok(Answer::Done),
-            None => limits::invalid("the private network has no free address: delete VMs".into()),
-        }
+pub(crate) fn connect_client(state: &mut State, by: Actor, node: NodeId, session: u32) -> Outcome {
+    let Actor::Client(key) = by else {
+        return Err(Rejection::NotAllowed("only a client connects".into()));
+    };
+    if !state.nodes.contains_key(&node) {
+        return Err(Rejection::UnknownNode(node));
     }
+    match state
+        .network
+        .connect(key, node, session, choose_subnet(state))
+    {
+        Some(()) => Ok(Answer::Done),
+        None => limits::invalid("the private network has no free address: delete VMs".into()),
+    }
+}
 
-    /// A guest keeps its address until it boots again, and so does the router of its host.
-    pub(crate) fn set_subnet(&mut self, subnet: Subnet) -> Outcome {
-        if self.network.subnet() == Some(subnet) {
-            return Ok(Answer::Done);
-        }
-        let has_guest = |vm: &&Vm| {
-            vm.should_run() || vm.may_have_guest() || self.moves.suspended.contains_key(&vm.id)
-        };
-        let members = self.network.vms().filter_map(|id| self.vms.get(id));
-        let private = members.filter(|vm| self.definition(vm).card().is_private());
-        let running = listed(private.filter(has_guest).map(|vm| &vm.name));
-        if !running.is_empty() {
-            return Err(Rejection::Impossible(format!(
-                "the subnet cannot change while guests have addresses in it: first `blixard vm stop` for {running}"
-            )));
-        }
-        self.network.set_subnet(subnet);
-        Ok(Answer::Done)
+/// A guest keeps its address until it boots again, and so does the router of its host.
+pub(crate) fn set_subnet(state: &mut State, subnet: Subnet) -> Outcome {
+    if state.network.subnet() == Some(subnet) {
+        return Ok(Answer::Done);
     }
+    let has_guest = |vm: &&Vm| {
+        vm.should_run() || vm.may_have_guest() || state.moves.suspended.contains_key(&vm.id)
+    };
+    let members = state.network.vms().filter_map(|id| state.vms.get(id));
+    let private = members.filter(|vm| state.definition(vm).card().is_private());
+    let running = listed(private.filter(has_guest).map(|vm| &vm.name));
+    if !running.is_empty() {
+        return Err(Rejection::Impossible(format!(
+            "the subnet cannot change while guests have addresses in it: first `blixard vm stop` for {running}"
+        )));
+    }
+    state.network.set_subnet(subnet);
+    Ok(Answer::Done)
+}
 
-    fn check_no_cards(&self, name: &LanName, verb: &str) -> Checked {
-        match listed(self.vms_in_lan(name).map(|vm| &vm.name)) {
-            vms if vms.is_empty() => Ok(()),
-            vms => Err(Rejection::Impossible(format!(
-                "network {name} cannot {verb} while VMs have a card in it: first `blixard vm set --net private` for {vms}"
-            ))),
-        }
+fn check_no_cards(state: &State, name: &LanName, verb: &str) -> Checked {
+    match listed(state.vms_in_lan(name).map(|vm| &vm.name)) {
+        vms if vms.is_empty() => Ok(()),
+        vms => Err(Rejection::Impossible(format!(
+            "network {name} cannot {verb} while VMs have a card in it: first `blixard vm set --net private` for {vms}"
+        ))),
     }
+}
 
-    fn forget_offers(&mut self, name: &LanName) {
-        let network = Network::Lan(name.clone());
-        self.lans
-            .offered
-            .values_mut()
-            .for_each(|networks| networks.retain(|own| *own != network));
-    }
+fn forget_offers(state: &mut State, name: &LanName) {
+    let network = Network::Lan(name.clone());
+    state
+        .lans
+        .offered
+        .values_mut()
+        .for_each(|networks| networks.retain(|own| *own != network));
 }

@@ -20,6 +20,8 @@ use crate::{LanName, Rejection, State, VmId};
 pub use config::{Grant, ListenedPort, MeshRoutes, NameScope, RoutedGuest, RouterConfig};
 pub use reach::Reachability;
 
+pub(crate) use subnet::choose_subnet;
+
 /// Names a VM for the users of a project, who may not see the names of other projects.
 fn as_seen_from(project: &str, vm: &Vm) -> String {
     if vm.name.project() == project {
@@ -47,95 +49,95 @@ impl State {
         self.vms_in(VmSet::InLan)
             .filter(move |vm| self.definition(vm).lan_cards().any(|(own, _)| own == name))
     }
+}
 
-    /// Checks that a VM can have its cards beside all other VMs.
-    pub(crate) fn check_cards(&self, id: VmId, definition: &VmDefinition) -> Checked {
-        let project = definition.name.project();
-        definition
+/// Checks that a VM can have its cards beside all other VMs.
+pub(crate) fn check_cards(state: &State, id: VmId, definition: &VmDefinition) -> Checked {
+    let project = definition.name.project();
+    definition
+        .lan_cards()
+        .try_for_each(|(name, card)| check_lan_card(state, id, project, name, card))?;
+    check_main_card(state, id, project, definition.card())
+}
+
+fn check_lan_card(
+    state: &State,
+    id: VmId,
+    project: &str,
+    name: &LanName,
+    card: &CardDefinition,
+) -> Checked {
+    state.lan(name)?;
+    let mac = card.lan_mac(id);
+    let ip = card.ip.map(|ip| ip.address);
+    for other in state.vms_in_lan(name).filter(|vm| vm.id != id) {
+        for (_, theirs) in state
+            .definition(other)
             .lan_cards()
-            .try_for_each(|(name, card)| self.check_lan_card(id, project, name, card))?;
-        self.check_main_card(id, project, definition.card())
-    }
-
-    fn check_lan_card(
-        &self,
-        id: VmId,
-        project: &str,
-        name: &LanName,
-        card: &CardDefinition,
-    ) -> Checked {
-        self.lan(name)?;
-        let mac = card.lan_mac(id);
-        let ip = card.ip.map(|ip| ip.address);
-        for other in self.vms_in_lan(name).filter(|vm| vm.id != id) {
-            for (_, theirs) in self
-                .definition(other)
-                .lan_cards()
-                .filter(|(own, _)| *own == name)
-            {
-                let same_ip = ip
-                    .filter(|_| theirs.ip.map(|ip| ip.address) == ip)
-                    .map(|ip| ip.to_string());
-                if let Some(taken) =
-                    same_ip.or((theirs.lan_mac(other.id) == mac).then(|| mac.to_string()))
-                {
-                    let other = as_seen_from(project, other);
-                    return limits::invalid(format!(
-                        "{other} has {taken} in network {name}: choose another address"
-                    ));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn check_main_card(&self, id: VmId, project: &str, card: &CardDefinition) -> Checked {
-        let before = self.vms.get(&id).map(|vm| self.definition(vm));
-        let is_new = |port: &&Publication| {
-            before
-                .as_ref()
-                .is_none_or(|before| !before.card().publish.contains(port))
-        };
-        for port in card.publish.iter().filter(is_new) {
-            if let Some(Listeners::Node(node)) = port.at
-                && !self.nodes.contains_key(&node)
-            {
-                return Err(Rejection::UnknownNode(node));
-            }
-            for other in self.vms_in(VmSet::Publishing).filter(|vm| vm.id != id) {
-                // The scheduler keeps two VMs apart that publish a port on their own hosts.
-                let collides = |taken: &&Publication| {
-                    port.collides_with(taken) && (port.at.is_some() || taken.at.is_some())
-                };
-                if let Some(taken) = self.definition(other).card().publish.iter().find(collides) {
-                    let other = as_seen_from(project, other);
-                    return limits::invalid(format!(
-                        "the published port {port} may meet {taken} of {other} on one host: choose another port, \
-                         or name different nodes for both"
-                    ));
-                }
-            }
-        }
-
-        if card.is_private()
-            && self.network.address(id).is_none()
-            && self.network.next_free().is_none()
+            .filter(|(own, _)| *own == name)
         {
-            return limits::invalid(
-                "the private network has no free address: delete VMs, or use --net user".into(),
-            );
+            let same_ip = ip
+                .filter(|_| theirs.ip.map(|ip| ip.address) == ip)
+                .map(|ip| ip.to_string());
+            if let Some(taken) =
+                same_ip.or((theirs.lan_mac(other.id) == mac).then(|| mac.to_string()))
+            {
+                let other = as_seen_from(project, other);
+                return limits::invalid(format!(
+                    "{other} has {taken} in network {name}: choose another address"
+                ));
+            }
         }
-        Ok(())
+    }
+    Ok(())
+}
+
+fn check_main_card(state: &State, id: VmId, project: &str, card: &CardDefinition) -> Checked {
+    let before = state.vms.get(&id).map(|vm| state.definition(vm));
+    let is_new = |port: &&Publication| {
+        before
+            .as_ref()
+            .is_none_or(|before| !before.card().publish.contains(port))
+    };
+    for port in card.publish.iter().filter(is_new) {
+        if let Some(Listeners::Node(node)) = port.at
+            && !state.nodes.contains_key(&node)
+        {
+            return Err(Rejection::UnknownNode(node));
+        }
+        for other in state.vms_in(VmSet::Publishing).filter(|vm| vm.id != id) {
+            // The scheduler keeps two VMs apart that publish a port on their own hosts.
+            let collides = |taken: &&Publication| {
+                port.collides_with(taken) && (port.at.is_some() || taken.at.is_some())
+            };
+            if let Some(taken) = state.definition(other).card().publish.iter().find(collides) {
+                let other = as_seen_from(project, other);
+                return limits::invalid(format!(
+                    "the published port {port} may meet {taken} of {other} on one host: choose another port, \
+                     or name different nodes for both"
+                ));
+            }
+        }
     }
 
-    /// Gives a VM in the private network an address, unless it has one.
-    pub(crate) fn assign_address(&mut self, id: VmId) {
-        let is_private = self
-            .vms
-            .get(&id)
-            .is_some_and(|vm| self.definition(vm).card().is_private());
-        if is_private && self.network.address(id).is_none() {
-            self.network.assign(id, self.choose_subnet());
-        }
+    if card.is_private()
+        && state.network.address(id).is_none()
+        && state.network.next_free().is_none()
+    {
+        return limits::invalid(
+            "the private network has no free address: delete VMs, or use --net user".into(),
+        );
+    }
+    Ok(())
+}
+
+/// Gives a VM in the private network an address, unless it has one.
+pub(crate) fn assign_address(state: &mut State, id: VmId) {
+    let is_private = state
+        .vms
+        .get(&id)
+        .is_some_and(|vm| state.definition(vm).card().is_private());
+    if is_private && state.network.address(id).is_none() {
+        state.network.assign(id, choose_subnet(state));
     }
 }

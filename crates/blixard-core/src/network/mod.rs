@@ -10,3 +10,6 @@ pub use guests::{
     Grant, ListenedPort, MeshRoutes, NameScope, Reachability, RoutedGuest, RouterConfig,
 };
 pub use lan::{BRIDGE_PATTERN, LanDefinition, Lans};
+
+pub(crate) use change::{connect_client, define_lan, delete_lan, report_networks, set_subnet};
+pub(crate) use guests::{assign_address, check_cards};

@@ -5,4 +5,5 @@ mod record;
 
 pub use record::{Notification, Notifications, Recipient, RecipientKind, RecipientName, Topic};
 
+pub(crate) use change::{add_recipient, notify, remove_recipient, report_delivery, report_disk};
 pub(crate) use record::awaits;

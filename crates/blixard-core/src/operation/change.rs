@@ -9,8 +9,13 @@
 //! download.rs    the download of an image
 //! ```
 
-use super::download;
+use super::detach::{begin_detach, detach_events};
+use super::download::{self, check_download};
+use super::progress::end_operation;
+use super::rebalance::{begin_next_move, check_rebalance};
 use super::record::{Operation, OperationChange, OperationFailure, OperationTask, RestoreStep};
+use super::recovery::{begin_recovery, recovery_event};
+use super::restore::{assign_import, begin_restore, begin_takeover, check_import, restart_events};
 use crate::cluster::{Actor, ClientRole};
 use crate::limits::{self, Checked};
 use crate::migration::{Cordon, MoveChange, MoveStep};
@@ -18,6 +23,7 @@ use crate::point::JobTask;
 use crate::state::check_reporter;
 use crate::{
     Answer, Command, ErrorCode, EventKind, OperationId, Outcome, Rejection, State, UnixMs, VmOrder,
+    job,
 };
 
 pub(super) const CANCELLED: &str = "a user has cancelled it";
@@ -27,68 +33,6 @@ pub(super) fn outdated() -> Rejection {
 }
 
 impl State {
-    pub(crate) fn change_operation(
-        &mut self,
-        id: OperationId,
-        change: &OperationChange,
-        command: &Command,
-    ) -> Outcome {
-        let at = command.at;
-        match change {
-            OperationChange::Restore(vm, source, restart) => {
-                self.begin_restore(id, *vm, source, *restart, at)?;
-            }
-            OperationChange::Import(node, request) => self.check_import(id, *node, request)?,
-            OperationChange::TakeOver(takeover) => self.begin_takeover(id, takeover, at)?,
-            OperationChange::Recover(recovery) => self.begin_recovery(id, recovery, at)?,
-            OperationChange::Rebalance(rebalance) => self.check_rebalance(id, rebalance)?,
-            OperationChange::Detach(volume, _) => self.begin_detach(id, *volume, at)?,
-            OperationChange::Download(download) => self.check_download(id, download)?,
-            OperationChange::Cancel => self.cancel_operation(id, command.by, at)?,
-            OperationChange::Assign(node) => self.assign_import(id, *node)?,
-            OperationChange::Move(vm, migration) => self.begin_next_move(id, *vm, *migration)?,
-            OperationChange::Expire => self.expire_operation(id, at)?,
-            OperationChange::End(failure) => {
-                self.check_end(id, failure.as_ref(), command.by)?;
-                self.end_operation(id, failure.clone(), at);
-            }
-        }
-        Ok(Answer::Done)
-    }
-
-    /// Returns the events of a change that is about to be applied.
-    pub(crate) fn operation_events(
-        &self,
-        id: OperationId,
-        change: &OperationChange,
-    ) -> Vec<EventKind> {
-        match change {
-            OperationChange::Restore(vm, _, true) => self.order_events(*vm, VmOrder::Stop),
-            OperationChange::TakeOver(takeover) => {
-                let vm = takeover.vm.definition.name.clone();
-                vec![EventKind::VmCreated { vm }]
-            }
-            OperationChange::Recover(recovery) => Vec::from_iter(self.recovery_event(recovery)),
-            OperationChange::Detach(volume, _) => self.detach_events(*volume),
-            OperationChange::Move(vm, migration) => {
-                Vec::from_iter(self.move_event(&MoveChange::Begin(*vm, *migration)))
-            }
-            OperationChange::Cancel | OperationChange::Expire => self.restart_events(id),
-            _ => Vec::new(),
-        }
-    }
-
-    fn running_operation(&self, id: OperationId) -> Result<&Operation, Rejection> {
-        self.operations.running.get(&id).ok_or_else(outdated)
-    }
-
-    pub(super) fn check_new_operation(&self, id: OperationId) -> Checked {
-        if self.operations.running.contains_key(&id) {
-            return limits::invalid(format!("an operation with the id {id} runs already"));
-        }
-        Ok(())
-    }
-
     /// Checks that an operation can be cancelled at its present step.
     ///
     /// # Errors
@@ -125,71 +69,138 @@ impl State {
             operation.id
         )))
     }
+}
 
-    fn cancel_operation(&mut self, id: OperationId, by: Actor, at: UnixMs) -> Checked {
-        let operation = self.operations.get(id).ok_or_else(outdated)?.clone();
-        self.check_cancellation(&operation)?;
-        let vm = operation.vm_id().ok_or(Rejection::UnknownVm);
-        let cancel_move = MoveStep::Cancel(CANCELLED.to_owned());
-
-        match &operation.task {
-            OperationTask::Job(JobTask::Restore(_), _) | OperationTask::Restore(_) => {
-                if let Ok(vm) = vm {
-                    self.cancel_restore(vm, id.into());
-                }
-            }
-            // The end of the job or move ends these two records.
-            OperationTask::Job(..) => {
-                return self.cancel_points(vm?, Some(id.into()), at).map(drop);
-            }
-            OperationTask::Migration(_) => return self.step_move(vm?, id.into(), &cancel_move, by),
-            OperationTask::Drain(node) => {
-                if let Actor::Client(key) = by {
-                    self.check_cluster_role(key, ClientRole::Admin, at)?;
-                }
-                self.set_cordon(*node, Some(Cordon::default()))?;
-            }
-            OperationTask::Rebalance(rebalance) => {
-                let current = rebalance.current.and_then(|id| self.operations.get(id));
-                if let Some((child, vm)) = current.and_then(|it| Some((it.id, it.vm_id()?))) {
-                    // A committed move ends by itself in a moment.
-                    let _ = self.step_move(vm, child.into(), &cancel_move, by);
-                }
-            }
-            OperationTask::Detach(_) | OperationTask::Download(_) => {}
+pub(crate) fn change_operation(
+    state: &mut State,
+    id: OperationId,
+    change: &OperationChange,
+    command: &Command,
+) -> Outcome {
+    let at = command.at;
+    match change {
+        OperationChange::Restore(vm, source, restart) => {
+            begin_restore(state, id, *vm, source, *restart, at)?;
         }
-        let failure = OperationFailure::new(ErrorCode::Cancelled, CANCELLED);
-        self.end_operation(id, Some(failure), at);
-        Ok(())
+        OperationChange::Import(node, request) => check_import(state, id, *node, request)?,
+        OperationChange::TakeOver(takeover) => begin_takeover(state, id, takeover, at)?,
+        OperationChange::Recover(recovery) => begin_recovery(state, id, recovery, at)?,
+        OperationChange::Rebalance(rebalance) => check_rebalance(state, id, rebalance)?,
+        OperationChange::Detach(volume, _) => begin_detach(state, id, *volume, at)?,
+        OperationChange::Download(download) => check_download(state, id, download)?,
+        OperationChange::Cancel => cancel_operation(state, id, command.by, at)?,
+        OperationChange::Assign(node) => assign_import(state, id, *node)?,
+        OperationChange::Move(vm, migration) => begin_next_move(state, id, *vm, *migration)?,
+        OperationChange::Expire => expire_operation(state, id, at)?,
+        OperationChange::End(failure) => {
+            check_end(state, id, failure.as_ref(), command.by)?;
+            end_operation(state, id, failure.clone(), at);
+        }
     }
+    Ok(Answer::Done)
+}
 
-    fn expire_operation(&mut self, id: OperationId, at: UnixMs) -> Checked {
-        let operation = self.running_operation(id)?;
-        if !operation.is_overdue(at) {
-            return Err(outdated());
+/// Returns the events of a change that is about to be applied.
+pub(crate) fn operation_events(
+    state: &State,
+    id: OperationId,
+    change: &OperationChange,
+) -> Vec<EventKind> {
+    match change {
+        OperationChange::Restore(vm, _, true) => state.order_events(*vm, VmOrder::Stop),
+        OperationChange::TakeOver(takeover) => {
+            let vm = takeover.vm.definition.name.clone();
+            vec![EventKind::VmCreated { vm }]
         }
-        let failure = expiry_of(operation);
-        self.end_operation(id, Some(failure), at);
-        Ok(())
+        OperationChange::Recover(recovery) => Vec::from_iter(recovery_event(state, recovery)),
+        OperationChange::Detach(volume, _) => detach_events(state, *volume),
+        OperationChange::Move(vm, migration) => {
+            Vec::from_iter(state.move_event(&MoveChange::Begin(*vm, *migration)))
+        }
+        OperationChange::Cancel | OperationChange::Expire => restart_events(state, id),
+        _ => Vec::new(),
     }
+}
 
-    /// Checks that the sender of a result decides about the operation, and that the result is not outdated.
-    fn check_end(&self, id: OperationId, failure: Option<&OperationFailure>, by: Actor) -> Checked {
-        if let Some(failure) = failure {
-            limits::reason(&failure.reason)?;
+fn running_operation(state: &State, id: OperationId) -> Result<&Operation, Rejection> {
+    state.operations.running.get(&id).ok_or_else(outdated)
+}
+
+pub(super) fn check_new_operation(state: &State, id: OperationId) -> Checked {
+    if state.operations.running.contains_key(&id) {
+        return limits::invalid(format!("an operation with the id {id} runs already"));
+    }
+    Ok(())
+}
+
+fn cancel_operation(state: &mut State, id: OperationId, by: Actor, at: UnixMs) -> Checked {
+    let operation = state.operations.get(id).ok_or_else(outdated)?.clone();
+    state.check_cancellation(&operation)?;
+    let vm = operation.vm_id().ok_or(Rejection::UnknownVm);
+    let cancel_move = MoveStep::Cancel(CANCELLED.to_owned());
+
+    match &operation.task {
+        OperationTask::Job(JobTask::Restore(_), _) | OperationTask::Restore(_) => {
+            if let Ok(vm) = vm {
+                job::cancel_restore(state, vm, id.into());
+            }
         }
-        let operation = self.running_operation(id)?;
-        if let Some(RestoreStep::Importing(node, _)) = operation.restore_step()
-            && failure.is_some()
-        {
-            return check_reporter(by, *node);
+        // The end of the job or move ends these two records.
+        OperationTask::Job(..) => {
+            return job::cancel_points(state, vm?, Some(id.into()), at).map(drop);
         }
-        match &operation.task {
-            OperationTask::Download(download) => download::check_end(download, failure, by),
-            OperationTask::Drain(node) if self.count_vms_on(*node) == 0 => Ok(()),
-            OperationTask::Rebalance(rebalance) if rebalance.current.is_none() => Ok(()),
-            _ => Err(outdated()),
+        OperationTask::Migration(_) => return state.step_move(vm?, id.into(), &cancel_move, by),
+        OperationTask::Drain(node) => {
+            if let Actor::Client(key) = by {
+                state.check_cluster_role(key, ClientRole::Admin, at)?;
+            }
+            state.set_cordon(*node, Some(Cordon::default()))?;
         }
+        OperationTask::Rebalance(rebalance) => {
+            let current = rebalance.current.and_then(|id| state.operations.get(id));
+            if let Some((child, vm)) = current.and_then(|it| Some((it.id, it.vm_id()?))) {
+                // A committed move ends by itself in a moment.
+                let _ = state.step_move(vm, child.into(), &cancel_move, by);
+            }
+        }
+        OperationTask::Detach(_) | OperationTask::Download(_) => {}
+    }
+    let failure = OperationFailure::new(ErrorCode::Cancelled, CANCELLED);
+    end_operation(state, id, Some(failure), at);
+    Ok(())
+}
+
+fn expire_operation(state: &mut State, id: OperationId, at: UnixMs) -> Checked {
+    let operation = running_operation(state, id)?;
+    if !operation.is_overdue(at) {
+        return Err(outdated());
+    }
+    let failure = expiry_of(operation);
+    end_operation(state, id, Some(failure), at);
+    Ok(())
+}
+
+/// Checks that the sender of a result decides about the operation, and that the result is not outdated.
+fn check_end(
+    state: &State,
+    id: OperationId,
+    failure: Option<&OperationFailure>,
+    by: Actor,
+) -> Checked {
+    if let Some(failure) = failure {
+        limits::reason(&failure.reason)?;
+    }
+    let operation = running_operation(state, id)?;
+    if let Some(RestoreStep::Importing(node, _)) = operation.restore_step()
+        && failure.is_some()
+    {
+        return check_reporter(by, *node);
+    }
+    match &operation.task {
+        OperationTask::Download(download) => download::check_end(download, failure, by),
+        OperationTask::Drain(node) if state.count_vms_on(*node) == 0 => Ok(()),
+        OperationTask::Rebalance(rebalance) if rebalance.current.is_none() => Ok(()),
+        _ => Err(outdated()),
     }
 }
 

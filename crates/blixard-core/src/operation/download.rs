@@ -1,24 +1,23 @@
 //! The download of an image. Its node adds the image by the usual command, and then reports the end.
 
+use super::change::check_new_operation;
 use super::record::{ImageDownload, OperationFailure, OperationTask};
 use crate::cluster::Actor;
 use crate::limits::{self, Checked, IMPORTS_MAX, URL_BYTES_MAX, check_limit};
 use crate::state::check_reporter;
 use crate::{OperationId, Rejection, State};
 
-impl State {
-    pub(super) fn check_download(&self, id: OperationId, download: &ImageDownload) -> Checked {
-        self.check_new_operation(id)?;
-        let node = download.node;
-        self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
-        for text in download.checksum.iter().chain([&download.source]) {
-            limits::at_most("bytes of a URL or checksum", text.len(), URL_BYTES_MAX)?;
-        }
-
-        let running = self.operations.running();
-        let downloads = running.filter(|it| matches!(it.task, OperationTask::Download(_)));
-        check_limit(downloads.count(), IMPORTS_MAX, "downloads")
+pub(super) fn check_download(state: &State, id: OperationId, download: &ImageDownload) -> Checked {
+    check_new_operation(state, id)?;
+    let node = download.node;
+    state.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
+    for text in download.checksum.iter().chain([&download.source]) {
+        limits::at_most("bytes of a URL or checksum", text.len(), URL_BYTES_MAX)?;
     }
+
+    let running = state.operations.running();
+    let downloads = running.filter(|it| matches!(it.task, OperationTask::Download(_)));
+    check_limit(downloads.count(), IMPORTS_MAX, "downloads")
 }
 
 /// Checks that the sender of a result decides about a download.

@@ -17,3 +17,8 @@ pub use record::{
     OperationFailure, OperationTask, OperationVm, Operations, Rebalance, Restore, RestoreStep,
     Takeover,
 };
+
+pub(crate) use change::{change_operation, operation_events};
+pub(crate) use jobs::end_job;
+pub(crate) use new_vm::define_vm_from;
+pub(crate) use progress::{check_operations, operations_begun_by, update_operations};

@@ -25,10 +25,10 @@ impl State {
             let change = match &operation.task {
                 _ if operation.is_overdue(now) => Some(OperationChange::Expire),
                 OperationTask::Restore(_) | OperationTask::Download(_) => {
-                    self.plan_import(operation, open, steady)
+                    plan_import(self, operation, open, steady)
                 }
-                OperationTask::Drain(node) => self.plan_end_of_drain(*node, open),
-                OperationTask::Rebalance(it) => self.plan_next_move(operation, it, open, now),
+                OperationTask::Drain(node) => plan_end_of_drain(self, *node, open),
+                OperationTask::Rebalance(it) => plan_next_move(self, operation, it, open, now),
                 // Their nodes report what they have done.
                 OperationTask::Job(..) | OperationTask::Migration(_) | OperationTask::Detach(_) => {
                     None
@@ -68,86 +68,90 @@ impl State {
         rebalance: &Rebalance,
         open: &BTreeSet<NodeId>,
     ) -> Option<String> {
-        let (vm, to) = self.next_to_move(rebalance)?;
+        let (vm, to) = next_to_move(self, rebalance)?;
         let obstacle = self.plan_move(vm, Some(to), false, open, None).err()?;
         Some(cannot_move(vm, &obstacle))
     }
+}
 
-    /// Finds another node for an import whose node is lost, or holds no images.
-    fn plan_import(
-        &self,
-        operation: &Operation,
-        open: &BTreeSet<NodeId>,
-        steady: &BTreeSet<NodeId>,
-    ) -> Option<OperationChange> {
-        let node = &operation.importing_node()?;
-        let holds_images = |id: &NodeId| self.nodes.get(id).is_some_and(|it| !it.is_witness());
-        if steady.contains(node) && holds_images(node) {
-            return None;
-        }
-        if matches!(&operation.task, OperationTask::Download(it) if it.has_secret) {
+/// Finds another node for an import whose node is lost, or holds no images.
+fn plan_import(
+    state: &State,
+    operation: &Operation,
+    open: &BTreeSet<NodeId>,
+    steady: &BTreeSet<NodeId>,
+) -> Option<OperationChange> {
+    let node = &operation.importing_node()?;
+    let holds_images = |id: &NodeId| state.nodes.get(id).is_some_and(|it| !it.is_witness());
+    if steady.contains(node) && holds_images(node) {
+        return None;
+    }
+    if matches!(&operation.task, OperationTask::Download(it) if it.has_secret) {
+        let reason = format!(
+            "node {node} does not answer, and no other node has the secret of the URL: begin again"
+        );
+        let failure = OperationFailure::new(ErrorCode::DownloadFailed, reason);
+        return Some(OperationChange::End(Some(failure)));
+    }
+    let mut others = open.iter().copied();
+    let other = others.find(|other| other != node && holds_images(other))?;
+    Some(OperationChange::Assign(other))
+}
+
+fn plan_end_of_drain(
+    state: &State,
+    node: NodeId,
+    open: &BTreeSet<NodeId>,
+) -> Option<OperationChange> {
+    if state.count_vms_on(node) > 0 || !state.plan_drain(node, false, open).is_empty() {
+        return None;
+    }
+    Some(OperationChange::End(None))
+}
+
+/// Returns the first remaining move whose VM still has to move.
+fn next_to_move<'a>(state: &'a State, rebalance: &Rebalance) -> Option<(&'a Vm, NodeId)> {
+    rebalance.remaining.iter().find_map(|(id, to)| {
+        let vm = state.vms.get(id)?;
+        let has_to_move = !vm.desired.deleting && vm.placement?.node != *to;
+        has_to_move.then_some((vm, *to))
+    })
+}
+
+fn plan_next_move(
+    state: &State,
+    operation: &Operation,
+    rebalance: &Rebalance,
+    open: &BTreeSet<NodeId>,
+    now: UnixMs,
+) -> Option<OperationChange> {
+    if rebalance.current.is_some() {
+        return None;
+    }
+    let Some((vm, to)) = next_to_move(state, rebalance) else {
+        let broken = |names| {
             let reason = format!(
-                "node {node} does not answer, and no other node has the secret of the URL: begin again"
+                "placement rules are still broken by {names}: see `blixard cluster rebalance --dry-run`"
             );
-            let failure = OperationFailure::new(ErrorCode::DownloadFailed, reason);
-            return Some(OperationChange::End(Some(failure)));
-        }
-        let mut others = open.iter().copied();
-        let other = others.find(|other| other != node && holds_images(other))?;
-        Some(OperationChange::Assign(other))
-    }
-
-    fn plan_end_of_drain(&self, node: NodeId, open: &BTreeSet<NodeId>) -> Option<OperationChange> {
-        if self.count_vms_on(node) > 0 || !self.plan_drain(node, false, open).is_empty() {
-            return None;
-        }
-        Some(OperationChange::End(None))
-    }
-
-    /// Returns the first remaining move whose VM still has to move.
-    fn next_to_move(&self, rebalance: &Rebalance) -> Option<(&Vm, NodeId)> {
-        rebalance.remaining.iter().find_map(|(id, to)| {
-            let vm = self.vms.get(id)?;
-            let has_to_move = !vm.desired.deleting && vm.placement?.node != *to;
-            has_to_move.then_some((vm, *to))
-        })
-    }
-
-    fn plan_next_move(
-        &self,
-        operation: &Operation,
-        rebalance: &Rebalance,
-        open: &BTreeSet<NodeId>,
-        now: UnixMs,
-    ) -> Option<OperationChange> {
-        if rebalance.current.is_some() {
-            return None;
-        }
-        let Some((vm, to)) = self.next_to_move(rebalance) else {
-            let broken = |names| {
-                let reason = format!(
-                    "placement rules are still broken by {names}: see `blixard cluster rebalance --dry-run`"
-                );
-                OperationFailure::new(ErrorCode::DoesNotFit, reason)
-            };
-            return Some(OperationChange::End(rebalance.staying.as_ref().map(broken)));
+            OperationFailure::new(ErrorCode::DoesNotFit, reason)
         };
-        if now < rebalance.due_at {
-            return None;
-        }
+        return Some(OperationChange::End(rebalance.staying.as_ref().map(broken)));
+    };
+    if now < rebalance.due_at {
+        return None;
+    }
 
-        match self.plan_move(vm, Some(to), false, open, None) {
-            Ok((to, mode)) => {
-                let id = move_id(operation.id, vm);
-                let migration = Migration::new(id, vm.placement?, to, mode == MoveMode::Live);
-                Some(OperationChange::Move(vm.id, migration))
-            }
-            Err(_) if now.since_ms(rebalance.due_at) <= MOVE_WAIT_MS_MAX => None,
-            Err(obstacle) => {
-                let reason = cannot_move(vm, &obstacle);
-                let failure = OperationFailure::new(ErrorCode::Conflict, reason);
-                Some(OperationChange::End(Some(failure)))
-            }
+    match state.plan_move(vm, Some(to), false, open, None) {
+        Ok((to, mode)) => {
+            let id = move_id(operation.id, vm);
+            let migration = Migration::new(id, vm.placement?, to, mode == MoveMode::Live);
+            Some(OperationChange::Move(vm.id, migration))
+        }
+        Err(_) if now.since_ms(rebalance.due_at) <= MOVE_WAIT_MS_MAX => None,
+        Err(obstacle) => {
+            let reason = cannot_move(vm, &obstacle);
+            let failure = OperationFailure::new(ErrorCode::Conflict, reason);
+            Some(OperationChange::End(Some(failure)))
         }
     }
 }

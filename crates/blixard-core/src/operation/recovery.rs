@@ -2,8 +2,9 @@
 //!
 //! Its record is that of a restore. A snapshot, a backup and the empty disk need a job, and the other copies a promotion.
 
-use super::progress::{Progress, failed};
+use super::progress::{Progress, end_operation, failed, name_of_source};
 use super::record::{Operation, OperationFailure, OperationTask, Restore, RestoreStep};
+use super::restore::check_import_goes_on;
 use crate::copies::{Recovery, RecoverySource, VolumeSource};
 use crate::disk::{Disk, Failover, GroupName, Promotion, Replica, StorageEvent, StorageEventKind};
 use crate::limits::{Checked, STOP_TIMEOUT_MS_DEFAULT, impossible};
@@ -11,7 +12,10 @@ use crate::point::{Job, JobTask, RestoreSource};
 use crate::stamp::OwnCopy;
 use crate::trash::Restoration;
 use crate::vm::DefineVm;
-use crate::{DiskId, ErrorCode, EventKind, NodeId, OperationId, Rejection, State, UnixMs, VmId};
+use crate::{
+    DiskId, ErrorCode, EventKind, NodeId, OperationId, Rejection, State, UnixMs, VmId, lifecycle,
+    replica,
+};
 
 /// Returns an id for the promotion of a volume that does not come with its VM.
 fn promotion_of_volume(id: OperationId, disk: DiskId, node: NodeId) -> Promotion {
@@ -34,248 +38,254 @@ impl Recovery {
     }
 }
 
-impl State {
-    pub(super) fn new_recovery(&self, recovery: &Recovery, at: UnixMs) -> Restore {
-        let source = recovery.restore_source();
-        Restore {
-            snapshot: self.name_of_source(&source),
-            source,
-            step: RestoreStep::Restoring,
-            restarts: recovery.starts,
-            original: None,
-            // Only the earlier steps of a restore have a deadline.
-            deadline: at,
+pub(super) fn new_recovery(state: &State, recovery: &Recovery, at: UnixMs) -> Restore {
+    let source = recovery.restore_source();
+    Restore {
+        snapshot: name_of_source(state, &source),
+        source,
+        step: RestoreStep::Restoring,
+        restarts: recovery.starts,
+        original: None,
+        // Only the earlier steps of a restore have a deadline.
+        deadline: at,
+    }
+}
+
+pub(super) fn begin_recovery(
+    state: &mut State,
+    id: OperationId,
+    recovery: &Recovery,
+    at: UnixMs,
+) -> Checked {
+    check_import_goes_on(state, id, at)?;
+    state.check_recovery(recovery)?;
+    check_guest_has_ended(state, recovery)?;
+
+    // Each step has checks of its own, and a rejected command must change nothing. Recoveries are rare.
+    let mut next = state.clone();
+    end_earlier_restores(&mut next, id, recovery.vm, at);
+    count_replicas_as_whole(&mut next, recovery);
+    replace_volumes(&mut next, id, recovery, at)?;
+    replace_own_disk(&mut next, id, recovery, at)?;
+    if !recovery.starts {
+        lifecycle::stop_vm(&mut next, recovery.vm, STOP_TIMEOUT_MS_DEFAULT)?;
+    }
+    *state = next;
+    Ok(())
+}
+
+fn check_guest_has_ended(state: &State, recovery: &Recovery) -> Checked {
+    let vm = &state.vms[&recovery.vm];
+    let name = &vm.name;
+    if state.runs_under_lease(vm) {
+        return impossible(format!(
+            "VM {name} is protected, and its node still has a lease: wait"
+        ));
+    }
+    let stays = vm.placement.is_some_and(|at| at.node == recovery.node);
+    if stays && state.has_guest_to_stop(vm) {
+        return impossible(format!(
+            "VM {name} is not stopped: run `blixard vm stop {name}` first"
+        ));
+    }
+    Ok(())
+}
+
+/// Ends the restores that a recovery takes the place of. They must not start the VM later.
+fn end_earlier_restores(state: &mut State, id: OperationId, vm: VmId, at: UnixMs) {
+    let mut earlier = Vec::new();
+    for operation in state.operations.running.values_mut() {
+        if operation.id != id
+            && operation.vm_id() == Some(vm)
+            && let OperationTask::Restore(restore) = &mut operation.task
+        {
+            restore.restarts = false;
+            earlier.push(operation.id);
         }
     }
-
-    pub(super) fn begin_recovery(
-        &mut self,
-        id: OperationId,
-        recovery: &Recovery,
-        at: UnixMs,
-    ) -> Checked {
-        self.check_import_goes_on(id, at)?;
-        self.check_recovery(recovery)?;
-        self.check_guest_has_ended(recovery)?;
-
-        // Each step has checks of its own, and a rejected command must change nothing. Recoveries are rare.
-        let mut next = self.clone();
-        next.end_earlier_restores(id, recovery.vm, at);
-        next.count_replicas_as_whole(recovery);
-        next.replace_volumes(id, recovery, at)?;
-        next.replace_own_disk(id, recovery, at)?;
-        if !recovery.starts {
-            next.stop_vm(recovery.vm, STOP_TIMEOUT_MS_DEFAULT)?;
-        }
-        *self = next;
-        Ok(())
+    for id in earlier {
+        let failure = OperationFailure::new(ErrorCode::Cancelled, "a recovery has replaced it");
+        end_operation(state, id, Some(failure), at);
     }
+}
 
-    fn check_guest_has_ended(&self, recovery: &Recovery) -> Checked {
-        let vm = &self.vms[&recovery.vm];
-        let name = &vm.name;
-        if self.runs_under_lease(vm) {
-            return impossible(format!(
-                "VM {name} is protected, and its node still has a lease: wait"
-            ));
-        }
-        let stays = vm.placement.is_some_and(|at| at.node == recovery.node);
-        if stays && self.has_guest_to_stop(vm) {
-            return impossible(format!(
-                "VM {name} is not stopped: run `blixard vm stop {name}` first"
-            ));
-        }
-        Ok(())
-    }
-
-    /// Ends the restores that a recovery takes the place of. They must not start the VM later.
-    fn end_earlier_restores(&mut self, id: OperationId, vm: VmId, at: UnixMs) {
-        let mut earlier = Vec::new();
-        for operation in self.operations.running.values_mut() {
-            if operation.id != id
-                && operation.vm_id() == Some(vm)
-                && let OperationTask::Restore(restore) = &mut operation.task
-            {
-                restore.restarts = false;
-                earlier.push(operation.id);
-            }
-        }
-        for id in earlier {
-            let failure = OperationFailure::new(ErrorCode::Cancelled, "a recovery has replaced it");
-            self.end_operation(id, Some(failure), at);
-        }
-    }
-
-    /// Records that the chosen replicas are complete. Their nodes have just told, whatever they have reported before.
-    fn count_replicas_as_whole(&mut self, recovery: &Recovery) {
-        let own = (DiskId::of_vm(recovery.vm), VolumeSource::SameCopy);
-        for (disk, source) in recovery.volumes.clone().into_iter().chain([own]) {
-            let node = match source {
-                VolumeSource::Replica(node) => node,
-                VolumeSource::SameCopy if recovery.source == RecoverySource::Replica => {
-                    recovery.node
-                }
-                VolumeSource::SameCopy | VolumeSource::Detached => continue,
-            };
-            if matches!(
-                self.replica(disk, node),
-                Some(Replica::Copying | Replica::Dropped)
-            ) {
-                self.set_replica(disk, node, Replica::Whole);
-            }
-        }
-    }
-
-    /// Deals with the volumes that do not come from the same copy as the VM's own disk.
-    fn replace_volumes(&mut self, id: OperationId, recovery: &Recovery, at: UnixMs) -> Checked {
-        // The saved memory does not fit other disks, and a restore in progress keeps the volumes as they are.
-        self.abandon_run(recovery.vm, "it is being recovered");
-        self.cancel_jobs(recovery.vm, "the VM is being recovered");
-
-        let mut definition = self.definition(&self.vms[&recovery.vm]).into_owned();
-        let volumes_before = definition.volumes.len();
-        for (disk, source) in &recovery.volumes {
-            match source {
-                VolumeSource::SameCopy => {}
-                VolumeSource::Replica(node) => {
-                    self.replace_by_copy(*disk, promotion_of_volume(id, *disk, *node));
-                }
-                VolumeSource::Detached => {
-                    let name = &self.storage.volumes[disk].definition.name;
-                    definition.volumes.retain(|listed| listed != name);
-                }
-            }
-        }
-        if definition.volumes.len() != volumes_before {
-            self.define_vm(&DefineVm::change(recovery.vm, definition), at)?;
-        }
-        Ok(())
-    }
-
-    fn replace_own_disk(&mut self, id: OperationId, recovery: &Recovery, at: UnixMs) -> Checked {
-        let own = DiskId::of_vm(recovery.vm);
-        let from = self.node_of_disk(own);
-        let promotion = Promotion::new(id.into(), recovery.node);
-        let failover = Failover::new(own, from, promotion, recovery.point_at);
-
-        match &recovery.source {
-            RecoverySource::Disk => {
-                for disk in [own].into_iter().chain(recovery.volumes_of_copy()) {
-                    if self.is_outdated(disk) {
-                        self.set_own_copy(disk, OwnCopy::Accepted);
-                    }
-                }
-            }
-            RecoverySource::Replica => {
-                let group = self.group_of_recovery(recovery)?;
-                self.check_promotion_id(promotion.id)?;
-                self.add_salvage(&group, &failover);
-                for disk in &group.disks {
-                    self.replace_by_copy(disk.id, promotion);
-                }
-                self.place_anew(recovery.vm, recovery.node);
-
-                // A volume that was on another node than its VM is a group of its own.
-                for disk in recovery.volumes_of_copy() {
-                    let replica = self.replica(disk, recovery.node);
-                    if replica.is_some_and(Replica::is_whole)
-                        && self.node_of_disk(disk) != Some(recovery.node)
-                    {
-                        self.replace_by_copy(disk, promotion_of_volume(id, disk, recovery.node));
-                    }
-                }
-            }
-            RecoverySource::Trash(entry) => {
-                let entry = Promotion::new((*entry).into(), recovery.node);
-                let mut restoration = Restoration::new(own, entry, recovery.point_at);
-                restoration.from = from;
-                restoration.volumes = recovery.volumes_of_copy().collect();
-                self.restore_entry(&restoration, at)?;
-            }
-            RecoverySource::Point(source) => {
-                self.check_promotion_id(id.into())?;
-                self.make_way_for_restore(recovery, &failover)?;
-                let job = Job::new(id.into(), JobTask::Restore(source.clone()));
-                let points = self.points.vms.entry(recovery.vm).or_default();
-                points.jobs.push(job);
-                self.hold_for_restore(recovery.vm);
-            }
-        }
-        Ok(())
-    }
-
-    /// Gives a VM and the volumes of its point to the node that writes them. The old disks are saved if they return.
-    fn make_way_for_restore(&mut self, recovery: &Recovery, failover: &Failover) -> Checked {
-        let vm = recovery.vm;
-        let node = recovery.node;
-        let own = DiskId::of_vm(vm);
-        let disks = Vec::from_iter([own].into_iter().chain(recovery.volumes_of_copy()));
-        let changes_node = failover.from != Some(node);
-
-        if changes_node {
-            let mut group = self.disk_group(own).ok_or(Rejection::UnknownVm)?;
-            group.disks.retain(|disk| disks.contains(&disk.id));
-            if self.has_lost_disk(&self.vms[&vm]) {
-                self.salvage_snapshots_of_replicas(vm, failover);
-            } else {
-                self.add_salvage(&group, failover);
-            }
-            self.keep_snapshots(vm, &[]);
-        } else if self.pools.obstacle_of_copy(node, own).is_some() {
-            self.seek_snapshots_again(vm);
-        }
-        for disk in disks {
-            let was_arriving = self.storage.promotions.remove(&disk).is_some();
-            // The trash keeps this replica for as long as no other copy has its writes.
-            if self.replica(disk, node).is_some() {
-                self.set_replica(disk, node, Replica::Dropped);
-            }
-            if let Some(volume) = self.storage.volumes.get_mut(&disk) {
-                let was_on = volume.node.replace(node);
-                volume.releases += 1;
-                if was_on != Some(node) || was_arriving {
-                    self.set_own_copy(disk, OwnCopy::Unwritten);
-                }
-            }
-            self.reindex_disk(disk);
-        }
-        if changes_node {
-            self.disks
-                .entry(own)
-                .or_insert(Disk::new(vm, Default::default(), true));
-            self.place_anew(vm, node);
-        }
-        Ok(())
-    }
-
-    /// Returns the condition of a recovery from a copy on this node.
-    pub(super) fn progress_of_promotion(&self, operation: &Operation, node: NodeId) -> Progress {
-        let vm = operation.vm_id().and_then(|id| self.vms.get(&id));
-        let Some(vm) = vm.filter(|vm| !vm.desired.deleting) else {
-            return failed(ErrorCode::VmNotFound, "the VM was deleted");
+/// Records that the chosen replicas are complete. Their nodes have just told, whatever they have reported before.
+fn count_replicas_as_whole(state: &mut State, recovery: &Recovery) {
+    let own = (DiskId::of_vm(recovery.vm), VolumeSource::SameCopy);
+    for (disk, source) in recovery.volumes.clone().into_iter().chain([own]) {
+        let node = match source {
+            VolumeSource::Replica(node) => node,
+            VolumeSource::SameCopy if recovery.source == RecoverySource::Replica => recovery.node,
+            VolumeSource::SameCopy | VolumeSource::Detached => continue,
         };
-        if vm.placement.is_none_or(|at| at.node != node) {
-            return failed(ErrorCode::Conflict, "the VM has left that node meanwhile");
-        }
-        let own = DiskId::of_vm(vm.id);
-        if self.storage.promotions.contains_key(&own) {
-            return Progress::Running;
-        }
-        Progress::Ended(None)
-    }
-
-    /// Returns the event of a recovery that is about to begin. The job of any other recovery has its own event.
-    pub(super) fn recovery_event(&self, recovery: &Recovery) -> Option<EventKind> {
-        if !matches!(
-            recovery.source,
-            RecoverySource::Replica | RecoverySource::Trash(_)
+        if matches!(
+            state.replica(disk, node),
+            Some(Replica::Copying | Replica::Dropped)
         ) {
-            return None;
+            state.set_replica(disk, node, Replica::Whole);
         }
-        Some(EventKind::Storage(StorageEvent {
-            of: GroupName::Vm(self.vms.get(&recovery.vm)?.name.clone()),
-            node: Some(recovery.node),
-            what: StorageEventKind::FailedOver(recovery.point_at),
-        }))
     }
+}
+
+/// Deals with the volumes that do not come from the same copy as the VM's own disk.
+fn replace_volumes(state: &mut State, id: OperationId, recovery: &Recovery, at: UnixMs) -> Checked {
+    // The saved memory does not fit other disks, and a restore in progress keeps the volumes as they are.
+    state.abandon_run(recovery.vm, "it is being recovered");
+    state.cancel_jobs(recovery.vm, "the VM is being recovered");
+
+    let mut definition = state.definition(&state.vms[&recovery.vm]).into_owned();
+    let volumes_before = definition.volumes.len();
+    for (disk, source) in &recovery.volumes {
+        match source {
+            VolumeSource::SameCopy => {}
+            VolumeSource::Replica(node) => {
+                state.replace_by_copy(*disk, promotion_of_volume(id, *disk, *node));
+            }
+            VolumeSource::Detached => {
+                let name = &state.storage.volumes[disk].definition.name;
+                definition.volumes.retain(|listed| listed != name);
+            }
+        }
+    }
+    if definition.volumes.len() != volumes_before {
+        state.define_vm(&DefineVm::change(recovery.vm, definition), at)?;
+    }
+    Ok(())
+}
+
+fn replace_own_disk(
+    state: &mut State,
+    id: OperationId,
+    recovery: &Recovery,
+    at: UnixMs,
+) -> Checked {
+    let own = DiskId::of_vm(recovery.vm);
+    let from = state.node_of_disk(own);
+    let promotion = Promotion::new(id.into(), recovery.node);
+    let failover = Failover::new(own, from, promotion, recovery.point_at);
+
+    match &recovery.source {
+        RecoverySource::Disk => {
+            for disk in [own].into_iter().chain(recovery.volumes_of_copy()) {
+                if state.is_outdated(disk) {
+                    state.set_own_copy(disk, OwnCopy::Accepted);
+                }
+            }
+        }
+        RecoverySource::Replica => {
+            let group = state.group_of_recovery(recovery)?;
+            state.check_promotion_id(promotion.id)?;
+            state.add_salvage(&group, &failover);
+            for disk in &group.disks {
+                state.replace_by_copy(disk.id, promotion);
+            }
+            state.place_anew(recovery.vm, recovery.node);
+
+            // A volume that was on another node than its VM is a group of its own.
+            for disk in recovery.volumes_of_copy() {
+                let replica = state.replica(disk, recovery.node);
+                if replica.is_some_and(Replica::is_whole)
+                    && state.node_of_disk(disk) != Some(recovery.node)
+                {
+                    state.replace_by_copy(disk, promotion_of_volume(id, disk, recovery.node));
+                }
+            }
+        }
+        RecoverySource::Trash(entry) => {
+            let entry = Promotion::new((*entry).into(), recovery.node);
+            let mut restoration = Restoration::new(own, entry, recovery.point_at);
+            restoration.from = from;
+            restoration.volumes = recovery.volumes_of_copy().collect();
+            state.restore_entry(&restoration, at)?;
+        }
+        RecoverySource::Point(source) => {
+            state.check_promotion_id(id.into())?;
+            make_way_for_restore(state, recovery, &failover)?;
+            let job = Job::new(id.into(), JobTask::Restore(source.clone()));
+            let points = state.points.vms.entry(recovery.vm).or_default();
+            points.jobs.push(job);
+            state.hold_for_restore(recovery.vm);
+        }
+    }
+    Ok(())
+}
+
+/// Gives a VM and the volumes of its point to the node that writes them. The old disks are saved if they return.
+fn make_way_for_restore(state: &mut State, recovery: &Recovery, failover: &Failover) -> Checked {
+    let vm = recovery.vm;
+    let node = recovery.node;
+    let own = DiskId::of_vm(vm);
+    let disks = Vec::from_iter([own].into_iter().chain(recovery.volumes_of_copy()));
+    let changes_node = failover.from != Some(node);
+
+    if changes_node {
+        let mut group = state.disk_group(own).ok_or(Rejection::UnknownVm)?;
+        group.disks.retain(|disk| disks.contains(&disk.id));
+        if state.has_lost_disk(&state.vms[&vm]) {
+            replica::salvage_snapshots_of_replicas(state, vm, failover);
+        } else {
+            state.add_salvage(&group, failover);
+        }
+        state.keep_snapshots(vm, &[]);
+    } else if state.pools.obstacle_of_copy(node, own).is_some() {
+        state.seek_snapshots_again(vm);
+    }
+    for disk in disks {
+        let was_arriving = state.storage.promotions.remove(&disk).is_some();
+        // The trash keeps this replica for as long as no other copy has its writes.
+        if state.replica(disk, node).is_some() {
+            state.set_replica(disk, node, Replica::Dropped);
+        }
+        if let Some(volume) = state.storage.volumes.get_mut(&disk) {
+            let was_on = volume.node.replace(node);
+            volume.releases += 1;
+            if was_on != Some(node) || was_arriving {
+                state.set_own_copy(disk, OwnCopy::Unwritten);
+            }
+        }
+        state.reindex_disk(disk);
+    }
+    if changes_node {
+        state
+            .disks
+            .entry(own)
+            .or_insert(Disk::new(vm, Default::default(), true));
+        state.place_anew(vm, node);
+    }
+    Ok(())
+}
+
+/// Returns the condition of a recovery from a copy on this node.
+pub(super) fn progress_of_promotion(
+    state: &State,
+    operation: &Operation,
+    node: NodeId,
+) -> Progress {
+    let vm = operation.vm_id().and_then(|id| state.vms.get(&id));
+    let Some(vm) = vm.filter(|vm| !vm.desired.deleting) else {
+        return failed(ErrorCode::VmNotFound, "the VM was deleted");
+    };
+    if vm.placement.is_none_or(|at| at.node != node) {
+        return failed(ErrorCode::Conflict, "the VM has left that node meanwhile");
+    }
+    let own = DiskId::of_vm(vm.id);
+    if state.storage.promotions.contains_key(&own) {
+        return Progress::Running;
+    }
+    Progress::Ended(None)
+}
+
+/// Returns the event of a recovery that is about to begin. The job of any other recovery has its own event.
+pub(super) fn recovery_event(state: &State, recovery: &Recovery) -> Option<EventKind> {
+    if !matches!(
+        recovery.source,
+        RecoverySource::Replica | RecoverySource::Trash(_)
+    ) {
+        return None;
+    }
+    Some(EventKind::Storage(StorageEvent {
+        of: GroupName::Vm(state.vms.get(&recovery.vm)?.name.clone()),
+        node: Some(recovery.node),
+        what: StorageEventKind::FailedOver(recovery.point_at),
+    }))
 }

@@ -3,15 +3,16 @@
 //! A takeover restores a backup as a new VM. The command that starts the new VM also stops the original, whose host may
 //! be lost. So the original stays off when that host returns, and a takeover that fails leaves the original as it was.
 
-use super::change::{expiry_of, outdated};
-use super::progress::{Progress, failed};
+use super::change::{check_new_operation, expiry_of, outdated};
+use super::new_vm::define_vm_from;
+use super::progress::{Progress, failed, name_of_source, progress_of_job};
 use super::record::{BackupRestore, Operation, OperationTask, Restore, RestoreStep, Takeover};
 use crate::limits::{self, Checked, IMPORTS_MAX, STOP_TIMEOUT_MS_DEFAULT, check_limit};
 use crate::point::{Job, JobTask, RestoreSource};
 use crate::vm::{Power, Vm};
 use crate::{
     Change, Command, ErrorCode, EventKind, NodeId, OperationId, Rejection, State, UnixMs, VmId,
-    VmOrder,
+    VmOrder, job, lifecycle,
 };
 
 /// Time for the shutdown of a guest. Its node forces it off much sooner, so only a node that is away misses this.
@@ -46,249 +47,248 @@ fn is_import(operation: &Operation) -> bool {
     matches!(operation.restore_step(), Some(RestoreStep::Importing(..)))
 }
 
-impl State {
-    pub(super) fn new_restore(
-        &self,
-        vm: &Vm,
-        source: &RestoreSource,
-        restart: bool,
-        at: UnixMs,
-    ) -> Restore {
-        Restore {
-            source: source.clone(),
-            snapshot: self.name_of_source(source),
-            step: RestoreStep::Stopping(vm.desired.run, vm.placement),
-            restarts: restart && vm.should_run(),
-            original: None,
-            deadline: at.plus_ms(STOPPING_MS_MAX),
-        }
+pub(super) fn new_restore(
+    state: &State,
+    vm: &Vm,
+    source: &RestoreSource,
+    restart: bool,
+    at: UnixMs,
+) -> Restore {
+    Restore {
+        source: source.clone(),
+        snapshot: name_of_source(state, source),
+        step: RestoreStep::Stopping(vm.desired.run, vm.placement),
+        restarts: restart && vm.should_run(),
+        original: None,
+        deadline: at.plus_ms(STOPPING_MS_MAX),
     }
+}
 
-    pub(super) fn check_import(
-        &self,
-        id: OperationId,
-        node: NodeId,
-        request: &BackupRestore,
-    ) -> Checked {
-        self.check_new_operation(id)?;
-        self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
-        self.target(&request.target)?;
-        let imports = self.operations.running().filter(|it| is_import(it));
-        check_limit(
-            imports.count(),
-            IMPORTS_MAX,
-            "restores that import an image",
-        )
+pub(super) fn check_import(
+    state: &State,
+    id: OperationId,
+    node: NodeId,
+    request: &BackupRestore,
+) -> Checked {
+    check_new_operation(state, id)?;
+    state.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
+    state.target(&request.target)?;
+    let imports = state.operations.running().filter(|it| is_import(it));
+    check_limit(
+        imports.count(),
+        IMPORTS_MAX,
+        "restores that import an image",
+    )
+}
+
+pub(super) fn assign_import(state: &mut State, id: OperationId, to: NodeId) -> Checked {
+    state.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
+    match state.operations.running.get_mut(&id).map(|it| &mut it.task) {
+        Some(OperationTask::Restore(Restore {
+            step: RestoreStep::Importing(node, _),
+            ..
+        })) => *node = to,
+        Some(OperationTask::Download(download)) if !download.has_secret => download.node = to,
+        _ => return Err(outdated()),
     }
+    Ok(())
+}
 
-    pub(super) fn assign_import(&mut self, id: OperationId, to: NodeId) -> Checked {
-        self.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
-        match self.operations.running.get_mut(&id).map(|it| &mut it.task) {
-            Some(OperationTask::Restore(Restore {
-                step: RestoreStep::Importing(node, _),
-                ..
-            })) => *node = to,
-            Some(OperationTask::Download(download)) if !download.has_secret => download.node = to,
-            _ => return Err(outdated()),
+/// Rejects the step after an import if its restore was cancelled meanwhile, or is too late.
+pub(super) fn check_import_goes_on(state: &State, id: OperationId, at: UnixMs) -> Checked {
+    let has_ended = match state.operations.running.get(&id) {
+        Some(operation) => !is_import(operation) || operation.is_overdue(at),
+        None => {
+            let mut ended = state.operations.ended_others.iter();
+            ended.any(|operation| operation.id == id && is_import(operation))
         }
-        Ok(())
+    };
+    if has_ended {
+        return Err(outdated());
     }
+    Ok(())
+}
 
-    /// Rejects the step after an import if its restore was cancelled meanwhile, or is too late.
-    pub(super) fn check_import_goes_on(&self, id: OperationId, at: UnixMs) -> Checked {
-        let has_ended = match self.operations.running.get(&id) {
-            Some(operation) => !is_import(operation) || operation.is_overdue(at),
-            None => {
-                let mut ended = self.operations.ended_others.iter();
-                ended.any(|operation| operation.id == id && is_import(operation))
-            }
-        };
-        if has_ended {
-            return Err(outdated());
-        }
-        Ok(())
+/// Checks all that the job will need, so that no guest is shut down in vain. Then orders the shutdown.
+pub(super) fn begin_restore(
+    state: &mut State,
+    id: OperationId,
+    vm: VmId,
+    source: &RestoreSource,
+    restart: bool,
+    at: UnixMs,
+) -> Checked {
+    check_import_goes_on(state, id, at)?;
+    let found = state.vms.get(&vm).ok_or(Rejection::UnknownVm)?;
+    let job = Job::new(id.into(), JobTask::Restore(source.clone()));
+    state.check_job(found, &job, restart)?;
+    if state.operations.is_stopping_for_restore(vm) {
+        return Err(Rejection::Impossible(format!(
+            "VM {0} shuts down for another restore: see `blixard operation list --vm {0}`",
+            found.name
+        )));
     }
-
-    /// Checks all that the job will need, so that no guest is shut down in vain. Then orders the shutdown.
-    pub(super) fn begin_restore(
-        &mut self,
-        id: OperationId,
-        vm: VmId,
-        source: &RestoreSource,
-        restart: bool,
-        at: UnixMs,
-    ) -> Checked {
-        self.check_import_goes_on(id, at)?;
-        let found = self.vms.get(&vm).ok_or(Rejection::UnknownVm)?;
-        let job = Job::new(id.into(), JobTask::Restore(source.clone()));
-        self.check_job(found, &job, restart)?;
-        if self.operations.is_stopping_for_restore(vm) {
-            return Err(Rejection::Impossible(format!(
-                "VM {0} shuts down for another restore: see `blixard operation list --vm {0}`",
-                found.name
-            )));
-        }
-        if restart {
-            self.stop_vm(vm, STOP_TIMEOUT_MS_DEFAULT)?;
-        }
-        Ok(())
+    if restart {
+        lifecycle::stop_vm(state, vm, STOP_TIMEOUT_MS_DEFAULT)?;
     }
+    Ok(())
+}
 
-    pub(super) fn begin_takeover(
-        &mut self,
-        id: OperationId,
-        takeover: &Takeover,
-        at: UnixMs,
-    ) -> Checked {
-        if !matches!(takeover.source, RestoreSource::Backup(..)) {
-            return limits::invalid("only the restore of a backup can take over".to_owned());
-        }
-        if let Some(original) = self.vms.get(&takeover.original) {
-            original
-                .name
-                .check_same_project(&takeover.vm.definition.name)?;
-        }
-        self.define_vm_from(
-            &takeover.vm,
-            id.into(),
-            &takeover.source,
-            &takeover.volumes,
-            at,
-        )
-        .map(drop)
+pub(super) fn begin_takeover(
+    state: &mut State,
+    id: OperationId,
+    takeover: &Takeover,
+    at: UnixMs,
+) -> Checked {
+    if !matches!(takeover.source, RestoreSource::Backup(..)) {
+        return limits::invalid("only the restore of a backup can take over".to_owned());
     }
-
-    /// Stops the VM from which another has taken over. Returns the events of that.
-    fn stop_original(&mut self, original: VmId) -> Vec<EventKind> {
-        for operation in self.operations.running.values_mut() {
-            // An earlier restore would start the original again.
-            if operation.vm_id() == Some(original)
-                && let OperationTask::Restore(restore) = &mut operation.task
-            {
-                restore.restarts = false;
-            }
-        }
-
-        // A stop would discard the memory of a suspended guest.
-        let vm = self.vms.get(&original);
-        if vm.is_none_or(|vm| vm.desired.power == Power::Off) {
-            return Vec::new();
-        }
-        let events = self.order_events(original, VmOrder::Stop);
-        let suspended_run = self.moves.suspended.get(&original).copied();
-        if self.stop_vm(original, STOP_TIMEOUT_MS_DEFAULT).is_err() {
-            // The original is being deleted.
-            return Vec::new();
-        }
-
-        // A guest that was about to resume stays suspended.
-        if let Some(run) = suspended_run {
-            self.moves.suspended.insert(original, run);
-        }
-        events
+    if let Some(original) = state.vms.get(&takeover.original) {
+        original
+            .name
+            .check_same_project(&takeover.vm.definition.name)?;
     }
+    define_vm_from(
+        state,
+        &takeover.vm,
+        id.into(),
+        &takeover.source,
+        &takeover.volumes,
+        at,
+    )
+    .map(drop)
+}
 
-    fn restore_mut(&mut self, id: OperationId) -> Option<&mut Restore> {
-        match &mut self.operations.running.get_mut(&id)?.task {
-            OperationTask::Restore(restore) => Some(restore),
-            _ => None,
-        }
-    }
-
-    /// Takes the next step of a restore, if a command has made that possible.
-    pub(super) fn advance_restore(&mut self, id: OperationId, command: &Command) -> Progress {
-        let Some(operation) = self.operations.running.get(&id).cloned() else {
-            return Progress::Running;
-        };
-        let Some(restore) = self.restore_mut(id) else {
-            return Progress::Running;
-        };
-        // A user who stops the VM meanwhile wants it to stay off.
-        if matches!(command.change, Change::StopVm { id, .. } if Some(id) == operation.vm_id()) {
+/// Stops the VM from which another has taken over. Returns the events of that.
+fn stop_original(state: &mut State, original: VmId) -> Vec<EventKind> {
+    for operation in state.operations.running.values_mut() {
+        // An earlier restore would start the original again.
+        if operation.vm_id() == Some(original)
+            && let OperationTask::Restore(restore) = &mut operation.task
+        {
             restore.restarts = false;
         }
-        let (run, placement) = match restore.step {
-            RestoreStep::Importing(..) => return Progress::Running,
-            RestoreStep::Stopping(run, placement) => (run, placement),
-            RestoreStep::Restoring => return self.progress_of_job(&operation, &command.change),
-        };
-        let job = Job::new(id.into(), JobTask::Restore(restore.source.clone()));
-
-        let vm = operation.vm_id().and_then(|id| self.vms.get(&id));
-        let Some(vm) = vm.filter(|vm| !vm.desired.deleting) else {
-            return failed(ErrorCode::VmNotFound, "the VM was deleted");
-        };
-        if vm.placement != placement {
-            let reason = "the VM has left its node, and its disk was not replaced";
-            return failed(ErrorCode::Conflict, reason);
-        }
-        if vm.desired.run != run || vm.desired.power == Power::On && !vm.is_run_over() {
-            let reason = "the VM was started meanwhile, and its disk was not replaced";
-            return failed(ErrorCode::Conflict, reason);
-        }
-        if !vm.is_off() {
-            return Progress::Running;
-        }
-
-        // The node may have been away for days, while its guest went on writing.
-        if operation.is_overdue(command.at) {
-            return Progress::Ended(Some(expiry_of(&operation)));
-        }
-        if let Err(rejection) = self.add_job(vm.id, &job, command.at) {
-            return failed(ErrorCode::Conflict, &rejection.to_string());
-        }
-        if let Some(restore) = self.restore_mut(id) {
-            restore.step = RestoreStep::Restoring;
-        }
-        Progress::Running
     }
 
-    /// Returns the events of a restore that is about to end before its job.
-    pub(super) fn restart_events(&self, id: OperationId) -> Vec<EventKind> {
-        let Some(operation) = self.operations.running.get(&id) else {
-            return Vec::new();
-        };
-        match (&operation.task, operation.vm_id()) {
-            (OperationTask::Restore(restore), Some(vm))
-                if restore.restarts && restore.step != RestoreStep::Restoring =>
-            {
-                self.order_events(vm, VmOrder::Start)
-            }
-            _ => Vec::new(),
-        }
+    // A stop would discard the memory of a suspended guest.
+    let vm = state.vms.get(&original);
+    if vm.is_none_or(|vm| vm.desired.power == Power::Off) {
+        return Vec::new();
+    }
+    let events = state.order_events(original, VmOrder::Stop);
+    let suspended_run = state.moves.suspended.get(&original).copied();
+    if lifecycle::stop_vm(state, original, STOP_TIMEOUT_MS_DEFAULT).is_err() {
+        // The original is being deleted.
+        return Vec::new();
     }
 
-    /// Starts the guest that an ended restore has shut down. After a failed job, its user has to decide whether it runs
-    /// on the old disk.
-    pub(super) fn restart_after_restore(&mut self, operation: &Operation) -> Vec<EventKind> {
-        let OperationTask::Restore(restore) = &operation.task else {
-            return Vec::new();
-        };
-        let Some(vm) = operation.vm_id().and_then(|id| self.vms.get(&id)) else {
-            return Vec::new();
-        };
-        let has_failed = operation
-            .end
-            .as_ref()
-            .is_some_and(|it| it.failure.is_some());
-        let may_start = match restore.step {
-            // A VM whose node was removed has lost its disk. One that was pending before has none yet.
-            RestoreStep::Stopping(_, placement) => vm.placement.is_some() || placement.is_none(),
-            _ => !has_failed,
-        };
-        if !restore.restarts || !may_start {
-            return Vec::new();
-        }
-
-        let id = vm.id;
-        let mut events = self.order_events(id, VmOrder::Start);
-        if self.start_vm(id).is_err() {
-            // The VM is being deleted.
-            return Vec::new();
-        }
-        if let Some(original) = restore.original {
-            events.extend(self.stop_original(original));
-        }
-        events
+    // A guest that was about to resume stays suspended.
+    if let Some(run) = suspended_run {
+        state.moves.suspended.insert(original, run);
     }
+    events
+}
+
+fn restore_mut(state: &mut State, id: OperationId) -> Option<&mut Restore> {
+    match &mut state.operations.running.get_mut(&id)?.task {
+        OperationTask::Restore(restore) => Some(restore),
+        _ => None,
+    }
+}
+
+/// Takes the next step of a restore, if a command has made that possible.
+pub(super) fn advance_restore(state: &mut State, id: OperationId, command: &Command) -> Progress {
+    let Some(operation) = state.operations.running.get(&id).cloned() else {
+        return Progress::Running;
+    };
+    let Some(restore) = restore_mut(state, id) else {
+        return Progress::Running;
+    };
+    // A user who stops the VM meanwhile wants it to stay off.
+    if matches!(command.change, Change::StopVm { id, .. } if Some(id) == operation.vm_id()) {
+        restore.restarts = false;
+    }
+    let (run, placement) = match restore.step {
+        RestoreStep::Importing(..) => return Progress::Running,
+        RestoreStep::Stopping(run, placement) => (run, placement),
+        RestoreStep::Restoring => return progress_of_job(state, &operation, &command.change),
+    };
+    let job = Job::new(id.into(), JobTask::Restore(restore.source.clone()));
+
+    let vm = operation.vm_id().and_then(|id| state.vms.get(&id));
+    let Some(vm) = vm.filter(|vm| !vm.desired.deleting) else {
+        return failed(ErrorCode::VmNotFound, "the VM was deleted");
+    };
+    if vm.placement != placement {
+        let reason = "the VM has left its node, and its disk was not replaced";
+        return failed(ErrorCode::Conflict, reason);
+    }
+    if vm.desired.run != run || vm.desired.power == Power::On && !vm.is_run_over() {
+        let reason = "the VM was started meanwhile, and its disk was not replaced";
+        return failed(ErrorCode::Conflict, reason);
+    }
+    if !vm.is_off() {
+        return Progress::Running;
+    }
+
+    // The node may have been away for days, while its guest went on writing.
+    if operation.is_overdue(command.at) {
+        return Progress::Ended(Some(expiry_of(&operation)));
+    }
+    if let Err(rejection) = job::add_job(state, vm.id, &job, command.at) {
+        return failed(ErrorCode::Conflict, &rejection.to_string());
+    }
+    if let Some(restore) = restore_mut(state, id) {
+        restore.step = RestoreStep::Restoring;
+    }
+    Progress::Running
+}
+
+/// Returns the events of a restore that is about to end before its job.
+pub(super) fn restart_events(state: &State, id: OperationId) -> Vec<EventKind> {
+    let Some(operation) = state.operations.running.get(&id) else {
+        return Vec::new();
+    };
+    match (&operation.task, operation.vm_id()) {
+        (OperationTask::Restore(restore), Some(vm))
+            if restore.restarts && restore.step != RestoreStep::Restoring =>
+        {
+            state.order_events(vm, VmOrder::Start)
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Starts the guest that an ended restore has shut down. After a failed job, its user has to decide whether it runs
+/// on the old disk.
+pub(super) fn restart_after_restore(state: &mut State, operation: &Operation) -> Vec<EventKind> {
+    let OperationTask::Restore(restore) = &operation.task else {
+        return Vec::new();
+    };
+    let Some(vm) = operation.vm_id().and_then(|id| state.vms.get(&id)) else {
+        return Vec::new();
+    };
+    let has_failed = operation
+        .end
+        .as_ref()
+        .is_some_and(|it| it.failure.is_some());
+    let may_start = match restore.step {
+        // A VM whose node was removed has lost its disk. One that was pending before has none yet.
+        RestoreStep::Stopping(_, placement) => vm.placement.is_some() || placement.is_none(),
+        _ => !has_failed,
+    };
+    if !restore.restarts || !may_start {
+        return Vec::new();
+    }
+
+    let id = vm.id;
+    let mut events = state.order_events(id, VmOrder::Start);
+    if lifecycle::start_vm(state, id).is_err() {
+        // The VM is being deleted.
+        return Vec::new();
+    }
+    if let Some(original) = restore.original {
+        events.extend(stop_original(state, original));
+    }
+    events
 }

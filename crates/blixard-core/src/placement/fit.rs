@@ -10,6 +10,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::load::{Demand, Load};
+use super::pools::volumes_space_for;
 use super::refusal::{RefusalReason, Resource};
 use crate::cluster::{Node, Resources};
 use crate::host::Unfit;
@@ -89,30 +90,12 @@ impl State {
         })
     }
 
-    /// Checks that a node with a replica of a VM can run it. The replica has reserved the disk space, and an operator's
-    /// failover overrides the placement rules.
-    pub(crate) fn can_take_over_as(
-        &self,
-        node: &Node,
-        vm: &Vm,
-        definition: &VmDefinition,
-    ) -> Result<(), RefusalReason> {
-        self.check_host(node.id, vm, definition)?;
-        self.neighbours(node, vm)
-            .try_for_each(|other| check_claims(definition, &other))?;
-        check_resources(
-            node.capacity.allocatable(),
-            self.used_on(node.id),
-            vm.reserved_for_guest(),
-        )
-    }
-
     /// Returns the load of each node, without the vm `excluded`.
     pub(crate) fn loads(&self, excluded: Option<&Vm>) -> BTreeMap<NodeId, Load<'_>> {
         let mut loads: BTreeMap<_, _> = self
             .nodes
             .keys()
-            .map(|id| (*id, self.load_of_vms(*id)))
+            .map(|id| (*id, load_of_vms(self, *id)))
             .collect();
         if let Some(vm) = excluded.and_then(|excluded| self.vms.get(&excluded.id))
             && let Some(load) = vm
@@ -132,33 +115,8 @@ impl State {
         loads
     }
 
-    /// Checks that a node can carry a vm that is not placed, as far as replicas can know. Reachability is not checked.
-    pub(crate) fn can_carry(&self, node: &Node, vm: &Vm) -> Result<Fit, RefusalReason> {
-        self.fit(node, &self.demand_of(vm), &self.load_of(node.id), None)
-    }
-
-    pub(super) fn demand_of<'a>(&'a self, vm: &'a Vm) -> Demand<'a> {
-        Demand {
-            vm,
-            definition: self.definition(vm),
-            images: self.images_of(vm).collect(),
-        }
-    }
-
-    fn load_of_vms(&self, node: NodeId) -> Load<'_> {
-        let vms = self
-            .vms_in(VmSet::ExclusiveOn(Some(node)))
-            .map(|vm| self.definition(vm))
-            .collect();
-        Load {
-            used: self.reserved_on(node),
-            space: self.space_on(node),
-            vms,
-        }
-    }
-
     pub(crate) fn load_of(&self, node: NodeId) -> Load<'_> {
-        let mut load = self.load_of_vms(node);
+        let mut load = load_of_vms(self, node);
         self.vms_moving_to(node)
             .for_each(|arriving| load.add_guest(self, arriving));
         load
@@ -192,143 +150,6 @@ impl State {
         })
     }
 
-    /// Checks that a VM can move to a node with this load.
-    pub(crate) fn can_move(
-        &self,
-        node: &Node,
-        vm: &Vm,
-        load: &Load<'_>,
-        open: &BTreeSet<NodeId>,
-    ) -> Result<Fit, RefusalReason> {
-        let fit = self.can_restart(node, vm, load, |node| open.contains(node))?;
-        self.check_no_cordon(node.id)?;
-        self.check_pools(node, &load.space, &self.space_to_copy(vm, node.id))
-            .map(|()| fit)
-    }
-
-    fn check_no_cordon(&self, node: NodeId) -> Result<(), RefusalReason> {
-        if self.moves.cordons.contains_key(&node) {
-            Err(RefusalReason::cordoned())
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Returns the first placement rule of a VM that its own node breaks with this load.
-    pub(crate) fn breaks_rules_beside(
-        &self,
-        node: &Node,
-        vm: &Vm,
-        load: &Load<'_>,
-    ) -> Option<RefusalReason> {
-        let definition = self.definition(vm);
-        let mut others = load.vms.iter().filter(|other| other.name != vm.name);
-        check_node(&definition, node)
-            .and_then(|()| others.try_for_each(|other| check_group(&definition, other)))
-            .err()
-    }
-
-    /// Checks that the node of a vm can carry it after a change. Only additional resources count, so that a vm on a node
-    /// that has shrunk can still be changed.
-    pub(crate) fn can_grow(
-        &self,
-        node: &Node,
-        before: &Vm,
-        after: &Record,
-    ) -> Result<(), RefusalReason> {
-        self.neighbours(node, before)
-            .try_for_each(|other| check_claims(&after.definition, &other))?;
-        let present = self.definition(before);
-        let mut added = after
-            .definition
-            .lan_cards()
-            .filter(|(name, _)| present.lan_cards().all(|(own, _)| own != *name));
-        if let Some((name, _)) = added.find(|(name, _)| {
-            !self
-                .lans
-                .is_offered(node.id, &Network::Lan((*name).clone()))
-        }) {
-            return Err(Unfit::Network(Network::Lan(name.clone())).into());
-        }
-        let tolerated = self.missing_hardware(node.id, before, &present);
-        let missing = self.missing_hardware(node.id, &after.vm, &after.definition);
-        if let Some(unfit) = missing.into_iter().find(|it| !tolerated.contains(it)) {
-            return Err(unfit.into());
-        }
-        let more = after
-            .vm
-            .reserved_for_guest()
-            .minus(before.reserved_for_guest());
-        check_resources(node.capacity.allocatable(), self.used_on(node.id), more)?;
-        let more = Space::of_vm(&after.definition).beyond(&Space::of_vm(&present));
-        self.check_pools(node, &self.space_on(node.id), &more)
-    }
-
-    /// Returns the first placement rule of a definition that the VM's own node does not meet.
-    pub(crate) fn breaks_rules(
-        &self,
-        node: &Node,
-        vm: &Vm,
-        definition: &VmDefinition,
-    ) -> Option<RefusalReason> {
-        let groups = || {
-            self.neighbours(node, vm)
-                .try_for_each(|other| check_group(definition, &other))
-        };
-        check_node(definition, node).and_then(|()| groups()).err()
-    }
-
-    /// Returns the definitions of the other VMs on a node that may collide with a VM.
-    fn neighbours(&self, node: &Node, vm: &Vm) -> impl Iterator<Item = Cow<'_, VmDefinition>> {
-        self.vms_in(VmSet::ExclusiveOn(Some(node.id)))
-            .chain(self.vms_moving_to(node.id))
-            .filter(|other| other.id != vm.id)
-            .map(|other| self.definition(other))
-    }
-
-    /// Checks that a node can carry a vm on top of a load, and returns the first reason against it. Reasons that users
-    /// cannot change on this node are checked first, those that may change by themselves last.
-    pub(super) fn fit(
-        &self,
-        node: &Node,
-        demand: &Demand<'_>,
-        load: &Load<'_>,
-        reachable: Option<&BTreeSet<NodeId>>,
-    ) -> Result<Fit, RefusalReason> {
-        let is_reachable = |id: &NodeId| reachable.is_none_or(|reachable| reachable.contains(id));
-        let Demand {
-            vm,
-            definition,
-            images,
-        } = demand;
-        if vm.desired.deleting {
-            return Err(RefusalReason::Deleting);
-        }
-        check_node(definition, node)?;
-        if !is_reachable(&node.id) {
-            return Err(RefusalReason::NotReachable);
-        }
-        self.check_no_cordon(node.id)?;
-        self.check_host(node.id, vm, definition)?;
-        for other in load.vms.iter().filter(|_| definition.is_exclusive()) {
-            check_group(definition, other)?;
-            check_claims(definition, other)?;
-        }
-        let holds_image = self.holds_images(node, images.iter().copied(), is_reachable)?;
-        check_resources(
-            node.capacity.allocatable(),
-            load.used,
-            vm.reserved_for_guest(),
-        )?;
-        let mut needs = self.volumes_space_for(vm, node.id);
-        needs.add(&definition.pool, definition.disk_mib());
-        self.check_pools(node, &load.space, &needs)?;
-        Ok(Fit {
-            fullness_ppm: load.fullness_ppm(self, node, vm, definition),
-            holds_image,
-        })
-    }
-
     /// Returns true if the node holds the vm's images, and false if it can fetch them. Refuses a node that can do neither.
     pub(crate) fn image_for(
         &self,
@@ -336,45 +157,237 @@ impl State {
         vm: &Vm,
         is_reachable: impl Fn(&NodeId) -> bool,
     ) -> Result<bool, RefusalReason> {
-        self.holds_images(node, self.images_of(vm), is_reachable)
+        holds_images(self, node, self.images_of(vm), is_reachable)
     }
+}
 
-    fn holds_images(
-        &self,
-        node: &Node,
-        mut images: impl Iterator<Item = ImageId>,
-        is_reachable: impl Fn(&NodeId) -> bool,
-    ) -> Result<bool, RefusalReason> {
-        images.try_fold(true, |holds, image| {
-            Ok(self.holds_image(node, image, &is_reachable)? && holds)
-        })
+/// Checks that a node with a replica of a VM can run it. The replica has reserved the disk space, and an operator's
+/// failover overrides the placement rules.
+pub(crate) fn can_take_over_as(
+    state: &State,
+    node: &Node,
+    vm: &Vm,
+    definition: &VmDefinition,
+) -> Result<(), RefusalReason> {
+    state.check_host(node.id, vm, definition)?;
+    neighbours(state, node, vm).try_for_each(|other| check_claims(definition, &other))?;
+    check_resources(
+        node.capacity.allocatable(),
+        state.used_on(node.id),
+        vm.reserved_for_guest(),
+    )
+}
+
+/// Checks that a node can carry a vm that is not placed, as far as replicas can know. Reachability is not checked.
+pub(crate) fn can_carry(state: &State, node: &Node, vm: &Vm) -> Result<Fit, RefusalReason> {
+    fit(
+        state,
+        node,
+        &demand_of(state, vm),
+        &state.load_of(node.id),
+        None,
+    )
+}
+
+pub(super) fn demand_of<'a>(state: &'a State, vm: &'a Vm) -> Demand<'a> {
+    Demand {
+        vm,
+        definition: state.definition(vm),
+        images: state.images_of(vm).collect(),
     }
+}
 
-    fn holds_image(
-        &self,
-        node: &Node,
-        image: ImageId,
-        is_reachable: impl Fn(&NodeId) -> bool,
-    ) -> Result<bool, RefusalReason> {
-        let image = self.images.get(&image).ok_or(RefusalReason::ImageNowhere)?;
-        if image.holders.contains(&node.id) {
-            return Ok(true);
-        }
-        if !node.shares_images {
-            return Err(RefusalReason::SharesNoImages);
-        }
-        let can_provide = |id: &NodeId| {
-            is_reachable(id)
-                && self
-                    .nodes
-                    .get(id)
-                    .is_some_and(|holder| holder.shares_images)
-        };
-        if image.holders.iter().any(can_provide) {
-            Ok(false)
-        } else {
-            Err(RefusalReason::ImageNowhere)
-        }
+fn load_of_vms(state: &State, node: NodeId) -> Load<'_> {
+    let vms = state
+        .vms_in(VmSet::ExclusiveOn(Some(node)))
+        .map(|vm| state.definition(vm))
+        .collect();
+    Load {
+        used: state.reserved_on(node),
+        space: state.space_on(node),
+        vms,
+    }
+}
+
+/// Checks that a VM can move to a node with this load.
+pub(crate) fn can_move(
+    state: &State,
+    node: &Node,
+    vm: &Vm,
+    load: &Load<'_>,
+    open: &BTreeSet<NodeId>,
+) -> Result<Fit, RefusalReason> {
+    let fit = state.can_restart(node, vm, load, |node| open.contains(node))?;
+    check_no_cordon(state, node.id)?;
+    state
+        .check_pools(node, &load.space, &state.space_to_copy(vm, node.id))
+        .map(|()| fit)
+}
+
+fn check_no_cordon(state: &State, node: NodeId) -> Result<(), RefusalReason> {
+    if state.moves.cordons.contains_key(&node) {
+        Err(RefusalReason::cordoned())
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns the first placement rule of a VM that its own node breaks with this load.
+pub(crate) fn breaks_rules_beside(
+    state: &State,
+    node: &Node,
+    vm: &Vm,
+    load: &Load<'_>,
+) -> Option<RefusalReason> {
+    let definition = state.definition(vm);
+    let mut others = load.vms.iter().filter(|other| other.name != vm.name);
+    check_node(&definition, node)
+        .and_then(|()| others.try_for_each(|other| check_group(&definition, other)))
+        .err()
+}
+
+/// Checks that the node of a vm can carry it after a change. Only additional resources count, so that a vm on a node
+/// that has shrunk can still be changed.
+pub(crate) fn can_grow(
+    state: &State,
+    node: &Node,
+    before: &Vm,
+    after: &Record,
+) -> Result<(), RefusalReason> {
+    neighbours(state, node, before)
+        .try_for_each(|other| check_claims(&after.definition, &other))?;
+    let present = state.definition(before);
+    let mut added = after
+        .definition
+        .lan_cards()
+        .filter(|(name, _)| present.lan_cards().all(|(own, _)| own != *name));
+    if let Some((name, _)) = added.find(|(name, _)| {
+        !state
+            .lans
+            .is_offered(node.id, &Network::Lan((*name).clone()))
+    }) {
+        return Err(Unfit::Network(Network::Lan(name.clone())).into());
+    }
+    let tolerated = state.missing_hardware(node.id, before, &present);
+    let missing = state.missing_hardware(node.id, &after.vm, &after.definition);
+    if let Some(unfit) = missing.into_iter().find(|it| !tolerated.contains(it)) {
+        return Err(unfit.into());
+    }
+    let more = after
+        .vm
+        .reserved_for_guest()
+        .minus(before.reserved_for_guest());
+    check_resources(node.capacity.allocatable(), state.used_on(node.id), more)?;
+    let more = Space::of_vm(&after.definition).beyond(&Space::of_vm(&present));
+    state.check_pools(node, &state.space_on(node.id), &more)
+}
+
+/// Returns the first placement rule of a definition that the VM's own node does not meet.
+pub(crate) fn breaks_rules(
+    state: &State,
+    node: &Node,
+    vm: &Vm,
+    definition: &VmDefinition,
+) -> Option<RefusalReason> {
+    let groups =
+        || neighbours(state, node, vm).try_for_each(|other| check_group(definition, &other));
+    check_node(definition, node).and_then(|()| groups()).err()
+}
+
+/// Returns the definitions of the other VMs on a node that may collide with a VM.
+fn neighbours<'a>(
+    state: &'a State,
+    node: &Node,
+    vm: &Vm,
+) -> impl Iterator<Item = Cow<'a, VmDefinition>> {
+    state
+        .vms_in(VmSet::ExclusiveOn(Some(node.id)))
+        .chain(state.vms_moving_to(node.id))
+        .filter(|other| other.id != vm.id)
+        .map(|other| state.definition(other))
+}
+
+/// Checks that a node can carry a vm on top of a load, and returns the first reason against it. Reasons that users
+/// cannot change on this node are checked first, those that may change by themselves last.
+pub(super) fn fit(
+    state: &State,
+    node: &Node,
+    demand: &Demand<'_>,
+    load: &Load<'_>,
+    reachable: Option<&BTreeSet<NodeId>>,
+) -> Result<Fit, RefusalReason> {
+    let is_reachable = |id: &NodeId| reachable.is_none_or(|reachable| reachable.contains(id));
+    let Demand {
+        vm,
+        definition,
+        images,
+    } = demand;
+    if vm.desired.deleting {
+        return Err(RefusalReason::Deleting);
+    }
+    check_node(definition, node)?;
+    if !is_reachable(&node.id) {
+        return Err(RefusalReason::NotReachable);
+    }
+    check_no_cordon(state, node.id)?;
+    state.check_host(node.id, vm, definition)?;
+    for other in load.vms.iter().filter(|_| definition.is_exclusive()) {
+        check_group(definition, other)?;
+        check_claims(definition, other)?;
+    }
+    let holds_image = holds_images(state, node, images.iter().copied(), is_reachable)?;
+    check_resources(
+        node.capacity.allocatable(),
+        load.used,
+        vm.reserved_for_guest(),
+    )?;
+    let mut needs = volumes_space_for(state, vm, node.id);
+    needs.add(&definition.pool, definition.disk_mib());
+    state.check_pools(node, &load.space, &needs)?;
+    Ok(Fit {
+        fullness_ppm: load.fullness_ppm(state, node, vm, definition),
+        holds_image,
+    })
+}
+
+fn holds_images(
+    state: &State,
+    node: &Node,
+    mut images: impl Iterator<Item = ImageId>,
+    is_reachable: impl Fn(&NodeId) -> bool,
+) -> Result<bool, RefusalReason> {
+    images.try_fold(true, |holds, image| {
+        Ok(holds_image(state, node, image, &is_reachable)? && holds)
+    })
+}
+
+fn holds_image(
+    state: &State,
+    node: &Node,
+    image: ImageId,
+    is_reachable: impl Fn(&NodeId) -> bool,
+) -> Result<bool, RefusalReason> {
+    let image = state
+        .images
+        .get(&image)
+        .ok_or(RefusalReason::ImageNowhere)?;
+    if image.holders.contains(&node.id) {
+        return Ok(true);
+    }
+    if !node.shares_images {
+        return Err(RefusalReason::SharesNoImages);
+    }
+    let can_provide = |id: &NodeId| {
+        is_reachable(id)
+            && state
+                .nodes
+                .get(id)
+                .is_some_and(|holder| holder.shares_images)
+    };
+    if image.holders.iter().any(can_provide) {
+        Ok(false)
+    } else {
+        Err(RefusalReason::ImageNowhere)
     }
 }
 

@@ -12,5 +12,8 @@ pub use fit::Fit;
 pub use refusal::{RefusalReason, Resource};
 pub use schedule::{NodeVerdict, Verdict};
 
-pub(crate) use fit::check_labels;
+pub(crate) use fit::{
+    breaks_rules, breaks_rules_beside, can_carry, can_grow, can_move, can_take_over_as,
+    check_labels,
+};
 pub(crate) use load::Load;

@@ -24,18 +24,6 @@ impl State {
         self.space_on(node).mib_in(pool)
     }
 
-    /// Returns the space of a VM's volumes that a node would have to make or fetch.
-    pub(super) fn volumes_space_for(&self, vm: &Vm, node: NodeId) -> Space {
-        let mut space = Space::default();
-        for (_, volume) in self
-            .volumes_of(vm.id)
-            .filter(|(_, it)| it.node != Some(node))
-        {
-            space.add(&volume.definition.pool, volume.definition.size.0);
-        }
-        space
-    }
-
     /// Returns the space of a VM's disks of which a node has no replica.
     pub(crate) fn space_to_copy(&self, vm: &Vm, node: NodeId) -> Space {
         let lacks = |disk| !self.replica(disk, node).is_some_and(Replica::is_wanted);
@@ -107,4 +95,16 @@ impl State {
         }
         Ok(())
     }
+}
+
+/// Returns the space of a VM's volumes that a node would have to make or fetch.
+pub(super) fn volumes_space_for(state: &State, vm: &Vm, node: NodeId) -> Space {
+    let mut space = Space::default();
+    for (_, volume) in state
+        .volumes_of(vm.id)
+        .filter(|(_, it)| it.node != Some(node))
+    {
+        space.add(&volume.definition.pool, volume.definition.size.0);
+    }
+    space
 }

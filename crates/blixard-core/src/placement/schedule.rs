@@ -8,8 +8,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::fit::Fit;
+use super::fit::{self, Fit, demand_of};
 use super::load::{Demand, Load};
+use super::pools::volumes_space_for;
 use super::refusal::RefusalReason;
 use crate::cluster::Node;
 use crate::host::Fallbacks;
@@ -92,7 +93,7 @@ impl State {
         &'a self,
         reachable: &'a BTreeSet<NodeId>,
     ) -> impl Iterator<Item = (VmId, NodeId, u64)> {
-        let waiting = self.waiting();
+        let waiting = waiting(self);
         let mut loads = if waiting.is_empty() {
             Loads::new()
         } else {
@@ -101,7 +102,7 @@ impl State {
         let place = move |vm: &'a Vm| {
             Some((
                 vm.id,
-                self.choose(vm, &mut loads, reachable)?,
+                choose(self, vm, &mut loads, reachable)?,
                 vm.epoch.checked_add(1)?,
             ))
         };
@@ -115,15 +116,14 @@ impl State {
     pub fn explain(&self, vm: &Vm, reachable: &BTreeSet<NodeId>) -> Vec<NodeVerdict> {
         let mut loads = self.loads(Some(vm));
         if vm.placement.is_none() {
-            for older in self
-                .waiting()
+            for older in waiting(self)
                 .into_iter()
                 .take_while(|older| older.id != vm.id)
             {
-                self.choose(older, &mut loads, reachable);
+                choose(self, older, &mut loads, reachable);
             }
         }
-        self.verdicts(vm, &loads, reachable)
+        verdicts(self, vm, &loads, reachable)
     }
 
     /// Calls `report` with each waiting vm and its verdicts, oldest vm first. The verdicts are those of
@@ -144,106 +144,107 @@ impl State {
         reachable: &'a BTreeSet<NodeId>,
     ) -> impl Iterator<Item = (&'a Vm, Vec<NodeVerdict>)> {
         let mut loads = self.loads(None);
-        self.waiting().into_iter().map(move |vm| {
-            let verdicts = self.verdicts(vm, &loads, reachable);
-            self.choose(vm, &mut loads, reachable);
+        waiting(self).into_iter().map(move |vm| {
+            let verdicts = verdicts(self, vm, &loads, reachable);
+            choose(self, vm, &mut loads, reachable);
             (vm, verdicts)
         })
     }
+}
 
-    /// Returns the verdicts on all nodes with these loads, in the order of the nodes' ids.
-    fn verdicts(
-        &self,
-        vm: &Vm,
-        loads: &Loads<'_>,
-        reachable: &BTreeSet<NodeId>,
-    ) -> Vec<NodeVerdict> {
-        let Ranking { fits, mut refused } = self.ranking(vm, loads, reachable);
-        let ranks = fits
-            .into_iter()
-            .zip(1_u32..)
-            .map(|((_, node, fit), rank)| (node, (rank, fit)));
-        let ranks: BTreeMap<NodeId, (u32, Fit)> = ranks.collect();
-        let mut verdict = |id: &NodeId| match ranks.get(id) {
-            _ if vm.placement.is_some_and(|placement| placement.node == *id) => Verdict::Placed,
-            Some((1, fit)) if vm.placement.is_none() => Verdict::Chosen(*fit),
-            Some((rank, fit)) => Verdict::Fits {
-                rank: *rank,
-                fit: *fit,
-            },
-            None => Verdict::Refused(refused.remove(id).unwrap_or(RefusalReason::NotReachable)),
+/// Returns the verdicts on all nodes with these loads, in the order of the nodes' ids.
+fn verdicts(
+    state: &State,
+    vm: &Vm,
+    loads: &Loads<'_>,
+    reachable: &BTreeSet<NodeId>,
+) -> Vec<NodeVerdict> {
+    let Ranking { fits, mut refused } = ranking(state, vm, loads, reachable);
+    let ranks = fits
+        .into_iter()
+        .zip(1_u32..)
+        .map(|((_, node, fit), rank)| (node, (rank, fit)));
+    let ranks: BTreeMap<NodeId, (u32, Fit)> = ranks.collect();
+    let mut verdict = |id: &NodeId| match ranks.get(id) {
+        _ if vm.placement.is_some_and(|placement| placement.node == *id) => Verdict::Placed,
+        Some((1, fit)) if vm.placement.is_none() => Verdict::Chosen(*fit),
+        Some((rank, fit)) => Verdict::Fits {
+            rank: *rank,
+            fit: *fit,
+        },
+        None => Verdict::Refused(refused.remove(id).unwrap_or(RefusalReason::NotReachable)),
+    };
+    state
+        .nodes
+        .keys()
+        .map(|id| NodeVerdict {
+            node: *id,
+            verdict: verdict(id),
+        })
+        .collect()
+}
+
+/// Returns the vms to be placed, oldest first. The id decides ties.
+fn waiting(state: &State) -> Vec<&Vm> {
+    let is_waiting = |vm: &&Vm| !vm.desired.deleting && !state.awaits_failover(vm);
+    let mut waiting: Vec<&Vm> = state.vms_in(VmSet::On(None)).filter(is_waiting).collect();
+    waiting.sort_by_key(|vm| (vm.created_at, vm.id));
+    waiting
+}
+
+/// Chooses the node for a vm and adds the vm to its load. This is the first node of the [`ranking`](Self::ranking),
+/// found without storing the others: many vms may wait for long, and each is examined in every round.
+fn choose<'a>(
+    state: &'a State,
+    vm: &'a Vm,
+    loads: &mut Loads<'a>,
+    reachable: &BTreeSet<NodeId>,
+) -> Option<NodeId> {
+    let demand = demand_of(state, vm);
+    let cost = |(node, load): (&Node, &Load<'_>)| {
+        let fit = fit::fit(state, node, &demand, load, Some(reachable)).ok()?;
+        Some((cost_on(state, node.id, &demand, fit), node.id))
+    };
+    // Both maps have the same keys.
+    let (_, node) = state
+        .nodes
+        .values()
+        .zip(loads.values())
+        .filter_map(cost)
+        .min()?;
+    loads.get_mut(&node)?.add(state, vm);
+    Some(node)
+}
+
+fn cost_on(state: &State, node: NodeId, demand: &Demand<'_>, fit: Fit) -> Cost {
+    Cost {
+        fallbacks: state.fallbacks_on(node, &demand.definition),
+        volumes_mib: volumes_space_for(state, demand.vm, node).total_mib(),
+        fit: fit.cost(demand.definition.placement.strategy),
+    }
+}
+
+fn ranking(state: &State, vm: &Vm, loads: &Loads<'_>, reachable: &BTreeSet<NodeId>) -> Ranking {
+    let demand = demand_of(state, vm);
+    let mut ranking = Ranking {
+        fits: Vec::new(),
+        refused: BTreeMap::new(),
+    };
+    for (id, load) in loads {
+        let Some(node) = state.nodes.get(id) else {
+            continue;
         };
-        self.nodes
-            .keys()
-            .map(|id| NodeVerdict {
-                node: *id,
-                verdict: verdict(id),
-            })
-            .collect()
-    }
-
-    /// Returns the vms to be placed, oldest first. The id decides ties.
-    fn waiting(&self) -> Vec<&Vm> {
-        let is_waiting = |vm: &&Vm| !vm.desired.deleting && !self.awaits_failover(vm);
-        let mut waiting: Vec<&Vm> = self.vms_in(VmSet::On(None)).filter(is_waiting).collect();
-        waiting.sort_by_key(|vm| (vm.created_at, vm.id));
-        waiting
-    }
-
-    /// Chooses the node for a vm and adds the vm to its load. This is the first node of the [`ranking`](Self::ranking),
-    /// found without storing the others: many vms may wait for long, and each is examined in every round.
-    fn choose<'a>(
-        &'a self,
-        vm: &'a Vm,
-        loads: &mut Loads<'a>,
-        reachable: &BTreeSet<NodeId>,
-    ) -> Option<NodeId> {
-        let demand = self.demand_of(vm);
-        let cost = |(node, load): (&Node, &Load<'_>)| {
-            let fit = self.fit(node, &demand, load, Some(reachable)).ok()?;
-            Some((self.cost_on(node.id, &demand, fit), node.id))
-        };
-        // Both maps have the same keys.
-        let (_, node) = self
-            .nodes
-            .values()
-            .zip(loads.values())
-            .filter_map(cost)
-            .min()?;
-        loads.get_mut(&node)?.add(self, vm);
-        Some(node)
-    }
-
-    fn cost_on(&self, node: NodeId, demand: &Demand<'_>, fit: Fit) -> Cost {
-        Cost {
-            fallbacks: self.fallbacks_on(node, &demand.definition),
-            volumes_mib: self.volumes_space_for(demand.vm, node).total_mib(),
-            fit: fit.cost(demand.definition.placement.strategy),
-        }
-    }
-
-    fn ranking(&self, vm: &Vm, loads: &Loads<'_>, reachable: &BTreeSet<NodeId>) -> Ranking {
-        let demand = self.demand_of(vm);
-        let mut ranking = Ranking {
-            fits: Vec::new(),
-            refused: BTreeMap::new(),
-        };
-        for (id, load) in loads {
-            let Some(node) = self.nodes.get(id) else {
-                continue;
-            };
-            match self.fit(node, &demand, load, Some(reachable)) {
-                Ok(fit) => ranking
-                    .fits
-                    .push((self.cost_on(*id, &demand, fit), *id, fit)),
-                Err(reason) => {
-                    ranking.refused.insert(*id, reason);
-                }
+        match fit::fit(state, node, &demand, load, Some(reachable)) {
+            Ok(fit) => ranking
+                .fits
+                .push((cost_on(state, *id, &demand, fit), *id, fit)),
+            Err(reason) => {
+                ranking.refused.insert(*id, reason);
             }
         }
-        ranking.fits.sort_by_key(|(cost, id, _)| (*cost, *id));
-        ranking
     }
+    ranking.fits.sort_by_key(|(cost, id, _)| (*cost, *id));
+    ranking
 }
 
 /// Cost of a node for a VM. An earlier field outweighs all later ones.

@@ -3,7 +3,7 @@
 use crate::cluster::Actor;
 use crate::limits::{self, POLICIES_MAX, POLICIES_PER_PROJECT_MAX, check_limit};
 use crate::vm::{Policies, Policy, PolicyChange, PolicySetting, ScheduleSettings, Vm};
-use crate::{Answer, AuditOperation, Outcome, Rejection, State, UnixMs, VmId};
+use crate::{Answer, AuditOperation, Outcome, Rejection, State, UnixMs, VmId, project};
 
 impl State {
     /// Returns the policies that the state would have after a change.
@@ -31,7 +31,7 @@ impl State {
             | PolicyChange::Replace(policy, _) => Some(&**policy),
         };
         if let Some(policy) = policy {
-            self.check_label_policy(policy)?;
+            check_label_policy(self, policy)?;
         }
         if !is_known {
             let count = self.policies.of_project(name.project()).len();
@@ -44,79 +44,78 @@ impl State {
         for vm in self.vms_of_project(name.project(), None) {
             let kept = self.kept_replicas_after(vm.id, &self.definition(vm), &policies);
             policies.keep_replicas(vm.id, kept);
-            self.check_move_goes_on(vm, &policies)?;
+            check_move_goes_on(self, vm, &policies)?;
         }
-        self.check_policy_quota(name.project(), &policies)?;
+        project::check_policy_quota(self, name.project(), &policies)?;
         Ok(policies)
     }
+}
 
-    pub(crate) fn check_label_policy(&self, policy: &Policy) -> limits::Checked {
-        policy.check()?;
-        if let Some(backup) = &policy.backup {
-            self.check_target_in(policy.name.project(), &backup.target)?;
-            self.target(&backup.target)?;
-        }
-        Ok(())
+pub(crate) fn check_label_policy(state: &State, policy: &Policy) -> limits::Checked {
+    policy.check()?;
+    if let Some(backup) = &policy.backup {
+        state.check_target_in(policy.name.project(), &backup.target)?;
+        state.target(&backup.target)?;
     }
+    Ok(())
+}
 
-    /// Checks that a VM which moves keeps its HA and its replicas, as its own definition has to.
-    fn check_move_goes_on(&self, vm: &Vm, policies: &Policies) -> limits::Checked {
-        let definition = self.definition(vm);
-        let settings = |policies: &Policies| {
-            let replicas = policies.replicas_wanted(&definition, policies.kept_replicas(vm.id));
-            (policies.has_ha(&definition), replicas)
+/// Checks that a VM which moves keeps its HA and its replicas, as its own definition has to.
+fn check_move_goes_on(state: &State, vm: &Vm, policies: &Policies) -> limits::Checked {
+    let definition = state.definition(vm);
+    let settings = |policies: &Policies| {
+        let replicas = policies.replicas_wanted(&definition, policies.kept_replicas(vm.id));
+        (policies.has_ha(&definition), replicas)
+    };
+    if settings(&state.policies) == settings(policies) {
+        return Ok(());
+    }
+    state.check_not_moving(vm.id)
+}
+
+pub(crate) fn change_policy(
+    state: &mut State,
+    by: Actor,
+    change: &PolicyChange,
+    at: UnixMs,
+) -> Outcome {
+    let policies = state.plan_policy(change)?;
+    let name = change.name();
+    let keep_in = |policies: &Policies| Some(policies.named(name)?.backup.as_ref()?.keep);
+    let orders_retention = state.is_admin(by, at) && keep_in(&state.policies) != keep_in(&policies);
+
+    let mut schedules: Vec<(VmId, ScheduleSettings)> = Vec::new();
+    let mut with_other_replicas = Vec::new();
+    let mut with_new_retention = Vec::new();
+    for vm in state.vms_of_project(name.project(), None) {
+        schedules.push((vm.id, state.schedules_of(vm.id)));
+        let definition = state.definition(vm);
+        let replicas = policies.replicas_wanted(&definition, policies.kept_replicas(vm.id));
+        if replicas != state.replicas_wanted(vm) {
+            with_other_replicas.push(vm.id);
+        }
+
+        // The backups of a VM that comes from another policy expire as that policy has said.
+        let is_source = |policies: &Policies| {
+            let source = policies.source(&definition, PolicySetting::Backup);
+            source.is_some_and(|policy| policy.name == *name)
         };
-        if settings(&self.policies) == settings(policies) {
-            return Ok(());
+        if orders_retention && is_source(&state.policies) && is_source(&policies) {
+            with_new_retention.push(vm.id);
         }
-        self.check_not_moving(vm.id)
     }
 
-    pub(crate) fn change_policy(
-        &mut self,
-        by: Actor,
-        change: &PolicyChange,
-        at: UnixMs,
-    ) -> Outcome {
-        let policies = self.plan_policy(change)?;
-        let name = change.name();
-        let keep_in = |policies: &Policies| Some(policies.named(name)?.backup.as_ref()?.keep);
-        let orders_retention =
-            self.is_admin(by, at) && keep_in(&self.policies) != keep_in(&policies);
-
-        let mut schedules: Vec<(VmId, ScheduleSettings)> = Vec::new();
-        let mut with_other_replicas = Vec::new();
-        let mut with_new_retention = Vec::new();
-        for vm in self.vms_of_project(name.project(), None) {
-            schedules.push((vm.id, self.schedules_of(vm.id)));
-            let definition = self.definition(vm);
-            let replicas = policies.replicas_wanted(&definition, policies.kept_replicas(vm.id));
-            if replicas != self.replicas_wanted(vm) {
-                with_other_replicas.push(vm.id);
-            }
-
-            // The backups of a VM that comes from another policy expire as that policy has said.
-            let is_source = |policies: &Policies| {
-                let source = policies.source(&definition, PolicySetting::Backup);
-                source.is_some_and(|policy| policy.name == *name)
-            };
-            if orders_retention && is_source(&self.policies) && is_source(&policies) {
-                with_new_retention.push(vm.id);
-            }
-        }
-
-        self.policies = policies;
-        for (id, before) in schedules {
-            self.forget_ended_schedules(id, before);
-        }
-        for id in with_other_replicas {
-            self.reindex(id);
-        }
-        for id in with_new_retention {
-            self.record_admin_retention(id, at);
-        }
-        Ok(Answer::Done)
+    state.policies = policies;
+    for (id, before) in schedules {
+        state.forget_ended_schedules(id, before);
     }
+    for id in with_other_replicas {
+        state.reindex(id);
+    }
+    for id in with_new_retention {
+        state.record_admin_retention(id, at);
+    }
+    Ok(Answer::Done)
 }
 
 impl PolicyChange {

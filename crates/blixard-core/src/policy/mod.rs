@@ -3,3 +3,5 @@
 //! The records are in `vm/policies.rs`, because the settings of each VM depend on them.
 
 mod change;
+
+pub(crate) use change::{change_policy, check_label_policy};

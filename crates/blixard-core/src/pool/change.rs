@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::failure::end_needless_evictions;
 use super::record::{DiskLocation, Pool, PoolChange, PoolDefinition, PoolStatus};
+use super::relocation::record_of_location;
 use crate::cluster::{Actor, FeatureLevel};
 use crate::disk::{StorageEvent, StorageEventKind};
 use crate::limits::{
@@ -10,7 +12,7 @@ use crate::limits::{
     impossible,
 };
 use crate::state::check_reporter;
-use crate::{Answer, DiskId, EventKind, NodeId, Outcome, PoolName, Rejection, State};
+use crate::{Answer, DiskId, EventKind, NodeId, Outcome, PoolName, Rejection, State, stamp};
 
 fn check_status(status: &PoolStatus) -> Checked {
     status.problem.as_deref().map_or(Ok(()), limits::reason)
@@ -64,101 +66,6 @@ impl State {
         Ok(None)
     }
 
-    pub(crate) fn change_pools(&mut self, by: Actor, change: &PoolChange) -> Outcome {
-        match change {
-            PoolChange::Add(pool) => {
-                check_status(&pool.status)?;
-                if self.check_pool(&pool.definition)?.is_none() {
-                    let own = self.pools.by_node.entry(pool.definition.node).or_default();
-                    own.insert(pool.definition.name.clone(), (**pool).clone());
-                }
-            }
-            PoolChange::Remove { node, name, force } => self.remove_pool(*node, name, *force)?,
-            PoolChange::Report(node, id, status) => {
-                check_reporter(by, *node)?;
-                check_status(status)?;
-                let own = self.pools.by_node.get_mut(node).into_iter();
-                // The pool may have been removed meanwhile.
-                for pool in own.flat_map(BTreeMap::values_mut).filter(|it| it.id == *id) {
-                    pool.status = status.clone();
-                }
-                self.reread_stamps_in_failed_pools(*node);
-            }
-            PoolChange::Locate(node, disks) => {
-                check_reporter(by, *node)?;
-                self.locate(*node, disks)?;
-            }
-        }
-        self.end_needless_evictions();
-        Ok(Answer::Done)
-    }
-
-    /// Returns the events of a change that is about to be applied: one for each VM or volume whose pool fails or returns.
-    pub(crate) fn pool_events(&self, change: &PoolChange) -> Vec<EventKind> {
-        let PoolChange::Report(node, id, status) = change else {
-            return Vec::new();
-        };
-        let Some(pool) = self.pools.of(*node).find(|pool| pool.id == *id) else {
-            return Vec::new();
-        };
-        let what = match (&pool.status.problem, &status.problem) {
-            _ if self.level < FeatureLevel::FIFTH => return Vec::new(),
-            (None, Some(_)) => StorageEventKind::PoolFailed,
-            (Some(_), None) => StorageEventKind::PoolReturned,
-            _ => return Vec::new(),
-        };
-
-        let mut groups = BTreeSet::new();
-        for disk in self.disks_in_pool(*node, &pool.definition.name) {
-            if self.node_of_disk(disk) == Some(*node) {
-                groups.insert(self.group_id_of(disk));
-            }
-        }
-        let owners = groups.into_iter().filter_map(|group| self.owner_of(group));
-        let events = owners.map(|owner| {
-            EventKind::Storage(StorageEvent {
-                of: owner.name(),
-                node: Some(*node),
-                what,
-            })
-        });
-        events.take(EVENTS_MAX / 2).collect()
-    }
-
-    /// Has a node read the stamps of its unavailable disks again, because a pool may return with other content.
-    fn reread_stamps_in_failed_pools(&mut self, node: NodeId) {
-        for disk in Vec::from_iter(self.pools.located_on(node)) {
-            let is_own = self.node_of_disk(disk) == Some(node);
-            if is_own && self.pools.obstacle_of_copy(node, disk).is_some() {
-                self.reread_stamp_in_pool(disk);
-            }
-        }
-        self.interrupt_promotions(node, |pool| pool.status.problem.is_some());
-    }
-
-    /// Has a node read the stamps in all its pools again. No node has watched those pools while this one was away.
-    pub(crate) fn reread_stamps_in_pools(&mut self, node: NodeId) {
-        for disk in Vec::from_iter(self.pools.located_on(node)) {
-            if self.node_of_disk(disk) == Some(node) {
-                self.reread_stamp_in_pool(disk);
-            }
-        }
-        self.interrupt_promotions(node, |_| true);
-    }
-
-    /// Records that the copies which a node has to promote may have changed with their pools. This also covers an entry
-    /// of the trash, whose location the node does not report.
-    fn interrupt_promotions(&mut self, node: NodeId, is_affected: impl Fn(&Pool) -> bool) {
-        for (disk, promotion) in self.storage.promotions.clone() {
-            let pool = self
-                .pool_of_disk(disk)
-                .and_then(|name| self.pools.get(node, &name));
-            if promotion.node == node && pool.is_some_and(&is_affected) {
-                self.set_promotion_interrupted(disk, true);
-            }
-        }
-    }
-
     /// Returns the disks of a node that are in a pool, or that are to be there.
     pub fn disks_in_pool(&self, node: NodeId, name: &PoolName) -> impl Iterator<Item = DiskId> {
         let is_in_pool = move |disk: &DiskId| {
@@ -169,94 +76,6 @@ impl State {
         self.copies_on(node)
             .map(|(disk, _)| disk)
             .filter(is_in_pool)
-    }
-
-    fn remove_pool(&mut self, node: NodeId, name: &PoolName, force: bool) -> Checked {
-        if name.is_default() {
-            return impossible("pool default is the data directory, and always exists".to_owned());
-        }
-        let unknown = || Rejection::UnknownPool(node, name.clone());
-        let has_failed = self
-            .pools
-            .get(node, name)
-            .ok_or_else(unknown)?
-            .status
-            .problem
-            .is_some();
-        let disks = self.disks_in_pool(node, name);
-        let disks = limits::listed(disks.filter_map(|disk| self.name_of_disk(disk)));
-        if !disks.is_empty() && !force {
-            return impossible(format!(
-                "pool {name} of node {node} has {disks}: first move them to another pool or host, or add --force if \
-                 its disk is gone for good"
-            ));
-        }
-
-        let locations = self.pools.locations.get_mut(&node).into_iter();
-        for location in locations.flat_map(BTreeMap::values_mut) {
-            if location.pool.as_ref() == Some(name) {
-                location.pool = None;
-                // The other copies of the disk are needed as much as before.
-                location.is_lost |= has_failed;
-            }
-        }
-        self.pools.by_node.entry(node).or_default().remove(name);
-        self.pools.by_node.retain(|_, pools| !pools.is_empty());
-        self.separate_lost_disks(node);
-        Ok(())
-    }
-
-    fn locate(&mut self, node: NodeId, disks: &BTreeMap<DiskId, Option<DiskLocation>>) -> Checked {
-        limits::at_most("disks in a report", disks.len(), LOCATIONS_PER_REPORT_MAX)?;
-        for location in disks.values().flatten() {
-            location.failure.as_deref().map_or(Ok(()), limits::reason)?;
-        }
-
-        for (disk, location) in disks {
-            let record = location
-                .clone()
-                .and_then(|it| self.record_of_location(*disk, it));
-            if record.as_ref().is_some_and(|record| record.is_lost) {
-                self.note_lost_file(node, *disk);
-            }
-            let own = self.pools.locations.entry(node).or_default();
-            match record {
-                Some(record) => own.insert(*disk, record),
-                None => own.remove(disk),
-            };
-        }
-        self.pools.locations.retain(|_, disks| !disks.is_empty());
-        self.reread_stamps_in_failed_pools(node);
-        self.separate_lost_disks(node);
-        Ok(())
-    }
-
-    /// Has the cluster look for the snapshots of a VM whose pool has just lost its disk. They lay beside that disk.
-    fn note_lost_file(&mut self, node: NodeId, disk: DiskId) {
-        let location = self.pools.location(node, disk);
-        let is_known = location.is_some_and(|location| location.is_lost);
-        if self.has_stamps() && !is_known && self.node_of_disk(disk) == Some(node) {
-            self.seek_snapshots_again(disk.owning_vm());
-        }
-    }
-
-    /// Gives each disk whose file a node has lost a promotion of its own. The other disks of a failover would wait
-    /// for that file without an end.
-    fn separate_lost_disks(&mut self, node: NodeId) {
-        for (disk, promotion) in self.storage.promotions.clone() {
-            let is_lost = self.pools.location(node, disk).is_some_and(|it| it.is_lost);
-            if promotion.node != node || !is_lost {
-                continue;
-            }
-            let mut all = self.storage.promotions.iter();
-            if all.any(|(other, its)| *other != disk && *its == promotion) {
-                let mut own = promotion;
-                let mut hasher = blake3::Hasher::new();
-                hasher.update(&promotion.id.0).update(&disk.0);
-                hasher.finalize_xof().fill(&mut own.id.0);
-                self.storage.promotions.insert(disk, own);
-            }
-        }
     }
 
     /// Checks that a disk can get a pool. A name that it has already needs no host.
@@ -276,7 +95,7 @@ impl State {
         }
 
         // The disk would lose a replica that no host can replace.
-        let copies = self.nodes_keeping(disk).len();
+        let copies = nodes_keeping(self, disk).len();
         if hosts < copies {
             return impossible(format!(
                 "{copies} hosts keep a copy of the disk, and only {hosts} have pool {pool}: add it on further hosts, \
@@ -286,19 +105,12 @@ impl State {
         Ok(())
     }
 
-    fn nodes_keeping(&self, disk: DiskId) -> Vec<NodeId> {
-        let own = self.node_of_disk(disk);
-        let replicas = self.storage.replicas.get(&disk).into_iter().flatten();
-        let others = replicas.filter(|(node, it)| it.is_wanted() && Some(**node) != own);
-        others.map(|(node, _)| *node).chain(own).collect()
-    }
-
     /// Records that the copies of a disk are still in its present pool. Call this before its definition gets a new one.
     pub(crate) fn leave_pool(&mut self, disk: DiskId, new: &PoolName) {
         let Some(old) = self.pool_of_disk(disk).filter(|old| old != new) else {
             return;
         };
-        for node in self.nodes_keeping(disk) {
+        for node in nodes_keeping(self, disk) {
             let own = self.pools.locations.entry(node).or_default();
             let location = own
                 .entry(disk)
@@ -307,6 +119,203 @@ impl State {
             location.failure = None;
         }
     }
+}
+
+pub(crate) fn change_pools(state: &mut State, by: Actor, change: &PoolChange) -> Outcome {
+    match change {
+        PoolChange::Add(pool) => {
+            check_status(&pool.status)?;
+            if state.check_pool(&pool.definition)?.is_none() {
+                let own = state.pools.by_node.entry(pool.definition.node).or_default();
+                own.insert(pool.definition.name.clone(), (**pool).clone());
+            }
+        }
+        PoolChange::Remove { node, name, force } => remove_pool(state, *node, name, *force)?,
+        PoolChange::Report(node, id, status) => {
+            check_reporter(by, *node)?;
+            check_status(status)?;
+            let own = state.pools.by_node.get_mut(node).into_iter();
+            // The pool may have been removed meanwhile.
+            for pool in own.flat_map(BTreeMap::values_mut).filter(|it| it.id == *id) {
+                pool.status = status.clone();
+            }
+            reread_stamps_in_failed_pools(state, *node);
+        }
+        PoolChange::Locate(node, disks) => {
+            check_reporter(by, *node)?;
+            locate(state, *node, disks)?;
+        }
+    }
+    end_needless_evictions(state);
+    Ok(Answer::Done)
+}
+
+/// Returns the events of a change that is about to be applied: one for each VM or volume whose pool fails or returns.
+pub(crate) fn pool_events(state: &State, change: &PoolChange) -> Vec<EventKind> {
+    let PoolChange::Report(node, id, status) = change else {
+        return Vec::new();
+    };
+    let Some(pool) = state.pools.of(*node).find(|pool| pool.id == *id) else {
+        return Vec::new();
+    };
+    let what = match (&pool.status.problem, &status.problem) {
+        _ if state.level < FeatureLevel::FIFTH => return Vec::new(),
+        (None, Some(_)) => StorageEventKind::PoolFailed,
+        (Some(_), None) => StorageEventKind::PoolReturned,
+        _ => return Vec::new(),
+    };
+
+    let mut groups = BTreeSet::new();
+    for disk in state.disks_in_pool(*node, &pool.definition.name) {
+        if state.node_of_disk(disk) == Some(*node) {
+            groups.insert(state.group_id_of(disk));
+        }
+    }
+    let owners = groups.into_iter().filter_map(|group| state.owner_of(group));
+    let events = owners.map(|owner| {
+        EventKind::Storage(StorageEvent {
+            of: owner.name(),
+            node: Some(*node),
+            what,
+        })
+    });
+    events.take(EVENTS_MAX / 2).collect()
+}
+
+/// Has a node read the stamps of its unavailable disks again, because a pool may return with other content.
+fn reread_stamps_in_failed_pools(state: &mut State, node: NodeId) {
+    for disk in Vec::from_iter(state.pools.located_on(node)) {
+        let is_own = state.node_of_disk(disk) == Some(node);
+        if is_own && state.pools.obstacle_of_copy(node, disk).is_some() {
+            stamp::reread_stamp_in_pool(state, disk);
+        }
+    }
+    interrupt_promotions(state, node, |pool| pool.status.problem.is_some());
+}
+
+/// Has a node read the stamps in all its pools again. No node has watched those pools while this one was away.
+pub(crate) fn reread_stamps_in_pools(state: &mut State, node: NodeId) {
+    for disk in Vec::from_iter(state.pools.located_on(node)) {
+        if state.node_of_disk(disk) == Some(node) {
+            stamp::reread_stamp_in_pool(state, disk);
+        }
+    }
+    interrupt_promotions(state, node, |_| true);
+}
+
+/// Records that the copies which a node has to promote may have changed with their pools. This also covers an entry
+/// of the trash, whose location the node does not report.
+fn interrupt_promotions(state: &mut State, node: NodeId, is_affected: impl Fn(&Pool) -> bool) {
+    for (disk, promotion) in state.storage.promotions.clone() {
+        let pool = state
+            .pool_of_disk(disk)
+            .and_then(|name| state.pools.get(node, &name));
+        if promotion.node == node && pool.is_some_and(&is_affected) {
+            state.set_promotion_interrupted(disk, true);
+        }
+    }
+}
+
+fn remove_pool(state: &mut State, node: NodeId, name: &PoolName, force: bool) -> Checked {
+    if name.is_default() {
+        return impossible("pool default is the data directory, and always exists".to_owned());
+    }
+    let unknown = || Rejection::UnknownPool(node, name.clone());
+    let has_failed = state
+        .pools
+        .get(node, name)
+        .ok_or_else(unknown)?
+        .status
+        .problem
+        .is_some();
+    let disks = state.disks_in_pool(node, name);
+    let disks = limits::listed(disks.filter_map(|disk| state.name_of_disk(disk)));
+    if !disks.is_empty() && !force {
+        return impossible(format!(
+            "pool {name} of node {node} has {disks}: first move them to another pool or host, or add --force if \
+             its disk is gone for good"
+        ));
+    }
+
+    let locations = state.pools.locations.get_mut(&node).into_iter();
+    for location in locations.flat_map(BTreeMap::values_mut) {
+        if location.pool.as_ref() == Some(name) {
+            location.pool = None;
+            // The other copies of the disk are needed as much as before.
+            location.is_lost |= has_failed;
+        }
+    }
+    state.pools.by_node.entry(node).or_default().remove(name);
+    state.pools.by_node.retain(|_, pools| !pools.is_empty());
+    separate_lost_disks(state, node);
+    Ok(())
+}
+
+fn locate(
+    state: &mut State,
+    node: NodeId,
+    disks: &BTreeMap<DiskId, Option<DiskLocation>>,
+) -> Checked {
+    limits::at_most("disks in a report", disks.len(), LOCATIONS_PER_REPORT_MAX)?;
+    for location in disks.values().flatten() {
+        location.failure.as_deref().map_or(Ok(()), limits::reason)?;
+    }
+
+    for (disk, location) in disks {
+        let record = location
+            .clone()
+            .and_then(|it| record_of_location(state, *disk, it));
+        if record.as_ref().is_some_and(|record| record.is_lost) {
+            note_lost_file(state, node, *disk);
+        }
+        let own = state.pools.locations.entry(node).or_default();
+        match record {
+            Some(record) => own.insert(*disk, record),
+            None => own.remove(disk),
+        };
+    }
+    state.pools.locations.retain(|_, disks| !disks.is_empty());
+    reread_stamps_in_failed_pools(state, node);
+    separate_lost_disks(state, node);
+    Ok(())
+}
+
+/// Has the cluster look for the snapshots of a VM whose pool has just lost its disk. They lay beside that disk.
+fn note_lost_file(state: &mut State, node: NodeId, disk: DiskId) {
+    let location = state.pools.location(node, disk);
+    let is_known = location.is_some_and(|location| location.is_lost);
+    if state.has_stamps() && !is_known && state.node_of_disk(disk) == Some(node) {
+        state.seek_snapshots_again(disk.owning_vm());
+    }
+}
+
+/// Gives each disk whose file a node has lost a promotion of its own. The other disks of a failover would wait
+/// for that file without an end.
+fn separate_lost_disks(state: &mut State, node: NodeId) {
+    for (disk, promotion) in state.storage.promotions.clone() {
+        let is_lost = state
+            .pools
+            .location(node, disk)
+            .is_some_and(|it| it.is_lost);
+        if promotion.node != node || !is_lost {
+            continue;
+        }
+        let mut all = state.storage.promotions.iter();
+        if all.any(|(other, its)| *other != disk && *its == promotion) {
+            let mut own = promotion;
+            let mut hasher = blake3::Hasher::new();
+            hasher.update(&promotion.id.0).update(&disk.0);
+            hasher.finalize_xof().fill(&mut own.id.0);
+            state.storage.promotions.insert(disk, own);
+        }
+    }
+}
+
+fn nodes_keeping(state: &State, disk: DiskId) -> Vec<NodeId> {
+    let own = state.node_of_disk(disk);
+    let replicas = state.storage.replicas.get(&disk).into_iter().flatten();
+    let others = replicas.filter(|(node, it)| it.is_wanted() && Some(**node) != own);
+    others.map(|(node, _)| *node).chain(own).collect()
 }
 
 impl PoolChange {

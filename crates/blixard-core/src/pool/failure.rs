@@ -5,43 +5,43 @@ use crate::vm::Vm;
 use crate::{State, VmId};
 
 impl State {
-    /// Lets the VMs start where they are whose pools have returned before they have moved.
-    pub(super) fn end_needless_evictions(&mut self) {
-        let mut staying = Vec::new();
-        for (vm, at, protection) in self.protected_vms() {
-            let has_obstacle = protection.obstacle.is_some() && !self.is_fenced(at.node);
-            if (protection.is_evicted || has_obstacle) && self.obstacle_of_pools(vm).is_none() {
-                staying.push(vm.id);
-            }
-        }
-        for vm in staying {
-            if let Ok(protection) = self.protection_mut(vm) {
-                protection.is_evicted = false;
-                protection.obstacle = None;
-            }
-        }
-    }
-
     /// Returns the reason why the node of a VM cannot use one of the guest's disks.
     pub(crate) fn obstacle_of_pools(&self, vm: &Vm) -> Option<String> {
         let node = vm.placement?.node;
         let mut disks = self.disks_of_guest(vm.id).into_iter();
         disks.find_map(|disk| self.pools.obstacle_of_copy(node, disk))
     }
+}
 
-    /// Returns true if a VM should run, is protected, and has a disk in a failed pool of a node that is not fenced.
-    pub(crate) fn has_to_leave_pool(&self, id: VmId) -> bool {
-        let protection = self.availability.protections.get(&id);
-        let Some(vm) = self.vms.get(&id) else {
-            return false;
-        };
-        self.level >= FeatureLevel::FIFTH
-            && protection.is_some_and(|protection| protection.is_enforced)
-            && vm.should_run()
-            && !vm.desired.deleting
-            && vm.placement.is_some_and(|at| !self.is_fenced(at.node))
-            && !self.moves.active.contains_key(&id)
-            && self.obstacle_of_pools(vm).is_some()
-            && self.has_ha(vm)
+/// Lets the VMs start where they are whose pools have returned before they have moved.
+pub(super) fn end_needless_evictions(state: &mut State) {
+    let mut staying = Vec::new();
+    for (vm, at, protection) in state.protected_vms() {
+        let has_obstacle = protection.obstacle.is_some() && !state.is_fenced(at.node);
+        if (protection.is_evicted || has_obstacle) && state.obstacle_of_pools(vm).is_none() {
+            staying.push(vm.id);
+        }
     }
+    for vm in staying {
+        if let Ok(protection) = state.protection_mut(vm) {
+            protection.is_evicted = false;
+            protection.obstacle = None;
+        }
+    }
+}
+
+/// Returns true if a VM should run, is protected, and has a disk in a failed pool of a node that is not fenced.
+pub(crate) fn has_to_leave_pool(state: &State, id: VmId) -> bool {
+    let protection = state.availability.protections.get(&id);
+    let Some(vm) = state.vms.get(&id) else {
+        return false;
+    };
+    state.level >= FeatureLevel::FIFTH
+        && protection.is_some_and(|protection| protection.is_enforced)
+        && vm.should_run()
+        && !vm.desired.deleting
+        && vm.placement.is_some_and(|at| !state.is_fenced(at.node))
+        && !state.moves.active.contains_key(&id)
+        && state.obstacle_of_pools(vm).is_some()
+        && state.has_ha(vm)
 }

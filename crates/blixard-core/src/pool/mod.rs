@@ -12,4 +12,6 @@ pub use record::{DiskLocation, Pool, PoolChange, PoolDefinition, PoolStatus, Poo
 #[doc(hidden)]
 pub use relocation::{CopyKind, Relocation};
 
+pub(crate) use change::{change_pools, pool_events, reread_stamps_in_pools};
+pub(crate) use failure::has_to_leave_pool;
 pub(crate) use space::Space;

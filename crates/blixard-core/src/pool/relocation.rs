@@ -45,31 +45,7 @@ impl State {
         disks.extend(self.vms_on(node).map(|vm| DiskId::of_vm(vm.id)));
         disks
             .into_iter()
-            .filter_map(move |disk| Some((disk, self.kind_of_copy(disk, node)?)))
-    }
-
-    fn kind_of_copy(&self, disk: DiskId, node: NodeId) -> Option<CopyKind> {
-        let is_own =
-            self.node_of_disk(disk) == Some(node) && !self.storage.promotions.contains_key(&disk);
-        if is_own && self.storage.volumes.contains_key(&disk) {
-            return Some(CopyKind::Volume);
-        }
-        if is_own {
-            return Some(CopyKind::Vm);
-        }
-        let is_wanted = self.replica(disk, node).is_some_and(Replica::is_wanted);
-        is_wanted.then_some(CopyKind::Replica)
-    }
-
-    /// Returns the record that the state keeps of a copy at a location. The usual one in the data directory has none.
-    pub(super) fn record_of_location(
-        &self,
-        disk: DiskId,
-        location: DiskLocation,
-    ) -> Option<DiskLocation> {
-        let wanted = self.pool_of_disk(disk)?;
-        let is_usual = wanted.is_default() && location == DiskLocation::new(Some(wanted));
-        (!is_usual).then_some(location)
+            .filter_map(move |disk| Some((disk, kind_of_copy(self, disk, node)?)))
     }
 
     /// Returns true if the state should learn the place in which a node has found its copy of a disk. Files that a failover
@@ -83,7 +59,7 @@ impl State {
         if found.is_none() && self.has_left_files(disk, node) {
             return false;
         }
-        let record = found.and_then(|it| self.record_of_location(disk, it.clone()));
+        let record = found.and_then(|it| record_of_location(self, disk, it.clone()));
         record.as_ref() != self.pools.location(node, disk)
     }
 
@@ -91,7 +67,7 @@ impl State {
     pub fn misplaced_copy(&self, disk: DiskId, node: NodeId) -> Option<&DiskLocation> {
         let location = self.pools.location(node, disk)?;
         let wanted = self.pool_of_disk(disk)?;
-        self.kind_of_copy(disk, node)?;
+        kind_of_copy(self, disk, node)?;
         (location.pool != Some(wanted)).then_some(location)
     }
 
@@ -101,7 +77,7 @@ impl State {
         if self.misplaced_copy(disk, me)?.is_lost {
             return None;
         }
-        let kind = self.kind_of_copy(disk, me)?;
+        let kind = kind_of_copy(self, disk, me)?;
         let vm = match self.storage.volumes.get(&disk) {
             Some(volume) => volume.vm,
             None => Some(disk.owning_vm()),
@@ -131,4 +107,28 @@ impl State {
         let vm = vm.filter(|_| kind != CopyKind::Replica);
         Some(Relocation { kind, vm, to })
     }
+}
+
+fn kind_of_copy(state: &State, disk: DiskId, node: NodeId) -> Option<CopyKind> {
+    let is_own =
+        state.node_of_disk(disk) == Some(node) && !state.storage.promotions.contains_key(&disk);
+    if is_own && state.storage.volumes.contains_key(&disk) {
+        return Some(CopyKind::Volume);
+    }
+    if is_own {
+        return Some(CopyKind::Vm);
+    }
+    let is_wanted = state.replica(disk, node).is_some_and(Replica::is_wanted);
+    is_wanted.then_some(CopyKind::Replica)
+}
+
+/// Returns the record that the state keeps of a copy at a location. The usual one in the data directory has none.
+pub(super) fn record_of_location(
+    state: &State,
+    disk: DiskId,
+    location: DiskLocation,
+) -> Option<DiskLocation> {
+    let wanted = state.pool_of_disk(disk)?;
+    let is_usual = wanted.is_default() && location == DiskLocation::new(Some(wanted));
+    (!is_usual).then_some(location)
 }

@@ -2,8 +2,8 @@
 
 use super::record::{Project, ProjectImage};
 use crate::limits::{self, Checked, PROJECTS_MAX, PUBLISH_MAX, check_limit, impossible, listed};
-use crate::vm::Outbound;
-use crate::{Answer, ImageId, Outcome, ProjectName, Rejection, State, UnixMs};
+use crate::vm::{self, Outbound};
+use crate::{Answer, ImageId, Outcome, ProjectName, Rejection, State, UnixMs, image};
 
 /// Last labels of the names under which ssh and DNS know guests.
 const RESERVED_NAMES: [&str; 2] = ["blixard", "internal"];
@@ -49,7 +49,7 @@ impl State {
         )?;
         let present = self.teams.projects.get(name).map(|it| &it.devices);
         self.check_added_devices(&project.devices, present)?;
-        self.check_granted_pools(project)?;
+        check_granted_pools(self, project)?;
         for lan in &project.lans {
             self.lan(lan)?;
         }
@@ -68,7 +68,7 @@ impl State {
         }
         let vms = self.vms_of_project(name.as_str(), None);
         let affected = vms.filter(|vm| {
-            !self.is_leaving(vm) && project.check_allowances(&self.definition(vm)).is_err()
+            !vm::is_leaving(self, vm) && project.check_allowances(&self.definition(vm)).is_err()
         });
         match listed(affected.map(|vm| &vm.name)) {
             vms if vms.is_empty() => Ok(()),
@@ -77,124 +77,134 @@ impl State {
             )),
         }
     }
+}
 
-    /// Checks that each pool which a project is about to get exists.
-    fn check_granted_pools(&self, project: &Project) -> Checked {
-        limits::at_most("pools", project.pools.len(), limits::POOLS_PER_NODE_MAX)?;
-        let present = self.teams.projects.get(&project.name);
-        for pool in &project.pools {
-            if pool.is_default() {
-                return limits::invalid(
-                    "each project may use pool default: limit its use with --disk".to_owned(),
-                );
-            }
-            let is_kept = present.is_some_and(|present| present.pools.contains(pool));
-            if !is_kept && self.pools.all().all(|known| known.definition.name != *pool) {
-                return impossible(format!(
-                    "no host has a pool named {pool}: add it with `blixard pool add`"
-                ));
-            }
-        }
-        Ok(())
-    }
-
-    pub(crate) fn define_project(&mut self, project: &Project, is_new: bool) -> Outcome {
-        self.check_project_definition(project, is_new)?;
-        let projects = &mut self.teams.projects;
-        if project.name.is_default() && !project.has_quota() {
-            projects.remove(&project.name);
-        } else {
-            projects.insert(project.name.clone(), project.clone());
-        }
-        Ok(Answer::Done)
-    }
-
-    pub(crate) fn delete_project(&mut self, name: &ProjectName) -> Outcome {
-        if name.is_default() {
-            return impossible("project default always exists".to_owned());
-        }
-        self.check_project(name)?;
-
-        let vms = self.vms_of_project(name.as_str(), None);
-        let volumes = self.storage.volumes.values().map(|it| &it.definition.name);
-        let volumes = volumes.filter(|volume| volume.project() == name.as_str());
-        let images = self.teams.image_projects.iter();
-        let images = images.filter(|(_, projects)| projects.contains(name));
-        let images = images.filter_map(|(id, _)| self.image_as_in(name.as_str(), *id));
-        let objects = listed(
-            vms.map(|vm| format!("VM {}", vm.name))
-                .chain(volumes.map(|volume| format!("volume {volume}")))
-                .chain(images.map(|image| format!("image {}", image.name))),
-        );
-        if !objects.is_empty() {
-            return impossible(format!("project {name} has {objects}: delete them first"));
-        }
-
-        self.teams.projects.remove(name);
-        self.policies.by_project.remove(name);
-        for image in Vec::from_iter(self.teams.image_names.keys().copied()) {
-            self.forget_name_in(name, image);
-        }
-        self.teams
-            .rules
-            .retain(|_, rule| rule.project.as_ref() != Some(name));
-        self.retain_grants(|_, grant| grant.project.as_ref() != Some(name));
-        Ok(Answer::Done)
-    }
-
-    pub(crate) fn add_project_image(&mut self, added: &ProjectImage, at: UnixMs) -> Outcome {
-        let ProjectImage { project, image, .. } = added;
-        self.check_project(project)?;
-        if self.has_image_names() {
-            self.check_name_in(project.as_str(), image)?;
-        }
-        let listed = self.for_catalog(image);
-        let Some(known) = self.images.get(&image.id) else {
-            let answer = self.add_image_for(&listed, added.mode, added.architecture, at)?;
-            let projects = [project.clone()].into();
-            self.teams.image_projects.insert(image.id, projects);
-            self.set_name_in(project, image.id, &image.name);
-            return Ok(answer);
-        };
-
-        let is_new_to_project = !self.teams.has_image(project.as_str(), image.id);
-        if known.name != listed.name && is_new_to_project {
-            return impossible(
-                "another project has the same content under another name: ask an admin to import it for all projects"
-                    .to_owned(),
+/// Checks that each pool which a project is about to get exists.
+fn check_granted_pools(state: &State, project: &Project) -> Checked {
+    limits::at_most("pools", project.pools.len(), limits::POOLS_PER_NODE_MAX)?;
+    let present = state.teams.projects.get(&project.name);
+    for pool in &project.pools {
+        if pool.is_default() {
+            return limits::invalid(
+                "each project may use pool default: limit its use with --disk".to_owned(),
             );
         }
-        // Other projects rely on the boot mode and the architecture that the image has.
-        let answer = self.add_to_catalog(&listed, at)?;
-        if is_new_to_project {
-            let projects = self.teams.image_projects.entry(image.id).or_default();
-            projects.insert(project.clone());
-            self.set_name_in(project, image.id, &image.name);
+        let is_kept = present.is_some_and(|present| present.pools.contains(pool));
+        if !is_kept
+            && state
+                .pools
+                .all()
+                .all(|known| known.definition.name != *pool)
+        {
+            return impossible(format!(
+                "no host has a pool named {pool}: add it with `blixard pool add`"
+            ));
         }
-        Ok(answer)
+    }
+    Ok(())
+}
+
+pub(crate) fn define_project(state: &mut State, project: &Project, is_new: bool) -> Outcome {
+    state.check_project_definition(project, is_new)?;
+    let projects = &mut state.teams.projects;
+    if project.name.is_default() && !project.has_quota() {
+        projects.remove(&project.name);
+    } else {
+        projects.insert(project.name.clone(), project.clone());
+    }
+    Ok(Answer::Done)
+}
+
+pub(crate) fn delete_project(state: &mut State, name: &ProjectName) -> Outcome {
+    if name.is_default() {
+        return impossible("project default always exists".to_owned());
+    }
+    state.check_project(name)?;
+
+    let vms = state.vms_of_project(name.as_str(), None);
+    let volumes = state.storage.volumes.values().map(|it| &it.definition.name);
+    let volumes = volumes.filter(|volume| volume.project() == name.as_str());
+    let images = state.teams.image_projects.iter();
+    let images = images.filter(|(_, projects)| projects.contains(name));
+    let images = images.filter_map(|(id, _)| state.image_as_in(name.as_str(), *id));
+    let objects = listed(
+        vms.map(|vm| format!("VM {}", vm.name))
+            .chain(volumes.map(|volume| format!("volume {volume}")))
+            .chain(images.map(|image| format!("image {}", image.name))),
+    );
+    if !objects.is_empty() {
+        return impossible(format!("project {name} has {objects}: delete them first"));
     }
 
-    pub(crate) fn remove_project_image(&mut self, project: &ProjectName, id: ImageId) -> Outcome {
-        self.check_project(project)?;
-        let image = self.images.get(&id).ok_or(Rejection::UnknownImage)?;
-        let name = self.name_of_image_in(project.as_str(), image);
-        let Some(projects) = self.teams.image_projects.get(&id) else {
-            return Err(Rejection::NotAllowed(format!(
-                "all projects share image {name}: an operator of the whole cluster can delete it, without --project"
-            )));
-        };
-        if !projects.contains(project) {
-            return Err(Rejection::UnknownImage);
-        }
-        if projects.len() == 1 {
-            return self.delete_image(id);
-        }
-
-        self.check_image_unused(id, |other| other == project.as_str())?;
-        if let Some(projects) = self.teams.image_projects.get_mut(&id) {
-            projects.remove(project);
-        }
-        self.forget_name_in(project, id);
-        Ok(Answer::Done)
+    state.teams.projects.remove(name);
+    state.policies.by_project.remove(name);
+    for image in Vec::from_iter(state.teams.image_names.keys().copied()) {
+        state.forget_name_in(name, image);
     }
+    state
+        .teams
+        .rules
+        .retain(|_, rule| rule.project.as_ref() != Some(name));
+    state.retain_grants(|_, grant| grant.project.as_ref() != Some(name));
+    Ok(Answer::Done)
+}
+
+pub(crate) fn add_project_image(state: &mut State, added: &ProjectImage, at: UnixMs) -> Outcome {
+    let ProjectImage { project, image, .. } = added;
+    state.check_project(project)?;
+    if state.has_image_names() {
+        image::check_name_in(state, project.as_str(), image)?;
+    }
+    let listed = state.for_catalog(image);
+    let Some(known) = state.images.get(&image.id) else {
+        let answer = image::add_image_for(state, &listed, added.mode, added.architecture, at)?;
+        let projects = [project.clone()].into();
+        state.teams.image_projects.insert(image.id, projects);
+        state.set_name_in(project, image.id, &image.name);
+        return Ok(answer);
+    };
+
+    let is_new_to_project = !state.teams.has_image(project.as_str(), image.id);
+    if known.name != listed.name && is_new_to_project {
+        return impossible(
+            "another project has the same content under another name: ask an admin to import it for all projects"
+                .to_owned(),
+        );
+    }
+    // Other projects rely on the boot mode and the architecture that the image has.
+    let answer = state.add_to_catalog(&listed, at)?;
+    if is_new_to_project {
+        let projects = state.teams.image_projects.entry(image.id).or_default();
+        projects.insert(project.clone());
+        state.set_name_in(project, image.id, &image.name);
+    }
+    Ok(answer)
+}
+
+pub(crate) fn remove_project_image(
+    state: &mut State,
+    project: &ProjectName,
+    id: ImageId,
+) -> Outcome {
+    state.check_project(project)?;
+    let image = state.images.get(&id).ok_or(Rejection::UnknownImage)?;
+    let name = state.name_of_image_in(project.as_str(), image);
+    let Some(projects) = state.teams.image_projects.get(&id) else {
+        return Err(Rejection::NotAllowed(format!(
+            "all projects share image {name}: an operator of the whole cluster can delete it, without --project"
+        )));
+    };
+    if !projects.contains(project) {
+        return Err(Rejection::UnknownImage);
+    }
+    if projects.len() == 1 {
+        return image::delete_image(state, id);
+    }
+
+    state.check_image_unused(id, |other| other == project.as_str())?;
+    if let Some(projects) = state.teams.image_projects.get_mut(&id) {
+        projects.remove(project);
+    }
+    state.forget_name_in(project, id);
+    Ok(Answer::Done)
 }

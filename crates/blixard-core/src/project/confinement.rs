@@ -116,39 +116,39 @@ impl State {
                 .restricted_project(project)
                 .is_none_or(|own| own.pools.contains(pool))
     }
+}
 
-    /// Gives the volumes of a definition the VM's project, and limits what its guest reaches outside.
-    pub(crate) fn complete_in_project(&self, definition: &mut VmDefinition) {
-        let Some(project) = self.restricted_project(definition.name.project()) else {
-            return;
-        };
-        // A client that adds a volume by its short name does not see that the list has it.
-        let mut volumes = Vec::new();
-        for name in &definition.volumes {
-            let name = name.in_project(&project.name);
-            if !volumes.contains(&name) || volumes.len() > limits::VOLUMES_PER_VM_MAX {
-                volumes.push(name);
-            }
-        }
-        definition.volumes = volumes;
-
-        if !definition.network_cards.is_empty() && definition.card().is_private() {
-            let card = definition.card_mut();
-            card.outbound = project.capped(card.outbound);
+/// Gives the volumes of a definition the VM's project, and limits what its guest reaches outside.
+pub(crate) fn complete_in_project(state: &State, definition: &mut VmDefinition) {
+    let Some(project) = state.restricted_project(definition.name.project()) else {
+        return;
+    };
+    // A client that adds a volume by its short name does not see that the list has it.
+    let mut volumes = Vec::new();
+    for name in &definition.volumes {
+        let name = name.in_project(&project.name);
+        if !volumes.contains(&name) || volumes.len() > limits::VOLUMES_PER_VM_MAX {
+            volumes.push(name);
         }
     }
+    definition.volumes = volumes;
 
-    /// Checks that a definition stays within its project. This comes before checks whose texts name other objects.
-    pub(crate) fn check_confinement(&self, definition: &VmDefinition) -> Checked {
-        let project = definition.name.project();
-        self.check_project(&definition.name.project_name())?;
-        if let Some(other) = definition.volumes.iter().find(|it| it.project() != project) {
-            return Err(Rejection::UnknownVolume(other.clone()));
-        }
-        match self.restricted_project(project) {
-            Some(project) => project.check_allowances(definition),
-            None => Ok(()),
-        }
+    if !definition.network_cards.is_empty() && definition.card().is_private() {
+        let card = definition.card_mut();
+        card.outbound = project.capped(card.outbound);
+    }
+}
+
+/// Checks that a definition stays within its project. This comes before checks whose texts name other objects.
+pub(crate) fn check_confinement(state: &State, definition: &VmDefinition) -> Checked {
+    let project = definition.name.project();
+    state.check_project(&definition.name.project_name())?;
+    if let Some(other) = definition.volumes.iter().find(|it| it.project() != project) {
+        return Err(Rejection::UnknownVolume(other.clone()));
+    }
+    match state.restricted_project(project) {
+        Some(project) => project.check_allowances(definition),
+        None => Ok(()),
     }
 }
 

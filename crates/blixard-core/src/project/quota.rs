@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::record::{Project, ProjectUse};
 use crate::limits::Checked;
-use crate::vm::{Mebibytes, Policies, VmDefinition, VolumeDefinition};
+use crate::vm::{self, Mebibytes, Policies, VmDefinition, VolumeDefinition};
 use crate::{Rejection, State, VmId, VolumeName};
 
 /// Definition that counts in place of the recorded one, or in addition.
@@ -46,9 +46,9 @@ impl ProjectUse {
 impl State {
     /// Returns what each project uses. A project without VMs and volumes has no entry.
     pub fn project_uses(&self) -> BTreeMap<&str, ProjectUse> {
-        let mut detached = self.volume_definitions(|_| true);
+        let mut detached = volume_definitions(self, |_| true);
         let mut uses: BTreeMap<&str, ProjectUse> = BTreeMap::new();
-        for vm in self.vms.values().filter(|vm| !self.is_leaving(vm)) {
+        for vm in self.vms.values().filter(|vm| !vm::is_leaving(self, vm)) {
             let used = uses.entry(vm.name.project()).or_default();
             used.add_vm(
                 &self.definition(vm),
@@ -65,84 +65,91 @@ impl State {
 
     /// Returns what one project uses.
     pub fn project_use(&self, project: &str) -> ProjectUse {
-        self.use_with(project, Planned::Nothing)
-    }
-
-    fn volume_definitions(&self, is_selected: impl Fn(&VolumeName) -> bool) -> Volumes<'_> {
-        let all = self.storage.volumes.values().map(|it| &it.definition);
-        all.filter(|it| is_selected(&it.name))
-            .map(|it| (&it.name, it))
-            .collect()
-    }
-
-    fn use_with(&self, project: &str, planned: Planned<'_>) -> ProjectUse {
-        let mut detached = self.volume_definitions(|name| name.project() == project);
-        let mut used = ProjectUse::default();
-        let mut replaced = None;
-        let mut policies = &self.policies;
-        match planned {
-            Planned::Nothing => {}
-            Planned::Volume(volume) => drop(detached.insert(&volume.name, volume)),
-            Planned::Vm(id, definition) => {
-                let kept = self.kept_replicas_after(id, definition, policies);
-                let replicas = policies.replicas_wanted(definition, kept);
-                used.add_vm(definition, replicas, &mut detached);
-                replaced = Some(id);
-            }
-            Planned::Policies(planned) => policies = planned,
-        }
-
-        // The node of a deleted VM may be lost, and that must not keep its project from making another.
-        for vm in self.vms_of_project(project, None) {
-            if !self.is_leaving(vm) && Some(vm.id) != replaced {
-                let definition = self.definition(vm);
-                let replicas = policies.replicas_wanted(&definition, policies.kept_replicas(vm.id));
-                used.add_vm(&definition, replicas, &mut detached);
-            }
-        }
-        for volume in detached.values() {
-            used.add_disks(volume.size.0, volume.replicas);
-        }
-        used
-    }
-
-    /// Checks a VM whose definition is within its own limits.
-    pub(crate) fn check_vm_quota(&self, id: VmId, definition: &VmDefinition) -> Checked {
-        self.check_quota(definition.name.project(), Planned::Vm(id, definition))
+        use_with(self, project, Planned::Nothing)
     }
 
     /// Checks a volume whose definition is within its own limits.
     pub(crate) fn check_volume_quota(&self, definition: &VolumeDefinition) -> Checked {
-        self.check_quota(definition.name.project(), Planned::Volume(definition))
+        check_quota(self, definition.name.project(), Planned::Volume(definition))
     }
+}
 
-    /// Checks the replicas that the VMs of a project would have by these policies.
-    pub(crate) fn check_policy_quota(&self, project: &str, policies: &Policies) -> Checked {
-        self.check_quota(project, Planned::Policies(policies))
-    }
+fn volume_definitions<'a>(
+    state: &'a State,
+    is_selected: impl Fn(&VolumeName) -> bool,
+) -> Volumes<'a> {
+    let all = state.storage.volumes.values().map(|it| &it.definition);
+    all.filter(|it| is_selected(&it.name))
+        .map(|it| (&it.name, it))
+        .collect()
+}
 
-    fn check_quota(&self, name: &str, planned: Planned<'_>) -> Checked {
-        let Some(project) = self.teams.projects.get(name).filter(|it| it.has_quota()) else {
-            return Ok(());
-        };
-        let before = limited_sums(project, self.project_use(name));
-        let after = limited_sums(project, self.use_with(name, planned));
-        for (before, after) in before.into_iter().zip(after) {
-            // An admin may have lowered the limit. The project can still change all that does not need more.
-            if let Some(limit) = after.limit
-                && after.sum > limit.max(before.sum)
-            {
-                let LimitedSum { unit, flag, .. } = after;
-                return Err(Rejection::OverQuota(format!(
-                    "project {name} would have {} {unit}, and its limit is {}: delete something, or ask an admin for \
-                     `blixard project set {name} {flag} {0}`",
-                    (after.text)(after.sum),
-                    (after.text)(limit),
-                )));
-            }
+fn use_with(state: &State, project: &str, planned: Planned<'_>) -> ProjectUse {
+    let mut detached = volume_definitions(state, |name| name.project() == project);
+    let mut used = ProjectUse::default();
+    let mut replaced = None;
+    let mut policies = &state.policies;
+    match planned {
+        Planned::Nothing => {}
+        Planned::Volume(volume) => drop(detached.insert(&volume.name, volume)),
+        Planned::Vm(id, definition) => {
+            let kept = state.kept_replicas_after(id, definition, policies);
+            let replicas = policies.replicas_wanted(definition, kept);
+            used.add_vm(definition, replicas, &mut detached);
+            replaced = Some(id);
         }
-        Ok(())
+        Planned::Policies(planned) => policies = planned,
     }
+
+    // The node of a deleted VM may be lost, and that must not keep its project from making another.
+    for vm in state.vms_of_project(project, None) {
+        if !vm::is_leaving(state, vm) && Some(vm.id) != replaced {
+            let definition = state.definition(vm);
+            let replicas = policies.replicas_wanted(&definition, policies.kept_replicas(vm.id));
+            used.add_vm(&definition, replicas, &mut detached);
+        }
+    }
+    for volume in detached.values() {
+        used.add_disks(volume.size.0, volume.replicas);
+    }
+    used
+}
+
+/// Checks a VM whose definition is within its own limits.
+pub(crate) fn check_vm_quota(state: &State, id: VmId, definition: &VmDefinition) -> Checked {
+    check_quota(
+        state,
+        definition.name.project(),
+        Planned::Vm(id, definition),
+    )
+}
+
+/// Checks the replicas that the VMs of a project would have by these policies.
+pub(crate) fn check_policy_quota(state: &State, project: &str, policies: &Policies) -> Checked {
+    check_quota(state, project, Planned::Policies(policies))
+}
+
+fn check_quota(state: &State, name: &str, planned: Planned<'_>) -> Checked {
+    let Some(project) = state.teams.projects.get(name).filter(|it| it.has_quota()) else {
+        return Ok(());
+    };
+    let before = limited_sums(project, state.project_use(name));
+    let after = limited_sums(project, use_with(state, name, planned));
+    for (before, after) in before.into_iter().zip(after) {
+        // An admin may have lowered the limit. The project can still change all that does not need more.
+        if let Some(limit) = after.limit
+            && after.sum > limit.max(before.sum)
+        {
+            let LimitedSum { unit, flag, .. } = after;
+            return Err(Rejection::OverQuota(format!(
+                "project {name} would have {} {unit}, and its limit is {}: delete something, or ask an admin for \
+                 `blixard project set {name} {flag} {0}`",
+                (after.text)(after.sum),
+                (after.text)(limit),
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// One sum of a project beside its limit.

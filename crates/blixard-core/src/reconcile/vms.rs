@@ -11,7 +11,7 @@ use crate::disk::Volume;
 use crate::limits::REASON_BYTES_MAX;
 use crate::migration::{Migration, MoveChange, MoveStage, MoveStep};
 use crate::vm::{GuestHalt, Observed, Phase, Placement, Power, RestartPolicy, Vm, VmDefinition};
-use crate::{Change, DiskId, ImageId, ImageName, NodeId, State, UnixMs, VmId};
+use crate::{Change, DiskId, ImageId, ImageName, NodeId, State, UnixMs, VmId, copies};
 
 /// Advice that follows the reason why a vm's folder cannot be used. Only a person can judge whether its disk is intact.
 const DAMAGED_ADVICE: &str = ". Its disk is left as it is in the vm's folder: restore that file, or delete the vm to give the disk up";
@@ -473,7 +473,7 @@ impl VmContext<'_> {
             self.plan.look_again(start);
             return self.report(run, restarts, Phase::Preparing, None);
         }
-        if self.state.awaits_image_of_disk(self.vm.id, self.me) {
+        if copies::awaits_image_of_disk(self.state, self.vm.id, self.me) {
             return self.report(run, restarts, Phase::Preparing, None);
         }
         if let Some(phase) = self.obstacle_of_disks() {

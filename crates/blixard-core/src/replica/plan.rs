@@ -65,14 +65,14 @@ impl State {
         let mut choice = Choice {
             present,
             reachable,
-            used: self.space_of_nodes(),
+            used: space_of_nodes(self),
         };
 
         let groups = ids.into_iter().filter_map(|id| self.disk_group(id));
         let settled =
             groups.filter(|group| group.node.is_some() && self.promotion_of(group).is_none());
         let change = |group: DiskGroup| {
-            let mut nodes = self.replica_nodes(&group, &mut choice);
+            let mut nodes = replica_nodes(self, &group, &mut choice);
             let is_needed =
                 |node: &NodeId| !is_in_reach(&group) || self.is_collected_from(&group, *node);
             nodes.extend(self.replicas_of(&group).into_keys().filter(is_needed));
@@ -97,117 +97,120 @@ impl State {
         salvages.any(|it| Some(it.vm) == group.vm() && it.at.node == node && it.saved.is_some())
             && self.replica(group.id, node).is_some_and(Replica::is_whole)
     }
+}
 
-    fn space_of_nodes(&self) -> BTreeMap<NodeId, Space> {
-        self.nodes
-            .keys()
-            .map(|node| (*node, self.space_on(*node)))
-            .collect()
-    }
+fn space_of_nodes(state: &State) -> BTreeMap<NodeId, Space> {
+    state
+        .nodes
+        .keys()
+        .map(|node| (*node, state.space_on(*node)))
+        .collect()
+}
 
-    /// Returns the nodes that would have the replicas of a group if only these counted.
-    pub(crate) fn replica_nodes_among(
-        &self,
-        group: &DiskGroup,
-        nodes: &BTreeSet<NodeId>,
-    ) -> BTreeSet<NodeId> {
-        self.replica_nodes(
-            group,
-            &mut Choice {
-                present: nodes,
-                reachable: nodes,
-                used: self.space_of_nodes(),
-            },
+/// Returns the nodes that would have the replicas of a group if only these counted.
+pub(crate) fn replica_nodes_among(
+    state: &State,
+    group: &DiskGroup,
+    nodes: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    replica_nodes(
+        state,
+        group,
+        &mut Choice {
+            present: nodes,
+            reachable: nodes,
+            used: space_of_nodes(state),
+        },
+    )
+}
+
+fn replica_nodes(state: &State, group: &DiskGroup, choice: &mut Choice<'_>) -> BTreeSet<NodeId> {
+    let existing = state.replicas_of(group);
+    let wanted = usize::from(group.replicas);
+    let mut ranked: Vec<NodeId> = existing
+        .keys()
+        .copied()
+        .filter(|node| choice.present.contains(node) && has_hardware_for(state, group, *node))
+        .collect();
+    let has_first_disk = |node| {
+        state
+            .replica(group.disks[0].id, node)
+            .is_some_and(Replica::is_whole)
+    };
+    ranked.sort_by_key(|node| {
+        (
+            !existing[node].is_whole(),
+            !has_first_disk(*node),
+            !choice.reachable.contains(node),
+            existing[node].is_behind(),
         )
-    }
+    });
+    let mut chosen: BTreeSet<NodeId> = ranked.into_iter().take(wanted).collect();
 
-    fn replica_nodes(&self, group: &DiskGroup, choice: &mut Choice<'_>) -> BTreeSet<NodeId> {
-        let existing = self.replicas_of(group);
-        let wanted = usize::from(group.replicas);
-        let mut ranked: Vec<NodeId> = existing
-            .keys()
-            .copied()
-            .filter(|node| choice.present.contains(node) && self.has_hardware_for(group, *node))
-            .collect();
-        let has_first_disk = |node| {
-            self.replica(group.disks[0].id, node)
-                .is_some_and(Replica::is_whole)
+    while chosen.len() < wanted {
+        let pairs = |node: NodeId| {
+            state.pairs_in_zones(chosen.iter().copied().chain(group.node).chain([node]))
         };
-        ranked.sort_by_key(|node| {
-            (
-                !existing[node].is_whole(),
-                !has_first_disk(*node),
-                !choice.reachable.contains(node),
-                existing[node].is_behind(),
-            )
+        let needs = state.space_of_group(group);
+        let fitting = choice.used.iter().filter(|(node, used)| {
+            let is_new = Some(**node) != group.node && !chosen.contains(node);
+            is_new
+                && state.check_pools(&state.nodes[*node], used, &needs).is_ok()
+                && choice.reachable.contains(node)
+                && may_copy_to(state, group, **node)
         });
-        let mut chosen: BTreeSet<NodeId> = ranked.into_iter().take(wanted).collect();
-
-        while chosen.len() < wanted {
-            let pairs = |node: NodeId| {
-                self.pairs_in_zones(chosen.iter().copied().chain(group.node).chain([node]))
-            };
-            let needs = self.space_of_group(group);
-            let fitting = choice.used.iter().filter(|(node, used)| {
-                let is_new = Some(**node) != group.node && !chosen.contains(node);
-                is_new
-                    && self.check_pools(&self.nodes[*node], used, &needs).is_ok()
-                    && choice.reachable.contains(node)
-                    && self.may_copy_to(group, **node)
-            });
-            let rank = |(node, used): (&NodeId, &Space)| {
-                let free_mib = self.free_mib_for(&self.nodes[node], used, &needs);
-                (
-                    pairs(*node),
-                    self.fallbacks_for(group, *node),
-                    Reverse(free_mib),
-                    *node,
-                )
-            };
-            let Some((.., node)) = fitting.map(rank).min() else {
-                break;
-            };
-            choice.used.entry(node).or_default().add_all(&needs);
-            chosen.insert(node);
-        }
-
-        let is_whole = |node: &NodeId| existing.get(node).is_some_and(|replica| replica.is_whole());
-        if chosen.len() < wanted || !chosen.iter().all(is_whole) {
-            chosen.extend(existing.keys());
-        }
-        chosen.extend(group.destination);
-        chosen
-    }
-
-    fn fallbacks_for(&self, group: &DiskGroup, node: NodeId) -> Fallbacks {
-        match self.vm_with_disk(group.id) {
-            Some(vm) => self.fallbacks_on(node, &self.definition(vm)),
-            None => Fallbacks::default(),
-        }
-    }
-
-    /// Returns false if a host has reported that it cannot run a group's VM, or any VM, or if it lacks a pool.
-    fn has_hardware_for(&self, group: &DiskGroup, node: NodeId) -> bool {
-        match self.vm_with_disk(group.id) {
-            Some(vm) => self
-                .missing_hardware(node, vm, &self.definition(vm))
-                .is_empty(),
-            None => {
-                let pool = self.pool_of_disk(group.id).unwrap_or_default();
-                !self.host_lacks(node, HostFeature::Guests)
-                    && self.missing_pool(node, &pool).is_none()
-            }
-        }
-    }
-
-    /// Returns true if a node can run a group's VM, and has its image or can get it.
-    fn may_copy_to(&self, group: &DiskGroup, node: NodeId) -> bool {
-        let Some((vm, node)) = self.vm_with_disk(group.id).zip(self.nodes.get(&node)) else {
-            return self.has_hardware_for(group, node);
+        let rank = |(node, used): (&NodeId, &Space)| {
+            let free_mib = state.free_mib_for(&state.nodes[node], used, &needs);
+            (
+                pairs(*node),
+                fallbacks_for(state, group, *node),
+                Reverse(free_mib),
+                *node,
+            )
         };
-        let definition = self.definition(vm);
-        placement::check_labels(&definition, node).is_ok()
-            && self.check_host(node.id, vm, &definition).is_ok()
-            && self.image_for(node, vm, |_| true).is_ok()
+        let Some((.., node)) = fitting.map(rank).min() else {
+            break;
+        };
+        choice.used.entry(node).or_default().add_all(&needs);
+        chosen.insert(node);
     }
+
+    let is_whole = |node: &NodeId| existing.get(node).is_some_and(|replica| replica.is_whole());
+    if chosen.len() < wanted || !chosen.iter().all(is_whole) {
+        chosen.extend(existing.keys());
+    }
+    chosen.extend(group.destination);
+    chosen
+}
+
+fn fallbacks_for(state: &State, group: &DiskGroup, node: NodeId) -> Fallbacks {
+    match state.vm_with_disk(group.id) {
+        Some(vm) => state.fallbacks_on(node, &state.definition(vm)),
+        None => Fallbacks::default(),
+    }
+}
+
+/// Returns false if a host has reported that it cannot run a group's VM, or any VM, or if it lacks a pool.
+fn has_hardware_for(state: &State, group: &DiskGroup, node: NodeId) -> bool {
+    match state.vm_with_disk(group.id) {
+        Some(vm) => state
+            .missing_hardware(node, vm, &state.definition(vm))
+            .is_empty(),
+        None => {
+            let pool = state.pool_of_disk(group.id).unwrap_or_default();
+            !state.host_lacks(node, HostFeature::Guests)
+                && state.missing_pool(node, &pool).is_none()
+        }
+    }
+}
+
+/// Returns true if a node can run a group's VM, and has its image or can get it.
+fn may_copy_to(state: &State, group: &DiskGroup, node: NodeId) -> bool {
+    let Some((vm, node)) = state.vm_with_disk(group.id).zip(state.nodes.get(&node)) else {
+        return has_hardware_for(state, group, node);
+    };
+    let definition = state.definition(vm);
+    placement::check_labels(&definition, node).is_ok()
+        && state.check_host(node.id, vm, &definition).is_ok()
+        && state.image_for(node, vm, |_| true).is_ok()
 }

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::disk::{DiskGroup, Promotion, Replica};
+use crate::disk::{self, DiskGroup, Promotion, Replica};
 use crate::limits::{self, Checked};
 use crate::point::PointLogin;
 use crate::vm::{Vm, VmDefinition};
-use crate::{DiskId, NodeId, PointId, Rejection, State};
+use crate::{DiskId, NodeId, PointId, Rejection, State, placement};
 
 impl State {
     pub(crate) fn replicas_for_failover(&self, vm: &Vm) -> BTreeMap<NodeId, Replica> {
@@ -38,26 +38,18 @@ impl State {
         Some(group).filter(|group| !group.disks.is_empty())
     }
 
-    /// Checks the same for a time at which the guest of the group has ended.
-    pub(crate) fn check_replica_can_take_over(&self, group: &DiskGroup, to: NodeId) -> Checked {
-        self.check_has_replica(group, to)?;
-        match group.vm().and_then(|vm| self.vms.get(&vm)) {
-            Some(vm) => self.check_can_run(vm, &self.definition(vm), to),
-            None => Ok(()),
-        }
-    }
-
     /// Checks that a node can run a VM, apart from the space for its disks.
     pub(crate) fn check_can_run(&self, vm: &Vm, definition: &VmDefinition, to: NodeId) -> Checked {
         let node = self.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
         if self.is_fenced(to) {
             return Err(Rejection::Impossible(format!("node {to} is fenced")));
         }
-        self.can_take_over_as(node, vm, definition)
-            .map_err(|reason| Rejection::DoesNotFit {
+        placement::can_take_over_as(self, node, vm, definition).map_err(|reason| {
+            Rejection::DoesNotFit {
                 node: to,
                 reason: reason.to_string(),
-            })
+            }
+        })
     }
 
     pub(crate) fn check_has_replica(&self, group: &DiskGroup, to: NodeId) -> Checked {
@@ -93,35 +85,44 @@ impl State {
         }
         Ok(())
     }
+}
 
-    pub(super) fn end_promotion(
-        &mut self,
-        promotion: Promotion,
-        snapshots: &[PointId],
-        login: Option<PointLogin>,
-    ) -> Checked {
-        let waiting = self
-            .storage
-            .promotions
-            .iter()
-            .filter(|(_, known)| **known == promotion);
-        let disks: Vec<DiskId> = waiting.map(|(disk, _)| *disk).collect();
-        if disks.is_empty() {
-            return Err(Rejection::Impossible(format!(
-                "no disk waits for the promotion {}",
-                promotion.id
-            )));
-        }
-
-        for disk in disks {
-            self.storage.promotions.remove(&disk);
-            self.forget_replica(disk, promotion.node);
-            let vm = disk.owning_vm();
-            if self.vms.contains_key(&vm) {
-                self.record_restore(vm, promotion.node, login);
-                self.keep_snapshots(vm, snapshots);
-            }
-        }
-        Ok(())
+/// Checks the same for a time at which the guest of the group has ended.
+pub(crate) fn check_replica_can_take_over(state: &State, group: &DiskGroup, to: NodeId) -> Checked {
+    state.check_has_replica(group, to)?;
+    match group.vm().and_then(|vm| state.vms.get(&vm)) {
+        Some(vm) => state.check_can_run(vm, &state.definition(vm), to),
+        None => Ok(()),
     }
+}
+
+pub(super) fn end_promotion(
+    state: &mut State,
+    promotion: Promotion,
+    snapshots: &[PointId],
+    login: Option<PointLogin>,
+) -> Checked {
+    let waiting = state
+        .storage
+        .promotions
+        .iter()
+        .filter(|(_, known)| **known == promotion);
+    let disks: Vec<DiskId> = waiting.map(|(disk, _)| *disk).collect();
+    if disks.is_empty() {
+        return Err(Rejection::Impossible(format!(
+            "no disk waits for the promotion {}",
+            promotion.id
+        )));
+    }
+
+    for disk in disks {
+        state.storage.promotions.remove(&disk);
+        disk::forget_replica(state, disk, promotion.node);
+        let vm = disk.owning_vm();
+        if state.vms.contains_key(&vm) {
+            state.record_restore(vm, promotion.node, login);
+            state.keep_snapshots(vm, snapshots);
+        }
+    }
+    Ok(())
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::FeatureLevel;
-use crate::disk::{DiskGroup, Failover, Replica, Salvage, StorageReport};
+use crate::disk::{self, DiskGroup, Failover, Replica, Salvage, StorageReport};
 use crate::lease::AvailabilityEventKind;
 use crate::limits::{self, EVENT_REASON_BYTES_MAX, SALVAGES_PER_VM_MAX, SNAPSHOTS_PER_VM_MAX};
 use crate::point::{JobTask, Point, PointVolume, Snapshot, SnapshotName};
@@ -48,7 +48,7 @@ impl State {
         // A node that has yet to promote its replica may have the last copy of a snapshot, too.
         let is_fourth_level = self.level >= FeatureLevel::FOURTH;
         if is_fourth_level {
-            self.salvage_snapshots(vm, at, failover);
+            salvage_snapshots(self, vm, at, failover);
         }
         // The guest of a move writes before its node reports the promotion.
         let may_have_written =
@@ -83,39 +83,6 @@ impl State {
         self.storage.salvages.insert(failover.to.id, salvage);
     }
 
-    /// Records the snapshots of a VM as being on its old node. The promotion shows which of them the new node has.
-    fn salvage_snapshots(&mut self, vm: VmId, at: Placement, failover: &Failover) {
-        for snapshot in self.points_of(vm).snapshots.clone() {
-            let entry = self.storage.salvages.entry(snapshot.point.id);
-            entry.or_insert(Salvage::of_snapshot(vm, at, failover.point_at, snapshot));
-        }
-    }
-
-    /// Records the snapshots of a VM whose disk is lost as being in one of its replicas.
-    pub(crate) fn salvage_snapshots_of_replicas(&mut self, vm: VmId, failover: &Failover) {
-        let record = &self.vms[&vm];
-        let epoch = record.epoch;
-        match self.whole_replicas(record).first().copied() {
-            Some(node) => self.salvage_snapshots(vm, Placement { node, epoch }, failover),
-            None => self.add_lost_snapshots(vm, self.points_of(vm).snapshots.clone()),
-        }
-    }
-
-    /// Keeps the records of snapshots that a VM loses, for a later restore from the trash.
-    fn add_lost_snapshots(&mut self, vm: VmId, snapshots: impl IntoIterator<Item = Snapshot>) {
-        if self.level < FeatureLevel::FOURTH {
-            return;
-        }
-        for snapshot in snapshots {
-            let lost = self.storage.lost_snapshots.entry(vm).or_default();
-            lost.retain(|other| other.point.id != snapshot.point.id);
-            lost.push(snapshot);
-            if lost.len() > SNAPSHOTS_PER_VM_MAX {
-                lost.remove(0);
-            }
-        }
-    }
-
     /// Has the node of a VM look for its lost snapshots in a folder that has come back, from the trash or with a pool.
     pub(crate) fn seek_lost_snapshots(&mut self, vm: VmId, point_at: UnixMs) {
         let Some(at) = self.vms.get(&vm).and_then(|vm| vm.placement) else {
@@ -133,112 +100,11 @@ impl State {
             }
             let mut salvage = Salvage::of_snapshot(vm, at, point_at, snapshot);
             // The other nodes have been asked before.
-            while let Some(other) = self.next_source(&salvage) {
+            while let Some(other) = next_source(self, &salvage) {
                 salvage.missing_on.insert(other);
             }
             self.storage.salvages.entry(id).or_insert(salvage);
         }
-    }
-
-    /// Forgets the old files on a removed node.
-    pub(super) fn remove_salvages_on(&mut self, node: NodeId) {
-        let salvages = self.storage.salvages.iter();
-        let on_node = salvages.filter(|(_, salvage)| salvage.at.node == node);
-        for id in Vec::from_iter(on_node.map(|(id, _)| *id)) {
-            self.give_up_source(id);
-        }
-    }
-
-    /// Ends a salvage whose node lacks the files. An earlier snapshot is expected from the next node instead, because
-    /// nodes delete a snapshot that the state has forgotten.
-    fn give_up_source(&mut self, id: PointId) {
-        let Some(mut salvage) = self.storage.salvages.remove(&id) else {
-            return;
-        };
-        if let Some(next) = self.next_source(&salvage) {
-            salvage.missing_on.insert(salvage.at.node);
-            salvage.at.node = next;
-            self.storage.salvages.insert(id, salvage);
-        } else {
-            self.add_lost_snapshots(salvage.vm, salvage.into_snapshot());
-        }
-    }
-
-    /// Returns a further node that may have the earlier snapshot of a salvage. Lost nodes come last.
-    fn next_source(&self, salvage: &Salvage) -> Option<NodeId> {
-        salvage.name.as_ref()?;
-        let replicas = self.storage.replicas.get(&DiskId::of_vm(salvage.vm));
-        let with_replica = replicas.into_iter().flat_map(BTreeMap::keys).copied();
-        let salvages = self.storage.salvages.values();
-        let with_old_files = salvages
-            .filter(|other| other.vm == salvage.vm)
-            .map(|other| other.at.node);
-        let placement = self.vms.get(&salvage.vm)?.placement;
-
-        with_replica
-            .chain(with_old_files)
-            .chain(placement.map(|at| at.node))
-            .filter(|node| *node != salvage.at.node && !salvage.missing_on.contains(node))
-            .min_by_key(|node| (self.history.lost.contains(node), *node))
-    }
-
-    pub(super) fn report_salvaged(
-        &mut self,
-        id: PointId,
-        node: NodeId,
-        point: Option<&Point>,
-    ) -> Outcome {
-        let is_valid = |it: &&mut Salvage| {
-            it.at.node == node && it.saved.is_none() && point.is_none_or(|it| it.id == id)
-        };
-        let salvage = self
-            .storage
-            .salvages
-            .get_mut(&id)
-            .filter(is_valid)
-            .ok_or_else(|| unknown(id))?;
-        salvage.saved = point.cloned();
-        let vm = salvage.vm;
-        let disks: Vec<DiskId> = salvage.disks().collect();
-        if point.is_none() {
-            self.storage.salvages.remove(&id);
-        }
-
-        // The leader drops these replicas if others are enough.
-        for disk in disks {
-            let replica = match self.storage.volumes.get(&disk) {
-                Some(volume) if volume.node == Some(node) => continue,
-                None if disk != DiskId::of_vm(vm) => Replica::Dropped,
-                // The disks are intact, so the VM can return to them if its new node is lost as well.
-                _ if self.level >= FeatureLevel::FOURTH => {
-                    self.set_replica(disk, node, Replica::Lagging);
-                    continue;
-                }
-                _ => Replica::Copying,
-            };
-            self.add_replica(disk, node, replica);
-        }
-        Ok(Answer::Done)
-    }
-
-    pub(super) fn report_not_salvaged(
-        &mut self,
-        id: PointId,
-        node: NodeId,
-        reason: &str,
-    ) -> Outcome {
-        limits::at_most("bytes in a reason", reason.len(), EVENT_REASON_BYTES_MAX)?;
-        let salvage = self.storage.salvages.get(&id);
-        let vm = salvage
-            .filter(|salvage| salvage.at.node == node)
-            .ok_or_else(|| unknown(id))?
-            .vm;
-        let was_waiting = self.awaits_failover(&self.vms[&vm]);
-        self.give_up_source(id);
-        if was_waiting && !self.has_copy_for_failover(vm) {
-            self.forget_own_disk(vm);
-        }
-        Ok(Answer::Done)
     }
 
     /// Returns the snapshot that the node of a VM gets from an old one.
@@ -298,58 +164,6 @@ impl State {
         ))
     }
 
-    pub(super) fn report_collected(&mut self, id: PointId, node: NodeId) -> Outcome {
-        let (vm, snapshot) = self.snapshot_to_collect(id, node)?;
-        let is_earlier = self
-            .storage
-            .salvages
-            .remove(&id)
-            .is_some_and(|it| it.name.is_some());
-        let snapshots = &mut self.points.vms.entry(vm).or_default().snapshots;
-        let position = snapshots
-            .iter()
-            .position(|other| is_earlier && other.point.order() > snapshot.point.order());
-        snapshots.insert(position.unwrap_or(snapshots.len()), snapshot);
-        Ok(Answer::Done)
-    }
-
-    /// Forgets the old files of a VM that has lost its disk. They stay, because they may be all that is left of it.
-    fn leave_salvages_of(&mut self, vm: VmId) {
-        let ended: Vec<_> = self
-            .storage
-            .salvages
-            .extract_if(.., |_, salvage| salvage.vm == vm)
-            .collect();
-        for (_, salvage) in ended {
-            self.forget_replica(DiskId::of_vm(vm), salvage.at.node);
-            self.add_lost_snapshots(vm, salvage.into_snapshot());
-        }
-    }
-
-    /// Returns the event of a report about old files that is about to be applied.
-    pub(super) fn salvage_event(&self, node: NodeId, report: &StorageReport) -> Option<EventKind> {
-        let (id, what) = match report {
-            StorageReport::Collected(id) => (
-                id,
-                AvailabilityEventKind::Salvaged(self.snapshot_to_collect(*id, node).ok()?.1.name),
-            ),
-            StorageReport::NotSalvaged(id, reason) => {
-                (id, AvailabilityEventKind::NotSalvaged(reason.clone()))
-            }
-            _ => return None,
-        };
-        let salvage = self.storage.salvages.get(id)?;
-        let what = match (&salvage.name, what) {
-            (Some(_), AvailabilityEventKind::Salvaged(_)) => return None,
-            (Some(_), _) if self.next_source(salvage).is_some() => return None,
-            (Some(name), _) => {
-                AvailabilityEventKind::NotSalvaged(format!("snapshot {name} is lost"))
-            }
-            (None, what) => what,
-        };
-        self.vm_event(salvage.vm, salvage.at.node, what)
-    }
-
     /// Forgets what belongs to a VM's disk of which no whole copy is left.
     pub(crate) fn forget_own_disk(&mut self, vm: VmId) {
         // Without the record, the VM would start on an empty disk.
@@ -357,8 +171,8 @@ impl State {
         if !is_lost && !self.may_have_copy_in_trash(vm) {
             self.forget_disk_of(vm);
         }
-        self.add_lost_snapshots(vm, self.points_of(vm).snapshots.clone());
-        self.leave_salvages_of(vm);
+        add_lost_snapshots(self, vm, self.points_of(vm).snapshots.clone());
+        leave_salvages_of(self, vm);
         self.drop_replicas_of(DiskId::of_vm(vm));
         self.points
             .vms
@@ -366,4 +180,192 @@ impl State {
             .and_modify(|points| points.snapshots.clear());
         self.logins.unfinished.remove(&vm);
     }
+}
+
+/// Records the snapshots of a VM as being on its old node. The promotion shows which of them the new node has.
+fn salvage_snapshots(state: &mut State, vm: VmId, at: Placement, failover: &Failover) {
+    for snapshot in state.points_of(vm).snapshots.clone() {
+        let entry = state.storage.salvages.entry(snapshot.point.id);
+        entry.or_insert(Salvage::of_snapshot(vm, at, failover.point_at, snapshot));
+    }
+}
+
+/// Records the snapshots of a VM whose disk is lost as being in one of its replicas.
+pub(crate) fn salvage_snapshots_of_replicas(state: &mut State, vm: VmId, failover: &Failover) {
+    let record = &state.vms[&vm];
+    let epoch = record.epoch;
+    match state.whole_replicas(record).first().copied() {
+        Some(node) => salvage_snapshots(state, vm, Placement { node, epoch }, failover),
+        None => add_lost_snapshots(state, vm, state.points_of(vm).snapshots.clone()),
+    }
+}
+
+/// Keeps the records of snapshots that a VM loses, for a later restore from the trash.
+fn add_lost_snapshots(state: &mut State, vm: VmId, snapshots: impl IntoIterator<Item = Snapshot>) {
+    if state.level < FeatureLevel::FOURTH {
+        return;
+    }
+    for snapshot in snapshots {
+        let lost = state.storage.lost_snapshots.entry(vm).or_default();
+        lost.retain(|other| other.point.id != snapshot.point.id);
+        lost.push(snapshot);
+        if lost.len() > SNAPSHOTS_PER_VM_MAX {
+            lost.remove(0);
+        }
+    }
+}
+
+/// Forgets the old files on a removed node.
+pub(super) fn remove_salvages_on(state: &mut State, node: NodeId) {
+    let salvages = state.storage.salvages.iter();
+    let on_node = salvages.filter(|(_, salvage)| salvage.at.node == node);
+    for id in Vec::from_iter(on_node.map(|(id, _)| *id)) {
+        give_up_source(state, id);
+    }
+}
+
+/// Ends a salvage whose node lacks the files. An earlier snapshot is expected from the next node instead, because
+/// nodes delete a snapshot that the state has forgotten.
+fn give_up_source(state: &mut State, id: PointId) {
+    let Some(mut salvage) = state.storage.salvages.remove(&id) else {
+        return;
+    };
+    if let Some(next) = next_source(state, &salvage) {
+        salvage.missing_on.insert(salvage.at.node);
+        salvage.at.node = next;
+        state.storage.salvages.insert(id, salvage);
+    } else {
+        add_lost_snapshots(state, salvage.vm, salvage.into_snapshot());
+    }
+}
+
+/// Returns a further node that may have the earlier snapshot of a salvage. Lost nodes come last.
+fn next_source(state: &State, salvage: &Salvage) -> Option<NodeId> {
+    salvage.name.as_ref()?;
+    let replicas = state.storage.replicas.get(&DiskId::of_vm(salvage.vm));
+    let with_replica = replicas.into_iter().flat_map(BTreeMap::keys).copied();
+    let salvages = state.storage.salvages.values();
+    let with_old_files = salvages
+        .filter(|other| other.vm == salvage.vm)
+        .map(|other| other.at.node);
+    let placement = state.vms.get(&salvage.vm)?.placement;
+
+    with_replica
+        .chain(with_old_files)
+        .chain(placement.map(|at| at.node))
+        .filter(|node| *node != salvage.at.node && !salvage.missing_on.contains(node))
+        .min_by_key(|node| (state.history.lost.contains(node), *node))
+}
+
+pub(super) fn report_salvaged(
+    state: &mut State,
+    id: PointId,
+    node: NodeId,
+    point: Option<&Point>,
+) -> Outcome {
+    let is_valid = |it: &&mut Salvage| {
+        it.at.node == node && it.saved.is_none() && point.is_none_or(|it| it.id == id)
+    };
+    let salvage = state
+        .storage
+        .salvages
+        .get_mut(&id)
+        .filter(is_valid)
+        .ok_or_else(|| unknown(id))?;
+    salvage.saved = point.cloned();
+    let vm = salvage.vm;
+    let disks: Vec<DiskId> = salvage.disks().collect();
+    if point.is_none() {
+        state.storage.salvages.remove(&id);
+    }
+
+    // The leader drops these replicas if others are enough.
+    for disk in disks {
+        let replica = match state.storage.volumes.get(&disk) {
+            Some(volume) if volume.node == Some(node) => continue,
+            None if disk != DiskId::of_vm(vm) => Replica::Dropped,
+            // The disks are intact, so the VM can return to them if its new node is lost as well.
+            _ if state.level >= FeatureLevel::FOURTH => {
+                state.set_replica(disk, node, Replica::Lagging);
+                continue;
+            }
+            _ => Replica::Copying,
+        };
+        state.add_replica(disk, node, replica);
+    }
+    Ok(Answer::Done)
+}
+
+pub(super) fn report_not_salvaged(
+    state: &mut State,
+    id: PointId,
+    node: NodeId,
+    reason: &str,
+) -> Outcome {
+    limits::at_most("bytes in a reason", reason.len(), EVENT_REASON_BYTES_MAX)?;
+    let salvage = state.storage.salvages.get(&id);
+    let vm = salvage
+        .filter(|salvage| salvage.at.node == node)
+        .ok_or_else(|| unknown(id))?
+        .vm;
+    let was_waiting = state.awaits_failover(&state.vms[&vm]);
+    give_up_source(state, id);
+    if was_waiting && !state.has_copy_for_failover(vm) {
+        state.forget_own_disk(vm);
+    }
+    Ok(Answer::Done)
+}
+
+pub(super) fn report_collected(state: &mut State, id: PointId, node: NodeId) -> Outcome {
+    let (vm, snapshot) = state.snapshot_to_collect(id, node)?;
+    let is_earlier = state
+        .storage
+        .salvages
+        .remove(&id)
+        .is_some_and(|it| it.name.is_some());
+    let snapshots = &mut state.points.vms.entry(vm).or_default().snapshots;
+    let position = snapshots
+        .iter()
+        .position(|other| is_earlier && other.point.order() > snapshot.point.order());
+    snapshots.insert(position.unwrap_or(snapshots.len()), snapshot);
+    Ok(Answer::Done)
+}
+
+/// Forgets the old files of a VM that has lost its disk. They stay, because they may be all that is left of it.
+fn leave_salvages_of(state: &mut State, vm: VmId) {
+    let ended: Vec<_> = state
+        .storage
+        .salvages
+        .extract_if(.., |_, salvage| salvage.vm == vm)
+        .collect();
+    for (_, salvage) in ended {
+        disk::forget_replica(state, DiskId::of_vm(vm), salvage.at.node);
+        add_lost_snapshots(state, vm, salvage.into_snapshot());
+    }
+}
+
+/// Returns the event of a report about old files that is about to be applied.
+pub(super) fn salvage_event(
+    state: &State,
+    node: NodeId,
+    report: &StorageReport,
+) -> Option<EventKind> {
+    let (id, what) = match report {
+        StorageReport::Collected(id) => (
+            id,
+            AvailabilityEventKind::Salvaged(state.snapshot_to_collect(*id, node).ok()?.1.name),
+        ),
+        StorageReport::NotSalvaged(id, reason) => {
+            (id, AvailabilityEventKind::NotSalvaged(reason.clone()))
+        }
+        _ => return None,
+    };
+    let salvage = state.storage.salvages.get(id)?;
+    let what = match (&salvage.name, what) {
+        (Some(_), AvailabilityEventKind::Salvaged(_)) => return None,
+        (Some(_), _) if next_source(state, salvage).is_some() => return None,
+        (Some(name), _) => AvailabilityEventKind::NotSalvaged(format!("snapshot {name} is lost")),
+        (None, what) => what,
+    };
+    state.vm_event(salvage.vm, salvage.at.node, what)
 }

@@ -95,7 +95,7 @@ impl State {
         let task = match points.snapshot_of_period(policy, now) {
             // Only a newer snapshot lets an old one go. A failover would otherwise find neither of them.
             Some(made_at) => {
-                let copied_at = self.newest_copied_snapshot(vm, has_copy)?;
+                let copied_at = newest_copied_snapshot(self, vm, has_copy)?;
                 JobTask::DeleteSnapshot(expired_at(made_at.min(copied_at))?)
             }
             // Snapshots of an earlier schedule may fill the list, and would then never expire.
@@ -110,20 +110,6 @@ impl State {
         let mut job = Job::new(id, task);
         job.schedule = Some(policy);
         self.check_job(vm, &job, false).is_ok().then_some(job)
-    }
-
-    /// Returns the time of the newest scheduled snapshot that each whole replica of a VM has.
-    fn newest_copied_snapshot(
-        &self,
-        vm: &Vm,
-        has_copy: &dyn Fn(NodeId, PointId) -> bool,
-    ) -> Option<UnixMs> {
-        let replicas = self.whole_replicas(vm);
-        let snapshots = self.points_of(vm.id).scheduled_snapshots();
-        snapshots
-            .filter(|it| replicas.iter().all(|node| has_copy(*node, it.point.id)))
-            .map(|it| it.point.created_at)
-            .max()
     }
 
     /// Returns the reason why the schedule of a VM makes no snapshots, or why its last one has failed.
@@ -144,4 +130,18 @@ impl State {
         };
         checked.err().map(|rejection| rejection.to_string())
     }
+}
+
+/// Returns the time of the newest scheduled snapshot that each whole replica of a VM has.
+fn newest_copied_snapshot(
+    state: &State,
+    vm: &Vm,
+    has_copy: &dyn Fn(NodeId, PointId) -> bool,
+) -> Option<UnixMs> {
+    let replicas = state.whole_replicas(vm);
+    let snapshots = state.points_of(vm.id).scheduled_snapshots();
+    snapshots
+        .filter(|it| replicas.iter().all(|node| has_copy(*node, it.point.id)))
+        .map(|it| it.point.created_at)
+        .max()
 }

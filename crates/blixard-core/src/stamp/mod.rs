@@ -12,3 +12,5 @@ mod uptime;
 pub use order::{PointStamp, Stamp};
 pub use record::{DiskHistory, DiskUse, OwnCopy, StampReport};
 pub use uptime::{KeptTime, Uptime};
+
+pub(crate) use own::{is_promotion_interrupted, reread_stamp_in_pool};

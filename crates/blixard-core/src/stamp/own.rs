@@ -34,12 +34,6 @@ impl State {
         )
     }
 
-    pub(crate) fn is_promotion_interrupted(&self, disk: DiskId) -> bool {
-        let history = self.histories.get(&disk);
-        self.storage.promotions.contains_key(&disk)
-            && history.is_some_and(|history| history.is_promotion_interrupted)
-    }
-
     /// Records whether the pool of a copy was away since the copy was chosen for a promotion.
     pub(crate) fn set_promotion_interrupted(&mut self, disk: DiskId, is_interrupted: bool) {
         let is_pending = self.storage.promotions.contains_key(&disk);
@@ -60,13 +54,19 @@ impl State {
             self.set_own_copy(disk, OwnCopy::Unread);
         }
     }
+}
 
-    /// Does the same after a pool was out of sight. The pool may now have another copy than a user has accepted.
-    pub(crate) fn reread_stamp_in_pool(&mut self, disk: DiskId) {
-        if self.own_copy(disk) == Some(OwnCopy::Accepted) {
-            self.set_own_copy(disk, OwnCopy::Outdated);
-        }
-        self.reread_stamp(disk);
-        self.set_promotion_interrupted(disk, true);
+pub(crate) fn is_promotion_interrupted(state: &State, disk: DiskId) -> bool {
+    let history = state.histories.get(&disk);
+    state.storage.promotions.contains_key(&disk)
+        && history.is_some_and(|history| history.is_promotion_interrupted)
+}
+
+/// Does the same after a pool was out of sight. The pool may now have another copy than a user has accepted.
+pub(crate) fn reread_stamp_in_pool(state: &mut State, disk: DiskId) {
+    if state.own_copy(disk) == Some(OwnCopy::Accepted) {
+        state.set_own_copy(disk, OwnCopy::Outdated);
     }
+    state.reread_stamp(disk);
+    state.set_promotion_interrupted(disk, true);
 }

@@ -8,10 +8,15 @@
 //! or replicas of different releases would differ.
 
 use super::State;
-use crate::cluster::Actor;
+use crate::cluster::{self, Actor};
 use crate::lease::AvailabilityChange;
 use crate::limits::{self, ANSWERED_MAX};
-use crate::{Answer, Change, Command, NodeId, Outcome, Rejection, RequestKey, UnixMs};
+use crate::{
+    Answer, Change, Command, NodeId, Outcome, Rejection, RequestKey, UnixMs, access, attachment,
+    backup, copies, definition, device, disk, failover, history, host, image, job, lifecycle,
+    login, member, migration, network, notification, operation, policy, pool, replica, team, trash,
+    vm, volume,
+};
 
 impl State {
     /// Applies a command.
@@ -24,17 +29,17 @@ impl State {
             return answer;
         }
         // This comes before the change, because the name of a removed item is known only until then.
-        let entry = self.audit_entry(command);
-        let mut events = self.events_of(command);
-        let begun = self.operations_begun_by(command);
+        let entry = history::audit_entry(self, command);
+        let mut events = history::events_of(self, command);
+        let begun = operation::operations_begun_by(self, command);
         let outcome = self.execute(command);
         if let Some(entry) = entry {
-            self.keep_entry(entry, &outcome);
+            history::keep_entry(self, entry, &outcome);
         }
         if outcome.is_ok() {
-            events.extend(self.update_operations(command, begun));
-            self.record_events(command, &events);
-            self.notify(&events, command.at);
+            events.extend(operation::update_operations(self, command, begun));
+            history::record_events(self, command, &events);
+            notification::notify(self, &events, command.at);
         }
         if let Some(request) = command.request {
             while self.answered.len() >= ANSWERED_MAX {
@@ -71,7 +76,7 @@ impl State {
             settings,
         } = &command.change
         {
-            return self.init_cluster(*cluster, node, client, settings, at);
+            return cluster::init_cluster(self, *cluster, node, client, settings, at);
         }
         if self.cluster.is_none() {
             return Err(Rejection::NoCluster);
@@ -80,63 +85,63 @@ impl State {
         self.check_level(&command.change)?;
         match &command.change {
             Change::InitCluster { cluster, .. } => Err(Rejection::ClusterExists(*cluster)),
-            Change::ChangeSettings(settings) => self.change_settings(settings),
-            Change::CreateToken(token) => self.create_token(token, at),
-            Change::RevokeToken(id) => self.revoke_token(*id),
-            Change::AdmitNode { node, token } => self.admit_node(node, token.as_ref(), at),
+            Change::ChangeSettings(settings) => cluster::change_settings(self, settings),
+            Change::CreateToken(token) => cluster::create_token(self, token, at),
+            Change::RevokeToken(id) => cluster::revoke_token(self, *id),
+            Change::AdmitNode { node, token } => member::admit_node(self, node, token.as_ref(), at),
             Change::UpdateNode(node) => {
                 check_reporter(by, node.id)?;
-                self.update_node(node)
+                member::update_node(self, node)
             }
             Change::RemoveNode { node, force } => {
                 if *force {
-                    self.check_lease_ended(*node)?;
+                    failover::check_lease_ended(self, *node)?;
                 }
-                self.remove_node(*node, *force)
+                member::remove_node(self, *node, *force)
             }
-            Change::GrantClient(client) => self.grant_client(client, at),
-            Change::RevokeClient(key) => self.revoke_client(*key),
-            Change::AddImage(image) => self.add_image(image, at),
-            Change::DeleteImage(id) => self.delete_image(*id),
-            Change::WantCopy { image, node } => self.want_copy(*image, *node),
+            Change::GrantClient(client) => access::grant_client(self, client, at),
+            Change::RevokeClient(key) => access::revoke_client(self, *key),
+            Change::AddImage(image) => image::add_image(self, image, at),
+            Change::DeleteImage(id) => image::delete_image(self, *id),
+            Change::WantCopy { image, node } => image::want_copy(self, *image, *node),
             Change::ReportCopy {
                 image,
                 node,
                 present,
             } => {
                 check_reporter(by, *node)?;
-                self.report_copy(*image, *node, *present)
+                image::report_copy(self, *image, *node, *present)
             }
             Change::CreateVm {
                 id,
                 name,
                 spec,
                 start,
-            } => self.create_vm(*id, name, spec, *start, at),
-            Change::StartVm(id) => self.start_vm(*id),
-            Change::StopVm { id, timeout_ms } => self.stop_vm(*id, *timeout_ms),
-            Change::RestartVm { id, timeout_ms } => self.restart_vm(*id, *timeout_ms),
-            Change::DeleteVm(id) => self.delete_vm(*id, None),
+            } => definition::create_vm(self, *id, name, spec, *start, at),
+            Change::StartVm(id) => lifecycle::start_vm(self, *id),
+            Change::StopVm { id, timeout_ms } => lifecycle::stop_vm(self, *id, *timeout_ms),
+            Change::RestartVm { id, timeout_ms } => lifecycle::restart_vm(self, *id, *timeout_ms),
+            Change::DeleteVm(id) => lifecycle::delete_vm(self, *id, None),
             Change::PlaceVm { id, node, epoch } => self.place_vm(*id, *node, *epoch),
             Change::ReportVm { id, node, observed } => {
                 check_reporter(by, *node)?;
-                self.report_vm(*id, *node, observed, at)
+                lifecycle::report_vm(self, *id, *node, observed, at)
             }
             Change::ForgetVm { id, node, epoch } => {
                 check_reporter(by, *node)?;
-                self.forget_vm(*id, *node, *epoch)
+                lifecycle::forget_vm(self, *id, *node, *epoch)
             }
-            Change::Note(note) => self.note(by, note),
-            Change::SetDocumentsSecret(secret) => self.set_documents_secret(*secret),
+            Change::Note(note) => history::note(self, by, note),
+            Change::SetDocumentsSecret(secret) => cluster::set_documents_secret(self, *secret),
             Change::ReleaseCopy { image, node } => {
                 check_reporter(by, *node)?;
-                self.release_copy(*image, *node)
+                image::release_copy(self, *image, *node)
             }
             Change::Prefetch {
                 image,
                 node,
                 reason,
-            } => self.prefetch(*image, *node, reason, at),
+            } => image::prefetch(self, *image, *node, reason, at),
             Change::EndPrefetch {
                 image,
                 node,
@@ -145,7 +150,7 @@ impl State {
                 if *is_refused {
                     check_reporter(by, *node)?;
                 }
-                self.end_prefetch(*image, *node, is_refused.then_some(at))
+                image::end_prefetch(self, *image, *node, is_refused.then_some(at))
             }
             Change::RecordDeed {
                 node, deed, object, ..
@@ -158,7 +163,7 @@ impl State {
                 node, lost, after, ..
             } => {
                 check_reporter(by, *node)?;
-                self.recover(*node, lost, *after)
+                member::recover(self, *node, lost, *after)
             }
             Change::RecordBoot {
                 image,
@@ -166,11 +171,11 @@ impl State {
                 record,
             } => {
                 check_reporter(by, *node)?;
-                self.record_boot(*image, record)
+                image::record_boot(self, *image, record)
             }
-            Change::RaiseLevel { level } => self.raise_level(*level),
+            Change::RaiseLevel { level } => member::raise_level(self, *level),
             Change::AddImageWithMode { image, mode } => {
-                let answer = self.add_image(image, at)?;
+                let answer = image::add_image(self, image, at)?;
                 // The mode decides how the disks of vms are made, so it stays as it is once a vm uses the image.
                 if self.vms_using(image.id).next().is_none() {
                     self.boot_modes.insert(image.id, *mode);
@@ -181,8 +186,8 @@ impl State {
                 image,
                 mode,
                 architecture,
-            } => self.add_image_for(image, *mode, *architecture, at),
-            Change::ChangeVm { id, change } => self.change_vm(*id, change),
+            } => image::add_image_for(self, image, *mode, *architecture, at),
+            Change::ChangeVm { id, change } => definition::change_vm(self, *id, change),
             Change::ReportGuest {
                 id,
                 node,
@@ -190,21 +195,25 @@ impl State {
                 report,
             } => {
                 check_reporter(by, *node)?;
-                self.report_guest(*id, *node, *run, report)
+                vm::report_guest(self, *id, *node, *run, report)
             }
-            Change::AddRecipient { name, recipient } => self.add_recipient(name, recipient),
-            Change::RemoveRecipient(name) => self.remove_recipient(name),
-            Change::ReportDelivery { name, number } => self.report_delivery(name, *number),
+            Change::AddRecipient { name, recipient } => {
+                notification::add_recipient(self, name, recipient)
+            }
+            Change::RemoveRecipient(name) => notification::remove_recipient(self, name),
+            Change::ReportDelivery { name, number } => {
+                notification::report_delivery(self, name, *number)
+            }
             Change::ReportDisk {
                 node,
                 is_full,
                 free_mib,
             } => {
                 check_reporter(by, *node)?;
-                self.report_disk(*node, *is_full, *free_mib, at)
+                notification::report_disk(self, *node, *is_full, *free_mib, at)
             }
-            Change::DefineVm(command) => self.define_vm_by(by, command, at),
-            Change::DeleteVmAt { id, revision } => self.delete_vm(*id, Some(*revision)),
+            Change::DefineVm(command) => definition::define_vm_by(self, by, command, at),
+            Change::DeleteVmAt { id, revision } => lifecycle::delete_vm(self, *id, Some(*revision)),
             Change::ReportVmDisk {
                 disk,
                 node,
@@ -212,23 +221,23 @@ impl State {
                 present,
             } => {
                 check_reporter(by, *node)?;
-                self.report_vm_disk(*disk, *node, *epoch, *present)
+                disk::report_vm_disk(self, *disk, *node, *epoch, *present)
             }
-            Change::RotateLogins(secret) => self.rotate_logins(*secret),
+            Change::RotateLogins(secret) => login::rotate_logins(self, *secret),
             Change::ReportLogin {
                 id,
                 generation,
                 is_exclusive,
-            } => self.report_login(*id, *generation, *is_exclusive),
-            Change::AddTarget { name, target } => self.add_target(name, target),
-            Change::RemoveTarget(name) => self.remove_target(name),
-            Change::AddJob { id, job } => self.add_job(*id, job, at),
+            } => login::report_login(self, *id, *generation, *is_exclusive),
+            Change::AddTarget { name, target } => backup::add_target(self, name, target),
+            Change::RemoveTarget(name) => backup::remove_target(self, name),
+            Change::AddJob { id, job } => job::add_job(self, *id, job, at),
             Change::DefineVmFrom {
                 vm,
                 job,
                 source,
                 volumes,
-            } => self.define_vm_from(vm, *job, source, volumes, at),
+            } => operation::define_vm_from(self, vm, *job, source, volumes, at),
             Change::EndJob {
                 id,
                 node,
@@ -236,15 +245,17 @@ impl State {
                 result,
             } => {
                 check_reporter(by, *node)?;
-                self.end_job(*id, *node, *job, result, at)
+                operation::end_job(self, *id, *node, *job, result, at)
             }
-            Change::DefineVolume { id, definition } => self.define_volume(*id, definition, at),
-            Change::DeleteVolume(id) => self.delete_volume(*id),
-            Change::SetReplicas { group, nodes } => self.set_replicas(*group, nodes),
-            Change::FailOver(failover) => self.fail_over(failover),
+            Change::DefineVolume { id, definition } => {
+                volume::define_volume(self, *id, definition, at)
+            }
+            Change::DeleteVolume(id) => volume::delete_volume(self, *id),
+            Change::SetReplicas { group, nodes } => replica::set_replicas(self, *group, nodes),
+            Change::FailOver(failover) => failover::fail_over(self, failover),
             Change::ReportStorage { node, report } => {
                 check_reporter(by, *node)?;
-                self.report_storage(*node, report)
+                replica::report_storage(self, *node, report)
             }
             Change::Availability(change) => {
                 match change {
@@ -252,27 +263,29 @@ impl State {
                     AvailabilityChange::ReportWatchdog { node, .. } => check_reporter(by, *node)?,
                     _ => {}
                 }
-                self.change_availability(change, at)
+                failover::change_availability(self, change, at)
             }
-            Change::DefineLan(lan) => self.define_lan(lan),
-            Change::DeleteLan(name) => self.delete_lan(name),
-            Change::LabelNode(node, change) => self.label_node(*node, change),
-            Change::SetSubnet(subnet) => self.set_subnet(*subnet),
+            Change::DefineLan(lan) => network::define_lan(self, lan),
+            Change::DeleteLan(name) => network::delete_lan(self, name),
+            Change::LabelNode(node, change) => member::label_node(self, *node, change),
+            Change::SetSubnet(subnet) => network::set_subnet(self, *subnet),
             Change::ReportNetworks { node, networks } => {
                 check_reporter(by, *node)?;
-                self.report_networks(*node, networks)
+                network::report_networks(self, *node, networks)
             }
-            Change::ConnectClient { node, session } => self.connect_client(by, *node, *session),
-            Change::Move(change) => self.change_moves(change, by),
+            Change::ConnectClient { node, session } => {
+                network::connect_client(self, by, *node, *session)
+            }
+            Change::Move(change) => migration::change_moves(self, change, by),
             Change::ReportHostName { node, name } => {
                 check_reporter(by, *node)?;
-                self.name_host(*node, name)
+                member::name_host(self, *node, name)
             }
             Change::ReportRun { id, node, report } => {
                 check_reporter(by, *node)?;
-                self.report_run(*id, *node, report)
+                host::report_run(self, *id, *node, report)
             }
-            Change::CancelJobs(id) => self.cancel_points(*id, None, at),
+            Change::CancelJobs(id) => job::cancel_points(self, *id, None, at),
             Change::ReportHalt {
                 id,
                 node,
@@ -280,21 +293,23 @@ impl State {
                 halt,
             } => {
                 check_reporter(by, *node)?;
-                let answer = self.report_vm(*id, *node, observed, at)?;
+                let answer = lifecycle::report_vm(self, *id, *node, observed, at)?;
                 self.halts.insert(*id, *halt);
                 Ok(answer)
             }
-            Change::Operation(id, change) => self.change_operation(*id, change, command),
-            Change::Policy(change) => self.change_policy(by, change, at),
-            Change::Attachment(id, change) => self.change_attachments(*id, change),
-            Change::Pool(change) => self.change_pools(by, change),
-            Change::Device(change) => self.change_devices(by, change),
+            Change::Operation(id, change) => {
+                operation::change_operation(self, *id, change, command)
+            }
+            Change::Policy(change) => policy::change_policy(self, by, change, at),
+            Change::Attachment(id, change) => attachment::change_attachments(self, *id, change),
+            Change::Pool(change) => pool::change_pools(self, by, change),
+            Change::Device(change) => device::change_devices(self, by, change),
             Change::ReportStamp(node, report) => {
                 check_reporter(by, *node)?;
-                self.report_stamp(*node, report)
+                copies::report_stamp(self, *node, report)
             }
-            Change::Team(change) => self.change_teams(change, at),
-            Change::Trash(change) => self.change_trash(change, at),
+            Change::Team(change) => team::change_teams(self, change, at),
+            Change::Trash(change) => trash::change_trash(self, change, at),
             Change::RecordAccess { node, .. } => check_reporter(by, *node).map(|()| Answer::Done),
         }
     }
@@ -316,7 +331,7 @@ impl State {
                 "only the nodes of the cluster decide and report this".into(),
             ));
         };
-        self.check_role_for(key, required, change, at)
+        team::check_role_for(self, key, required, change, at)
     }
 }
 

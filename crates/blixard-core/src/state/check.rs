@@ -14,8 +14,11 @@ use crate::limits::{
     REMOVED_MAX, TOKENS_MAX, VMS_MAX,
 };
 use crate::notification::{self, Notifications};
-use crate::vm::{Power, Vm};
-use crate::{AUDIT_MAX, DiskId, NodeId, definition};
+use crate::vm::{self, Power, Vm};
+use crate::{
+    AUDIT_MAX, DiskId, NodeId, copies, definition, failover, job, migration, operation, policy,
+    project, replica,
+};
 
 type Check = Result<(), String>;
 
@@ -132,7 +135,7 @@ impl State {
         })?;
         self.check_teams()?;
         self.check_policies()?;
-        self.check_definitions()?;
+        vm::check_definitions(self)?;
         self.check_index()?;
         let names: BTreeSet<_> = self.vms.values().map(|vm| &vm.name).collect();
         ensure(names.len() == self.vms.len(), || {
@@ -143,12 +146,12 @@ impl State {
             self.check_vm(vm)
         })?;
         self.check_disks()?;
-        self.check_histories()?;
-        self.check_points()?;
-        self.check_storage()?;
-        self.check_availability()?;
-        self.check_moves()?;
-        self.check_operations()?;
+        copies::check_histories(self)?;
+        job::check_points(self)?;
+        replica::check_storage(self)?;
+        failover::check_availability(self)?;
+        migration::check_moves(self)?;
+        operation::check_operations(self)?;
         self.check_neighbours()
     }
 
@@ -240,9 +243,9 @@ impl State {
             )?;
         }
 
-        for vm in self.vms.values().filter(|vm| !self.is_leaving(vm)) {
+        for vm in self.vms.values().filter(|vm| !vm::is_leaving(self, vm)) {
             let project = vm.name.project();
-            self.check_confinement(&self.definition(vm))
+            project::check_confinement(self, &self.definition(vm))
                 .map_err(|it| format!("VM {}: {it}", vm.name))?;
             ensure(
                 self.images_of(vm)
@@ -256,7 +259,7 @@ impl State {
     fn check_policies(&self) -> Check {
         for policy in self.policies.all() {
             self.check_project(&policy.name.project_name())
-                .and(self.check_label_policy(policy))
+                .and(policy::check_label_policy(self, policy))
                 .map_err(|it| format!("policy {}: {it}", policy.name))?;
         }
         let mut keeping = self.policies.kept_replicas.keys();
@@ -362,7 +365,7 @@ impl State {
                 })?;
             }
         }
-        let in_progress = self.prefetches_in_progress();
+        let in_progress = image::prefetches_in_progress(self);
         ensure(
             in_progress.values().sum::<usize>() <= PREFETCHES_MAX,
             || "there are too many prefetches".into(),

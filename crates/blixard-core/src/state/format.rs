@@ -20,8 +20,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::State;
-use crate::Command;
 use crate::cluster::FeatureLevel;
+use crate::{Command, vm};
 
 const POSTCARD: u8 = 1;
 const EXTENSIBLE: u8 = 2;
@@ -64,11 +64,9 @@ const SECTIONS: &[Section] = &[
     },
     Section {
         name: "definitions",
-        encode: State::definition_additions,
+        encode: vm::definition_additions,
         decode: |state, json| {
-            state
-                .restore_additions(from_json(json)?)
-                .map_err(DecodeError::Unknown)
+            vm::restore_additions(state, from_json(json)?).map_err(DecodeError::Unknown)
         },
     },
     Section {
@@ -257,7 +255,7 @@ impl State {
             (section.decode)(&mut state, json)?;
         }
         check_format(format, state.level, state_format_of)?;
-        state.restore_definitions();
+        vm::restore_definitions(&mut state);
         Ok(state)
     }
 

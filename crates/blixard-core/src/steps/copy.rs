@@ -63,7 +63,7 @@ impl State {
     pub fn replica_source(&self, id: DiskId, me: NodeId) -> Option<ReplicaSource> {
         let group = self.disk_group(id)?;
         let node = group.node?;
-        if node == me || self.promotion_of(&group).is_some() || !self.is_replica_of(&group, me) {
+        if node == me || self.promotion_of(&group).is_some() || !is_replica_of(self, &group, me) {
             return None;
         }
 
@@ -86,12 +86,7 @@ impl State {
     /// Returns a group of this node, if another node has to keep a replica of all its disks.
     pub fn served_group(&self, id: DiskId, me: NodeId, asking: NodeId) -> Option<DiskGroup> {
         let group = self.disk_group(id)?;
-        (group.node == Some(me) && self.is_replica_of(&group, asking)).then_some(group)
-    }
-
-    fn is_replica_of(&self, group: &DiskGroup, node: NodeId) -> bool {
-        let is_wanted = |disk| self.replica(disk, node).is_some_and(|it| it.is_wanted());
-        group.disks.iter().all(|disk| is_wanted(disk.id))
+        (group.node == Some(me) && is_replica_of(self, &group, asking)).then_some(group)
     }
 
     /// Returns the report for a replica that has a complete point, unless the state knows that.
@@ -105,6 +100,11 @@ impl State {
             is_whole: true,
         })
     }
+}
+
+fn is_replica_of(state: &State, group: &DiskGroup, node: NodeId) -> bool {
+    let is_wanted = |disk| state.replica(disk, node).is_some_and(|it| it.is_wanted());
+    group.disks.iter().all(|disk| is_wanted(disk.id))
 }
 
 /// Content that a replica asks for.

@@ -71,7 +71,7 @@ impl State {
             }
         }
 
-        if self.may_have_sought_snapshot(disk, me) {
+        if may_have_sought_snapshot(self, disk, me) {
             return DeletionStep::Wait;
         }
 
@@ -83,16 +83,16 @@ impl State {
         let report = StorageReport::Deleted(disk, order);
         DeletionStep::Discard { volume, report }
     }
+}
 
-    /// Returns true if a VM seeks a snapshot that it has lost, and has yet to ask this node's replica for it.
-    fn may_have_sought_snapshot(&self, disk: DiskId, me: NodeId) -> bool {
-        let Some(vm) = self.vm_with_disk(disk).filter(|vm| !vm.desired.deleting) else {
-            return false;
-        };
-        self.storage.salvages.values().any(|salvage| {
-            salvage.vm == vm.id && salvage.name.is_some() && !salvage.missing_on.contains(&me)
-        })
-    }
+/// Returns true if a VM seeks a snapshot that it has lost, and has yet to ask this node's replica for it.
+fn may_have_sought_snapshot(state: &State, disk: DiskId, me: NodeId) -> bool {
+    let Some(vm) = state.vm_with_disk(disk).filter(|vm| !vm.desired.deleting) else {
+        return false;
+    };
+    state.storage.salvages.values().any(|salvage| {
+        salvage.vm == vm.id && salvage.name.is_some() && !salvage.missing_on.contains(&me)
+    })
 }
 
 impl DeletionFacts {

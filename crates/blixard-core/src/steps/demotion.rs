@@ -103,7 +103,7 @@ impl State {
             Some((OldGuest::Running, _)) => return SalvageStep::Wait,
             Some((OldGuest::Ended { at, is_clean }, epoch)) if epoch == salvage.at.epoch => {
                 if facts.snapshot.is_none() {
-                    match self.has_later_writes(salvage, me, facts, at) {
+                    match has_later_writes(self, salvage, me, facts, at) {
                         None if is_clean => return SalvageStep::Wait,
                         Some(false) if is_clean => {}
                         _ => return SalvageStep::Save(at),
@@ -129,37 +129,6 @@ impl State {
         }
         let report = StorageReport::Salvaged(id, facts.snapshot.clone());
         SalvageStep::Demote(Box::new(demotion), report)
-    }
-
-    /// Returns true if the old disks may have writes that the VM now lacks, or none until its new node has told.
-    fn has_later_writes(
-        &self,
-        salvage: &Salvage,
-        me: NodeId,
-        facts: &SalvageFacts,
-        ended_at: UnixMs,
-    ) -> Option<bool> {
-        let Some(stamps) = &facts.stamps else {
-            return Some(self.has_stamps() || ended_at >= salvage.point_at);
-        };
-        if stamps.iter().any(Stamp::is_open) {
-            return Some(true);
-        }
-        for stamp in stamps {
-            let disk = stamp.disk();
-            if self.own_copy(disk) == Some(OwnCopy::Unread) {
-                let may_tell = matches!(
-                    self.node_of_disk(disk),
-                    Some(node) if node != me && self.nodes_in_reach().contains(&node)
-                );
-                return (facts.has_waited || !may_tell).then_some(true);
-            }
-            let head = self.head_of(disk);
-            if !head.is_some_and(|head| head.contains(stamp)) || self.needs_its_copies(disk) {
-                return Some(true);
-            }
-        }
-        Some(false)
     }
 
     /// Returns the VM's own disk, and then those of its old volumes that this node has not got back.
@@ -200,4 +169,35 @@ impl State {
             discards_folder: folder.is_some() && !left.disks.contains(&own),
         })
     }
+}
+
+/// Returns true if the old disks may have writes that the VM now lacks, or none until its new node has told.
+fn has_later_writes(
+    state: &State,
+    salvage: &Salvage,
+    me: NodeId,
+    facts: &SalvageFacts,
+    ended_at: UnixMs,
+) -> Option<bool> {
+    let Some(stamps) = &facts.stamps else {
+        return Some(state.has_stamps() || ended_at >= salvage.point_at);
+    };
+    if stamps.iter().any(Stamp::is_open) {
+        return Some(true);
+    }
+    for stamp in stamps {
+        let disk = stamp.disk();
+        if state.own_copy(disk) == Some(OwnCopy::Unread) {
+            let may_tell = matches!(
+                state.node_of_disk(disk),
+                Some(node) if node != me && state.nodes_in_reach().contains(&node)
+            );
+            return (facts.has_waited || !may_tell).then_some(true);
+        }
+        let head = state.head_of(disk);
+        if !head.is_some_and(|head| head.contains(stamp)) || state.needs_its_copies(disk) {
+            return Some(true);
+        }
+    }
+    Some(false)
 }

@@ -96,7 +96,7 @@ impl State {
         match self.moves.active.get(&vm) {
             Some(it) if it.to == me => Some(MoveRole::NewNode(*it)),
             Some(it) if it.from.node == me && !it.is_committed() => Some(MoveRole::OldNode(*it)),
-            _ if self.moves.suspended.contains_key(&vm) && self.epoch_on(vm, me).is_some() => {
+            _ if self.moves.suspended.contains_key(&vm) && epoch_on(self, vm, me).is_some() => {
                 Some(MoveRole::Suspended)
             }
             _ => None,
@@ -109,11 +109,6 @@ impl State {
             Some(MoveRole::NewNode(it) | MoveRole::OldNode(it)) => it.id == id.into(),
             Some(MoveRole::Suspended) | None => false,
         }
-    }
-
-    fn epoch_on(&self, vm: VmId, node: NodeId) -> Option<u64> {
-        let placement = self.vms.get(&vm)?.placement?;
-        (placement.node == node).then_some(placement.epoch)
     }
 
     /// Checks that this node may send its guest to the node that asks. `holder` is the holder of its lease.
@@ -141,8 +136,13 @@ impl State {
         let is_sending = sending.is_some_and(|id| self.takes_part_in(vm, id, me));
         let should_run = self.vms.get(&vm).is_some_and(|vm| vm.should_run());
         CleanUp {
-            resumed_epoch: self.epoch_on(vm, me).filter(|_| !is_sending),
+            resumed_epoch: epoch_on(self, vm, me).filter(|_| !is_sending),
             discards_memory: !should_run && !self.moves.suspended.contains_key(&vm),
         }
     }
+}
+
+fn epoch_on(state: &State, vm: VmId, node: NodeId) -> Option<u64> {
+    let placement = state.vms.get(&vm)?.placement?;
+    (placement.node == node).then_some(placement.epoch)
 }

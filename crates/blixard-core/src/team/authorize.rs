@@ -26,100 +26,98 @@ impl Reach {
 }
 
 impl State {
-    /// Checks that a key may make a change that needs this role.
-    pub(crate) fn check_role_for(
-        &self,
-        key: EndpointId,
-        required: ClientRole,
-        change: &Change,
-        now: UnixMs,
-    ) -> Result<(), Rejection> {
-        let Err(rejection) = self.check_cluster_role(key, required, now) else {
-            return Ok(());
-        };
-        let rights = self.rights_of(key, now);
-        let role = match self.reach_of(change) {
-            Reach::Cluster => None,
-            Reach::Project(project) => rights.in_project(&project),
-            Reach::AnyProject => rights.highest(),
-        };
-        if role >= Some(required) {
-            Ok(())
-        } else {
-            Err(rejection)
-        }
-    }
-
-    /// Returns the project of the first object that a change names. The plans keep all others in the same project.
-    fn reach_of(&self, change: &Change) -> Reach {
-        let of_vm = |id: &VmId| Reach::of(self.vms.get(id).map(|vm| vm.name.project()));
-        let of_disk = |id: &DiskId| Reach::of(self.project_of_disk(*id));
-        #[allow(deprecated, reason = "logs have commands with deprecated forms")]
-        match change {
-            // Documents belong to the whole cluster.
-            Change::DefineVm(vm) if !vm.files.is_empty() => Reach::Cluster,
-            Change::CreateVm { spec, .. } if !spec.config_files.is_empty() => Reach::Cluster,
-
-            Change::CreateVm { name, .. } => Reach::of(Some(name.project())),
-            Change::DefineVm(vm) if !vm.is_new => of_vm(&vm.id),
-            Change::DefineVm(vm) | Change::DefineVmFrom { vm, .. } => {
-                Reach::of(Some(vm.definition.name.project()))
-            }
-            Change::StartVm(id)
-            | Change::StopVm { id, .. }
-            | Change::RestartVm { id, .. }
-            | Change::DeleteVm(id)
-            | Change::DeleteVmAt { id, .. }
-            | Change::ChangeVm { id, .. }
-            | Change::AddJob { id, .. }
-            | Change::CancelJobs(id)
-            | Change::Attachment(id, _)
-            | Change::Move(
-                MoveChange::Begin(id, _) | MoveChange::Step(id, ..) | MoveChange::Suspend(id),
-            )
-            | Change::Trash(TrashChange::PurgeVm(id, _))
-            | Change::Operation(_, OperationChange::Restore(id, ..)) => of_vm(id),
-
-            Change::DefineVolume { definition, .. } => Reach::of(Some(definition.name.project())),
-            Change::DeleteVolume(id)
-            | Change::Trash(TrashChange::PurgeVolume(id))
-            | Change::Operation(_, OperationChange::Detach(id, _)) => of_disk(id),
-            Change::Operation(_, OperationChange::Recover(recovery)) => of_vm(&recovery.vm),
-            Change::FailOver(failover) => of_disk(&failover.group),
-            Change::Trash(TrashChange::Restore(restoration)) => match &restoration.owner {
-                Some(owner) => Reach::of(Some(ProjectName::of_name(owner.name().as_str()))),
-                None => of_disk(&restoration.disk),
-            },
-
-            Change::Operation(_, OperationChange::TakeOver(takeover)) => {
-                Reach::of(Some(takeover.vm.definition.name.project()))
-            }
-            Change::Operation(_, OperationChange::Import(_, request)) => {
-                Reach::or_cluster(request.project.as_ref().map(ProjectName::as_str))
-            }
-            Change::Operation(_, OperationChange::Download(download)) => {
-                Reach::or_cluster(download.project.as_ref().map(ProjectName::as_str))
-            }
-            Change::Operation(id, OperationChange::Cancel) => {
-                Reach::or_cluster(self.operations.get(*id).and_then(Operation::project))
-            }
-            Change::Team(TeamChange::AddImage(added)) => Reach::of(Some(added.project.as_str())),
-            Change::Team(TeamChange::RemoveImage(project, _)) => Reach::of(Some(project.as_str())),
-
-            Change::Policy(change) => Reach::of(Some(change.name().project())),
-
-            Change::ConnectClient { .. } | Change::Trash(TrashChange::Empty(_)) => {
-                Reach::AnyProject
-            }
-            _ => Reach::Cluster,
-        }
-    }
-
     /// Returns the project of a volume, or of the VM that has this id.
     pub fn project_of_disk(&self, disk: DiskId) -> Option<&str> {
         match self.storage.volumes.get(&disk) {
             Some(volume) => Some(volume.definition.name.project()),
             None => Some(self.vms.get(&disk.owning_vm())?.name.project()),
         }
+    }
+}
+
+/// Checks that a key may make a change that needs this role.
+pub(crate) fn check_role_for(
+    state: &State,
+    key: EndpointId,
+    required: ClientRole,
+    change: &Change,
+    now: UnixMs,
+) -> Result<(), Rejection> {
+    let Err(rejection) = state.check_cluster_role(key, required, now) else {
+        return Ok(());
+    };
+    let rights = state.rights_of(key, now);
+    let role = match reach_of(state, change) {
+        Reach::Cluster => None,
+        Reach::Project(project) => rights.in_project(&project),
+        Reach::AnyProject => rights.highest(),
+    };
+    if role >= Some(required) {
+        Ok(())
+    } else {
+        Err(rejection)
+    }
+}
+
+/// Returns the project of the first object that a change names. The plans keep all others in the same project.
+fn reach_of(state: &State, change: &Change) -> Reach {
+    let of_vm = |id: &VmId| Reach::of(state.vms.get(id).map(|vm| vm.name.project()));
+    let of_disk = |id: &DiskId| Reach::of(state.project_of_disk(*id));
+    #[allow(deprecated, reason = "logs have commands with deprecated forms")]
+    match change {
+        // Documents belong to the whole cluster.
+        Change::DefineVm(vm) if !vm.files.is_empty() => Reach::Cluster,
+        Change::CreateVm { spec, .. } if !spec.config_files.is_empty() => Reach::Cluster,
+
+        Change::CreateVm { name, .. } => Reach::of(Some(name.project())),
+        Change::DefineVm(vm) if !vm.is_new => of_vm(&vm.id),
+        Change::DefineVm(vm) | Change::DefineVmFrom { vm, .. } => {
+            Reach::of(Some(vm.definition.name.project()))
+        }
+        Change::StartVm(id)
+        | Change::StopVm { id, .. }
+        | Change::RestartVm { id, .. }
+        | Change::DeleteVm(id)
+        | Change::DeleteVmAt { id, .. }
+        | Change::ChangeVm { id, .. }
+        | Change::AddJob { id, .. }
+        | Change::CancelJobs(id)
+        | Change::Attachment(id, _)
+        | Change::Move(
+            MoveChange::Begin(id, _) | MoveChange::Step(id, ..) | MoveChange::Suspend(id),
+        )
+        | Change::Trash(TrashChange::PurgeVm(id, _))
+        | Change::Operation(_, OperationChange::Restore(id, ..)) => of_vm(id),
+
+        Change::DefineVolume { definition, .. } => Reach::of(Some(definition.name.project())),
+        Change::DeleteVolume(id)
+        | Change::Trash(TrashChange::PurgeVolume(id))
+        | Change::Operation(_, OperationChange::Detach(id, _)) => of_disk(id),
+        Change::Operation(_, OperationChange::Recover(recovery)) => of_vm(&recovery.vm),
+        Change::FailOver(failover) => of_disk(&failover.group),
+        Change::Trash(TrashChange::Restore(restoration)) => match &restoration.owner {
+            Some(owner) => Reach::of(Some(ProjectName::of_name(owner.name().as_str()))),
+            None => of_disk(&restoration.disk),
+        },
+
+        Change::Operation(_, OperationChange::TakeOver(takeover)) => {
+            Reach::of(Some(takeover.vm.definition.name.project()))
+        }
+        Change::Operation(_, OperationChange::Import(_, request)) => {
+            Reach::or_cluster(request.project.as_ref().map(ProjectName::as_str))
+        }
+        Change::Operation(_, OperationChange::Download(download)) => {
+            Reach::or_cluster(download.project.as_ref().map(ProjectName::as_str))
+        }
+        Change::Operation(id, OperationChange::Cancel) => {
+            Reach::or_cluster(state.operations.get(*id).and_then(Operation::project))
+        }
+        Change::Team(TeamChange::AddImage(added)) => Reach::of(Some(added.project.as_str())),
+        Change::Team(TeamChange::RemoveImage(project, _)) => Reach::of(Some(project.as_str())),
+
+        Change::Policy(change) => Reach::of(Some(change.name().project())),
+
+        Change::ConnectClient { .. } | Change::Trash(TrashChange::Empty(_)) => Reach::AnyProject,
+        _ => Reach::Cluster,
     }
 }

@@ -1,10 +1,13 @@
 //! The commands about teams, with their events and their entries in the audit trail.
 
+use super::grants::{
+    self, add_rule, grant_role, grants_for, remove_rule, revoke_role, set_provider,
+};
 use super::record::TeamChange;
 use crate::access::RoleGrant;
 use crate::cluster::Architecture;
 use crate::image::{Image, ImageKind};
-use crate::project::ProjectImage;
+use crate::project::{self, ProjectImage};
 use crate::vm::{BootMode, Firmware};
 use crate::{
     Answer, AuditOperation, Change, EndpointId, EventKind, Outcome, ProjectName, State, UnixMs,
@@ -23,106 +26,9 @@ fn grant_words(grant: &RoleGrant, at: UnixMs) -> String {
 }
 
 impl State {
-    pub(crate) fn change_teams(&mut self, change: &TeamChange, at: UnixMs) -> Outcome {
-        match change {
-            TeamChange::CreateProject(project) => self.define_project(project, true),
-            TeamChange::DefineProject(project) => self.define_project(project, false),
-            TeamChange::DeleteProject(name) => self.delete_project(name),
-            TeamChange::Grant(key, name, grant) => self.grant_role(*key, name, grant, at),
-            TeamChange::Revoke(key, project) => self.revoke_role(*key, project.as_ref()),
-            TeamChange::Expire => {
-                self.retain_grants(|_, grant| grant.holds_at(at));
-                Ok(Answer::Done)
-            }
-            TeamChange::AddImage(added) => self.add_project_image(added, at),
-            TeamChange::RemoveImage(project, id) => self.remove_project_image(project, *id),
-            TeamChange::SetProvider(provider) => self.set_provider(provider.as_ref()),
-            TeamChange::AddRule(rule) => self.add_rule(rule),
-            TeamChange::RemoveRule(id) => self.remove_rule(*id),
-            TeamChange::SignIn(sign_in) => self.sign_in(sign_in, at),
-        }
-    }
-
-    /// Returns the events of a change that is about to be applied. Logins have none: they would evict all others.
-    pub(crate) fn team_events(&self, change: &TeamChange) -> Vec<EventKind> {
-        match change {
-            TeamChange::Grant(_, name, grant) => vec![EventKind::ClientGranted {
-                name: name.clone(),
-                role: grant.role,
-            }],
-            TeamChange::Revoke(key, project)
-                if self.grants_of(*key).iter().all(|it| it.project == *project) =>
-            {
-                self.revocation_events(*key)
-            }
-            TeamChange::AddImage(added) => self.import_events(&self.for_catalog(&added.image)),
-            TeamChange::RemoveImage(_, id)
-                if self
-                    .teams
-                    .image_projects
-                    .get(id)
-                    .is_some_and(|it| it.len() == 1) =>
-            {
-                self.image_removal_events(*id)
-            }
-            _ => Vec::new(),
-        }
-    }
-
     pub(crate) fn revocation_events(&self, key: EndpointId) -> Vec<EventKind> {
         let name = self.name_of_client(key).map(str::to_owned);
         Vec::from_iter(name.map(|name| EventKind::ClientRevoked { name }))
-    }
-
-    /// Returns the operation and the object of the audit entry for a change, unless it has none.
-    pub(crate) fn team_operation(
-        &self,
-        change: &TeamChange,
-        at: UnixMs,
-    ) -> Option<(AuditOperation, String)> {
-        let setting = |object: String| (AuditOperation::ChangeSettings, object);
-        Some(match change {
-            TeamChange::CreateProject(project) | TeamChange::DefineProject(project) => {
-                setting(format!("project {} {project}", project.name))
-            }
-            TeamChange::DeleteProject(name) => setting(format!("delete project {name}")),
-            TeamChange::Grant(key, name, grant) => (
-                AuditOperation::GrantClient,
-                format!("{key} {} name={name}", grant_words(grant, at)),
-            ),
-            TeamChange::Revoke(key, project) => {
-                let project = project.as_ref().map(|it| format!(" project={it}"));
-                let name = self.name_of_client(*key).unwrap_or_default();
-                (
-                    AuditOperation::RevokeClient,
-                    format!("{key}{} name={name}", project.unwrap_or_default()),
-                )
-            }
-            TeamChange::Expire => return None,
-            TeamChange::AddImage(added) => {
-                let image = &added.image;
-                let object = format!("{} project={} id={}", image.name, added.project, image.id);
-                (AuditOperation::AddImage, object)
-            }
-            TeamChange::RemoveImage(project, id) => {
-                let name = self.images.get(id).map_or("unknown", |it| it.name.as_str());
-                let object = format!("{name} project={project} id={id}");
-                (AuditOperation::DeleteImage, object)
-            }
-            TeamChange::SetProvider(Some(it)) => {
-                setting(format!("sso issuer={} client={}", it.issuer, it.client_id))
-            }
-            TeamChange::SetProvider(None) => setting("sso off".to_owned()),
-            TeamChange::AddRule(rule) => setting(format!("rule {} {rule}", rule.id())),
-            TeamChange::RemoveRule(id) => setting(format!("delete rule {id}")),
-            TeamChange::SignIn(it) => {
-                let mut object = format!("sign-in name={} sub={}", it.name, it.identity.subject);
-                for grant in self.grants_for(it, at) {
-                    object += &format!(" {}", grant_words(&grant, at));
-                }
-                setting(object)
-            }
-        })
     }
 
     /// Returns the change that adds an image to a project.
@@ -142,4 +48,107 @@ impl State {
             architecture,
         })))
     }
+}
+
+pub(crate) fn change_teams(state: &mut State, change: &TeamChange, at: UnixMs) -> Outcome {
+    match change {
+        TeamChange::CreateProject(project) => project::define_project(state, project, true),
+        TeamChange::DefineProject(project) => project::define_project(state, project, false),
+        TeamChange::DeleteProject(name) => project::delete_project(state, name),
+        TeamChange::Grant(key, name, grant) => grant_role(state, *key, name, grant, at),
+        TeamChange::Revoke(key, project) => revoke_role(state, *key, project.as_ref()),
+        TeamChange::Expire => {
+            state.retain_grants(|_, grant| grant.holds_at(at));
+            Ok(Answer::Done)
+        }
+        TeamChange::AddImage(added) => project::add_project_image(state, added, at),
+        TeamChange::RemoveImage(project, id) => project::remove_project_image(state, project, *id),
+        TeamChange::SetProvider(provider) => set_provider(state, provider.as_ref()),
+        TeamChange::AddRule(rule) => add_rule(state, rule),
+        TeamChange::RemoveRule(id) => remove_rule(state, *id),
+        TeamChange::SignIn(sign_in) => grants::sign_in(state, sign_in, at),
+    }
+}
+
+/// Returns the events of a change that is about to be applied. Logins have none: they would evict all others.
+pub(crate) fn team_events(state: &State, change: &TeamChange) -> Vec<EventKind> {
+    match change {
+        TeamChange::Grant(_, name, grant) => vec![EventKind::ClientGranted {
+            name: name.clone(),
+            role: grant.role,
+        }],
+        TeamChange::Revoke(key, project)
+            if state
+                .grants_of(*key)
+                .iter()
+                .all(|it| it.project == *project) =>
+        {
+            state.revocation_events(*key)
+        }
+        TeamChange::AddImage(added) => state.import_events(&state.for_catalog(&added.image)),
+        TeamChange::RemoveImage(_, id)
+            if state
+                .teams
+                .image_projects
+                .get(id)
+                .is_some_and(|it| it.len() == 1) =>
+        {
+            state.image_removal_events(*id)
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the operation and the object of the audit entry for a change, unless it has none.
+pub(crate) fn team_operation(
+    state: &State,
+    change: &TeamChange,
+    at: UnixMs,
+) -> Option<(AuditOperation, String)> {
+    let setting = |object: String| (AuditOperation::ChangeSettings, object);
+    Some(match change {
+        TeamChange::CreateProject(project) | TeamChange::DefineProject(project) => {
+            setting(format!("project {} {project}", project.name))
+        }
+        TeamChange::DeleteProject(name) => setting(format!("delete project {name}")),
+        TeamChange::Grant(key, name, grant) => (
+            AuditOperation::GrantClient,
+            format!("{key} {} name={name}", grant_words(grant, at)),
+        ),
+        TeamChange::Revoke(key, project) => {
+            let project = project.as_ref().map(|it| format!(" project={it}"));
+            let name = state.name_of_client(*key).unwrap_or_default();
+            (
+                AuditOperation::RevokeClient,
+                format!("{key}{} name={name}", project.unwrap_or_default()),
+            )
+        }
+        TeamChange::Expire => return None,
+        TeamChange::AddImage(added) => {
+            let image = &added.image;
+            let object = format!("{} project={} id={}", image.name, added.project, image.id);
+            (AuditOperation::AddImage, object)
+        }
+        TeamChange::RemoveImage(project, id) => {
+            let name = state
+                .images
+                .get(id)
+                .map_or("unknown", |it| it.name.as_str());
+            let object = format!("{name} project={project} id={id}");
+            (AuditOperation::DeleteImage, object)
+        }
+        TeamChange::SetProvider(Some(it)) => {
+            setting(format!("sso issuer={} client={}", it.issuer, it.client_id))
+        }
+        TeamChange::SetProvider(None) => setting("sso off".to_owned()),
+        TeamChange::AddRule(rule) => setting(format!("rule {} {rule}", rule.id())),
+        TeamChange::RemoveRule(id) => setting(format!("delete rule {id}")),
+        TeamChange::SignIn(it) => {
+            let mut object = format!("sign-in name={} sub={}", it.name, it.identity.subject);
+            for grant in grants_for(state, it, at) {
+                object += &format!(" {}", grant_words(&grant, at));
+            }
+            setting(object)
+        }
+    })
 }

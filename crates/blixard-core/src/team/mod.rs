@@ -12,3 +12,6 @@ mod sign_on;
 
 pub use record::{TeamChange, Teams};
 pub use sign_on::{DeviceClient, IdentityProvider, SignIn, SignOnRule};
+
+pub(crate) use authorize::check_role_for;
+pub(crate) use change::{change_teams, team_events, team_operation};

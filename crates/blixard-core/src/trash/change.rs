@@ -13,7 +13,7 @@ use crate::pool::Space;
 use crate::vm::{DefineVm, Power, VolumeDefinition};
 use crate::{
     Answer, AuditOperation, Change, DiskId, EventKind, NodeId, Outcome, PointId, Rejection, State,
-    UnixMs, VmId, VmOrder, VolumeName, volume,
+    UnixMs, VmId, VmOrder, VolumeName, lifecycle, volume,
 };
 
 /// Length of the name or id in the record of an emptied trash.
@@ -26,24 +26,6 @@ fn id_of_left_files(entry: PointId, epoch: u64) -> PointId {
 }
 
 impl State {
-    pub(crate) fn change_trash(&mut self, change: &TrashChange, at: UnixMs) -> Outcome {
-        let (disk, answer) = match change {
-            TrashChange::PurgeVm(id, revision) => {
-                (DiskId::of_vm(*id), self.delete_vm(*id, *revision)?)
-            }
-            TrashChange::PurgeVolume(id) => (*id, self.delete_volume(*id)?),
-            TrashChange::Restore(restoration) => return self.restore_entry(restoration, at),
-            TrashChange::Empty(name) => {
-                let bytes = name.as_ref().map_or(0, String::len);
-                at_most("bytes in a name", bytes, NAME_BYTES_MAX)?;
-                return Ok(Answer::Done);
-            }
-        };
-        self.deletions.insert(disk, Deletion::Purged);
-        self.finish_deletions();
-        Ok(answer)
-    }
-
     pub(crate) fn restore_entry(&mut self, restoration: &Restoration, at: UnixMs) -> Outcome {
         let Restoration { disk, entry, .. } = *restoration;
         let node = entry.node;
@@ -54,14 +36,14 @@ impl State {
 
         let vm = disk.owning_vm();
         let disks = match &restoration.owner {
-            Some(DiskOwner::Vm(owner)) => self.add_restored_vm(vm, owner, node, at)?,
+            Some(DiskOwner::Vm(owner)) => add_restored_vm(self, vm, owner, node, at)?,
             Some(DiskOwner::Volume(definition, serial)) => {
-                self.add_restored_volume(disk, definition, serial, node, at)?
+                add_restored_volume(self, disk, definition, serial, node, at)?
             }
             None if self.storage.volumes.contains_key(&disk) => {
-                self.check_replaced_volume(restoration)?
+                check_replaced_volume(self, restoration)?
             }
-            None => self.leave_present_disks(vm, restoration)?,
+            None => leave_present_disks(self, vm, restoration)?,
         };
 
         self.deletions.remove(&disk);
@@ -84,193 +66,216 @@ impl State {
         self.finish_resize(vm);
         Ok(answer)
     }
+}
 
-    fn add_restored_vm(
-        &mut self,
-        id: VmId,
-        owner: &OwningVm,
-        node: NodeId,
-        at: UnixMs,
-    ) -> Result<Vec<DiskId>, Rejection> {
-        let names: BTreeSet<_> = owner.snapshots.iter().map(|it| &it.name).collect();
-        at_most("snapshots", names.len(), limits::SNAPSHOTS_PER_VM_MAX)?;
-        if names.len() != owner.snapshots.len() {
-            return limits::invalid("two snapshots have one name".to_owned());
+pub(crate) fn change_trash(state: &mut State, change: &TrashChange, at: UnixMs) -> Outcome {
+    let (disk, answer) = match change {
+        TrashChange::PurgeVm(id, revision) => (
+            DiskId::of_vm(*id),
+            lifecycle::delete_vm(state, *id, *revision)?,
+        ),
+        TrashChange::PurgeVolume(id) => (*id, volume::delete_volume(state, *id)?),
+        TrashChange::Restore(restoration) => return state.restore_entry(restoration, at),
+        TrashChange::Empty(name) => {
+            let bytes = name.as_ref().map_or(0, String::len);
+            at_most("bytes in a name", bytes, NAME_BYTES_MAX)?;
+            return Ok(Answer::Done);
         }
-        let mut command = DefineVm::create(id, owner.definition.clone());
-        command.files.clone_from(&owner.files);
-        let plan = self.plan_definition(&command)?;
-        if plan.vm().image() != owner.image || plan.definition().disks.is_empty() {
-            return limits::invalid("the VM needs its disk and the image below it".to_owned());
-        }
-        self.check_room(plan.vm(), plan.definition(), node)?;
+    };
+    state.deletions.insert(disk, Deletion::Purged);
+    state.finish_deletions();
+    Ok(answer)
+}
 
-        self.define_vm(&command, at)?;
-        if let Some(first) = owner.first_image {
-            self.storage.first_images.insert(id, first);
-        }
-        if !owner.snapshots.is_empty() {
-            let points = self.points.vms.entry(id).or_default();
-            points.snapshots.clone_from(&owner.snapshots);
-        }
-        Ok(vec![DiskId::of_vm(id)])
+fn add_restored_vm(
+    state: &mut State,
+    id: VmId,
+    owner: &OwningVm,
+    node: NodeId,
+    at: UnixMs,
+) -> Result<Vec<DiskId>, Rejection> {
+    let names: BTreeSet<_> = owner.snapshots.iter().map(|it| &it.name).collect();
+    at_most("snapshots", names.len(), limits::SNAPSHOTS_PER_VM_MAX)?;
+    if names.len() != owner.snapshots.len() {
+        return limits::invalid("two snapshots have one name".to_owned());
     }
-
-    fn add_restored_volume(
-        &mut self,
-        id: DiskId,
-        definition: &VolumeDefinition,
-        serial: &VolumeName,
-        node: NodeId,
-        at: UnixMs,
-    ) -> Result<Vec<DiskId>, Rejection> {
-        volume::check_definition(definition)?;
-        let name = &definition.name;
-        if self.volume_named(name).is_ok() {
-            return impossible(format!(
-                "a volume named {name} exists already: choose another name"
-            ));
-        }
-        if self.storage.volumes.contains_key(&id) || self.vm_with_disk(id).is_some() {
-            return limits::invalid(format!("a disk with the id {id} exists already"));
-        }
-        check_limit(self.storage.volumes.len(), VOLUMES_MAX, "volumes")?;
-        self.check_project(&name.project_name())?;
-        self.check_volume_quota(definition)?;
-        self.check_space(node, &Space::of_volume(definition))?;
-
-        let stored = VolumeDefinition {
-            image: None,
-            ..definition.clone()
-        };
-        self.add_volume(id, stored, serial.clone(), None, at);
-        self.storage
-            .volumes
-            .entry(id)
-            .and_modify(|it| it.is_made = true);
-        Ok(vec![id])
+    let mut command = DefineVm::create(id, owner.definition.clone());
+    command.files.clone_from(&owner.files);
+    let plan = state.plan_definition(&command)?;
+    if plan.vm().image() != owner.image || plan.definition().disks.is_empty() {
+        return limits::invalid("the VM needs its disk and the image below it".to_owned());
     }
+    state.check_room(plan.vm(), plan.definition(), node)?;
 
-    /// Checks that the file of an existing volume may be replaced.
-    fn check_replaced_volume(&self, restoration: &Restoration) -> Result<Vec<DiskId>, Rejection> {
-        let volume = &self.storage.volumes[&restoration.disk];
-        self.check_unused(volume)?;
-        if volume.node != restoration.from || !volume.is_made {
-            let name = &volume.definition.name;
-            return impossible(format!("volume {name} has changed its node meanwhile"));
-        }
-        Ok(vec![restoration.disk])
+    state.define_vm(&command, at)?;
+    if let Some(first) = owner.first_image {
+        state.storage.first_images.insert(id, first);
     }
-
-    /// Checks that the disks of an existing VM may be replaced, and records those that it leaves on another node.
-    fn leave_present_disks(
-        &mut self,
-        id: VmId,
-        restoration: &Restoration,
-    ) -> Result<Vec<DiskId>, Rejection> {
-        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-        let name = &vm.name;
-        let node = restoration.entry.node;
-        if vm.desired.deleting {
-            return Err(Rejection::VmDeleting(name.clone()));
-        }
-        if vm.placement.map(|at| at.node) != restoration.from {
-            return impossible(format!("VM {name} has changed its node meanwhile"));
-        }
-        let is_here = restoration.from == Some(node);
-        if self.runs_under_lease(vm) || is_here && vm.may_have_guest() {
-            return impossible(format!(
-                "VM {name} is not stopped: run `blixard vm stop {name}` first"
-            ));
-        }
-        // No command cancels a committed move, and its new node may be lost. The new placement ends it.
-        let is_committed = self
-            .moves
-            .active
-            .get(&id)
-            .is_some_and(|it| it.is_committed());
-        if is_here || !is_committed {
-            self.check_not_moving(id)?;
-        }
-        if is_here {
-            self.check_not_suspended(id)?;
-            self.check_not_restoring(id)?;
-        }
-        self.check_entry_fits(vm, node, &restoration.volumes)?;
-
-        let own = DiskId::of_vm(id);
-        let disks = self.disks_of_entry(id, &restoration.volumes);
-        if let Some(mut group) = self.disk_group(own).filter(|_| !is_here) {
-            group.disks.retain(|disk| disks.contains(&disk.id));
-            let Restoration {
-                from,
-                entry,
-                point_at,
-                ..
-            } = *restoration;
-            let left = Promotion::new(id_of_left_files(entry.id, vm.epoch), node);
-            self.add_salvage(&group, &Failover::new(own, from, left, point_at));
-        }
-        Ok(disks)
+    if !owner.snapshots.is_empty() {
+        let points = state.points.vms.entry(id).or_default();
+        points.snapshots.clone_from(&owner.snapshots);
     }
+    Ok(vec![DiskId::of_vm(id)])
+}
 
-    fn restored_name(&self, restoration: &Restoration) -> Option<GroupName> {
-        let known = || self.owner_of(restoration.disk);
-        restoration
-            .owner
-            .clone()
-            .or_else(known)
-            .map(|owner| owner.name())
+fn add_restored_volume(
+    state: &mut State,
+    id: DiskId,
+    definition: &VolumeDefinition,
+    serial: &VolumeName,
+    node: NodeId,
+    at: UnixMs,
+) -> Result<Vec<DiskId>, Rejection> {
+    volume::check_definition(definition)?;
+    let name = &definition.name;
+    if state.volume_named(name).is_ok() {
+        return impossible(format!(
+            "a volume named {name} exists already: choose another name"
+        ));
     }
+    if state.storage.volumes.contains_key(&id) || state.vm_with_disk(id).is_some() {
+        return limits::invalid(format!("a disk with the id {id} exists already"));
+    }
+    check_limit(state.storage.volumes.len(), VOLUMES_MAX, "volumes")?;
+    state.check_project(&name.project_name())?;
+    state.check_volume_quota(definition)?;
+    state.check_space(node, &Space::of_volume(definition))?;
 
-    /// Returns the events of a change that is about to be applied.
-    pub(crate) fn trash_events(&self, change: &TrashChange) -> Vec<EventKind> {
-        let restoration = match change {
-            TrashChange::PurgeVm(id, _) => return self.order_events(*id, VmOrder::Delete),
-            TrashChange::PurgeVolume(id) => {
-                return Vec::from_iter(self.storage_event(&Change::DeleteVolume(*id)));
-            }
-            TrashChange::Empty(_) => return Vec::new(),
-            TrashChange::Restore(restoration) => restoration,
-        };
-        // Nodes of release 0.4.0 record each restore as a failover.
-        let what = if self.level >= FeatureLevel::FIFTH {
-            StorageEventKind::LeftTrash(restoration.point_at)
-        } else {
-            StorageEventKind::FailedOver(restoration.point_at)
-        };
-        let continues = |of| {
-            EventKind::Storage(StorageEvent {
-                of,
-                node: Some(restoration.entry.node),
-                what,
-            })
-        };
-        Vec::from_iter(self.restored_name(restoration).map(continues))
-    }
+    let stored = VolumeDefinition {
+        image: None,
+        ..definition.clone()
+    };
+    state.add_volume(id, stored, serial.clone(), None, at);
+    state
+        .storage
+        .volumes
+        .entry(id)
+        .and_modify(|it| it.is_made = true);
+    Ok(vec![id])
+}
 
-    /// Returns the operation and the object of the audit entry for a change.
-    pub(crate) fn trash_operation(&self, change: &TrashChange) -> (AuditOperation, String) {
-        let name_of = |disk: DiskId| match self.owner_of(disk) {
-            Some(owner) => owner.name().as_str().to_owned(),
-            None => disk.to_string(),
-        };
-        let object = match change {
-            TrashChange::PurgeVm(id, _) => {
-                let name = name_of(DiskId::of_vm(*id));
-                return (AuditOperation::DeleteVm, format!("{name} purge"));
-            }
-            TrashChange::PurgeVolume(id) => format!("delete volume {} purge", name_of(*id)),
-            TrashChange::Empty(name) => format!("trash empty {}", name.as_deref().unwrap_or("all")),
-            TrashChange::Restore(it) => {
-                let name = self.restored_name(it);
-                let name = name.map_or(it.disk.to_string(), |name| name.to_string());
-                format!(
-                    "trash restore {name} entry={} node={}",
-                    it.entry.id, it.entry.node
-                )
-            }
-        };
-        (AuditOperation::ChangeSettings, object)
+/// Checks that the file of an existing volume may be replaced.
+fn check_replaced_volume(
+    state: &State,
+    restoration: &Restoration,
+) -> Result<Vec<DiskId>, Rejection> {
+    let volume = &state.storage.volumes[&restoration.disk];
+    state.check_unused(volume)?;
+    if volume.node != restoration.from || !volume.is_made {
+        let name = &volume.definition.name;
+        return impossible(format!("volume {name} has changed its node meanwhile"));
     }
+    Ok(vec![restoration.disk])
+}
+
+/// Checks that the disks of an existing VM may be replaced, and records those that it leaves on another node.
+fn leave_present_disks(
+    state: &mut State,
+    id: VmId,
+    restoration: &Restoration,
+) -> Result<Vec<DiskId>, Rejection> {
+    let vm = state.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+    let name = &vm.name;
+    let node = restoration.entry.node;
+    if vm.desired.deleting {
+        return Err(Rejection::VmDeleting(name.clone()));
+    }
+    if vm.placement.map(|at| at.node) != restoration.from {
+        return impossible(format!("VM {name} has changed its node meanwhile"));
+    }
+    let is_here = restoration.from == Some(node);
+    if state.runs_under_lease(vm) || is_here && vm.may_have_guest() {
+        return impossible(format!(
+            "VM {name} is not stopped: run `blixard vm stop {name}` first"
+        ));
+    }
+    // No command cancels a committed move, and its new node may be lost. The new placement ends it.
+    let is_committed = state
+        .moves
+        .active
+        .get(&id)
+        .is_some_and(|it| it.is_committed());
+    if is_here || !is_committed {
+        state.check_not_moving(id)?;
+    }
+    if is_here {
+        state.check_not_suspended(id)?;
+        state.check_not_restoring(id)?;
+    }
+    state.check_entry_fits(vm, node, &restoration.volumes)?;
+
+    let own = DiskId::of_vm(id);
+    let disks = state.disks_of_entry(id, &restoration.volumes);
+    if let Some(mut group) = state.disk_group(own).filter(|_| !is_here) {
+        group.disks.retain(|disk| disks.contains(&disk.id));
+        let Restoration {
+            from,
+            entry,
+            point_at,
+            ..
+        } = *restoration;
+        let left = Promotion::new(id_of_left_files(entry.id, vm.epoch), node);
+        state.add_salvage(&group, &Failover::new(own, from, left, point_at));
+    }
+    Ok(disks)
+}
+
+fn restored_name(state: &State, restoration: &Restoration) -> Option<GroupName> {
+    let known = || state.owner_of(restoration.disk);
+    restoration
+        .owner
+        .clone()
+        .or_else(known)
+        .map(|owner| owner.name())
+}
+
+/// Returns the events of a change that is about to be applied.
+pub(crate) fn trash_events(state: &State, change: &TrashChange) -> Vec<EventKind> {
+    let restoration = match change {
+        TrashChange::PurgeVm(id, _) => return state.order_events(*id, VmOrder::Delete),
+        TrashChange::PurgeVolume(id) => {
+            return Vec::from_iter(state.storage_event(&Change::DeleteVolume(*id)));
+        }
+        TrashChange::Empty(_) => return Vec::new(),
+        TrashChange::Restore(restoration) => restoration,
+    };
+    // Nodes of release 0.4.0 record each restore as a failover.
+    let what = if state.level >= FeatureLevel::FIFTH {
+        StorageEventKind::LeftTrash(restoration.point_at)
+    } else {
+        StorageEventKind::FailedOver(restoration.point_at)
+    };
+    let continues = |of| {
+        EventKind::Storage(StorageEvent {
+            of,
+            node: Some(restoration.entry.node),
+            what,
+        })
+    };
+    Vec::from_iter(restored_name(state, restoration).map(continues))
+}
+
+/// Returns the operation and the object of the audit entry for a change.
+pub(crate) fn trash_operation(state: &State, change: &TrashChange) -> (AuditOperation, String) {
+    let name_of = |disk: DiskId| match state.owner_of(disk) {
+        Some(owner) => owner.name().as_str().to_owned(),
+        None => disk.to_string(),
+    };
+    let object = match change {
+        TrashChange::PurgeVm(id, _) => {
+            let name = name_of(DiskId::of_vm(*id));
+            return (AuditOperation::DeleteVm, format!("{name} purge"));
+        }
+        TrashChange::PurgeVolume(id) => format!("delete volume {} purge", name_of(*id)),
+        TrashChange::Empty(name) => format!("trash empty {}", name.as_deref().unwrap_or("all")),
+        TrashChange::Restore(it) => {
+            let name = restored_name(state, it);
+            let name = name.map_or(it.disk.to_string(), |name| name.to_string());
+            format!(
+                "trash restore {name} entry={} node={}",
+                it.entry.id, it.entry.node
+            )
+        }
+    };
+    (AuditOperation::ChangeSettings, object)
 }

@@ -7,3 +7,5 @@ mod newest;
 mod record;
 
 pub use record::{Restoration, TrashChange};
+
+pub(crate) use change::{change_trash, trash_events, trash_operation};

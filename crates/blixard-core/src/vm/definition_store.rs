@@ -24,7 +24,7 @@ impl State {
         match self.definitions.0.get(&vm.id) {
             Some(stored) => Cow::Borrowed(&stored.definition),
             // The field `vms` is public, so a program may have added a VM without a command.
-            None => Cow::Owned(self.released_definition(vm)),
+            None => Cow::Owned(released_definition(self, vm)),
         }
     }
 
@@ -57,8 +57,8 @@ impl State {
         let kept = self.kept_replicas_after(vm.id, &definition, &self.policies);
         self.policies.keep_replicas(vm.id, kept);
 
-        self.set_options(vm.id, definition.to_options(resize));
-        let additions = additions(&self.released_definition(&vm), &definition);
+        set_options(self, vm.id, definition.to_options(resize));
+        let additions = additions(&released_definition(self, &vm), &definition);
         self.definitions.0.insert(
             vm.id,
             Stored {
@@ -71,123 +71,132 @@ impl State {
         self.forget_ended_schedules(id, schedules);
         self.reindex(id);
     }
+}
 
-    /// Ends the pending change of a VM's size: the VM then reserves only its new size.
-    pub(super) fn end_resize(&mut self, id: VmId) {
-        let Some((vm, mut options)) = self.vms.get_mut(&id).zip(self.vm_options.get(&id).cloned())
-        else {
-            return;
-        };
-        if let Some(resize) = options.resize.take() {
-            vm.reserve(resize.to);
-            self.set_options(id, options);
-            self.reindex(id);
-        }
+/// Ends the pending change of a VM's size: the VM then reserves only its new size.
+pub(super) fn end_resize(state: &mut State, id: VmId) {
+    let Some((vm, mut options)) = state
+        .vms
+        .get_mut(&id)
+        .zip(state.vm_options.get(&id).cloned())
+    else {
+        return;
+    };
+    if let Some(resize) = options.resize.take() {
+        vm.reserve(resize.to);
+        set_options(state, id, options);
+        state.reindex(id);
     }
+}
 
-    pub(crate) fn forget_definition(&mut self, id: VmId) {
-        self.definitions.0.remove(&id);
-        self.vm_options.remove(&id);
-        self.policies.keep_replicas(id, 0);
-        self.network.release(id);
-        self.reindex(id);
-    }
+pub(crate) fn forget_definition(state: &mut State, id: VmId) {
+    state.definitions.0.remove(&id);
+    state.vm_options.remove(&id);
+    state.policies.keep_replicas(id, 0);
+    state.network.release(id);
+    state.reindex(id);
+}
 
-    /// Returns what a snapshot has to store in addition to the released forms: a JSON object by the ids of the VMs.
-    pub(crate) fn definition_additions(&self) -> Option<Vec<u8>> {
-        let with_additions = self
-            .definitions
-            .0
-            .iter()
-            .filter(|(_, stored)| !stored.additions.is_empty());
-        let members: Vec<_> = with_additions
-            .map(|(id, stored)| format!("\"{id}\":{}", stored.additions))
-            .collect();
-        (!members.is_empty()).then(|| format!("{{{}}}", members.join(",")).into_bytes())
-    }
+/// Returns what a snapshot has to store in addition to the released forms: a JSON object by the ids of the VMs.
+pub(crate) fn definition_additions(state: &State) -> Option<Vec<u8>> {
+    let with_additions = state
+        .definitions
+        .0
+        .iter()
+        .filter(|(_, stored)| !stored.additions.is_empty());
+    let members: Vec<_> = with_additions
+        .map(|(id, stored)| format!("\"{id}\":{}", stored.additions))
+        .collect();
+    (!members.is_empty()).then(|| format!("{{{}}}", members.join(",")).into_bytes())
+}
 
-    /// Builds the definitions of the VMs that have additions in a snapshot.
-    ///
-    /// # Errors
-    /// When an addition belongs to no VM, or this release does not know one of its fields.
-    pub(crate) fn restore_additions(&mut self, all: BTreeMap<VmId, Fields>) -> Result<(), String> {
-        for (id, additions) in all {
-            let vm = self
-                .vms
-                .get(&id)
-                .ok_or_else(|| format!("a definition of the unknown VM {id}"))?;
-            let mut merged = fields(&self.released_definition(vm));
-            merged.extend(additions.clone());
-            merged.retain(|_, value| !value.is_null());
-
-            let definition =
-                serde_json::from_value(Value::Object(merged)).map_err(|error| error.to_string())?;
-            self.definitions.0.insert(
-                id,
-                Stored {
-                    definition,
-                    additions: to_text(additions),
-                },
-            );
-        }
-        Ok(())
-    }
-
-    /// Builds the definitions of all other VMs of a snapshot.
-    pub(crate) fn restore_definitions(&mut self) {
-        let missing = self
+/// Builds the definitions of the VMs that have additions in a snapshot.
+///
+/// # Errors
+/// When an addition belongs to no VM, or this release does not know one of its fields.
+pub(crate) fn restore_additions(
+    state: &mut State,
+    all: BTreeMap<VmId, Fields>,
+) -> Result<(), String> {
+    for (id, additions) in all {
+        let vm = state
             .vms
-            .values()
-            .filter(|vm| !self.definitions.0.contains_key(&vm.id));
-        let stored = |vm: &Vm| {
-            (
-                vm.id,
-                Stored {
-                    definition: self.released_definition(vm),
-                    additions: Box::default(),
-                },
-            )
-        };
-        let restored: Vec<_> = missing.map(stored).collect();
-        self.definitions.0.extend(restored);
-    }
+            .get(&id)
+            .ok_or_else(|| format!("a definition of the unknown VM {id}"))?;
+        let mut merged = fields(&released_definition(state, vm));
+        merged.extend(additions.clone());
+        merged.retain(|_, value| !value.is_null());
 
-    /// Checks that definitions and released forms belong to VMs, and agree.
-    pub(crate) fn check_definitions(&self) -> Result<(), String> {
-        if let Some(id) = self
-            .definitions
-            .0
-            .keys()
-            .chain(self.vm_options.keys())
-            .find(|id| !self.vms.contains_key(id))
-        {
-            return Err(format!("there is a definition of the unknown VM {id}"));
-        }
-        let differs = |vm: &&Vm| {
-            let stored = self.definitions.0.get(&vm.id);
-            stored.is_some_and(|stored| {
-                additions(&self.released_definition(vm), &stored.definition) != stored.additions
-            })
-        };
-        self.vms.values().find(differs).map_or(Ok(()), |vm| {
-            Err(format!("VM {} has two definitions", vm.name))
-        })
+        let definition =
+            serde_json::from_value(Value::Object(merged)).map_err(|error| error.to_string())?;
+        state.definitions.0.insert(
+            id,
+            Stored {
+                definition,
+                additions: to_text(additions),
+            },
+        );
     }
+    Ok(())
+}
 
-    fn released_definition(&self, vm: &Vm) -> VmDefinition {
-        VmDefinition::from_released(
-            &vm.name,
-            &vm.spec,
-            self.vm_options.get(&vm.id).unwrap_or(&VmOptions::default()),
+/// Builds the definitions of all other VMs of a snapshot.
+pub(crate) fn restore_definitions(state: &mut State) {
+    let missing = state
+        .vms
+        .values()
+        .filter(|vm| !state.definitions.0.contains_key(&vm.id));
+    let stored = |vm: &Vm| {
+        (
+            vm.id,
+            Stored {
+                definition: released_definition(state, vm),
+                additions: Box::default(),
+            },
         )
-    }
+    };
+    let restored: Vec<_> = missing.map(stored).collect();
+    state.definitions.0.extend(restored);
+}
 
-    fn set_options(&mut self, id: VmId, options: VmOptions) {
-        match options == VmOptions::default() {
-            true => self.vm_options.remove(&id),
-            false => self.vm_options.insert(id, options),
-        };
+/// Checks that definitions and released forms belong to VMs, and agree.
+pub(crate) fn check_definitions(state: &State) -> Result<(), String> {
+    if let Some(id) = state
+        .definitions
+        .0
+        .keys()
+        .chain(state.vm_options.keys())
+        .find(|id| !state.vms.contains_key(id))
+    {
+        return Err(format!("there is a definition of the unknown VM {id}"));
     }
+    let differs = |vm: &&Vm| {
+        let stored = state.definitions.0.get(&vm.id);
+        stored.is_some_and(|stored| {
+            additions(&released_definition(state, vm), &stored.definition) != stored.additions
+        })
+    };
+    state.vms.values().find(differs).map_or(Ok(()), |vm| {
+        Err(format!("VM {} has two definitions", vm.name))
+    })
+}
+
+fn released_definition(state: &State, vm: &Vm) -> VmDefinition {
+    VmDefinition::from_released(
+        &vm.name,
+        &vm.spec,
+        state
+            .vm_options
+            .get(&vm.id)
+            .unwrap_or(&VmOptions::default()),
+    )
+}
+
+fn set_options(state: &mut State, id: VmId, options: VmOptions) {
+    match options == VmOptions::default() {
+        true => state.vm_options.remove(&id),
+        false => state.vm_options.insert(id, options),
+    };
 }
 
 /// Returns the fields that turn `released` into `whole`.

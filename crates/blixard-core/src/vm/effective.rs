@@ -94,7 +94,7 @@ impl State {
             let is_left = policies
                 .named(&source.name)
                 .is_none_or(|policy| !policy.selects(definition));
-            if is_left && self.has_replicas(id) {
+            if is_left && has_replicas(self, id) {
                 let given = match setting {
                     PolicySetting::Ha => 1,
                     _ => source.replicas,
@@ -109,12 +109,6 @@ impl State {
             return 0;
         }
         kept
-    }
-
-    fn has_replicas(&self, vm: VmId) -> bool {
-        let volumes = self.volumes_of(vm).map(|(disk, _)| disk);
-        let mut disks = [DiskId::of_vm(vm)].into_iter().chain(volumes);
-        disks.any(|disk| self.storage.replicas.contains_key(&disk))
     }
 
     pub(crate) fn schedules_of(&self, id: VmId) -> ScheduleSettings {
@@ -144,4 +138,10 @@ impl State {
             points.snapshot_failure = None;
         }
     }
+}
+
+fn has_replicas(state: &State, vm: VmId) -> bool {
+    let volumes = state.volumes_of(vm).map(|(disk, _)| disk);
+    let mut disks = [DiskId::of_vm(vm)].into_iter().chain(volumes);
+    disks.any(|disk| state.storage.replicas.contains_key(&disk))
 }

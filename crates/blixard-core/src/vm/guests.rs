@@ -1,5 +1,6 @@
 //! Facts that the state keeps about the guest of a VM: its size until a restart, and reports from inside it.
 
+use super::definition_store::end_resize;
 use super::options::{GuestReport, GuestSize};
 use super::record::{Phase, Power, Vm};
 use crate::limits::{self, GUEST_ADDRESSES_MAX};
@@ -22,35 +23,8 @@ impl State {
             .as_ref()
             .is_some_and(|seen| seen.run > resize.last_run && seen.phase == Phase::Running);
         if has_ended || has_new_guest {
-            self.end_resize(id);
+            end_resize(self, id);
         }
-    }
-
-    pub(crate) fn report_guest(
-        &mut self,
-        id: VmId,
-        node: NodeId,
-        run: u64,
-        report: &GuestReport,
-    ) -> Outcome {
-        limits::at_most("addresses", report.addresses.len(), GUEST_ADDRESSES_MAX)?;
-        if let Some(error) = report
-            .cloud_init
-            .as_ref()
-            .and_then(|progress| progress.error.as_ref())
-        {
-            limits::reason(error)?;
-        }
-        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-        let is_running = vm
-            .observed
-            .as_ref()
-            .is_some_and(|seen| seen.run == run && seen.phase == Phase::Running);
-        if !is_running || vm.placement.is_none_or(|placement| placement.node != node) {
-            return Err(Rejection::StaleEpoch { epoch: vm.epoch });
-        }
-        self.guests.insert(id, report.clone());
-        Ok(Answer::Done)
     }
 
     /// Returns the size with which a vm's guest starts in a run.
@@ -66,4 +40,31 @@ impl State {
     pub fn wanted_size(&self, vm: &Vm) -> GuestSize {
         self.size_in_run(vm, u64::MAX)
     }
+}
+
+pub(crate) fn report_guest(
+    state: &mut State,
+    id: VmId,
+    node: NodeId,
+    run: u64,
+    report: &GuestReport,
+) -> Outcome {
+    limits::at_most("addresses", report.addresses.len(), GUEST_ADDRESSES_MAX)?;
+    if let Some(error) = report
+        .cloud_init
+        .as_ref()
+        .and_then(|progress| progress.error.as_ref())
+    {
+        limits::reason(error)?;
+    }
+    let vm = state.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+    let is_running = vm
+        .observed
+        .as_ref()
+        .is_some_and(|seen| seen.run == run && seen.phase == Phase::Running);
+    if !is_running || vm.placement.is_none_or(|placement| placement.node != node) {
+        return Err(Rejection::StaleEpoch { epoch: vm.epoch });
+    }
+    state.guests.insert(id, report.clone());
+    Ok(Answer::Done)
 }

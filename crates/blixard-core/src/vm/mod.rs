@@ -32,5 +32,10 @@ pub use record::{
 };
 
 pub(crate) use definition::{Record, compact_time};
+pub(crate) use definition_store::{
+    check_definitions, definition_additions, forget_definition, restore_additions,
+    restore_definitions,
+};
 pub(crate) use effective::ScheduleSettings;
-pub(crate) use lookup::check_revision;
+pub(crate) use guests::report_guest;
+pub(crate) use lookup::{check_revision, is_leaving, vm_not_deleting, vm_placed};

@@ -42,7 +42,7 @@ impl State {
             if is_taken || self.vm_with_disk(id).is_some() {
                 return limits::invalid(format!("a disk with the id {id} exists already"));
             }
-            self.source_of(definition)?;
+            source_of(self, definition)?;
             self.check_volume_quota(definition)?;
             return check_limit(self.storage.volumes.len(), VOLUMES_MAX, "volumes");
         };
@@ -65,51 +65,6 @@ impl State {
             .map_or(Ok(()), |node| self.check_space(node, &more))
     }
 
-    pub(crate) fn define_volume(
-        &mut self,
-        id: DiskId,
-        definition: &VolumeDefinition,
-        at: UnixMs,
-    ) -> Outcome {
-        self.check_volume(id, definition)?;
-        let stored = VolumeDefinition {
-            image: None,
-            ..definition.clone()
-        };
-        self.leave_pool(id, &stored.pool);
-        match self.storage.volumes.get_mut(&id) {
-            Some(volume) => volume.definition = stored,
-            None => self.add_volume(
-                id,
-                stored,
-                definition.name.base(),
-                self.source_of(definition)?,
-                at,
-            ),
-        }
-        self.reindex_disk(id);
-        Ok(Answer::Done)
-    }
-
-    /// Returns the image that a new volume is a copy of, if it fits.
-    fn source_of(&self, definition: &VolumeDefinition) -> Result<Option<ImageId>, Rejection> {
-        let Some(name) = &definition.image else {
-            return Ok(None);
-        };
-        let image = self.disk_image_in(definition.name.project(), name)?;
-        let mib = image
-            .manifest
-            .disk()
-            .map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
-        if definition.size.0 < mib {
-            return impossible(format!(
-                "image {name} does not fit into {}: choose at least {mib} MiB",
-                definition.size
-            ));
-        }
-        Ok(Some(image.id))
-    }
-
     pub(crate) fn add_volume(
         &mut self,
         id: DiskId,
@@ -129,33 +84,6 @@ impl State {
             source,
         };
         self.storage.volumes.insert(id, volume);
-    }
-
-    fn volume(&self, id: DiskId) -> Result<&Volume, Rejection> {
-        self.storage
-            .volumes
-            .get(&id)
-            .ok_or_else(|| Rejection::Impossible("the volume was deleted".to_owned()))
-    }
-
-    pub(crate) fn delete_volume(&mut self, id: DiskId) -> Outcome {
-        let volume = self.volume(id)?;
-        self.check_unused(volume)?;
-        let node = volume.node;
-        self.record_deletion(id);
-        self.storage.volumes.remove(&id);
-        self.histories.remove(&id);
-        self.drop_replicas_of(id);
-        self.retire(id, node);
-        self.finish_deletions();
-        Ok(Answer::Done)
-    }
-
-    /// Orders a node to delete the file of a volume.
-    fn retire(&mut self, id: DiskId, node: Option<NodeId>) {
-        if let Some(node) = node {
-            self.set_replica(id, node, Replica::Retired);
-        }
     }
 
     pub(crate) fn check_unused(&self, volume: &Volume) -> Checked {
@@ -180,54 +108,6 @@ impl State {
             "VM {} has volume {name}: run `blixard volume detach {name}` first",
             vm.name
         ))
-    }
-
-    /// Checks that a VM on this node can have the volumes of its definition.
-    pub(crate) fn check_volumes(
-        &self,
-        vm: VmId,
-        node: Option<NodeId>,
-        definition: &VmDefinition,
-    ) -> Checked {
-        let mut all: Vec<&Volume> = self.volumes_of(vm).map(|(_, volume)| volume).collect();
-        let mut listed = BTreeSet::new();
-        let mut more = Space::default();
-        for name in &definition.volumes {
-            if !listed.insert(name) {
-                return limits::invalid(format!("volume {name} is named twice"));
-            }
-            let (_, volume) = self.volume_named(name)?;
-            if volume.vm == Some(vm) {
-                continue;
-            }
-
-            self.check_unused(volume)?;
-            self.check_not_restoring(vm)?;
-            if let Some(other) = all.iter().find(|other| other.serial == volume.serial) {
-                let other = &other.definition.name;
-                let serial = &volume.serial;
-                return impossible(format!(
-                    "volumes {other} and {name} have the serial number {serial}: detach {other} first"
-                ));
-            }
-            if volume.node != node {
-                more.add(&volume.definition.pool, volume.definition.size.0);
-            }
-            all.push(volume);
-        }
-        if all
-            .iter()
-            .any(|volume| !listed.contains(&volume.definition.name))
-        {
-            self.check_not_restoring(vm)?;
-        }
-
-        at_most(
-            "volumes, with those that are being detached",
-            all.len(),
-            VOLUMES_PER_VM_MAX,
-        )?;
-        node.map_or(Ok(()), |node| self.check_space(node, &more))
     }
 
     /// Gives a VM the volumes that it lists, and those without a file its node. Releases the unlisted ones that its guest
@@ -279,56 +159,6 @@ impl State {
         self.reread_stamp(id);
     }
 
-    fn volume_on(&mut self, id: DiskId, node: NodeId) -> Result<&mut Volume, Rejection> {
-        let volume = self
-            .storage
-            .volumes
-            .get_mut(&id)
-            .filter(|volume| volume.node == Some(node));
-        volume.ok_or_else(|| Rejection::Impossible(format!("volume {id} is not on node {node}")))
-    }
-
-    pub(crate) fn report_made(&mut self, id: DiskId, node: NodeId) -> Outcome {
-        let volume = self.volume_on(id, node)?;
-        volume.is_made = true;
-        volume.source = None;
-        Ok(Answer::Done)
-    }
-
-    pub(crate) fn report_released(&mut self, id: DiskId, node: NodeId, vm: VmId) -> Outcome {
-        if self.volume_on(id, node)?.vm != Some(vm) || !self.is_detaching(self.volume(id)?) {
-            return impossible(format!("volume {id} is not being detached"));
-        }
-        self.release(id);
-        Ok(Answer::Done)
-    }
-
-    pub(crate) fn report_arrival(
-        &mut self,
-        id: DiskId,
-        promotion: Promotion,
-        releases: u64,
-    ) -> Outcome {
-        let group = self
-            .disk_group(id)
-            .filter(|group| group.vm().is_none() && group.destination == Some(promotion.node));
-        let group = group.filter(|group| self.promotion_of(group).is_none());
-        let is_whole = self
-            .replica(id, promotion.node)
-            .is_some_and(Replica::is_whole);
-        let Some(group) =
-            group.filter(|_| is_whole && self.volume(id).is_ok_and(|it| it.releases == releases))
-        else {
-            return impossible(format!(
-                "volume {id} does not move to node {} with this content",
-                promotion.node
-            ));
-        };
-        self.retire(id, group.node);
-        self.begin_promotion(id, promotion);
-        Ok(Answer::Done)
-    }
-
     /// Checks that a VM has a volume for each one of a point.
     ///
     /// # Errors
@@ -351,60 +181,230 @@ impl State {
         ))
     }
 
-    /// Adds empty volumes for the copy of a point, in the pool of its VM. Returns their names. It adds none if it fails.
-    pub(crate) fn add_volumes_for(
-        &mut self,
-        vm: &VmDefinition,
-        job: PointId,
-        volumes: &[PointVolume],
-        at: UnixMs,
-    ) -> Result<Vec<VolumeName>, Rejection> {
-        at_most("volumes", volumes.len(), VOLUMES_PER_VM_MAX)?;
-        let mut names = Vec::new();
-        for PointVolume { serial, size, pool } in volumes {
-            let mut id = DiskId([0; 16]);
-            blake3::Hasher::new()
-                .update(&job.0)
-                .update(serial.as_str().as_bytes())
-                .finalize_xof()
-                .fill(&mut id.0);
-            let project = vm.name.project_name();
-            let in_project =
-                |text: String| Some(text.parse::<VolumeName>().ok()?.in_project(&project));
-            let choices = [
-                serial.base().to_string(),
-                format!("{}-{}", vm.name.base(), serial.base()),
-            ];
-            let name = choices
-                .into_iter()
-                .filter_map(in_project)
-                .find(|name| self.volume_named(name).is_err());
-            let name = name
-                .or_else(|| in_project(id.to_string()))
-                .expect("hexadecimal digits are a name");
-
-            let mut definition = VolumeDefinition::new(name.clone(), *size);
-            definition.pool = pool.as_ref().unwrap_or(&vm.pool).clone();
-            let is_new = !self.storage.volumes.contains_key(&id);
-            let checked = if is_new {
-                self.check_volume(id, &definition)
-            } else {
-                limits::invalid(format!("{serial} is named twice"))
-            };
-            if let Err(rejection) = checked {
-                self.remove_new_volumes(&names);
-                return Err(rejection);
-            }
-            self.add_volume(id, definition, serial.clone(), None, at);
-            names.push(name);
-        }
-        Ok(names)
-    }
-
     /// Removes volumes that no VM has got yet, so that no node has them.
     pub(crate) fn remove_new_volumes(&mut self, names: &[VolumeName]) {
         self.storage
             .volumes
             .retain(|_, volume| !names.contains(&volume.definition.name));
     }
+}
+
+pub(crate) fn define_volume(
+    state: &mut State,
+    id: DiskId,
+    definition: &VolumeDefinition,
+    at: UnixMs,
+) -> Outcome {
+    state.check_volume(id, definition)?;
+    let stored = VolumeDefinition {
+        image: None,
+        ..definition.clone()
+    };
+    state.leave_pool(id, &stored.pool);
+    match state.storage.volumes.get_mut(&id) {
+        Some(volume) => volume.definition = stored,
+        None => state.add_volume(
+            id,
+            stored,
+            definition.name.base(),
+            source_of(state, definition)?,
+            at,
+        ),
+    }
+    state.reindex_disk(id);
+    Ok(Answer::Done)
+}
+
+/// Returns the image that a new volume is a copy of, if it fits.
+fn source_of(state: &State, definition: &VolumeDefinition) -> Result<Option<ImageId>, Rejection> {
+    let Some(name) = &definition.image else {
+        return Ok(None);
+    };
+    let image = state.disk_image_in(definition.name.project(), name)?;
+    let mib = image
+        .manifest
+        .disk()
+        .map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
+    if definition.size.0 < mib {
+        return impossible(format!(
+            "image {name} does not fit into {}: choose at least {mib} MiB",
+            definition.size
+        ));
+    }
+    Ok(Some(image.id))
+}
+
+fn volume(state: &State, id: DiskId) -> Result<&Volume, Rejection> {
+    state
+        .storage
+        .volumes
+        .get(&id)
+        .ok_or_else(|| Rejection::Impossible("the volume was deleted".to_owned()))
+}
+
+pub(crate) fn delete_volume(state: &mut State, id: DiskId) -> Outcome {
+    let volume = volume(state, id)?;
+    state.check_unused(volume)?;
+    let node = volume.node;
+    state.record_deletion(id);
+    state.storage.volumes.remove(&id);
+    state.histories.remove(&id);
+    state.drop_replicas_of(id);
+    retire(state, id, node);
+    state.finish_deletions();
+    Ok(Answer::Done)
+}
+
+/// Orders a node to delete the file of a volume.
+fn retire(state: &mut State, id: DiskId, node: Option<NodeId>) {
+    if let Some(node) = node {
+        state.set_replica(id, node, Replica::Retired);
+    }
+}
+
+/// Checks that a VM on this node can have the volumes of its definition.
+pub(crate) fn check_volumes(
+    state: &State,
+    vm: VmId,
+    node: Option<NodeId>,
+    definition: &VmDefinition,
+) -> Checked {
+    let mut all: Vec<&Volume> = state.volumes_of(vm).map(|(_, volume)| volume).collect();
+    let mut listed = BTreeSet::new();
+    let mut more = Space::default();
+    for name in &definition.volumes {
+        if !listed.insert(name) {
+            return limits::invalid(format!("volume {name} is named twice"));
+        }
+        let (_, volume) = state.volume_named(name)?;
+        if volume.vm == Some(vm) {
+            continue;
+        }
+
+        state.check_unused(volume)?;
+        state.check_not_restoring(vm)?;
+        if let Some(other) = all.iter().find(|other| other.serial == volume.serial) {
+            let other = &other.definition.name;
+            let serial = &volume.serial;
+            return impossible(format!(
+                "volumes {other} and {name} have the serial number {serial}: detach {other} first"
+            ));
+        }
+        if volume.node != node {
+            more.add(&volume.definition.pool, volume.definition.size.0);
+        }
+        all.push(volume);
+    }
+    if all
+        .iter()
+        .any(|volume| !listed.contains(&volume.definition.name))
+    {
+        state.check_not_restoring(vm)?;
+    }
+
+    at_most(
+        "volumes, with those that are being detached",
+        all.len(),
+        VOLUMES_PER_VM_MAX,
+    )?;
+    node.map_or(Ok(()), |node| state.check_space(node, &more))
+}
+
+fn volume_on(state: &mut State, id: DiskId, node: NodeId) -> Result<&mut Volume, Rejection> {
+    let volume = state
+        .storage
+        .volumes
+        .get_mut(&id)
+        .filter(|volume| volume.node == Some(node));
+    volume.ok_or_else(|| Rejection::Impossible(format!("volume {id} is not on node {node}")))
+}
+
+pub(crate) fn report_made(state: &mut State, id: DiskId, node: NodeId) -> Outcome {
+    let volume = volume_on(state, id, node)?;
+    volume.is_made = true;
+    volume.source = None;
+    Ok(Answer::Done)
+}
+
+pub(crate) fn report_released(state: &mut State, id: DiskId, node: NodeId, vm: VmId) -> Outcome {
+    if volume_on(state, id, node)?.vm != Some(vm) || !state.is_detaching(volume(state, id)?) {
+        return impossible(format!("volume {id} is not being detached"));
+    }
+    state.release(id);
+    Ok(Answer::Done)
+}
+
+pub(crate) fn report_arrival(
+    state: &mut State,
+    id: DiskId,
+    promotion: Promotion,
+    releases: u64,
+) -> Outcome {
+    let group = state
+        .disk_group(id)
+        .filter(|group| group.vm().is_none() && group.destination == Some(promotion.node));
+    let group = group.filter(|group| state.promotion_of(group).is_none());
+    let is_whole = state
+        .replica(id, promotion.node)
+        .is_some_and(Replica::is_whole);
+    let Some(group) =
+        group.filter(|_| is_whole && volume(state, id).is_ok_and(|it| it.releases == releases))
+    else {
+        return impossible(format!(
+            "volume {id} does not move to node {} with this content",
+            promotion.node
+        ));
+    };
+    retire(state, id, group.node);
+    state.begin_promotion(id, promotion);
+    Ok(Answer::Done)
+}
+
+/// Adds empty volumes for the copy of a point, in the pool of its VM. Returns their names. It adds none if it fails.
+pub(crate) fn add_volumes_for(
+    state: &mut State,
+    vm: &VmDefinition,
+    job: PointId,
+    volumes: &[PointVolume],
+    at: UnixMs,
+) -> Result<Vec<VolumeName>, Rejection> {
+    at_most("volumes", volumes.len(), VOLUMES_PER_VM_MAX)?;
+    let mut names = Vec::new();
+    for PointVolume { serial, size, pool } in volumes {
+        let mut id = DiskId([0; 16]);
+        blake3::Hasher::new()
+            .update(&job.0)
+            .update(serial.as_str().as_bytes())
+            .finalize_xof()
+            .fill(&mut id.0);
+        let project = vm.name.project_name();
+        let in_project = |text: String| Some(text.parse::<VolumeName>().ok()?.in_project(&project));
+        let choices = [
+            serial.base().to_string(),
+            format!("{}-{}", vm.name.base(), serial.base()),
+        ];
+        let name = choices
+            .into_iter()
+            .filter_map(in_project)
+            .find(|name| state.volume_named(name).is_err());
+        let name = name
+            .or_else(|| in_project(id.to_string()))
+            .expect("hexadecimal digits are a name");
+
+        let mut definition = VolumeDefinition::new(name.clone(), *size);
+        definition.pool = pool.as_ref().unwrap_or(&vm.pool).clone();
+        let is_new = !state.storage.volumes.contains_key(&id);
+        let checked = if is_new {
+            state.check_volume(id, &definition)
+        } else {
+            limits::invalid(format!("{serial} is named twice"))
+        };
+        if let Err(rejection) = checked {
+            state.remove_new_volumes(&names);
+            return Err(rejection);
+        }
+        state.add_volume(id, definition, serial.clone(), None, at);
+        names.push(name);
+    }
+    Ok(names)
 }

@@ -4,4 +4,7 @@
 
 mod change;
 
-pub(crate) use change::check_definition;
+pub(crate) use change::{
+    add_volumes_for, check_definition, check_volumes, define_volume, delete_volume, report_arrival,
+    report_made, report_released,
+};

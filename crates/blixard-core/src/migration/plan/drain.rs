@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::target::{Loads, MoveKind, MoveMode, Obstacle, PlannedMove};
+use super::target::{Loads, MoveKind, MoveMode, Obstacle, PlannedMove, best_target, move_mode};
 use crate::disk::DiskGroup;
 use crate::image::Image;
 use crate::migration::record::{Drain, Migration, MoveChange};
 use crate::pool::Space;
 use crate::vm::Vm;
-use crate::{Change, DiskId, NodeId, PointId, State, UnixMs};
+use crate::{Change, DiskId, NodeId, PointId, State, UnixMs, replica};
 
 /// Moves that leave one node at a time. More would only share its link.
 const MOVES_AT_ONCE: usize = 2;
@@ -30,11 +30,11 @@ impl State {
             allows_cold,
             ..self.moves.drain_of(node).cloned().unwrap_or_default()
         };
-        let lines = self.drain_lines(node, &drain, open, UnixMs(0));
+        let lines = drain_lines(self, node, &drain, open, UnixMs(0));
         lines
             .into_iter()
             .map(|(line, _)| line)
-            .chain(self.replica_lines(node, open))
+            .chain(replica_lines(self, node, open))
             .collect()
     }
 
@@ -53,8 +53,7 @@ impl State {
                 .values()
                 .filter(|migration| migration.from.node == node)
                 .count();
-            let lines = self
-                .drain_lines(node, drain, open, now)
+            let lines = drain_lines(self, node, drain, open, now)
                 .into_iter()
                 .filter(|(line, _)| !line.is_active);
             let (vms, others): (Vec<Line>, _) =
@@ -68,264 +67,268 @@ impl State {
         }
         changes
     }
+}
 
-    fn drain_lines(
-        &self,
-        node: NodeId,
-        drain: &Drain,
-        open: &BTreeSet<NodeId>,
-        now: UnixMs,
-    ) -> Vec<Line> {
-        let mut vms: Vec<&Vm> = self.vms_on(node).collect();
-        let is_detached = |group: &DiskGroup| group.vm().is_none();
-        let volumes: Vec<DiskGroup> = self.groups_on(node).filter(is_detached).collect();
-        let mut loads = if vms.is_empty() && volumes.is_empty() {
-            Loads::new()
-        } else {
-            self.loads(None)
-        };
+fn drain_lines(
+    state: &State,
+    node: NodeId,
+    drain: &Drain,
+    open: &BTreeSet<NodeId>,
+    now: UnixMs,
+) -> Vec<Line> {
+    let mut vms: Vec<&Vm> = state.vms_on(node).collect();
+    let is_detached = |group: &DiskGroup| group.vm().is_none();
+    let volumes: Vec<DiskGroup> = state.groups_on(node).filter(is_detached).collect();
+    let mut loads = if vms.is_empty() && volumes.is_empty() {
+        Loads::new()
+    } else {
+        state.loads(None)
+    };
 
-        // Large VMs come first, while other nodes have the most room.
-        vms.sort_by_key(|vm| (std::cmp::Reverse(vm.reserved().memory_mib), &vm.name));
-        let mut lines: Vec<Line> = vms
-            .into_iter()
-            .filter_map(|vm| self.vm_line(vm, drain, &mut loads, open, now))
-            .collect();
-        for migration in self
-            .moves
-            .active
-            .iter()
-            .filter(|(_, it)| it.from.node == node && it.is_committed())
-        {
-            lines.extend(
-                self.vms
-                    .get(migration.0)
-                    .map(|vm| (active_line(vm, migration.1), None)),
-            );
-        }
+    // Large VMs come first, while other nodes have the most room.
+    vms.sort_by_key(|vm| (std::cmp::Reverse(vm.reserved().memory_mib), &vm.name));
+    let mut lines: Vec<Line> = vms
+        .into_iter()
+        .filter_map(|vm| vm_line(state, vm, drain, &mut loads, open, now))
+        .collect();
+    for migration in state
+        .moves
+        .active
+        .iter()
+        .filter(|(_, it)| it.from.node == node && it.is_committed())
+    {
         lines.extend(
-            volumes
-                .iter()
-                .map(|volume| self.volume_line(node, volume, &mut loads, open)),
+            state
+                .vms
+                .get(migration.0)
+                .map(|vm| (active_line(vm, migration.1), None)),
         );
-
-        let is_last = |image: &&Image| {
-            image.holders.contains(&node)
-                && image
-                    .holders
-                    .iter()
-                    .all(|it| *it == node || self.moves.drain_of(*it).is_some())
-        };
-        lines.extend(
-            self.images
-                .values()
-                .filter(is_last)
-                .map(|image| self.image_line(node, image, open)),
-        );
-        lines
     }
-
-    fn vm_line<'a>(
-        &'a self,
-        vm: &Vm,
-        drain: &Drain,
-        loads: &mut Loads<'a>,
-        open: &BTreeSet<NodeId>,
-        now: UnixMs,
-    ) -> Option<Line> {
-        let at = vm.placement?;
-        if let Some(migration) = self
-            .moves
-            .active
-            .get(&vm.id)
-            .filter(|migration| migration.from == at)
-        {
-            return Some((active_line(vm, migration), None));
-        }
-
-        let plan = |is_cold| {
-            let mode = self.move_mode(vm, is_cold)?;
-            Ok((self.best_target(vm, mode, loads, open, None)?, mode))
-        };
-        let planned: Result<_, Obstacle> = match drain.failures.get(&vm.id) {
-            Some((ATTEMPTS_MAX.., reason)) => Err(Obstacle::lasting(format!(
-                "its move was cancelled: {reason}"
-            ))),
-            Some((failures, _)) if drain.allows_cold && failures + 1 == ATTEMPTS_MAX => plan(true),
-            _ => plan(false).or_else(|it: Obstacle| {
-                if drain.allows_cold && !it.is_passing {
-                    plan(true)
-                } else {
-                    Err(it)
-                }
-            }),
-        };
-
-        let change = planned.as_ref().ok().map(|(to, mode)| {
-            loads
-                .entry(*to)
-                .and_modify(|load| load.add_moving(self, vm, *to));
-            let facts = format!("{} {} {}", vm.id, at.epoch, now.0);
-            let mut id = PointId([0; 8]);
-            blake3::Hasher::new()
-                .update(facts.as_bytes())
-                .finalize_xof()
-                .fill(&mut id.0);
-            Change::Move(MoveChange::Begin(
-                vm.id,
-                Migration::new(id, at, *to, *mode == MoveMode::Live),
-            ))
-        });
-        Some((PlannedMove::of_vm(vm, at.node, planned), change))
-    }
-
-    fn volume_line(
-        &self,
-        node: NodeId,
-        volume: &DiskGroup,
-        loads: &mut Loads<'_>,
-        open: &BTreeSet<NodeId>,
-    ) -> Line {
-        let line = |to| PlannedMove::new(MoveKind::Volume, volume.name.as_str(), node, to);
-        // A volume goes to the node of its VM. An order to send it elsewhere would have no effect, and be repeated.
-        let awaited_on = self.node_awaiting(&self.storage.volumes[&volume.id]);
-        if let Some(to) = awaited_on.filter(|to| !open.contains(to)) {
-            let reason = format!("its VM is on node {to}, which does not answer");
-            return (line(Err(Obstacle::lasting(reason))), None);
-        }
-        let chosen = volume
-            .destination
-            .filter(|to| open.contains(to) && self.moves.drain_of(*to).is_none());
-        if let Some(to) = awaited_on.or(chosen) {
-            return (
-                PlannedMove {
-                    is_active: true,
-                    ..line(Ok(to))
-                },
-                None,
-            );
-        }
-
-        let space = self.space_of_group(volume);
-        let space_for = |to| match self.replica(volume.id, to).is_some_and(|it| it.is_wanted()) {
-            true => Space::default(),
-            false => space.clone(),
-        };
-        let rank = |to: &NodeId| {
-            let member = self.nodes.get(to)?;
-            let used = &loads.get(to)?.space;
-            let needs = space_for(*to);
-            self.check_pools(member, used, &needs).ok()?;
-            let free_mib = self.free_mib_for(member, used, &space);
-            Some((needs.total_mib(), std::cmp::Reverse(free_mib), *to))
-        };
-        let best = self
-            .takers(node, open)
+    lines.extend(
+        volumes
             .iter()
-            .filter_map(rank)
-            .min()
-            .filter(|_| open.contains(&node));
-        let Some((_, _, to)) = best else {
-            return (
-                line(Err(Obstacle::lasting(
-                    "its node does not answer, or no other one has the space in its pool",
-                ))),
-                None,
-            );
-        };
-        loads
-            .entry(to)
-            .and_modify(|load| load.space.add_all(&space_for(to)));
-        (
-            line(Ok(to)),
-            Some(Change::Move(MoveChange::SendVolume(volume.id, to))),
-        )
-    }
+            .map(|volume| volume_line(state, node, volume, &mut loads, open)),
+    );
 
-    fn image_line(&self, node: NodeId, image: &Image, open: &BTreeSet<NodeId>) -> Line {
-        let line = |to| PlannedMove::new(MoveKind::Image, image.name.as_str(), node, to);
-        let takers = self.sharing_nodes(&self.takers(node, open));
-        if let Some(to) = image.wanted.intersection(&takers).next() {
-            return (
-                PlannedMove {
-                    is_active: true,
-                    ..line(Ok(*to))
-                },
-                None,
-            );
-        }
-
-        let held = self.held_bytes();
-        let can_send = !image.holders.is_disjoint(&self.sharing_nodes(open));
-        match takers
-            .into_iter()
-            .min_by_key(|to| held.get(to))
-            .filter(|_| can_send)
-        {
-            Some(to) => (
-                line(Ok(to)),
-                Some(Change::WantCopy {
-                    image: image.id,
-                    node: to,
-                }),
-            ),
-            None => (
-                line(Err(Obstacle::lasting(
-                    "two nodes that answer and share images are needed",
-                ))),
-                None,
-            ),
-        }
-    }
-
-    fn replica_lines(&self, node: NodeId, open: &BTreeSet<NodeId>) -> Vec<PlannedMove> {
-        let here = self
-            .storage
-            .replicas
-            .iter()
-            .filter(|(_, on)| on.get(&node).is_some_and(|it| it.is_wanted()));
-        let groups: BTreeSet<DiskId> = here.map(|(disk, _)| self.group_id_of(*disk)).collect();
-        let groups = groups
-            .into_iter()
-            .filter_map(|id| self.disk_group(id))
-            .filter(|it| it.node != Some(node));
-        let takers = self.takers(node, open);
-
-        let line = |group: DiskGroup| {
-            let existing = self.replicas_of(&group);
-            let nodes = self.replica_nodes_among(&group, &takers);
-            let new = nodes
+    let is_last = |image: &&Image| {
+        image.holders.contains(&node)
+            && image
+                .holders
                 .iter()
-                .copied()
-                .find(|to| *to != node && !existing.get(to).is_some_and(|it| it.is_whole()));
-            let to = match new {
-                _ if group.node.is_none_or(|own| !open.contains(&own)) => {
-                    Err(Obstacle::lasting("its original does not answer"))
-                }
-                Some(to) => Ok(to),
-                None if nodes.contains(&node) && group.destination != Some(node) => {
-                    Err(Obstacle::lasting(
-                        "no other node can keep it: add one, lower --replicas, or leave it until this node is back",
-                    ))
-                }
-                None => Err(Obstacle::passing("it is no longer needed")),
-            };
-            let is_active = new.is_some_and(|to| existing.contains_key(&to));
-            PlannedMove {
-                is_active,
-                ..PlannedMove::new(MoveKind::Replica, group.name.as_str(), node, to)
+                .all(|it| *it == node || state.moves.drain_of(*it).is_some())
+    };
+    lines.extend(
+        state
+            .images
+            .values()
+            .filter(is_last)
+            .map(|image| image_line(state, node, image, open)),
+    );
+    lines
+}
+
+fn vm_line<'a>(
+    state: &'a State,
+    vm: &Vm,
+    drain: &Drain,
+    loads: &mut Loads<'a>,
+    open: &BTreeSet<NodeId>,
+    now: UnixMs,
+) -> Option<Line> {
+    let at = vm.placement?;
+    if let Some(migration) = state
+        .moves
+        .active
+        .get(&vm.id)
+        .filter(|migration| migration.from == at)
+    {
+        return Some((active_line(vm, migration), None));
+    }
+
+    let plan = |is_cold| {
+        let mode = move_mode(state, vm, is_cold)?;
+        Ok((best_target(state, vm, mode, loads, open, None)?, mode))
+    };
+    let planned: Result<_, Obstacle> = match drain.failures.get(&vm.id) {
+        Some((ATTEMPTS_MAX.., reason)) => Err(Obstacle::lasting(format!(
+            "its move was cancelled: {reason}"
+        ))),
+        Some((failures, _)) if drain.allows_cold && failures + 1 == ATTEMPTS_MAX => plan(true),
+        _ => plan(false).or_else(|it: Obstacle| {
+            if drain.allows_cold && !it.is_passing {
+                plan(true)
+            } else {
+                Err(it)
             }
-        };
-        groups.map(line).collect()
+        }),
+    };
+
+    let change = planned.as_ref().ok().map(|(to, mode)| {
+        loads
+            .entry(*to)
+            .and_modify(|load| load.add_moving(state, vm, *to));
+        let facts = format!("{} {} {}", vm.id, at.epoch, now.0);
+        let mut id = PointId([0; 8]);
+        blake3::Hasher::new()
+            .update(facts.as_bytes())
+            .finalize_xof()
+            .fill(&mut id.0);
+        Change::Move(MoveChange::Begin(
+            vm.id,
+            Migration::new(id, at, *to, *mode == MoveMode::Live),
+        ))
+    });
+    Some((PlannedMove::of_vm(vm, at.node, planned), change))
+}
+
+fn volume_line(
+    state: &State,
+    node: NodeId,
+    volume: &DiskGroup,
+    loads: &mut Loads<'_>,
+    open: &BTreeSet<NodeId>,
+) -> Line {
+    let line = |to| PlannedMove::new(MoveKind::Volume, volume.name.as_str(), node, to);
+    // A volume goes to the node of its VM. An order to send it elsewhere would have no effect, and be repeated.
+    let awaited_on = state.node_awaiting(&state.storage.volumes[&volume.id]);
+    if let Some(to) = awaited_on.filter(|to| !open.contains(to)) {
+        let reason = format!("its VM is on node {to}, which does not answer");
+        return (line(Err(Obstacle::lasting(reason))), None);
+    }
+    let chosen = volume
+        .destination
+        .filter(|to| open.contains(to) && state.moves.drain_of(*to).is_none());
+    if let Some(to) = awaited_on.or(chosen) {
+        return (
+            PlannedMove {
+                is_active: true,
+                ..line(Ok(to))
+            },
+            None,
+        );
     }
 
-    /// Returns the nodes that may get what leaves a node.
-    fn takers(&self, node: NodeId, open: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        open.iter()
-            .copied()
-            .filter(|to| *to != node && !self.moves.cordons.contains_key(to))
-            .collect()
+    let space = state.space_of_group(volume);
+    let space_for = |to| match state
+        .replica(volume.id, to)
+        .is_some_and(|it| it.is_wanted())
+    {
+        true => Space::default(),
+        false => space.clone(),
+    };
+    let rank = |to: &NodeId| {
+        let member = state.nodes.get(to)?;
+        let used = &loads.get(to)?.space;
+        let needs = space_for(*to);
+        state.check_pools(member, used, &needs).ok()?;
+        let free_mib = state.free_mib_for(member, used, &space);
+        Some((needs.total_mib(), std::cmp::Reverse(free_mib), *to))
+    };
+    let best = takers(state, node, open)
+        .iter()
+        .filter_map(rank)
+        .min()
+        .filter(|_| open.contains(&node));
+    let Some((_, _, to)) = best else {
+        return (
+            line(Err(Obstacle::lasting(
+                "its node does not answer, or no other one has the space in its pool",
+            ))),
+            None,
+        );
+    };
+    loads
+        .entry(to)
+        .and_modify(|load| load.space.add_all(&space_for(to)));
+    (
+        line(Ok(to)),
+        Some(Change::Move(MoveChange::SendVolume(volume.id, to))),
+    )
+}
+
+fn image_line(state: &State, node: NodeId, image: &Image, open: &BTreeSet<NodeId>) -> Line {
+    let line = |to| PlannedMove::new(MoveKind::Image, image.name.as_str(), node, to);
+    let takers = state.sharing_nodes(&takers(state, node, open));
+    if let Some(to) = image.wanted.intersection(&takers).next() {
+        return (
+            PlannedMove {
+                is_active: true,
+                ..line(Ok(*to))
+            },
+            None,
+        );
     }
+
+    let held = state.held_bytes();
+    let can_send = !image.holders.is_disjoint(&state.sharing_nodes(open));
+    match takers
+        .into_iter()
+        .min_by_key(|to| held.get(to))
+        .filter(|_| can_send)
+    {
+        Some(to) => (
+            line(Ok(to)),
+            Some(Change::WantCopy {
+                image: image.id,
+                node: to,
+            }),
+        ),
+        None => (
+            line(Err(Obstacle::lasting(
+                "two nodes that answer and share images are needed",
+            ))),
+            None,
+        ),
+    }
+}
+
+fn replica_lines(state: &State, node: NodeId, open: &BTreeSet<NodeId>) -> Vec<PlannedMove> {
+    let here = state
+        .storage
+        .replicas
+        .iter()
+        .filter(|(_, on)| on.get(&node).is_some_and(|it| it.is_wanted()));
+    let groups: BTreeSet<DiskId> = here.map(|(disk, _)| state.group_id_of(*disk)).collect();
+    let groups = groups
+        .into_iter()
+        .filter_map(|id| state.disk_group(id))
+        .filter(|it| it.node != Some(node));
+    let takers = takers(state, node, open);
+
+    let line = |group: DiskGroup| {
+        let existing = state.replicas_of(&group);
+        let nodes = replica::replica_nodes_among(state, &group, &takers);
+        let new = nodes
+            .iter()
+            .copied()
+            .find(|to| *to != node && !existing.get(to).is_some_and(|it| it.is_whole()));
+        let to = match new {
+            _ if group.node.is_none_or(|own| !open.contains(&own)) => {
+                Err(Obstacle::lasting("its original does not answer"))
+            }
+            Some(to) => Ok(to),
+            None if nodes.contains(&node) && group.destination != Some(node) => {
+                Err(Obstacle::lasting(
+                    "no other node can keep it: add one, lower --replicas, or leave it until this node is back",
+                ))
+            }
+            None => Err(Obstacle::passing("it is no longer needed")),
+        };
+        let is_active = new.is_some_and(|to| existing.contains_key(&to));
+        PlannedMove {
+            is_active,
+            ..PlannedMove::new(MoveKind::Replica, group.name.as_str(), node, to)
+        }
+    };
+    groups.map(line).collect()
+}
+
+/// Returns the nodes that may get what leaves a node.
+fn takers(state: &State, node: NodeId, open: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    open.iter()
+        .copied()
+        .filter(|to| *to != node && !state.moves.cordons.contains_key(to))
+        .collect()
 }
 
 fn active_line(vm: &Vm, migration: &Migration) -> PlannedMove {

@@ -7,3 +7,4 @@ mod target;
 pub use target::{MoveKind, MoveMode, Obstacle, PlannedMove};
 
 pub(crate) use drain::ATTEMPTS_MAX;
+pub(crate) use target::{check_target, move_mode};

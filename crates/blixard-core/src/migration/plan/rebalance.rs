@@ -4,8 +4,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::target::{Loads, MoveMode, PlannedMove};
-use crate::placement::Load;
+use super::target::{Loads, MoveMode, PlannedMove, best_target, check_target, move_mode};
+use crate::placement::{self, Load};
 use crate::vm::{Strategy, Vm};
 use crate::{NodeId, State, VmId};
 
@@ -70,18 +70,18 @@ impl<'a> Rebalancing<'a> {
         let Some(node) = vm.placement.and_then(|at| state.nodes.get(&at.node)) else {
             return;
         };
-        let broken = state.breaks_rules_beside(node, vm, &self.loads[&node.id]);
+        let broken = placement::breaks_rules_beside(state, node, vm, &self.loads[&node.id]);
         let Some(broken) = broken.filter(|_| !self.moved.contains(&vm.id)) else {
             return;
         };
 
         let target = |mode| {
             Ok((
-                state.best_target(vm, mode, &self.loads, self.open, None)?,
+                best_target(state, vm, mode, &self.loads, self.open, None)?,
                 mode,
             ))
         };
-        let line = PlannedMove::of_vm(vm, node.id, state.move_mode(vm, false).and_then(target));
+        let line = PlannedMove::of_vm(vm, node.id, move_mode(state, vm, false).and_then(target));
         self.add(vm, line, broken.to_string());
     }
 
@@ -104,7 +104,7 @@ impl<'a> Rebalancing<'a> {
 
         let mut choices = Vec::new();
         for vm in vms.iter().filter(|_| !emptier.is_empty()).filter(may_move) {
-            let Ok(mode) = state.move_mode(vm, false) else {
+            let Ok(mode) = move_mode(state, vm, false) else {
                 continue;
             };
             let mut rest: Load<'_> = self.loads[&from].clone();
@@ -122,9 +122,7 @@ impl<'a> Rebalancing<'a> {
                     *to,
                 );
                 let fits = || {
-                    state
-                        .check_target(vm, mode, (*to, &self.loads[to]), self.open, None)
-                        .is_ok()
+                    check_target(state, vm, mode, (*to, &self.loads[to]), self.open, None).is_ok()
                 };
                 // An even load is not worth an emulated guest.
                 let definition = state.definition(vm);

@@ -6,11 +6,11 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::host::RunHardware;
-use crate::placement::{Fit, Load};
+use crate::host::{self, RunHardware};
+use crate::placement::{self, Fit, Load};
 use crate::point::{JobTask, RestoreSource};
 use crate::vm::{DiskBus, Phase, Vm};
-use crate::{DiskId, NodeId, State};
+use crate::{DiskId, NodeId, State, attachment};
 
 /// Nodes whose reasons a refusal lists.
 const REASONS_MAX: usize = 4;
@@ -174,7 +174,7 @@ impl State {
         open: &BTreeSet<NodeId>,
         run: Option<&RunHardware>,
     ) -> Result<(NodeId, MoveMode), Obstacle> {
-        let mode = self.move_mode(vm, is_cold)?;
+        let mode = move_mode(self, vm, is_cold)?;
         if let Some(node) = only.filter(|node| !self.nodes.contains_key(node)) {
             return Err(Obstacle::lasting(format!(
                 "there is no node {node}: `blixard cluster status` lists them"
@@ -185,245 +185,241 @@ impl State {
         }
         let mut loads = self.loads(None);
         loads.retain(|node, _| only.is_none_or(|only| only == *node));
-        Ok((self.best_target(vm, mode, &loads, open, run)?, mode))
-    }
-
-    /// Checks all that does not depend on the new node.
-    pub(crate) fn move_mode(&self, vm: &Vm, is_cold: bool) -> Result<MoveMode, Obstacle> {
-        let id = vm.id;
-        let name = &vm.name;
-        let at = vm
-            .placement
-            .ok_or_else(|| Obstacle::lasting("it has no node"))?;
-        let reads_it = |task: &JobTask| matches!(task, JobTask::Restore(RestoreSource::Vm(of) | RestoreSource::Snapshot(of, _)) if *of == id);
-        let has_job = !self.points_of(id).jobs.is_empty()
-            || self.operations.is_stopping_for_restore(id)
-            || self
-                .points
-                .vms
-                .values()
-                .flat_map(|points| &points.jobs)
-                .any(|job| reads_it(&job.task));
-        let is_promoting = self
-            .disk_group(DiskId::of_vm(id))
-            .is_some_and(|it| self.promotion_of(&it).is_some());
-        let lacks_image = self
-            .images
-            .get(&vm.image())
-            .is_some_and(|image| !image.holders.contains(&at.node));
-        let passing = [
-            (vm.desired.deleting, "it is being deleted"),
-            (self.moves.active.contains_key(&id), "it is moving already"),
-            (
-                has_job,
-                "a snapshot, backup, clone or restore of it is in progress",
-            ),
-            (is_promoting, "its failover is in progress"),
-            (
-                self.awaited_volume(id).is_some_and(|it| it.node.is_some()),
-                "one of its volumes is on its way to it",
-            ),
-            (
-                lacks_image && vm.has_been_started(),
-                "its node is still fetching its image",
-            ),
-        ];
-        let lasting = if self.moves.suspended.contains_key(&id) {
-            Some(format!(
-                "it is suspended: run `blixard vm resume {name}` first"
-            ))
-        } else if let Some((_, volume)) = self
-            .volumes_of(id)
-            .find(|(_, it)| it.node.is_none() || self.is_detaching(it))
-        {
-            Some(format!(
-                "its volume {} is lost or being detached: see `blixard volume list`",
-                volume.definition.name
-            ))
-        } else {
-            let salvage = self
-                .storage
-                .salvages
-                .values()
-                .find(|salvage| salvage.vm == id);
-            match salvage.map(|it| (it.at.node, &it.name)) {
-                Some((node, Some(snapshot))) if self.history.lost.contains(&node) => Some(format!(
-                    "node {node} may have the last copy of its snapshot {snapshot}: start or remove that node"
-                )),
-                Some((_, Some(snapshot))) => {
-                    return Err(Obstacle::passing(format!(
-                        "it is getting its snapshot {snapshot} back"
-                    )));
-                }
-                Some((node, None)) => Some(format!(
-                    "node {node} has its last writes from before a failover: start or remove that node"
-                )),
-                None => None,
-            }
-        };
-        if let Some(reason) = lasting {
-            return Err(Obstacle::lasting(reason));
-        }
-        if let Some((_, reason)) = passing.iter().find(|(holds, _)| *holds) {
-            return Err(Obstacle::passing(*reason));
-        }
-
-        match vm.observed.as_ref().map(|seen| &seen.phase) {
-            _ if !vm.may_have_guest() => Ok(MoveMode::Stopped),
-            _ if is_cold => Ok(MoveMode::Cold),
-            _ if self.definition(vm).hardware.disk_bus == DiskBus::Nvme => Err(Obstacle::lasting(
-                "QEMU cannot move a running guest with NVMe: add --cold",
-            )),
-            _ if !self.definition(vm).hardware.devices.is_empty() => Err(Obstacle::lasting(
-                "a running guest cannot leave the devices of its host: add --cold",
-            )),
-            _ if vm.is_running() => match self.attachment_obstacle(vm) {
-                Some(reason) => Err(Obstacle::lasting(format!("{reason}, or add --cold"))),
-                None => Ok(MoveMode::Live),
-            },
-            Some(Phase::Failed { .. }) => {
-                Err(Obstacle::lasting("its guest has failed: add --cold"))
-            }
-            _ => Err(Obstacle::passing("its guest is starting or stopping")),
-        }
-    }
-
-    /// Returns the best of the nodes in `loads`: first those with KVM, then those that have to copy the least.
-    pub(super) fn best_target(
-        &self,
-        vm: &Vm,
-        mode: MoveMode,
-        loads: &Loads<'_>,
-        open: &BTreeSet<NodeId>,
-        run: Option<&RunHardware>,
-    ) -> Result<NodeId, Obstacle> {
-        let strategy = self.definition(vm).placement.strategy;
-        let from = vm.placement.map(|at| at.node);
-        if let Some(node) = from.filter(|node| !open.contains(node)) {
-            return Err(Obstacle::lasting(format!(
-                "its node {node} does not answer"
-            )));
-        }
-
-        let rank = |(node, load): (&NodeId, &Load<'_>)| {
-            let fit = self.check_target(vm, mode, (*node, load), open, run);
-            (
-                *node,
-                fit.map(|fit| {
-                    (
-                        self.fallbacks_on(*node, &self.definition(vm)),
-                        self.mib_to_copy(vm, *node),
-                        fit.cost(strategy),
-                    )
-                }),
-            )
-        };
-        let ranks: Vec<_> = loads
-            .iter()
-            .filter(|(node, _)| Some(**node) != from)
-            .map(rank)
-            .collect();
-        if let Some((_, best)) = ranks
-            .iter()
-            .filter_map(|(node, rank)| Some((rank.as_ref().ok()?, *node)))
-            .min()
-        {
-            return Ok(best);
-        }
-
-        let refusals: Vec<_> = ranks
-            .into_iter()
-            .filter_map(|(node, rank)| Some((node, rank.err()?)))
-            .collect();
-        let listed = refusals
-            .iter()
-            .take(REASONS_MAX)
-            .map(|(node, it)| format!("node {node}: {}", it.reason));
-        let mut reason = Vec::from_iter(listed).join("; ");
-        let fits_cold = |(node, _): &(NodeId, _)| {
-            self.check_target(vm, MoveMode::Cold, (*node, &loads[node]), open, None)
-                .is_ok()
-        };
-        if refusals.is_empty() {
-            reason += "the cluster has no other node";
-        } else if self.definition(vm).placement.node.is_some()
-            && self.definition(vm).placement.node == from
-        {
-            reason = format!(
-                "it is pinned to its node: run `blixard vm set {} --unset node` first",
-                vm.name
-            );
-        } else if refusals.iter().any(fits_cold) {
-            reason += "; --cold moves it with a reboot";
-        }
-        Err(Obstacle {
-            reason,
-            is_passing: refusals.iter().any(|(_, it)| it.is_passing),
-        })
-    }
-
-    /// Checks that a node with a load can take a VM.
-    pub(crate) fn check_target(
-        &self,
-        vm: &Vm,
-        mode: MoveMode,
-        (to, load): (NodeId, &Load<'_>),
-        open: &BTreeSet<NodeId>,
-        run: Option<&RunHardware>,
-    ) -> Result<Fit, Obstacle> {
-        let node = self
-            .nodes
-            .get(&to)
-            .filter(|_| open.contains(&to) && !self.is_fenced(to));
-        let node = node.ok_or_else(|| Obstacle::lasting("not reachable"))?;
-        let fit = self
-            .can_move(node, vm, load, open)
-            .map_err(|reason| Obstacle {
-                is_passing: reason.is_passing(),
-                reason: reason.to_string(),
-            })?;
-        if let Some(obstacle) = self.failed_pool_of_replica(vm, to) {
-            return Err(Obstacle::lasting(format!(
-                "cannot use its replica: {obstacle}"
-            )));
-        }
-        if mode == MoveMode::Live {
-            if !self.moves.hypervisors.contains_key(&to) {
-                return Err(Obstacle::passing("has not reported its hypervisor yet"));
-            }
-            let run = run.cloned().or_else(|| self.likely_hardware(vm));
-            run.map_or(Ok(()), |run| self.check_hardware(vm, &run, to))
-                .map_err(Obstacle::lasting)?;
-        }
-        match self
-            .moves
-            .departures
-            .values()
-            .any(|left| (left.vm, left.at.node) == (vm.id, to))
-        {
-            true => Err(Obstacle::passing(
-                "still has the files of the VM's last move",
-            )),
-            false => Ok(fit),
-        }
-    }
-
-    /// Describes the failed pool that has a node's replica of a VM. The disks may have got another pool since. A replica
-    /// that is lost is copied anew.
-    fn failed_pool_of_replica(&self, vm: &Vm, node: NodeId) -> Option<String> {
-        let volumes = self.volumes_of(vm.id).map(|(id, _)| id);
-        volumes
-            .chain([DiskId::of_vm(vm.id)])
-            .filter(|disk| {
-                self.pools
-                    .location(node, *disk)
-                    .is_some_and(|it| !it.is_lost)
-            })
-            .find_map(|disk| self.pools.obstacle_of_copy(node, disk))
+        Ok((best_target(self, vm, mode, &loads, open, run)?, mode))
     }
 
     /// Returns the size of a VM's disks of which a node has no replica, in MiB.
     pub fn mib_to_copy(&self, vm: &Vm, node: NodeId) -> u64 {
         self.space_to_copy(vm, node).total_mib()
     }
+}
+
+/// Checks all that does not depend on the new node.
+pub(crate) fn move_mode(state: &State, vm: &Vm, is_cold: bool) -> Result<MoveMode, Obstacle> {
+    let id = vm.id;
+    let name = &vm.name;
+    let at = vm
+        .placement
+        .ok_or_else(|| Obstacle::lasting("it has no node"))?;
+    let reads_it = |task: &JobTask| matches!(task, JobTask::Restore(RestoreSource::Vm(of) | RestoreSource::Snapshot(of, _)) if *of == id);
+    let has_job = !state.points_of(id).jobs.is_empty()
+        || state.operations.is_stopping_for_restore(id)
+        || state
+            .points
+            .vms
+            .values()
+            .flat_map(|points| &points.jobs)
+            .any(|job| reads_it(&job.task));
+    let is_promoting = state
+        .disk_group(DiskId::of_vm(id))
+        .is_some_and(|it| state.promotion_of(&it).is_some());
+    let lacks_image = state
+        .images
+        .get(&vm.image())
+        .is_some_and(|image| !image.holders.contains(&at.node));
+    let passing = [
+        (vm.desired.deleting, "it is being deleted"),
+        (state.moves.active.contains_key(&id), "it is moving already"),
+        (
+            has_job,
+            "a snapshot, backup, clone or restore of it is in progress",
+        ),
+        (is_promoting, "its failover is in progress"),
+        (
+            state.awaited_volume(id).is_some_and(|it| it.node.is_some()),
+            "one of its volumes is on its way to it",
+        ),
+        (
+            lacks_image && vm.has_been_started(),
+            "its node is still fetching its image",
+        ),
+    ];
+    let lasting = if state.moves.suspended.contains_key(&id) {
+        Some(format!(
+            "it is suspended: run `blixard vm resume {name}` first"
+        ))
+    } else if let Some((_, volume)) = state
+        .volumes_of(id)
+        .find(|(_, it)| it.node.is_none() || state.is_detaching(it))
+    {
+        Some(format!(
+            "its volume {} is lost or being detached: see `blixard volume list`",
+            volume.definition.name
+        ))
+    } else {
+        let salvage = state
+            .storage
+            .salvages
+            .values()
+            .find(|salvage| salvage.vm == id);
+        match salvage.map(|it| (it.at.node, &it.name)) {
+            Some((node, Some(snapshot))) if state.history.lost.contains(&node) => Some(format!(
+                "node {node} may have the last copy of its snapshot {snapshot}: start or remove that node"
+            )),
+            Some((_, Some(snapshot))) => {
+                return Err(Obstacle::passing(format!(
+                    "it is getting its snapshot {snapshot} back"
+                )));
+            }
+            Some((node, None)) => Some(format!(
+                "node {node} has its last writes from before a failover: start or remove that node"
+            )),
+            None => None,
+        }
+    };
+    if let Some(reason) = lasting {
+        return Err(Obstacle::lasting(reason));
+    }
+    if let Some((_, reason)) = passing.iter().find(|(holds, _)| *holds) {
+        return Err(Obstacle::passing(*reason));
+    }
+
+    match vm.observed.as_ref().map(|seen| &seen.phase) {
+        _ if !vm.may_have_guest() => Ok(MoveMode::Stopped),
+        _ if is_cold => Ok(MoveMode::Cold),
+        _ if state.definition(vm).hardware.disk_bus == DiskBus::Nvme => Err(Obstacle::lasting(
+            "QEMU cannot move a running guest with NVMe: add --cold",
+        )),
+        _ if !state.definition(vm).hardware.devices.is_empty() => Err(Obstacle::lasting(
+            "a running guest cannot leave the devices of its host: add --cold",
+        )),
+        _ if vm.is_running() => match attachment::attachment_obstacle(state, vm) {
+            Some(reason) => Err(Obstacle::lasting(format!("{reason}, or add --cold"))),
+            None => Ok(MoveMode::Live),
+        },
+        Some(Phase::Failed { .. }) => Err(Obstacle::lasting("its guest has failed: add --cold")),
+        _ => Err(Obstacle::passing("its guest is starting or stopping")),
+    }
+}
+
+/// Returns the best of the nodes in `loads`: first those with KVM, then those that have to copy the least.
+pub(super) fn best_target(
+    state: &State,
+    vm: &Vm,
+    mode: MoveMode,
+    loads: &Loads<'_>,
+    open: &BTreeSet<NodeId>,
+    run: Option<&RunHardware>,
+) -> Result<NodeId, Obstacle> {
+    let strategy = state.definition(vm).placement.strategy;
+    let from = vm.placement.map(|at| at.node);
+    if let Some(node) = from.filter(|node| !open.contains(node)) {
+        return Err(Obstacle::lasting(format!(
+            "its node {node} does not answer"
+        )));
+    }
+
+    let rank = |(node, load): (&NodeId, &Load<'_>)| {
+        let fit = check_target(state, vm, mode, (*node, load), open, run);
+        (
+            *node,
+            fit.map(|fit| {
+                (
+                    state.fallbacks_on(*node, &state.definition(vm)),
+                    state.mib_to_copy(vm, *node),
+                    fit.cost(strategy),
+                )
+            }),
+        )
+    };
+    let ranks: Vec<_> = loads
+        .iter()
+        .filter(|(node, _)| Some(**node) != from)
+        .map(rank)
+        .collect();
+    if let Some((_, best)) = ranks
+        .iter()
+        .filter_map(|(node, rank)| Some((rank.as_ref().ok()?, *node)))
+        .min()
+    {
+        return Ok(best);
+    }
+
+    let refusals: Vec<_> = ranks
+        .into_iter()
+        .filter_map(|(node, rank)| Some((node, rank.err()?)))
+        .collect();
+    let listed = refusals
+        .iter()
+        .take(REASONS_MAX)
+        .map(|(node, it)| format!("node {node}: {}", it.reason));
+    let mut reason = Vec::from_iter(listed).join("; ");
+    let fits_cold = |(node, _): &(NodeId, _)| {
+        check_target(state, vm, MoveMode::Cold, (*node, &loads[node]), open, None).is_ok()
+    };
+    if refusals.is_empty() {
+        reason += "the cluster has no other node";
+    } else if state.definition(vm).placement.node.is_some()
+        && state.definition(vm).placement.node == from
+    {
+        reason = format!(
+            "it is pinned to its node: run `blixard vm set {} --unset node` first",
+            vm.name
+        );
+    } else if refusals.iter().any(fits_cold) {
+        reason += "; --cold moves it with a reboot";
+    }
+    Err(Obstacle {
+        reason,
+        is_passing: refusals.iter().any(|(_, it)| it.is_passing),
+    })
+}
+
+/// Checks that a node with a load can take a VM.
+pub(crate) fn check_target(
+    state: &State,
+    vm: &Vm,
+    mode: MoveMode,
+    (to, load): (NodeId, &Load<'_>),
+    open: &BTreeSet<NodeId>,
+    run: Option<&RunHardware>,
+) -> Result<Fit, Obstacle> {
+    let node = state
+        .nodes
+        .get(&to)
+        .filter(|_| open.contains(&to) && !state.is_fenced(to));
+    let node = node.ok_or_else(|| Obstacle::lasting("not reachable"))?;
+    let fit = placement::can_move(state, node, vm, load, open).map_err(|reason| Obstacle {
+        is_passing: reason.is_passing(),
+        reason: reason.to_string(),
+    })?;
+    if let Some(obstacle) = failed_pool_of_replica(state, vm, to) {
+        return Err(Obstacle::lasting(format!(
+            "cannot use its replica: {obstacle}"
+        )));
+    }
+    if mode == MoveMode::Live {
+        if !state.moves.hypervisors.contains_key(&to) {
+            return Err(Obstacle::passing("has not reported its hypervisor yet"));
+        }
+        let run = run.cloned().or_else(|| host::likely_hardware(state, vm));
+        run.map_or(Ok(()), |run| state.check_hardware(vm, &run, to))
+            .map_err(Obstacle::lasting)?;
+    }
+    match state
+        .moves
+        .departures
+        .values()
+        .any(|left| (left.vm, left.at.node) == (vm.id, to))
+    {
+        true => Err(Obstacle::passing(
+            "still has the files of the VM's last move",
+        )),
+        false => Ok(fit),
+    }
+}
+
+/// Describes the failed pool that has a node's replica of a VM. The disks may have got another pool since. A replica
+/// that is lost is copied anew.
+fn failed_pool_of_replica(state: &State, vm: &Vm, node: NodeId) -> Option<String> {
+    let volumes = state.volumes_of(vm.id).map(|(id, _)| id);
+    volumes
+        .chain([DiskId::of_vm(vm.id)])
+        .filter(|disk| {
+            state
+                .pools
+                .location(node, *disk)
+                .is_some_and(|it| !it.is_lost)
+        })
+        .find_map(|disk| state.pools.obstacle_of_copy(node, disk))
 }

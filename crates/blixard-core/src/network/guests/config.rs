@@ -295,8 +295,8 @@ impl State {
     pub fn network_of(&self, me: NodeId) -> Option<(RouterConfig, MeshRoutes)> {
         let subnet = self.network.subnet()?;
         let node = self.nodes.get(&me)?;
-        let members = self.network_members();
-        let sources = self.sources_among(&members);
+        let members = network_members(self);
+        let sources = sources_among(self, &members);
         let mut config = RouterConfig {
             subnet,
             node: me.0,
@@ -372,51 +372,51 @@ impl State {
         }
         Some((config, routes))
     }
+}
 
-    fn network_members(&self) -> Vec<Member<'_>> {
-        let member = |id: &VmId| {
-            let vm = self.vms.get(id)?;
-            let address = self.network.address(*id)?;
-            Some(Member {
-                vm,
-                definition: self.definition(vm),
-                address,
-            })
-            .filter(|it| it.definition.card().is_private())
-        };
-        self.network.vms().filter_map(member).collect()
-    }
+fn network_members(state: &State) -> Vec<Member<'_>> {
+    let member = |id: &VmId| {
+        let vm = state.vms.get(id)?;
+        let address = state.network.address(*id)?;
+        Some(Member {
+            vm,
+            definition: state.definition(vm),
+            address,
+        })
+        .filter(|it| it.definition.card().is_private())
+    };
+    state.network.vms().filter_map(member).collect()
+}
 
-    fn sources_among<'a>(&'a self, members: &'a [Member<'a>]) -> Sources<'a> {
-        let laptops = self.network.clients().iter().map(|(key, client)| Laptop {
-            name: self.name_of_client(*key).unwrap_or_default(),
-            rights: self.recorded_rights_of(*key),
-            address: client.address,
-        });
-        let mut sources = Sources {
-            members,
-            laptops: laptops.collect(),
-            by_project: BTreeMap::new(),
-            crossing: Vec::new(),
-        };
-        if !self.teams.has_projects() {
-            return sources;
-        }
-        for member in members {
-            let addresses = sources.by_project.entry(member.vm.name.project());
-            addresses.or_default().push(member.address);
-            if member
-                .definition
-                .card()
-                .allow
-                .iter()
-                .any(Allow::names_project)
-            {
-                sources.crossing.push(member);
-            }
-        }
-        sources
+fn sources_among<'a>(state: &'a State, members: &'a [Member<'a>]) -> Sources<'a> {
+    let laptops = state.network.clients().iter().map(|(key, client)| Laptop {
+        name: state.name_of_client(*key).unwrap_or_default(),
+        rights: state.recorded_rights_of(*key),
+        address: client.address,
+    });
+    let mut sources = Sources {
+        members,
+        laptops: laptops.collect(),
+        by_project: BTreeMap::new(),
+        crossing: Vec::new(),
+    };
+    if !state.teams.has_projects() {
+        return sources;
     }
+    for member in members {
+        let addresses = sources.by_project.entry(member.vm.name.project());
+        addresses.or_default().push(member.address);
+        if member
+            .definition
+            .card()
+            .allow
+            .iter()
+            .any(Allow::names_project)
+        {
+            sources.crossing.push(member);
+        }
+    }
+    sources
 }
 
 fn routed_guest(member: &Member<'_>, sources: &Sources<'_>) -> RoutedGuest {

@@ -40,7 +40,7 @@ impl State {
                 .address(vm.id)
                 .filter(|_| self.definition(vm).card().is_private())
         };
-        let (is_allowed, reason, advice) = match self.decide_reach(from, to, ports) {
+        let (is_allowed, reason, advice) = match decide_reach(self, from, to, ports) {
             Ok(reason) => (true, reason, None),
             Err((reason, advice)) => (false, reason, Some(advice)),
         };
@@ -56,75 +56,75 @@ impl State {
             advice,
         }
     }
+}
 
-    fn decide_reach(
-        &self,
-        from: &Vm,
-        to: &Vm,
-        ports: Option<Ports>,
-    ) -> Result<String, (String, String)> {
-        if let Some(Vm { name, .. }) = [from, to]
-            .into_iter()
-            .find(|vm| !self.definition(vm).card().is_private())
-        {
-            let advice = format!("stop it, and run `blixard vm set {name} --net private`");
-            return Err((format!("{name} is not in the private network"), advice));
+fn decide_reach(
+    state: &State,
+    from: &Vm,
+    to: &Vm,
+    ports: Option<Ports>,
+) -> Result<String, (String, String)> {
+    if let Some(Vm { name, .. }) = [from, to]
+        .into_iter()
+        .find(|vm| !state.definition(vm).card().is_private())
+    {
+        let advice = format!("stop it, and run `blixard vm set {name} --net private`");
+        return Err((format!("{name} is not in the private network"), advice));
+    }
+
+    let client = state.definition(from);
+    let server = state.definition(to);
+    let name = &to.name;
+    let is_same_project = from.name.project() == name.project();
+    let covers = |rule: &&Allow| {
+        rule.ports
+            .zip(ports)
+            .is_none_or(|(open, wanted)| open.contain(&wanted))
+    };
+    let reason = match server
+        .card()
+        .allow
+        .iter()
+        .filter(|rule| rule.admits(name.project(), &client))
+        .find(covers)
+    {
+        _ if from.id == to.id => format!("{name} connects to itself"),
+        _ if is_same_project && !server.card().isolate => format!("{name} is not isolated"),
+        Some(rule) => format!("{name} has the rule {rule}"),
+        None if !is_same_project => {
+            let ports = ports.map(|ports| format!(":{ports}")).unwrap_or_default();
+            let rule = format!("{}.{}{ports}", from.name.base(), from.name.project());
+            return Err((
+                format!("{name} is in another project, and no rule allows it"),
+                format!("`blixard vm set {name} --allow {rule}`"),
+            ));
         }
-
-        let client = self.definition(from);
-        let server = self.definition(to);
-        let name = &to.name;
-        let is_same_project = from.name.project() == name.project();
-        let covers = |rule: &&Allow| {
-            rule.ports
-                .zip(ports)
-                .is_none_or(|(open, wanted)| open.contain(&wanted))
-        };
-        let reason = match server
-            .card()
-            .allow
-            .iter()
-            .filter(|rule| rule.admits(name.project(), &client))
-            .find(covers)
-        {
-            _ if from.id == to.id => format!("{name} connects to itself"),
-            _ if is_same_project && !server.card().isolate => format!("{name} is not isolated"),
-            Some(rule) => format!("{name} has the rule {rule}"),
-            None if !is_same_project => {
-                let ports = ports.map(|ports| format!(":{ports}")).unwrap_or_default();
-                let rule = format!("{}.{}{ports}", from.name.base(), from.name.project());
-                return Err((
-                    format!("{name} is in another project, and no rule allows it"),
-                    format!("`blixard vm set {name} --allow {rule}`"),
-                ));
-            }
-            None => {
-                let rules: Vec<String> = server.card().allow.iter().map(Allow::to_string).collect();
-                let rules = if rules.is_empty() {
-                    "it has no rules".into()
-                } else {
-                    format!("its rules: {}", rules.join(", "))
-                };
-                let ports = ports.map(|ports| format!(":{ports}")).unwrap_or_default();
-                let advice = format!("`blixard vm set {name} --allow {}{ports}`", from.name);
-                return Err((
-                    format!("{name} is isolated, and no rule allows it ({rules})"),
-                    advice,
-                ));
-            }
-        };
-
-        let runs = |vm: &Vm| {
-            vm.observed
-                .as_ref()
-                .is_some_and(|observed| observed.phase == Phase::Running)
-        };
-        match [from, to].into_iter().find(|vm| !runs(vm)) {
-            Some(Vm { name, .. }) => Err((
-                format!("{reason}, but {name} does not run"),
-                format!("see `blixard vm show {name}`"),
-            )),
-            None => Ok(reason),
+        None => {
+            let rules: Vec<String> = server.card().allow.iter().map(Allow::to_string).collect();
+            let rules = if rules.is_empty() {
+                "it has no rules".into()
+            } else {
+                format!("its rules: {}", rules.join(", "))
+            };
+            let ports = ports.map(|ports| format!(":{ports}")).unwrap_or_default();
+            let advice = format!("`blixard vm set {name} --allow {}{ports}`", from.name);
+            return Err((
+                format!("{name} is isolated, and no rule allows it ({rules})"),
+                advice,
+            ));
         }
+    };
+
+    let runs = |vm: &Vm| {
+        vm.observed
+            .as_ref()
+            .is_some_and(|observed| observed.phase == Phase::Running)
+    };
+    match [from, to].into_iter().find(|vm| !runs(vm)) {
+        Some(Vm { name, .. }) => Err((
+            format!("{reason}, but {name} does not run"),
+            format!("see `blixard vm show {name}`"),
+        )),
+        None => Ok(reason),
     }
 }

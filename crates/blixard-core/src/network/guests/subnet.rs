@@ -17,12 +17,6 @@ const RESERVE: RangeInclusive<u8> = 48..=87;
 const GOOGLE_CLOUD: (Ipv4Addr, u8) = (Ipv4Addr::new(10, 128, 0, 0), 9);
 
 impl State {
-    /// Returns the subnet, or chooses one.
-    pub(crate) fn choose_subnet(&self) -> Subnet {
-        let chosen = self.network.subnet().or_else(|| self.free_subnet());
-        chosen.unwrap_or(Subnet(*PREFERRED.start()))
-    }
-
     /// Returns a subnet that no member is known to use. The choice differs between clusters.
     pub fn free_subnet(&self) -> Option<Subnet> {
         let offset = self.cluster.map_or(0, |cluster| usize::from(cluster.0[0]));
@@ -30,7 +24,7 @@ impl State {
             let count = range.len();
             range.cycle().skip(offset % count).take(count).map(Subnet)
         };
-        let mut used = self.subnets_with_members();
+        let mut used = subnets_with_members(self);
         if self.level < FeatureLevel::FOURTH {
             return rotated(PREFERRED).find(|subnet| !used.contains(subnet));
         }
@@ -46,16 +40,22 @@ impl State {
         let mut candidates = rotated(PREFERRED).chain(rotated(RESERVE));
         candidates.find(|subnet| !used.contains(subnet))
     }
+}
 
-    fn subnets_with_members(&self) -> BTreeSet<Subnet> {
-        let mut subnets = BTreeSet::new();
-        for address in self.nodes.values().flat_map(|node| &node.addresses) {
-            if let IpAddr::V4(ip) = address.ip()
-                && let [10, number, ..] = ip.octets()
-            {
-                subnets.insert(Subnet(number));
-            }
+/// Returns the subnet, or chooses one.
+pub(crate) fn choose_subnet(state: &State) -> Subnet {
+    let chosen = state.network.subnet().or_else(|| state.free_subnet());
+    chosen.unwrap_or(Subnet(*PREFERRED.start()))
+}
+
+fn subnets_with_members(state: &State) -> BTreeSet<Subnet> {
+    let mut subnets = BTreeSet::new();
+    for address in state.nodes.values().flat_map(|node| &node.addresses) {
+        if let IpAddr::V4(ip) = address.ip()
+            && let [10, number, ..] = ip.octets()
+        {
+            subnets.insert(Subnet(number));
         }
-        subnets
     }
+    subnets
 }
