@@ -11,6 +11,8 @@ mod casts;
 mod features;
 #[path = "tidy/protocols.rs"]
 mod protocols;
+#[path = "tidy/topics.rs"]
+mod topics;
 #[path = "tidy/tuples.rs"]
 mod tuples;
 #[path = "tidy/vocabulary.rs"]

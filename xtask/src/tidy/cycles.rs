@@ -5,7 +5,8 @@
 //! module has no part in cycles: an item that it imports from a module counts as that module, except when it renames
 //! the item or imports it with a glob.
 //!
-//! The core is left out. Its state contains the records of all topics, and each topic uses that state.
+//! The core is left out. Its state contains the records of all topics, and each topic uses that state. `topics.rs`
+//! checks the core.
 //!
 //! The folders in [`FOLDERS`] have two more rules, for dependencies that no such path shows:
 //!
@@ -264,7 +265,7 @@ fn method_owners<'a>(files: &'a [ModuleFile<'_>]) -> BTreeMap<&'a str, &'a str> 
 }
 
 /// Returns the methods with a visibility that a file adds to types that it does not define.
-fn added_methods(tokens: &[Token]) -> Vec<&str> {
+pub(super) fn added_methods(tokens: &[Token]) -> Vec<&str> {
     let definitions = tokens
         .windows(2)
         .filter(|pair| pair[0].is_word("struct") || pair[0].is_word("enum"));
@@ -328,7 +329,7 @@ fn method_calls<'a>(
 }
 
 /// Returns the modules of the shortest cycle that begins with an import. The first module is also the last.
-fn cycle<'a>(
+pub(super) fn cycle<'a>(
     imports: &BTreeSet<(&'a str, &'a str)>,
     import: (&'a str, &'a str),
 ) -> Option<Vec<&'a str>> {

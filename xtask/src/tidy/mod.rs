@@ -19,6 +19,7 @@ mod paths;
 mod protocols;
 mod purity;
 mod shape;
+mod topics;
 mod tree;
 mod tuples;
 mod vocabulary;
@@ -73,6 +74,7 @@ pub fn check(root: &Path) -> Result<Vec<Finding>> {
         documents::check,
         formats::check,
         protocols::check,
+        topics::check,
         tuples::check,
         vocabulary::check,
     ];

@@ -1,6 +1,8 @@
 //! The keys of clients, and the rights that their roles and grants add up to.
 //!
 //! `team` gives and takes the grants that expire or hold for one project.
+//!
+//! Uses `cluster`.
 
 mod change;
 mod record;

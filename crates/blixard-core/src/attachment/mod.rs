@@ -1,6 +1,8 @@
 //! Attaches snapshots and backups to running guests as read-only disks.
 //!
 //! The records are in `point/attachment.rs`, because they are stored with the points of a VM.
+//!
+//! Uses `cluster`, `point`, `project`, `vm`.
 
 mod change;
 

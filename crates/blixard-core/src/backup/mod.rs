@@ -2,6 +2,8 @@
 //!
 //! The records are in `point`. `job` has the command that makes a backup, and `copies` decides which backups may
 //! expire.
+//!
+//! Uses `cluster`, `disk`, `point`, `vm`.
 
 mod policy;
 mod schedule;

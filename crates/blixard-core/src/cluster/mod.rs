@@ -1,6 +1,8 @@
 //! The cluster itself: its settings, its feature level, its tokens, the records of its nodes, and the choice of voters.
 //!
 //! `member` admits and removes nodes, because a removal concerns every other topic.
+//!
+//! Uses `document`.
 
 mod architecture;
 mod change;

@@ -1,6 +1,8 @@
 //! The image below the root disk of a container, which changes with each update and each way back.
 //!
 //! `definition/update.rs` begins an update.
+//!
+//! Uses `image`, `point`, `vm`.
 
 mod root_image;
 

@@ -21,6 +21,9 @@
 //! ```
 //!
 //! These items are no interface for other programs, unless the root of the crate exports them.
+//!
+//! Uses `attachment`, `backup`, `cluster`, `container`, `disk`, `image`, `migration`, `placement`, `point`, `pool`,
+//! `project`, `replica`, `stamp`, `vm`, `volume`.
 
 mod file;
 mod history;

@@ -1,4 +1,6 @@
 //! USB and PCI devices of hosts that an admin has named for guests.
+//!
+//! Uses `cluster`, `vm`.
 
 mod change;
 mod record;

@@ -2,6 +2,8 @@
 //! belongs, and which disks are copied together.
 //!
 //! `volume` and `replica` have the commands about volumes and replicas.
+//!
+//! Uses `cluster`, `document`, `login`, `point`, `stamp`, `vm`.
 
 mod change;
 mod deletion;

@@ -1,5 +1,7 @@
 //! The names and keys of documents, and the secret with which members write them. The state does not have their
 //! content.
+//!
+//! Uses no other topic.
 
 mod record;
 

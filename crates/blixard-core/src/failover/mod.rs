@@ -1,6 +1,9 @@
 //! Failovers: which VMs are protected, and from which replica a VM continues after the loss of its host or pool.
 //!
 //! `lease` has the records, and makes sure that a protected guest never runs twice.
+//!
+//! Uses `cluster`, `copies`, `disk`, `host`, `lease`, `migration`, `placement`, `point`, `pool`, `replica`, `stamp`,
+//! `vm`.
 
 mod automatic;
 mod change;

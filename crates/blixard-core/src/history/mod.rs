@@ -1,6 +1,9 @@
 //! Turns each command into events and an entry of the audit trail.
 //!
 //! `event` has the records.
+//!
+//! Uses `access`, `cluster`, `container`, `copies`, `definition`, `disk`, `failover`, `image`, `lifecycle`,
+//! `migration`, `operation`, `point`, `pool`, `replica`, `team`, `trash`, `vm`.
 
 mod audit;
 mod events;

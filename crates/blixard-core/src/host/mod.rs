@@ -2,6 +2,8 @@
 //!
 //! A node tries its abilities, and reports them in its [`Hypervisor`]. Placements, replicas, failovers and migrations
 //! all decide by `State::check_host`.
+//!
+//! Uses `cluster`, `disk`, `image`, `network`, `vm`.
 
 mod accelerators;
 mod architectures;

@@ -1,4 +1,6 @@
 //! Images: the catalog, the names that projects have for images, and the nodes that hold their copies.
+//!
+//! Uses `cluster`, `disk`, `point`, `stamp`, `vm`.
 
 mod below_disks;
 mod boot;

@@ -1,6 +1,8 @@
 //! The queue of jobs of each VM. A job has the node of the VM make, delete or restore a snapshot or backup.
 //!
 //! The records are in `point`. `operation` ends jobs, and shows each job to users as an operation.
+//!
+//! Uses `attachment`, `backup`, `disk`, `point`, `project`, `stamp`, `vm`, `volume`.
 
 mod change;
 mod check;

@@ -1,6 +1,8 @@
 //! Leases: a protected guest executes only while its node has a lease from the leader.
 //!
 //! This topic has the records, and the decisions of the leader and of guards. `failover` has the commands.
+//!
+//! Uses `cluster`, `disk`, `point`, `vm`.
 
 mod enforcer;
 mod grantor;

@@ -1,4 +1,7 @@
 //! The life of a VM: its first record, its placement, starts, stops, the reports of its node, and its deletion.
+//!
+//! Uses `attachment`, `copies`, `disk`, `host`, `image`, `migration`, `network`, `placement`, `point`, `pool`, `stamp`,
+//! `vm`, `volume`.
 
 mod change;
 mod creation;

@@ -1,4 +1,6 @@
 //! The secret from which nodes derive the keys for logins to guests, and its rotation.
+//!
+//! Uses `vm`.
 
 mod change;
 mod record;

@@ -2,6 +2,8 @@
 //! the recovery after the loss of the majority.
 //!
 //! The records of nodes are in `cluster`.
+//!
+//! Uses `cluster`, `copies`, `disk`, `image`, `job`, `lifecycle`, `migration`, `replica`, `team`, `vm`, `volume`.
 
 mod admission;
 mod level;

@@ -1,4 +1,7 @@
 //! Moves of VMs between nodes that are up: migrations, drains, the plan of a rebalancing, and suspended guests.
+//!
+//! Uses `attachment`, `cluster`, `device`, `disk`, `host`, `image`, `job`, `lease`, `placement`, `point`, `pool`,
+//! `replica`, `vm`, `volume`.
 
 mod change;
 mod plan;

@@ -1,4 +1,6 @@
 //! The private network, and the LANs that guests join.
+//!
+//! Uses `access`, `cluster`, `vm`.
 
 mod addresses;
 mod change;

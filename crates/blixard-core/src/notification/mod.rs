@@ -1,4 +1,6 @@
 //! Notifications about problems of the cluster, and their recipients.
+//!
+//! Uses `disk`, `lease`, `vm`.
 
 mod change;
 mod record;

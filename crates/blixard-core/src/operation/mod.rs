@@ -1,4 +1,7 @@
 //! Operations: work of the cluster that takes time, such as a restore, a recovery, a download or a drain.
+//!
+//! Uses `access`, `cluster`, `container`, `copies`, `definition`, `disk`, `failover`, `job`, `lease`, `lifecycle`,
+//! `migration`, `notification`, `point`, `project`, `replica`, `stamp`, `trash`, `vm`, `volume`.
 
 mod change;
 mod detach;

@@ -1,6 +1,8 @@
 //! Decides whether a node can carry a VM, and chooses a node for each VM.
 //!
 //! `lifecycle` applies the decision.
+//!
+//! Uses `cluster`, `disk`, `host`, `image`, `pool`, `vm`.
 
 mod fit;
 mod load;

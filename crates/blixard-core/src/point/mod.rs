@@ -1,6 +1,8 @@
 //! The records of points. A point is the content of all disks of a VM at one instant: a snapshot or a backup.
 //!
 //! `snapshot` and `backup` have the schedules, `job` the commands, and `attachment` gives points to guests.
+//!
+//! Uses `cluster`, `login`, `stamp`, `vm`.
 
 mod attachment;
 mod lookup;

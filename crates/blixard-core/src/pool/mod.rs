@@ -1,4 +1,6 @@
 //! Pools: the folders of a host for disks, their condition, and the place of each copy in them.
+//!
+//! Uses `cluster`, `disk`, `lease`, `point`, `stamp`, `vm`.
 
 mod change;
 mod failure;

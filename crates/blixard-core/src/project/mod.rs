@@ -1,6 +1,8 @@
 //! Projects: their quotas, and the shared resources that their VMs may use.
 //!
 //! The state keeps the projects in the record of `team`.
+//!
+//! Uses `access`, `cluster`, `device`, `image`, `network`, `point`, `pool`, `vm`.
 
 mod change;
 mod confinement;

@@ -17,6 +17,8 @@
 //! A plan is only as good as the replica from which it is made. The agent must not reconcile before its replica has
 //! applied everything that it had applied when the agent last acted. An older replica does not know the vms created in
 //! between, and the plan would kill their guests.
+//!
+//! Uses `cluster`, `copies`, `disk`, `failover`, `image`, `lease`, `migration`, `point`, `pool`, `vm`.
 
 mod ages;
 mod disks;

@@ -1,6 +1,8 @@
 //! Replicas: the nodes that keep them, the reports of those nodes, and the checks before a replica becomes a disk.
 //!
 //! The records are in `disk/volume.rs`. `steps` has the order in which a node updates a replica.
+//!
+//! Uses `cluster`, `container`, `disk`, `host`, `lease`, `placement`, `point`, `pool`, `stamp`, `vm`, `volume`.
 
 mod change;
 mod plan;

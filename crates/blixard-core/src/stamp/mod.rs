@@ -3,6 +3,8 @@
 //!
 //! `copies` takes the decisions that follow from stamps. These items are no interface for other programs, unless the
 //! root of the crate exports them.
+//!
+//! Uses `cluster`.
 
 mod order;
 mod own;

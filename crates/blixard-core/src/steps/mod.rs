@@ -13,6 +13,8 @@
 //! departure.rs   the old node of a move
 //! moves.rs       the moves that a node follows, and what they leave behind
 //! ```
+//!
+//! Uses `attachment`, `cluster`, `copies`, `disk`, `failover`, `image`, `migration`, `point`, `pool`, `stamp`, `vm`.
 
 mod arrival;
 mod copy;

@@ -2,6 +2,8 @@
 //! role.
 //!
 //! `project` defines projects, and `access` adds up the rights of a key.
+//!
+//! Uses `access`, `cluster`, `image`, `migration`, `operation`, `project`, `trash`, `vm`.
 
 mod authorize;
 mod change;

@@ -1,6 +1,9 @@
 //! The trash: deletions that skip it, and restores from it.
 //!
 //! `disk/deletion.rs` describes a deleted disk until its nodes have moved the files.
+//!
+//! Uses `cluster`, `copies`, `definition`, `disk`, `failover`, `lease`, `lifecycle`, `migration`, `placement`, `point`,
+//! `pool`, `project`, `replica`, `stamp`, `vm`, `volume`.
 
 mod change;
 mod newest;

@@ -1,6 +1,8 @@
 //! The records of VMs: their definitions, the settings that policies add, and what their nodes observe.
 //!
 //! `definition` creates and changes VMs, and `lifecycle` starts, stops and deletes them.
+//!
+//! Uses `cluster`, `document`.
 
 mod definition;
 mod definition_store;

@@ -1,6 +1,8 @@
 //! Volumes: their definitions, and their way from one VM to the next.
 //!
 //! The records are in `disk/volume.rs`, because groups of disks contain volumes.
+//!
+//! Uses `cluster`, `disk`, `image`, `placement`, `point`, `pool`, `project`, `stamp`, `vm`.
 
 mod change;
 
