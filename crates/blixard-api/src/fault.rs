@@ -218,6 +218,11 @@ impl From<Rejection> for Fault {
         use FaultKind::{BadRequest, Conflict, Forbidden, NotFound};
 
         let (kind, code) = match &rejection {
+            Rejection::Refused(refusal) => {
+                let mut fault = Self::with_code(Conflict, refusal.code(), refusal);
+                fault.next_step = refusal.next_step().or(fault.next_step);
+                return fault;
+            }
             // These two have one variant for many causes.
             Rejection::NotAllowed(text) => {
                 return Self::from_released_text(Forbidden, text.clone());

@@ -22,6 +22,7 @@ pub mod document;
 mod encoding;
 mod error_code;
 mod event;
+mod explanation;
 pub mod failover;
 pub mod history;
 pub mod host;
@@ -44,6 +45,7 @@ pub mod policy;
 pub mod pool;
 pub mod project;
 pub mod reconcile;
+mod refusal;
 mod rejection;
 pub mod replica;
 pub mod snapshot;
@@ -140,6 +142,7 @@ pub use reconcile::{
     Action, Ages, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan,
     reconcile,
 };
+pub use refusal::Refusal;
 pub use rejection::Rejection;
 pub use stamp::{PointStamp, Stamp};
 pub use state::{DecodeError, State};

@@ -196,10 +196,6 @@ pub(crate) fn invalid<T>(text: String) -> Result<T, Rejection> {
     Err(Rejection::Invalid(text))
 }
 
-pub(crate) fn impossible<T>(text: String) -> Result<T, Rejection> {
-    Err(Rejection::Impossible(text))
-}
-
 /// Rejects one more of `what` when `count` has reached the limit.
 pub(crate) fn check_limit(count: usize, limit: usize, what: &str) -> Checked {
     if count < limit {

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::notification::RecipientName;
 use crate::vm::VmName;
 use crate::{
-    ClusterId, DeviceName, ImageName, NodeId, PointId, PolicyName, PoolName, ProjectName, Revision,
-    RuleId, TargetName, TokenId, VolumeName,
+    ClusterId, DeviceName, ImageName, NodeId, PointId, PolicyName, PoolName, ProjectName, Refusal,
+    Revision, RuleId, TargetName, TokenId, VolumeName,
 };
 
 /// Reason why a command was rejected, with advice for the user.
@@ -170,7 +170,8 @@ pub enum Rejection {
         /// Its present revision.
         revision: Revision,
     },
-    /// The request is well formed, but the objects that it names do not allow it.
+    /// The request is well formed, but the objects that it names do not allow it. Below feature level 5, apply gives
+    /// each [`Rejection::Refused`] this form.
     #[error("{0}")]
     Impossible(String),
     /// The VM is protected against deletion.
@@ -225,4 +226,8 @@ pub enum Rejection {
     /// A node has no device of this name.
     #[error("node {0} has no device named {1}: see `blixard device list`")]
     UnknownDevice(NodeId, DeviceName),
+    /// The objects that the request names do not allow it. Apply answers so from feature level 5 on, and the checks
+    /// without a command at each level.
+    #[error("{0}")]
+    Refused(Refusal),
 }

@@ -1,5 +1,6 @@
 //! Attaches snapshots and backups to running guests, and keeps them from being deleted meanwhile.
 
+use super::refusal::AttachmentRefusal;
 use crate::cluster::FeatureLevel;
 use crate::limits::{self, ATTACHMENTS_PER_VM_MAX, Checked, VOLUMES_PER_VM_MAX, check_limit};
 use crate::point::{
@@ -34,9 +35,11 @@ impl State {
         let Some(Vm { name, .. }) = self.vms_reading(point).next() else {
             return Ok(());
         };
-        Err(Rejection::Impossible(format!(
-            "{point} is attached to VM {name}: run `blixard backup detach {point} --from {name}` first"
-        )))
+        Err(AttachmentRefusal::Attached {
+            point,
+            vm: name.clone(),
+        }
+        .into())
     }
 }
 
@@ -80,18 +83,16 @@ fn check_takes_disks(state: &State, vm: &Vm) -> Checked {
     state.check_not_moving(vm.id)?;
     let name = &vm.name;
     let definition = state.definition(vm);
-    let obstacle = if !vm.is_running() || GuestStart::of(vm).is_none() {
-        format!("VM {name} does not run: start it first")
-    } else if !definition.hardware.disk_bus.is_virtio() {
-        format!("VM {name} has SATA or NVMe, and so gets no disk while it runs: choose another VM")
-    } else if definition.on_host_shutdown == OnHostShutdown::Suspend {
-        format!(
-            "VM {name} is suspended when its host shuts down, which an attached disk prevents: choose another VM"
-        )
-    } else {
-        return Ok(());
-    };
-    Err(Rejection::Impossible(obstacle))
+    if !vm.is_running() || GuestStart::of(vm).is_none() {
+        return Err(AttachmentRefusal::NotRunning { vm: name.clone() }.into());
+    }
+    if !definition.hardware.disk_bus.is_virtio() {
+        return Err(AttachmentRefusal::NoHotPlug { vm: name.clone() }.into());
+    }
+    if definition.on_host_shutdown == OnHostShutdown::Suspend {
+        return Err(AttachmentRefusal::SuspendsWithHost { vm: name.clone() }.into());
+    }
+    Ok(())
 }
 
 /// Checks that a VM may read a point. The node that proposes a backup has read its manifest.
@@ -113,9 +114,10 @@ fn check_readable(state: &State, vm: &Vm, attachment: &Attachment) -> Checked {
             let deletion = JobTask::DeleteBackup(target.clone(), attachment.id);
             let mut jobs = state.points.vms.values().flat_map(|points| &points.jobs);
             if state.level >= FeatureLevel::FIFTH && jobs.any(|job| job.task == deletion) {
-                return Err(Rejection::Impossible(format!(
-                    "{attachment} is being deleted: choose another backup"
-                )));
+                return Err(AttachmentRefusal::BackupIsBeingDeleted {
+                    backup: attachment.to_string(),
+                }
+                .into());
             }
             Ok(())
         }

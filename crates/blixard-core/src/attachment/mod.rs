@@ -5,5 +5,7 @@
 //! Uses `cluster`, `point`, `project`, `vm`.
 
 mod change;
+mod refusal;
 
 pub(crate) use change::{attachment_obstacle, change_attachments, forget_ended_attachments};
+pub(crate) use refusal::AttachmentRefusal;

@@ -6,8 +6,10 @@
 //! Uses `cluster`, `disk`, `point`, `vm`.
 
 mod policy;
+mod refusal;
 mod schedule;
 mod targets;
 
+pub(crate) use refusal::BackupRefusal;
 pub(crate) use schedule::credible_time;
 pub(crate) use targets::{add_target, remove_target};

@@ -1,10 +1,11 @@
 //! Decides when a VM's policy asks for a backup or a verification, and which backups have expired.
 
+use super::refusal::BackupRefusal;
 use crate::cluster::FeatureLevel;
 use crate::limits::Checked;
 use crate::point::{JobTask, VmPoints};
 use crate::vm::{BackupPolicy, Schedule, Vm};
-use crate::{Rejection, State, UnixMs, VmId};
+use crate::{State, UnixMs, VmId};
 
 /// Longest wait before a scheduled backup that has failed is made again, in milliseconds.
 const BACKUP_RETRY_MS_MAX: u64 = 15 * 60 * 1000;
@@ -138,10 +139,11 @@ impl State {
             return self.check_has_disk(vm);
         }
         match self.awaited_volume(vm.id) {
-            Some(volume) => Err(Rejection::Impossible(format!(
-                "volume {0} is not on the node of VM {1} yet: see `blixard volume show {0}`",
-                volume.definition.name, vm.name
-            ))),
+            Some(volume) => Err(BackupRefusal::VolumeIsElsewhere {
+                volume: volume.definition.name.clone(),
+                vm: vm.name.clone(),
+            }
+            .into()),
             None => Ok(()),
         }
     }

@@ -1,7 +1,8 @@
 //! Adds and removes the targets of backups.
 
+use super::refusal::BackupRefusal;
 use crate::cluster::FeatureLevel;
-use crate::limits::{Checked, TARGETS_MAX, check_limit, impossible, listed};
+use crate::limits::{Checked, TARGETS_MAX, check_limit, listed};
 use crate::point::{BackupTarget, Job};
 use crate::vm::{Policy, Vm};
 use crate::{Answer, Outcome, State, TargetName};
@@ -37,9 +38,10 @@ pub(crate) fn add_target(state: &mut State, name: &TargetName, target: &BackupTa
         && target.check().is_ok()
         && check_known_target(state, name, target).is_err()
     {
-        return impossible(format!(
-            "a target named {name} exists with another location or key: choose another name, or remove it first"
-        ));
+        return Err(BackupRefusal::NameTaken {
+            target: name.clone(),
+        }
+        .into());
     }
     state.check_new_target(name, target)?;
     state.points.targets.insert(name.clone(), target.clone());
@@ -51,36 +53,43 @@ fn check_known_target(state: &State, name: &TargetName, target: &BackupTarget) -
         return Ok(());
     };
     if known.location != target.location {
-        return impossible(format!(
-            "a target named {name} exists with another location: choose another name"
-        ));
+        return Err(BackupRefusal::NameTakenByLocation {
+            target: name.clone(),
+        }
+        .into());
     }
     if known.key == target.key {
         return Ok(());
     }
     if known.key.is_none() {
-        return impossible(format!(
-            "target {name} is not encrypted: add --no-encryption, or choose another name and location"
-        ));
+        return Err(BackupRefusal::TargetIsNotEncrypted {
+            target: name.clone(),
+        }
+        .into());
     }
-    impossible(format!(
-        "target {name} has another key: `blixard backup target export-key {name}` writes it to a file"
-    ))
+    Err(BackupRefusal::TargetHasAnotherKey {
+        target: name.clone(),
+    }
+    .into())
 }
 
 pub(crate) fn remove_target(state: &mut State, name: &TargetName) -> Outcome {
     state.target(name)?;
     let has_target = |it: &&Policy| it.backup.as_ref().is_some_and(|it| it.target == *name);
     if let Some(Policy { name: policy, .. }) = state.policies.all().find(has_target) {
-        return impossible(format!(
-            "target {name} gets the backups of policy {policy}: run `blixard policy set {policy} --unset backup`, or delete it"
-        ));
+        return Err(BackupRefusal::InUseByPolicy {
+            target: name.clone(),
+            policy: policy.clone(),
+        }
+        .into());
     }
     let vms = listed(state.vms_backed_up_to(name).map(|vm| &vm.name));
     if !vms.is_empty() {
-        return impossible(format!(
-            "target {name} gets the backups of {vms}: run `blixard vm set NAME --unset backup`"
-        ));
+        return Err(BackupRefusal::InUse {
+            target: name.clone(),
+            vms,
+        }
+        .into());
     }
     // Only its node knows whether a restore has already replaced the disk.
     let reads_it = |job: &Job| job.task.target() == Some(name) && !job.task.is_background();
@@ -91,9 +100,10 @@ pub(crate) fn remove_target(state: &mut State, name: &TargetName) -> Outcome {
         .flat_map(|points| &points.jobs)
         .any(reads_it)
     {
-        return impossible(format!(
-            "a restore reads from target {name}: wait until it has ended"
-        ));
+        return Err(BackupRefusal::InUseByRestore {
+            target: name.clone(),
+        }
+        .into());
     }
 
     state.points.targets.remove(name);

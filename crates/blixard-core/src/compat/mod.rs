@@ -1,4 +1,5 @@
 //! Forms and names of earlier releases.
 
 mod definition;
+mod refusals;
 mod renamed;

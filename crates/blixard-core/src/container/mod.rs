@@ -4,6 +4,8 @@
 //!
 //! Uses `image`, `point`, `vm`.
 
+mod refusal;
 mod root_image;
 
+pub(crate) use refusal::ContainerRefusal;
 pub(crate) use root_image::{image_event_of_job, report_image_of_copy};

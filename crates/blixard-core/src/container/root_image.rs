@@ -2,6 +2,7 @@
 //!
 //! The image changes when an update ends, and whenever the VM gets a copy from before or after an update.
 
+use super::refusal::ContainerRefusal;
 use crate::point::{JobResult, JobTask, RestoreSource};
 use crate::vm::{Record, Vm};
 use crate::{
@@ -108,7 +109,7 @@ pub(crate) fn report_image_of_copy(
     }
     state
         .check_can_use_image(vm, image)
-        .map_err(Rejection::Impossible)?;
+        .map_err(|reason| ContainerRefusal::ImageIsUnusable { reason })?;
 
     if state.is_promotion_of(id, work) {
         state.follow_root_disk(id, image);

@@ -5,8 +5,8 @@
 
 use super::file::{FoundStamps, StampFile};
 use super::images::{check_image_of_copy, image_for_stamp};
+use super::refusal::CopiesRefusal;
 use crate::disk::{Replica, StorageReport};
-use crate::limits::impossible;
 use crate::stamp::{self, DiskHistory, DiskUse, OwnCopy, Stamp, StampReport};
 use crate::vm::Phase;
 use crate::{Answer, BootId, BranchId, DiskId, ImageId, NodeId, Outcome, State, UnixMs, VmId};
@@ -297,7 +297,7 @@ pub(crate) fn report_stamp(state: &mut State, node: NodeId, report: &StampReport
     let disk = stamp.disk;
     stamp.check()?;
     if state.node_of_disk(disk) != Some(node) || !state.is_settled_on(disk, node) {
-        return impossible(format!("disk {disk} is not at hand on node {node}"));
+        return Err(CopiesRefusal::DiskIsElsewhere { disk, node }.into());
     }
 
     let history = state.histories.entry(disk).or_insert(DiskHistory {
@@ -307,7 +307,7 @@ pub(crate) fn report_stamp(state: &mut State, node: NodeId, report: &StampReport
     });
     // Reports may overtake each other.
     if stamp.is_behind(&history.head) {
-        return impossible(format!("disk {disk} has had a later stamp"));
+        return Err(CopiesRefusal::OutdatedStamp { disk }.into());
     }
     let was_outdated = history.own == OwnCopy::Outdated;
     history.head = stamp.clone();

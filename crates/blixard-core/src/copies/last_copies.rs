@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use super::refusal::CopiesRefusal;
 use crate::cluster::FeatureLevel;
 use crate::disk::{DiskGroup, GroupName, Original, Replica};
 use crate::limits::{Checked, listed};
 use crate::stamp::OwnCopy;
 use crate::vm::VmName;
-use crate::{DiskId, NodeId, PoolName, Rejection, State, VmId};
+use crate::{DiskId, NodeId, PoolName, State, VmId};
 
 const KEEP_OLD_VOLUME: &str =
     "to keep its old content, attach it to a VM, and run `blixard vm recover VM --from disk`";
@@ -110,24 +111,29 @@ impl State {
         if let Some(first) = needed.first() {
             let description = first.description();
             let alike = needed.iter().filter(|it| it.description() == description);
-            return Err(Rejection::Impossible(format!(
-                "node {node} has {description} of {}: run {} first, or add --force",
-                listed(alike.map(|it| &it.of)),
-                first.command()
-            )));
+            return Err(CopiesRefusal::LastCopies {
+                node,
+                kind: description.to_owned(),
+                owners: listed(alike.map(|it| &it.of)),
+                command: first.command(),
+            }
+            .into());
         }
         if let Some(of) = unread_disk_with_copy_on(self, node, reachable) {
-            return Err(Rejection::Impossible(format!(
-                "node {node} has a copy of {of}, whose own node has yet to check the disk: try again in a moment, or add --force"
-            )));
+            return Err(CopiesRefusal::OriginalIsUnread {
+                node,
+                group: of.clone(),
+            }
+            .into());
         }
         // A node that is lost cannot hand them over, and its removal is the usual end of a failover.
         let left = vms_with_files_left_on(self, node);
         if !left.is_empty() && reachable.contains(&node) {
-            return Err(Rejection::Impossible(format!(
-                "node {node} has snapshots or last writes of the VMs {}: wait until they are collected, or add --force",
-                listed(left.into_iter())
-            )));
+            return Err(CopiesRefusal::UncollectedSnapshots {
+                node,
+                vms: listed(left.into_iter()),
+            }
+            .into());
         }
         Ok(())
     }

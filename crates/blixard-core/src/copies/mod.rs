@@ -32,6 +32,7 @@ mod last_copies;
 mod planner;
 mod record;
 mod recovery;
+mod refusal;
 mod rules;
 mod trash_entries;
 mod version;
@@ -46,3 +47,4 @@ pub(crate) use history::{check_histories, report_stamp, reread_stamps_of_unheard
 pub(crate) use images::awaits_image_of_disk;
 pub(crate) use last_copies::advice_on_trash;
 pub(crate) use recovery::check_has_its_data;
+pub(crate) use refusal::CopiesRefusal;

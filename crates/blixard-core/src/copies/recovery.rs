@@ -2,11 +2,13 @@
 
 use super::last_copies::{obstacle_of_pool, way_to_awaited_volume};
 use super::record::{Recovery, RecoverySource, VolumeSource};
+use super::refusal::CopiesRefusal;
 use crate::disk::{DiskGroup, Original};
-use crate::limits::{Checked, impossible};
+use crate::limits::Checked;
 use crate::point::{JobTask, RestoreSource};
 use crate::pool::Space;
-use crate::vm::Vm;
+use crate::replica::ReplicaRefusal;
+use crate::vm::{Vm, VmRefusal};
 use crate::{DiskId, NodeId, Rejection, State, VmId};
 
 #[doc(hidden)]
@@ -82,7 +84,7 @@ impl State {
             return Err(Rejection::VmDeleting(name.clone()));
         }
         if vm.epoch != recovery.epoch {
-            return impossible(format!("VM {name} has changed its node meanwhile"));
+            return Err(VmRefusal::NodeChanged { vm: name.clone() }.into());
         }
         self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
         for (disk, source) in &recovery.volumes {
@@ -94,13 +96,15 @@ impl State {
         match &recovery.source {
             RecoverySource::Disk if is_here && !self.has_lost_disk(vm) => {
                 if let Some(obstacle) = self.pools.obstacle_of_copy(node, own) {
-                    return impossible(format!("on node {node}, {obstacle}"));
+                    return Err(CopiesRefusal::PoolIsUnusable { node, obstacle }.into());
                 }
                 self.check_not_restoring(vm.id)
             }
-            RecoverySource::Disk => {
-                impossible(format!("node {node} does not have the disk of VM {name}"))
+            RecoverySource::Disk => Err(CopiesRefusal::DiskIsMissing {
+                node,
+                vm: name.clone(),
             }
+            .into()),
             RecoverySource::Replica => {
                 let group = self.group_of_recovery(recovery)?;
                 for disk in &group.disks {
@@ -108,9 +112,9 @@ impl State {
                 }
                 self.check_can_run(vm, &self.definition(vm), node)
             }
-            RecoverySource::Trash(_) if !self.is_disk_made(vm.id) => impossible(format!(
-                "VM {name} has no disk of its own yet: detach the volume, and run `blixard trash restore`"
-            )),
+            RecoverySource::Trash(_) if !self.is_disk_made(vm.id) => {
+                Err(CopiesRefusal::NoOwnDisk { vm: name.clone() }.into())
+            }
             RecoverySource::Trash(entry) => {
                 self.check_promotion_id((*entry).into())?;
                 let volumes = Vec::from_iter(recovery.volumes_of_copy());
@@ -127,7 +131,10 @@ impl State {
         let of_copy = Vec::from_iter(recovery.volumes_of_copy().chain([own]));
         group.disks.retain(|disk| of_copy.contains(&disk.id));
         if group.disks.is_empty() {
-            return impossible(format!("that copy has no disk of {}", group.name));
+            return Err(CopiesRefusal::CopyLacksDisk {
+                group: group.name.clone(),
+            }
+            .into());
         }
         Ok(group)
     }
@@ -153,17 +160,20 @@ pub(crate) fn check_has_its_data(state: &State, id: VmId) -> Checked {
         return Ok(());
     }
     let advice = state.advice_on_vm(vm, &state.nodes_in_reach());
-    impossible(format!(
-        "VM {} cannot start: {}",
-        vm.name,
-        advice.unwrap_or_default()
-    ))
+    Err(CopiesRefusal::CannotStart {
+        vm: vm.name.clone(),
+        advice: advice.unwrap_or_default(),
+    }
+    .into())
 }
 
 fn check_volume_source(state: &State, vm: &Vm, disk: DiskId, source: VolumeSource) -> Checked {
     let mut volumes = state.volumes_of(vm.id);
     if !volumes.any(|(id, _)| id == disk) {
-        return impossible(format!("the volumes of VM {} have changed", vm.name));
+        return Err(CopiesRefusal::VolumesChanged {
+            vm: vm.name.clone(),
+        }
+        .into());
     }
     match source {
         VolumeSource::Replica(node) => check_replica_is_usable(state, disk, node),
@@ -184,10 +194,14 @@ pub(super) fn check_replica_is_usable(state: &State, disk: DiskId, node: NodeId)
         .replica(disk, node)
         .is_some_and(|replica| replica.is_wanted() || is_kept)
     {
-        return impossible(format!("node {node} has no replica of {name}"));
+        return Err(ReplicaRefusal::NoReplica {
+            node,
+            group: name.clone(),
+        }
+        .into());
     }
     match state.pools.obstacle_of_copy(node, disk) {
-        Some(obstacle) => impossible(format!("node {node} cannot use its replica: {obstacle}")),
+        Some(obstacle) => Err(ReplicaRefusal::ReplicaIsUnusable { node, obstacle }.into()),
         None => Ok(()),
     }
 }
@@ -204,7 +218,7 @@ fn check_point_fits(
     let is_here = vm.placement.is_some_and(|at| at.node == node);
     let definition = state.definition(vm);
     if definition.disks.is_empty() {
-        return impossible(format!("VM {name} has no disk"));
+        return Err(VmRefusal::Diskless { vm: name.clone() }.into());
     }
     match source {
         RestoreSource::Empty => {}
@@ -215,7 +229,13 @@ fn check_point_fits(
         RestoreSource::Snapshot(of, point) if *of == vm.id && is_here => {
             state.snapshot(vm, *point)?;
         }
-        _ => return impossible(format!("node {node} does not have that copy of VM {name}")),
+        _ => {
+            return Err(CopiesRefusal::CopyIsMissing {
+                node,
+                vm: name.clone(),
+            }
+            .into());
+        }
     }
 
     let own = DiskId::of_vm(vm.id);
@@ -224,7 +244,7 @@ fn check_point_fits(
     for disk in &disks {
         let pool = state.pool_of_disk(*disk).unwrap_or_default();
         if let Some(obstacle) = obstacle_of_pool(state, node, &pool) {
-            return impossible(format!("on node {node}, {obstacle}"));
+            return Err(CopiesRefusal::PoolIsUnusable { node, obstacle }.into());
         }
     }
 
@@ -238,7 +258,7 @@ fn check_point_fits(
                 .location(node, disk)
                 .is_some_and(|place| place.is_lost);
             if !is_lost && let Some(obstacle) = state.pools.obstacle_of_copy(node, disk) {
-                return impossible(format!("on node {node}, {obstacle}"));
+                return Err(CopiesRefusal::PoolIsUnusable { node, obstacle }.into());
             }
             continue;
         }

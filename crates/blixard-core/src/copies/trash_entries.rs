@@ -1,8 +1,9 @@
 //! Checks that a VM can continue from an entry of the trash.
 
-use crate::limits::{Checked, impossible};
+use super::refusal::CopiesRefusal;
+use crate::limits::Checked;
 use crate::pool::Space;
-use crate::vm::{Vm, VmDefinition};
+use crate::vm::{Vm, VmDefinition, VmRefusal};
 use crate::{DiskId, NodeId, State, VmId};
 
 impl State {
@@ -23,9 +24,7 @@ impl State {
             .get(&disk)
             .is_some_and(|it| it.node == node);
         if is_dropped || is_salvaged || is_vacated || is_promoted {
-            return impossible(format!(
-                "node {node} is still moving files of this disk: try again in a moment"
-            ));
+            return Err(CopiesRefusal::FilesAreMoving { node }.into());
         }
         Ok(())
     }
@@ -55,7 +54,7 @@ impl State {
         let name = &vm.name;
         let is_here = vm.placement.is_some_and(|at| at.node == node);
         if self.definition(vm).disks.is_empty() {
-            return impossible(format!("VM {name} has no disk"));
+            return Err(VmRefusal::Diskless { vm: name.clone() }.into());
         }
         if !is_here {
             self.check_room(vm, &self.definition(vm), node)?;
@@ -67,10 +66,11 @@ impl State {
         // The entry would take the place of the replica, and the trash would delete those snapshots after a day.
         let group = self.disk_group(DiskId::of_vm(vm.id));
         if !is_here && group.is_some_and(|group| self.is_collected_from(&group, node)) {
-            return impossible(format!(
-                "the replica on node {node} has snapshots that VM {name} has yet to get back: wait, or run \
-                 `blixard vm failover {name} --to {node}` first"
-            ));
+            return Err(CopiesRefusal::ReplicaHasSnapshots {
+                node,
+                vm: name.clone(),
+            }
+            .into());
         }
         Ok(())
     }

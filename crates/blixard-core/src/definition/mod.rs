@@ -10,6 +10,7 @@ mod check;
 mod events;
 mod missing;
 mod plan;
+mod refusal;
 mod released;
 mod update;
 
@@ -17,4 +18,5 @@ pub use plan::DefinitionPlan;
 
 pub(crate) use change::define_vm_by;
 pub(crate) use check::definition;
+pub(crate) use refusal::DefinitionRefusal;
 pub(crate) use released::{change_vm, create_vm};

@@ -1,6 +1,7 @@
 //! Plans the creation or change of a VM. A dry run and apply use the same plan.
 
 use super::check;
+use super::refusal::DefinitionRefusal;
 use super::update::{is_update, update_steps};
 use crate::cluster::FeatureLevel;
 use crate::document::{ConfigFile, ConfigSource};
@@ -276,23 +277,28 @@ fn refine(
     let (applies, note) = match difference.applies {
         Applies::Never if property != "image" && is_blank => (Applies::NextStart, None),
         Applies::Never if property == "disks" => {
-            return Err(Rejection::Impossible(format!(
-                "the disk of VM {} has {from}, and cannot shrink to {to}: keep its size",
-                vm.name
-            )));
+            return Err(DefinitionRefusal::DiskCannotShrink {
+                vm: vm.name.clone(),
+                from: from.clone(),
+                to: to.clone(),
+            }
+            .into());
         }
         Applies::Never => {
-            return Err(Rejection::Impossible(format!(
-                "`{property}` of VM {} cannot change from {from} to {to}: that needs a new VM with a new disk",
-                vm.name
-            )));
+            return Err(DefinitionRefusal::NeedsNewVm {
+                property: property.clone(),
+                vm: vm.name.clone(),
+                from: from.clone(),
+                to: to.clone(),
+            }
+            .into());
         }
         // Ports and rules would otherwise describe a network that the guest is not in.
         Applies::NextStart if property == "network_cards.network" && vm.may_have_guest() => {
-            return Err(Rejection::Impossible(format!(
-                "the network of VM {0} cannot change while it runs: first `blixard vm stop {0}`",
-                vm.name
-            )));
+            return Err(DefinitionRefusal::NetworkOfRunningGuest {
+                vm: vm.name.clone(),
+            }
+            .into());
         }
         // The choice to configure the network at each boot reaches cloud-init only after it has configured it.
         Applies::NextStart
@@ -424,10 +430,10 @@ pub(super) fn completed<'a>(
 
     if definition.firmware == Some(Firmware::Bios) && state.architecture_of_image(image.id).is_arm()
     {
-        return Err(Rejection::Impossible(format!(
-            "image {} is for arm64, which has no BIOS: leave --firmware out",
-            image.name
-        )));
+        return Err(DefinitionRefusal::NoBios {
+            image: image.name.clone(),
+        }
+        .into());
     }
 
     let is_cd = definition.cdrom || state.boot_mode_of_image(image.id).cdrom;
@@ -435,17 +441,19 @@ pub(super) fn completed<'a>(
     match (definition.disks.first(), before) {
         (None, Some(vm)) => definition.disks.clone_from(&state.definition(vm).disks),
         (None, None) if is_cd => {
-            return Err(Rejection::Impossible(format!(
-                "image {} is a CD: give the size of the disk to install on, as in --disk 20G",
-                image.name
-            )));
+            return Err(DefinitionRefusal::CdNeedsDisk {
+                image: image.name.clone(),
+            }
+            .into());
         }
         (None, None) => definition.set_disk_size(Mebibytes(base_mib)),
         (Some(disk), None) if disk.size.0 < base_mib => {
-            return Err(Rejection::Impossible(format!(
-                "a disk of {} MiB is smaller than that of image {}, {base_mib} MiB",
-                disk.size.0, image.name
-            )));
+            return Err(DefinitionRefusal::DiskIsTooSmall {
+                disk_mib: disk.size.0,
+                image: image.name.clone(),
+                image_mib: base_mib,
+            }
+            .into());
         }
         (Some(_), _) => {}
     }
@@ -477,10 +485,9 @@ pub(super) fn completed<'a>(
     };
     let file = |source: &ConfigSource| match known().find(|file| file.source == *source) {
         Some(file) => Ok(file.clone()),
-        None => Err(Rejection::Impossible(format!(
-            "the content of {} was not read: try again",
-            source.path
-        ))),
+        None => Err(Rejection::from(DefinitionRefusal::FileWasNotRead {
+            path: source.path.clone(),
+        })),
     };
     limits::at_most(
         "files from documents",

@@ -10,11 +10,12 @@
 //! anything else          the stamp of the root disk names another image, as after a restore that was cancelled too late
 //! ```
 
+use super::refusal::DefinitionRefusal;
 use crate::cluster::FeatureLevel;
 use crate::image::Image;
-use crate::limits::{Checked, impossible};
+use crate::limits::Checked;
 use crate::point::{Job, JobTask, RestoreSource};
-use crate::vm::{Applies, DefineVm, Difference, Mebibytes, Vm};
+use crate::vm::{Applies, DefineVm, Difference, Mebibytes, Vm, VmRefusal};
 use crate::{ImageId, PointId, Rejection, State, UnixMs, VmId, lifecycle};
 
 /// The parts of a command that gives a container another image.
@@ -109,30 +110,29 @@ fn check_update(state: &State, vm: &Vm, image: &Image) -> Result<(), Rejection> 
         return Err(Rejection::VmDeleting(name.clone()));
     }
     if !state.is_container(vm) || !image.manifest.is_container() {
-        return impossible(format!(
-            "VM {name} cannot change to image {}: only a container changes to another container, so create a new VM",
-            image.name
-        ));
+        return Err(DefinitionRefusal::NoContainer {
+            vm: name.clone(),
+            image: image.name.clone(),
+        }
+        .into());
     }
     let architecture = state.architecture_of_image(vm.image());
     if state.architecture_of_image(image.id) != architecture {
-        return impossible(format!(
-            "VM {name} is for {architecture}, and image {} is not: import it with --architecture {architecture}",
-            image.name
-        ));
+        return Err(DefinitionRefusal::OtherArchitecture {
+            vm: name.clone(),
+            architecture,
+            image: image.name.clone(),
+        }
+        .into());
     }
     if state.definition(vm).protect {
-        return impossible(format!(
-            "VM {name} is locked, and an update replaces its root disk: first `blixard vm set {name} --locked=off`"
-        ));
+        return Err(DefinitionRefusal::Locked { vm: name.clone() }.into());
     }
     if state.awaits_failover(vm) {
-        return impossible(format!("VM {name} waits for a failover to its replica"));
+        return Err(VmRefusal::AwaitsFailover { vm: name.clone() }.into());
     }
     if !vm.is_off() {
-        return impossible(format!(
-            "the image of VM {name} cannot change while it runs: first `blixard vm stop {name}`"
-        ));
+        return Err(DefinitionRefusal::ImageOfRunningGuest { vm: name.clone() }.into());
     }
     state.check_not_moving(vm.id)?;
     state.check_not_suspended(vm.id)?;
@@ -144,7 +144,11 @@ fn check_root_can_be_replaced(state: &State, vm: &Vm) -> Checked {
     // An update must not be a second way to an empty disk in place of a lost one.
     let members = state.nodes.keys().copied().collect();
     if let Some(advice) = state.advice_on_vm(vm, &members) {
-        return impossible(format!("VM {} cannot be updated: {advice}", vm.name));
+        return Err(DefinitionRefusal::CannotBeUpdated {
+            vm: vm.name.clone(),
+            advice,
+        }
+        .into());
     }
     state.check_takes_job(vm)
 }

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::record::{Device, DeviceChange, DeviceDefinition, SERIAL_CHARS_MAX};
+use super::refusal::DeviceRefusal;
 use crate::cluster::Actor;
-use crate::limits::{self, Checked, DEVICES_PER_NODE_MAX, impossible};
+use crate::limits::{self, Checked, DEVICES_PER_NODE_MAX};
 use crate::state::check_reporter;
 use crate::vm::{Vm, VmDefinition};
 use crate::{Answer, DeviceName, NodeId, Outcome, Rejection, State};
@@ -61,10 +62,12 @@ impl State {
             .find(|it| it.is_pci() != device.is_pci())
         {
             let other = &other.definition;
-            return impossible(format!(
-                "{name} is {other} on node {}: choose another name",
-                other.node
-            ));
+            return Err(DeviceRefusal::NameTaken {
+                device: name.clone(),
+                other: other.to_string(),
+                node: other.node,
+            }
+            .into());
         }
         let others = || {
             self.devices
@@ -72,10 +75,10 @@ impl State {
                 .filter(|it| it.definition.name != *name)
         };
         if let Some(other) = others().find(|other| overlap(device, other)) {
-            return impossible(format!(
-                "this device, or its IOMMU group, is named {} already: use that name",
-                other.definition.name
-            ));
+            return Err(DeviceRefusal::HasAnotherName {
+                device: other.definition.name.clone(),
+            }
+            .into());
         }
         limits::check_limit(
             others().count(),
@@ -102,9 +105,10 @@ impl State {
         let mut added = wanted.iter().filter(is_added);
         match added.find(|name| self.devices.named(name).next().is_none()) {
             None => Ok(()),
-            Some(name) => impossible(format!(
-                "no host has a device named {name}: ask an admin to name it with `blixard device add`"
-            )),
+            Some(name) => Err(DeviceRefusal::NotFound {
+                device: name.clone(),
+            }
+            .into()),
         }
     }
 }
@@ -145,9 +149,11 @@ fn remove_device(state: &mut State, node: NodeId, name: &DeviceName) -> Checked 
         false => state.vm_with_device(node, name),
     };
     if let Some(Vm { name: vm, .. }) = user {
-        return impossible(format!(
-            "VM {vm} has device {name}: first `blixard vm set {vm} --unset device`"
-        ));
+        return Err(DeviceRefusal::InUse {
+            vm: vm.clone(),
+            device: name.clone(),
+        }
+        .into());
     }
 
     state.devices.by_node.entry(node).or_default().remove(name);

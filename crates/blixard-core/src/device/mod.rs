@@ -4,9 +4,11 @@
 
 mod change;
 mod record;
+mod refusal;
 
 pub use record::{
     Device, DeviceChange, DeviceDefinition, DeviceIds, Devices, PciAddress, PciGroup, UsbPort,
 };
 
 pub(crate) use change::{change_devices, changes_pci_devices, device_obstacle};
+pub(crate) use refusal::DeviceRefusal;

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::record::Disk;
+use super::refusal::DiskRefusal;
 use crate::cluster::FeatureLevel;
-use crate::limits::{Checked, impossible};
+use crate::limits::Checked;
 use crate::point::PointLogin;
 use crate::vm::{Phase, Placement, Vm};
 use crate::{Answer, DiskId, NodeId, Outcome, Rejection, State, VmId};
@@ -27,14 +28,10 @@ impl State {
             return Err(Rejection::VmDeleting(name.clone()));
         }
         if self.definition(vm).disks.is_empty() {
-            return impossible(format!(
-                "VM {name} has no disk: `blixard vm set {name} --disk SIZE` adds one"
-            ));
+            return Err(DiskRefusal::NoDisk { vm: name.clone() }.into());
         }
         if vm.placement.is_none() || !self.is_disk_made(vm.id) {
-            return impossible(format!(
-                "VM {name} has no disk yet: its first start makes one"
-            ));
+            return Err(DiskRefusal::NotMadeYet { vm: name.clone() }.into());
         }
         Ok(())
     }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::refusal::DiskRefusal;
 use super::volume::{GroupName, Promotion, Replica, Salvage, Volume};
 use crate::cluster::FeatureLevel;
 use crate::vm::{Mebibytes, Rpo, Vm};
@@ -306,15 +307,17 @@ impl State {
             .vm()
             .is_some_and(|vm| self.points_of(vm).is_restoring());
         if is_restoring || self.promotion_of(group).is_some() {
-            return Err(Rejection::Impossible(format!(
-                "the disks of {name} are being changed"
-            )));
+            return Err(DiskRefusal::IsBeingChanged {
+                group: name.clone(),
+            }
+            .into());
         }
         let own = self.disks.get(&group.id);
         if own.is_some_and(|disk| disk.is_made && disk.holders.is_empty()) {
-            return Err(Rejection::Impossible(format!(
-                "the disk of {name} is missing"
-            )));
+            return Err(DiskRefusal::IsMissing {
+                group: name.clone(),
+            }
+            .into());
         }
         Ok(())
     }

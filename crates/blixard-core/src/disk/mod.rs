@@ -11,6 +11,7 @@ mod groups;
 mod original;
 mod owners;
 mod record;
+mod refusal;
 mod replicas;
 mod salvage;
 mod volume;
@@ -25,5 +26,6 @@ pub use volume::{
 };
 
 pub(crate) use change::{add_disk_of, add_disks_of_placed_vms, report_vm_disk};
+pub(crate) use refusal::DiskRefusal;
 pub(crate) use replicas::{existing_group, forget_replica, replica_mut};
 pub(crate) use volume::Update;

@@ -1,6 +1,7 @@
 //! Adds, changes and drops the records of replicas.
 
 use super::groups::DiskGroup;
+use super::refusal::DiskRefusal;
 use super::volume::{Promotion, Replica};
 use crate::stamp::OwnCopy;
 use crate::{DiskId, NodeId, Rejection, State};
@@ -50,7 +51,7 @@ impl State {
 pub(crate) fn existing_group(state: &State, id: DiskId) -> Result<DiskGroup, Rejection> {
     state
         .disk_group(id)
-        .ok_or_else(|| Rejection::Impossible(format!("no VM or detached volume has the id {id}")))
+        .ok_or_else(|| DiskRefusal::NotFound { disk: id }.into())
 }
 
 pub(crate) fn replica_mut(state: &mut State, disk: DiskId, node: NodeId) -> Option<&mut Replica> {

@@ -1,5 +1,6 @@
 //! Applies the commands about leases and protections, and moves VMs from fenced nodes, lost nodes and failed pools.
 
+use super::refusal::FailoverRefusal;
 use crate::cluster::FeatureLevel;
 use crate::disk::{DiskGroup, Failover, Promotion};
 use crate::lease::{
@@ -49,9 +50,10 @@ impl State {
         let vm = group.vm().and_then(|vm| self.vms.get(&vm));
         if vm.is_some_and(|vm| self.runs_under_lease(vm)) {
             let name = &group.name;
-            return Err(Rejection::Impossible(format!(
-                "{name} is protected, and its node still has a lease: wait"
-            )));
+            return Err(FailoverRefusal::GroupHasLease {
+                group: name.clone(),
+            }
+            .into());
         }
         replica::check_replica_can_take_over(self, group, to)
     }
@@ -270,10 +272,7 @@ pub(crate) fn check_lease_ended(state: &State, node: NodeId) -> Checked {
     if vms.is_empty() {
         return Ok(());
     }
-    Err(Rejection::Impossible(format!(
-        "node {node} still has a lease for the protected VMs {vms}: turn its host off and wait for their failover, \
-         or stop them"
-    )))
+    Err(FailoverRefusal::NodeHasLease { node, vms }.into())
 }
 
 /// Returns the event of a change that is about to be applied.
@@ -348,10 +347,10 @@ pub(crate) fn fail_over(state: &mut State, failover: &Failover) -> Outcome {
         .group_for_failover(failover.group)
         .ok_or(Rejection::UnknownVm)?;
     if group.node != failover.from {
-        return Err(Rejection::Impossible(format!(
-            "{} has changed its node meanwhile",
-            group.name
-        )));
+        return Err(FailoverRefusal::NodeChanged {
+            group: group.name.clone(),
+        }
+        .into());
     }
     state.check_promotion_id(failover.to.id)?;
     state.check_failover(&group, failover.to.node)?;

@@ -10,6 +10,7 @@ mod change;
 mod endings;
 mod eviction;
 mod manual;
+mod refusal;
 
 pub use automatic::{CopyAge, Move, ProtectionGap};
 pub use endings::Proposal;
@@ -18,3 +19,4 @@ pub use manual::{FailoverPlan, ReplicaAnswer, ReplicaPoint};
 pub(crate) use change::{
     availability_event, change_availability, check_availability, check_lease_ended, fail_over,
 };
+pub(crate) use refusal::FailoverRefusal;

@@ -6,6 +6,7 @@ use super::boot::{BootRecord, check};
 use super::names::{make_way_for_shared, name_hidden_image};
 use super::prefetch::{PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX, prefetches_in_progress};
 use super::record::{Image, ImageKind, Prefetch, PrefetchReason};
+use super::refusal::ImageRefusal;
 use crate::cluster::Architecture;
 use crate::limits::{self, Checked, IMAGES_MAX, check_limit, listed};
 use crate::vm::{BootMode, Firmware};
@@ -93,9 +94,11 @@ impl State {
         if let Some(volume) = volumes.find(|it| is_selected(it.definition.name.project())) {
             let volume = &volume.definition.name;
             let image = self.name_of_image_in(volume.project(), image);
-            return Err(Rejection::Impossible(format!(
-                "volume {volume} is not yet copied from image {image}: attach it to a VM, or delete it"
-            )));
+            return Err(ImageRefusal::InUse {
+                volume: volume.clone(),
+                image: image.clone(),
+            }
+            .into());
         }
         Ok(())
     }
@@ -172,9 +175,10 @@ pub(crate) fn add_image_for(
     let is_used = state.vms_using(image.id).next().is_some();
     let known = state.architecture_of_image(image.id);
     if is_used && known != architecture {
-        return Err(Rejection::Impossible(format!(
-            "the cluster has this image for {known}, and VMs use it: delete them first"
-        )));
+        return Err(ImageRefusal::OtherArchitecture {
+            architecture: known,
+        }
+        .into());
     }
     let answer = add_image(state, image, at)?;
     if is_used {

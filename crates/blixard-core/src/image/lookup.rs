@@ -1,6 +1,7 @@
 //! Finds images, and the way in which an image or a VM boots.
 
 use super::record::{Image, ImageKind};
+use super::refusal::ImageRefusal;
 use crate::cluster::Architecture;
 use crate::vm::{BootMode, Firmware, Vm, VmDefinition};
 use crate::{ImageId, ImageName, Rejection, State};
@@ -28,14 +29,17 @@ impl State {
         project: &str,
         name: &ImageName,
     ) -> Result<&Image, Rejection> {
-        let problem = match self.image_in(project, name) {
-            Some(image) if image.manifest.kind() == ImageKind::Disk => return Ok(image),
-            Some(_) => format!("image {name} is a kernel: name a disk or CD"),
-            None => {
-                format!("there is no image named {name}: add it with `blixard image import --data`")
+        match self.image_in(project, name) {
+            Some(image) if image.manifest.kind() == ImageKind::Disk => Ok(image),
+            Some(_) => Err(ImageRefusal::IsKernel {
+                image: name.clone(),
             }
-        };
-        Err(Rejection::Impossible(problem))
+            .into()),
+            None => Err(ImageRefusal::NotFound {
+                image: name.clone(),
+            }
+            .into()),
+        }
     }
 
     /// Returns the way in which an image boots.

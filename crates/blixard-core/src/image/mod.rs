@@ -13,6 +13,7 @@ mod lookup;
 mod names;
 mod prefetch;
 mod record;
+mod refusal;
 mod users;
 
 pub use boot::{BootRecord, ByteRange};
@@ -31,3 +32,4 @@ pub(crate) use change::{
 pub(crate) use chunks::INDEX_BYTES_MAX;
 pub(crate) use names::check_name_in;
 pub(crate) use prefetch::{SITES_MAX, count_start, prefetches_in_progress};
+pub(crate) use refusal::ImageRefusal;

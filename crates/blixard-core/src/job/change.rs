@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::limits::{ENDED_JOBS_MAX, JOBS_PER_VM_MAX, SNAPSHOTS_PER_VM_MAX, impossible};
+use super::refusal::JobRefusal;
+use crate::limits::{ENDED_JOBS_MAX, JOBS_PER_VM_MAX, SNAPSHOTS_PER_VM_MAX};
 use crate::point::{BackupFailure, EndedJob, Job, JobTask, Verification, VmPoints};
 use crate::vm::Power;
 use crate::{Answer, Outcome, PointId, Rejection, State, UnixMs, VmId};
@@ -115,7 +116,7 @@ pub(crate) fn cancel_points(
     let mut jobs = state.points_of(id).jobs.clone();
     jobs.retain(can_end);
     if jobs.is_empty() {
-        return impossible(format!("VM {name} has no snapshot or backup in progress"));
+        return Err(JobRefusal::NothingToCancel { vm: name.clone() }.into());
     }
 
     let points = state.points.vms.entry(id).or_default();

@@ -1,10 +1,11 @@
 //! Checks that a VM can take a job.
 
+use super::refusal::JobRefusal;
 use crate::limits::{
-    self, Checked, JOBS_PER_VM_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VM_MAX, check_limit, impossible,
+    self, Checked, JOBS_PER_VM_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VM_MAX, check_limit,
 };
 use crate::point::{Job, JobTask, RestoreSource, VmPoints};
-use crate::vm::Vm;
+use crate::vm::{Vm, VmRefusal};
 use crate::{DiskId, Rejection, State};
 
 impl State {
@@ -16,14 +17,14 @@ impl State {
         }
         self.check_not_moving(vm.id)?;
         if self.awaits_failover(vm) || self.storage.promotions.contains_key(&DiskId::of_vm(vm.id)) {
-            return impossible(format!(
-                "VM {name} waits for a failover: see `blixard vm status {name}`"
-            ));
+            return Err(JobRefusal::AwaitsFailover { vm: name.clone() }.into());
         }
         if self.points_of(vm.id).jobs.len() >= JOBS_PER_VM_MAX {
-            return impossible(format!(
-                "{JOBS_PER_VM_MAX} jobs wait for VM {name}: see `blixard vm status {name}`"
-            ));
+            return Err(JobRefusal::LimitReached {
+                limit: JOBS_PER_VM_MAX,
+                vm: name.clone(),
+            }
+            .into());
         }
         Ok(())
     }
@@ -56,9 +57,11 @@ impl State {
                 if points.snapshot(snapshot).is_some()
                     || points.jobs.iter().any(|known| known.task == job.task)
                 {
-                    return impossible(format!(
-                        "VM {name} has a snapshot named {snapshot}: choose another name"
-                    ));
+                    return Err(JobRefusal::NameTaken {
+                        vm: name.clone(),
+                        snapshot: snapshot.clone(),
+                    }
+                    .into());
                 }
                 self.check_room_for_snapshot(vm)?;
                 // No user would see this rejection. The job fails instead, which the cluster reports.
@@ -78,18 +81,13 @@ impl State {
                     .flat_map(|points| &points.jobs)
                     .any(|known| known.task == reading)
                 {
-                    return impossible(
-                        "a restore or clone reads this snapshot: wait until it has ended"
-                            .to_owned(),
-                    );
+                    return Err(JobRefusal::InUse.into());
                 }
                 Ok(())
             }
             JobTask::Backup(_) | JobTask::ScheduledBackup(_) => {
                 if points.jobs.iter().any(|known| known.task == job.task) {
-                    return impossible(format!(
-                        "a backup of VM {name} is in progress: see `blixard vm status {name}`"
-                    ));
+                    return Err(JobRefusal::BackupInProgress { vm: name.clone() }.into());
                 }
                 self.check_can_back_up(vm)
             }
@@ -99,9 +97,7 @@ impl State {
                 self.check_not_restoring(vm.id)
                     .and(self.check_not_suspended(vm.id))?;
                 if !vm.is_off() && !will_stop {
-                    return impossible(format!(
-                        "VM {name} is not stopped: run `blixard vm stop {name}` first"
-                    ));
+                    return Err(VmRefusal::NotStopped { vm: name.clone() }.into());
                 }
                 match source {
                     RestoreSource::Backup(..) => Ok(()),
@@ -130,10 +126,11 @@ impl State {
         if self.points_of(vm.id).count_snapshots() < SNAPSHOTS_PER_VM_MAX {
             return Ok(());
         }
-        impossible(format!(
-            "VM {} has {SNAPSHOTS_PER_VM_MAX} snapshots, the limit: delete one",
-            vm.name
-        ))
+        Err(JobRefusal::SnapshotLimitReached {
+            vm: vm.name.clone(),
+            limit: SNAPSHOTS_PER_VM_MAX,
+        }
+        .into())
     }
 }
 

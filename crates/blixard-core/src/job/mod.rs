@@ -6,5 +6,7 @@
 
 mod change;
 mod check;
+mod refusal;
 
 pub(crate) use change::{add_job, cancel_points, cancel_restore, check_points};
+pub(crate) use refusal::JobRefusal;

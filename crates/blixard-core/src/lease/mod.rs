@@ -8,6 +8,7 @@ mod enforcer;
 mod grantor;
 mod protection;
 mod record;
+mod refusal;
 
 pub use enforcer::{Enforcer, GuardStep};
 pub use grantor::{Grantor, LeaderContacts, lease_ms};
@@ -18,3 +19,4 @@ pub use record::{
 };
 
 pub(crate) use protection::{lease_mut, move_protection, outdated};
+pub(crate) use refusal::LeaseRefusal;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::grantor::lease_ms;
 use super::record::{Availability, AvailabilityEvent, AvailabilityEventKind, Lease, Protection};
+use super::refusal::LeaseRefusal;
 use crate::vm::{Phase, Placement, Vm};
 use crate::{DiskId, EventKind, NodeId, Rejection, State, VmId};
 
@@ -169,7 +170,5 @@ pub(crate) fn move_protection(state: &mut State, vm: VmId, to: NodeId) {
 }
 
 pub(crate) fn outdated() -> Rejection {
-    Rejection::Impossible(
-        "the lease or the protection has changed since this was decided".to_owned(),
-    )
+    LeaseRefusal::Outdated.into()
 }

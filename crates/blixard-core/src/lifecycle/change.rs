@@ -1,7 +1,7 @@
 //! Starts, stops and places VMs, and records what their nodes report.
 
 use crate::pool::Space;
-use crate::vm::{self, GuestHalt, Observed, Phase, Placement, Power, Vm};
+use crate::vm::{self, GuestHalt, Observed, Phase, Placement, Power, Vm, VmRefusal};
 use crate::{
     Answer, DiskId, NodeId, Outcome, Rejection, State, UnixMs, VmId, attachment, copies, disk,
     host, image, limits, placement,
@@ -33,10 +33,10 @@ impl State {
             return Err(Rejection::AlreadyPlaced(placement.node));
         }
         if self.awaits_failover(vm) {
-            return Err(Rejection::Impossible(format!(
-                "VM {} waits for a failover to its replica",
-                vm.name
-            )));
+            return Err(VmRefusal::AwaitsFailover {
+                vm: vm.name.clone(),
+            }
+            .into());
         }
         if vm.epoch.checked_add(1) != Some(epoch) {
             return Err(Rejection::StaleEpoch { epoch: vm.epoch });

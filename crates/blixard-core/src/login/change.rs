@@ -1,6 +1,7 @@
 //! Rotation of the secret for logins to guests.
 
 use super::record::{LoginGeneration, LoginSecret};
+use super::refusal::LoginRefusal;
 use crate::vm::Vm;
 use crate::{Answer, Outcome, Rejection, State, VmId};
 
@@ -62,8 +63,7 @@ pub(crate) fn report_login(
     let current = state
         .current_login()
         .filter(|current| current.number == generation);
-    let current = current
-        .ok_or_else(|| Rejection::Impossible("the login secret has been rotated again".into()))?;
+    let current = current.ok_or(LoginRefusal::Outdated)?;
     let Some(trusted) = state.logins.unfinished.get_mut(&id) else {
         return Ok(Answer::Done);
     };

@@ -4,7 +4,9 @@
 
 mod change;
 mod record;
+mod refusal;
 
 pub use record::{LoginGeneration, LoginSecret, Logins};
 
 pub(crate) use change::{report_login, rotate_logins};
+pub(crate) use refusal::LoginRefusal;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::level::check_version;
+use super::refusal::MemberRefusal;
 use crate::cluster::{self, LabelChange, Node, NodeLabels};
 use crate::limits::{self, NODES_MAX, check_limit};
 use crate::{Answer, NodeId, Outcome, Rejection, SecretHash, State, TokenId, UnixMs};
@@ -109,9 +110,11 @@ pub(crate) fn label_node(state: &mut State, id: NodeId, change: &LabelChange) ->
 
     for key in &change.unset {
         if labels.assigned.remove(key).is_none() && labels.configured.contains_key(key) {
-            return Err(Rejection::Impossible(format!(
-                "the label {key} is in the configuration of node {id}: remove it there, and restart the node"
-            )));
+            return Err(MemberRefusal::LabelIsConfigured {
+                key: key.clone(),
+                node: id,
+            }
+            .into());
         }
     }
     labels.assigned.extend(change.set.clone());

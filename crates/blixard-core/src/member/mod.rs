@@ -8,6 +8,7 @@
 mod admission;
 mod level;
 mod recovery;
+mod refusal;
 mod removal;
 mod secrets;
 mod zones;
@@ -17,4 +18,5 @@ pub use zones::Zone;
 
 pub(crate) use admission::{admit_node, label_node, name_host, update_node};
 pub(crate) use level::raise_level;
+pub(crate) use refusal::MemberRefusal;
 pub(crate) use removal::{recover, remove_node};

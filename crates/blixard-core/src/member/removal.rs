@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::refusal::MemberRefusal;
 use crate::cluster::{FeatureLevel, LogPosition};
 use crate::limits::{self, RECOVERIES_MAX, REMOVED_MAX, listed};
 use crate::vm::Power;
@@ -79,9 +80,7 @@ fn check_removal(state: &State, id: NodeId) -> Result<(), Rejection> {
         .filter(|volume| volume.is_made && volume.node == Some(id));
     let volumes = listed(volumes.map(|volume| &volume.definition.name));
     if !volumes.is_empty() {
-        return Err(Rejection::Impossible(format!(
-            "node {id} has the volumes {volumes}: run `blixard cluster drain {id}`, delete them, or add --force"
-        )));
+        return Err(MemberRefusal::InUse { node: id, volumes }.into());
     }
     if state.level >= FeatureLevel::FOURTH {
         state.check_last_copies(id, &state.nodes_in_reach(), &BTreeSet::new())?;

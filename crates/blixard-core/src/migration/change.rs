@@ -5,6 +5,7 @@ use super::record::{
     Cordon, Departure, Drain, EndedMove, Migration, MoveChange, MoveEvent, MoveEventKind,
     MoveStage, MoveStep,
 };
+use super::refusal::MigrationRefusal;
 use crate::cluster::{Actor, FeatureLevel};
 use crate::disk::{Promotion, Replica};
 use crate::limits::{self, Checked, EVENT_REASON_BYTES_MAX, STOP_TIMEOUT_MS_DEFAULT};
@@ -16,7 +17,7 @@ use crate::{
 };
 
 fn outdated() -> Rejection {
-    Rejection::Impossible("the move has ended, or is at another stage".to_owned())
+    MigrationRefusal::Outdated.into()
 }
 
 fn check_reason(reason: &str) -> Checked {
@@ -36,8 +37,13 @@ impl State {
     pub(crate) fn begin_move(&mut self, id: VmId, migration: Migration) -> Checked {
         let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
         let to = migration.to;
-        let refusal =
-            |reason: String| Rejection::Impossible(format!("VM {} cannot move: {reason}", vm.name));
+        let refusal = |reason: String| {
+            MigrationRefusal::CannotMove {
+                vm: vm.name.clone(),
+                reason,
+            }
+            .into()
+        };
         let mode =
             move_mode(self, vm, !migration.is_live).map_err(|obstacle| refusal(obstacle.reason))?;
         let is_current =
@@ -330,10 +336,11 @@ fn commit_move(
                 .is_some_and(Replica::is_whole)
         });
     if !has_all || point.is_none() != disks.is_empty() || state.is_fenced(migration.to) {
-        return Err(Rejection::Impossible(format!(
-            "node {} lacks a disk of VM {}",
-            migration.to, vm.name
-        )));
+        return Err(MigrationRefusal::DiskIsMissing {
+            node: migration.to,
+            vm: vm.name.clone(),
+        }
+        .into());
     }
 
     let observed = vm.observed.clone();
@@ -411,8 +418,11 @@ fn suspend(state: &mut State, id: VmId) -> Outcome {
         && let Some(reason) = attachment::attachment_obstacle(state, vm)
             .or_else(|| device::device_obstacle(state, vm))
     {
-        let text = format!("VM {} cannot be suspended, because {reason}", vm.name);
-        return Err(Rejection::Impossible(text));
+        return Err(MigrationRefusal::CannotBeSuspended {
+            vm: vm.name.clone(),
+            reason,
+        }
+        .into());
     }
     // The saved guest would need a volume that the VM loses as soon as that guest has ended.
     let mut volumes = state.volumes_of(id).map(|(_, volume)| volume);
@@ -420,10 +430,10 @@ fn suspend(state: &mut State, id: VmId) -> Outcome {
         && let Some(volume) = volumes.find(|volume| state.is_detaching(volume))
     {
         let name = &volume.definition.name;
-        return Err(Rejection::Impossible(format!(
-            "the guest has yet to release volume {name}: unmount it there, or run `blixard volume detach {name} \
-             --force`, and suspend the VM afterwards"
-        )));
+        return Err(MigrationRefusal::VolumeIsBeingDetached {
+            volume: name.clone(),
+        }
+        .into());
     }
     drop(volumes);
 
@@ -438,24 +448,24 @@ fn suspend(state: &mut State, id: VmId) -> Outcome {
         .is_some_and(|vm| state.definition(vm).hardware.disk_bus == DiskBus::Nvme);
     let vm = state.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
     if vm.is_running() && shrinks {
-        return Err(Rejection::Impossible(format!(
-            "VM {} gets a smaller size at its next start: restart it first",
-            vm.name
-        )));
+        return Err(MigrationRefusal::NeedsRestart {
+            vm: vm.name.clone(),
+        }
+        .into());
     } else if vm.is_running() && has_nvme {
-        return Err(Rejection::Impossible(format!(
-            "QEMU cannot save a guest with NVMe: stop VM {} instead, or give it another --disk-bus",
-            vm.name
-        )));
+        return Err(MigrationRefusal::HasNvme {
+            vm: vm.name.clone(),
+        }
+        .into());
     } else if vm.is_running() {
         vm.desired.power = Power::Off;
         vm.desired.stop_timeout_ms = STOP_TIMEOUT_MS_DEFAULT;
         state.moves.suspended.insert(id, vm.desired.run);
     } else if !is_suspended || vm.desired.power == Power::On {
-        return Err(Rejection::Impossible(format!(
-            "VM {} does not run, so it cannot be suspended",
-            vm.name
-        )));
+        return Err(MigrationRefusal::NotRunning {
+            vm: vm.name.clone(),
+        }
+        .into());
     }
     Ok(Answer::Vm {
         id,

@@ -6,6 +6,7 @@
 mod change;
 mod plan;
 mod record;
+mod refusal;
 
 pub use plan::{MoveKind, MoveMode, Obstacle, PlannedMove};
 pub use record::{
@@ -14,3 +15,4 @@ pub use record::{
 };
 
 pub(crate) use change::{change_moves, check_moves, move_object, remove_moves_of};
+pub(crate) use refusal::MigrationRefusal;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::addresses::Subnet;
 use super::guests::choose_subnet;
 use super::lan::LanDefinition;
+use super::refusal::NetworkRefusal;
 use crate::cluster::Actor;
 use crate::limits::{self, Checked, LANS_MAX, check_limit, listed};
 use crate::vm::{Network, Vm};
@@ -110,9 +111,7 @@ pub(crate) fn set_subnet(state: &mut State, subnet: Subnet) -> Outcome {
     let private = members.filter(|vm| state.definition(vm).card().is_private());
     let running = listed(private.filter(has_guest).map(|vm| &vm.name));
     if !running.is_empty() {
-        return Err(Rejection::Impossible(format!(
-            "the subnet cannot change while guests have addresses in it: first `blixard vm stop` for {running}"
-        )));
+        return Err(NetworkRefusal::SubnetInUse { vms: running }.into());
     }
     state.network.set_subnet(subnet);
     Ok(Answer::Done)
@@ -121,9 +120,12 @@ pub(crate) fn set_subnet(state: &mut State, subnet: Subnet) -> Outcome {
 fn check_no_cards(state: &State, name: &LanName, verb: &str) -> Checked {
     match listed(state.vms_in_lan(name).map(|vm| &vm.name)) {
         vms if vms.is_empty() => Ok(()),
-        vms => Err(Rejection::Impossible(format!(
-            "network {name} cannot {verb} while VMs have a card in it: first `blixard vm set --net private` for {vms}"
-        ))),
+        vms => Err(NetworkRefusal::InUse {
+            lan: name.clone(),
+            verb: verb.to_owned(),
+            vms,
+        }
+        .into()),
     }
 }
 

@@ -12,6 +12,7 @@ mod reach;
 mod subnet;
 
 use super::lan::LanDefinition;
+use super::refusal::NetworkRefusal;
 use crate::limits::{self, Checked};
 use crate::state::VmSet;
 use crate::vm::{CardDefinition, Listeners, Publication, Vm, VmDefinition};
@@ -37,11 +38,10 @@ impl State {
     /// # Errors
     /// When there is none of this name.
     pub fn lan(&self, name: &LanName) -> Result<&LanDefinition, Rejection> {
-        self.lans.defined.get(name).ok_or_else(|| {
-            Rejection::Impossible(format!(
-                "there is no network {name}: see `blixard net list` and `blixard net create`"
-            ))
-        })
+        self.lans
+            .defined
+            .get(name)
+            .ok_or_else(|| NetworkRefusal::NotFound { lan: name.clone() }.into())
     }
 
     /// Returns the VMs that have a card in a LAN.

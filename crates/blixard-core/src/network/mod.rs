@@ -6,6 +6,7 @@ mod addresses;
 mod change;
 mod guests;
 mod lan;
+mod refusal;
 
 pub use addresses::{ConnectedClient, PrivateNetwork, SUBNET_PATTERN, Subnet};
 pub use guests::{
@@ -15,3 +16,4 @@ pub use lan::{BRIDGE_PATTERN, LanDefinition, Lans};
 
 pub(crate) use change::{connect_client, define_lan, delete_lan, report_networks, set_subnet};
 pub(crate) use guests::{assign_address, check_cards};
+pub(crate) use refusal::NetworkRefusal;

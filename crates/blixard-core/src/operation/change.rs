@@ -15,6 +15,7 @@ use super::progress::end_operation;
 use super::rebalance::{begin_next_move, check_rebalance};
 use super::record::{Operation, OperationChange, OperationFailure, OperationTask, RestoreStep};
 use super::recovery::{begin_recovery, recovery_event};
+use super::refusal::OperationRefusal;
 use super::restore::{assign_import, begin_restore, begin_takeover, check_import, restart_events};
 use crate::cluster::{Actor, ClientRole};
 use crate::limits::{self, Checked};
@@ -29,7 +30,7 @@ use crate::{
 pub(super) const CANCELLED: &str = "a user has cancelled it";
 
 pub(super) fn outdated() -> Rejection {
-    Rejection::Impossible("the operation has ended, or is at another step".to_owned())
+    OperationRefusal::Outdated.into()
 }
 
 impl State {
@@ -64,10 +65,11 @@ impl State {
             }
             _ => return Ok(()),
         };
-        Err(Rejection::Impossible(format!(
-            "operation {} cannot be cancelled, because {problem}",
-            operation.id
-        )))
+        Err(OperationRefusal::CannotBeCancelled {
+            operation: operation.id,
+            reason: problem.to_owned(),
+        }
+        .into())
     }
 }
 

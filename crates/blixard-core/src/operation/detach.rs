@@ -5,15 +5,22 @@ use super::progress::{Progress, end_operation, failed};
 use super::record::{Detach, Operation, OperationFailure, OperationTask};
 use crate::limits::Checked;
 use crate::vm::DefineVm;
+use crate::volume::VolumeRefusal;
 use crate::{DiskId, ErrorCode, EventKind, OperationId, Rejection, State, UnixMs};
 
 /// Returns the command that takes a volume from the definition of its VM.
 fn detach_command(state: &State, disk: DiskId) -> Result<DefineVm, Rejection> {
-    let deleted = || Rejection::Impossible("the volume was deleted".to_owned());
-    let volume = state.storage.volumes.get(&disk).ok_or_else(deleted)?;
+    let volume = state
+        .storage
+        .volumes
+        .get(&disk)
+        .ok_or(VolumeRefusal::NotFound)?;
     let name = &volume.definition.name;
     let Some(vm) = volume.vm.and_then(|id| state.vms.get(&id)) else {
-        return Err(Rejection::Impossible(format!("no VM has volume {name}")));
+        return Err(VolumeRefusal::NotAttached {
+            volume: name.clone(),
+        }
+        .into());
     };
 
     let mut definition = state.definition(vm).into_owned();

@@ -13,6 +13,7 @@ mod progress;
 mod rebalance;
 mod record;
 mod recovery;
+mod refusal;
 mod restore;
 
 pub use record::{
@@ -25,3 +26,4 @@ pub(crate) use change::{change_operation, operation_events};
 pub(crate) use jobs::end_job;
 pub(crate) use new_vm::define_vm_from;
 pub(crate) use progress::{check_operations, operations_begun_by, update_operations};
+pub(crate) use refusal::OperationRefusal;

@@ -3,9 +3,10 @@
 use super::change::{check_new_operation, outdated};
 use super::progress::end_operation;
 use super::record::{Operation, OperationFailure, OperationTask, Rebalance};
+use super::refusal::OperationRefusal;
 use crate::limits::{self, Checked, PACE_MS_MAX, REBALANCE_MOVES_MAX};
 use crate::migration::Migration;
-use crate::{OperationId, Rejection, State, UnixMs, VmId};
+use crate::{OperationId, State, UnixMs, VmId};
 
 pub(super) fn check_rebalance(state: &State, id: OperationId, rebalance: &Rebalance) -> Checked {
     check_new_operation(state, id)?;
@@ -19,10 +20,10 @@ pub(super) fn check_rebalance(state: &State, id: OperationId, rebalance: &Rebala
 
     let mut running = state.operations.running();
     match running.find(|it| matches!(it.task, OperationTask::Rebalance(_))) {
-        Some(other) => Err(Rejection::Impossible(format!(
-            "another rebalancing runs: see `blixard operation show {}`",
-            other.id
-        ))),
+        Some(other) => Err(OperationRefusal::RebalancingRuns {
+            operation: other.id,
+        }
+        .into()),
         None => Ok(()),
     }
 }

@@ -7,11 +7,12 @@ use super::record::{Operation, OperationFailure, OperationTask, Restore, Restore
 use super::restore::check_import_goes_on;
 use crate::copies::{Recovery, RecoverySource, VolumeSource};
 use crate::disk::{Disk, Failover, GroupName, Promotion, Replica, StorageEvent, StorageEventKind};
-use crate::limits::{Checked, STOP_TIMEOUT_MS_DEFAULT, impossible};
+use crate::failover::FailoverRefusal;
+use crate::limits::{Checked, STOP_TIMEOUT_MS_DEFAULT};
 use crate::point::{Job, JobTask, RestoreSource};
 use crate::stamp::OwnCopy;
 use crate::trash::Restoration;
-use crate::vm::DefineVm;
+use crate::vm::{DefineVm, VmRefusal};
 use crate::{
     DiskId, ErrorCode, EventKind, NodeId, OperationId, Rejection, State, UnixMs, VmId, lifecycle,
     replica,
@@ -78,15 +79,11 @@ fn check_guest_has_ended(state: &State, recovery: &Recovery) -> Checked {
     let vm = &state.vms[&recovery.vm];
     let name = &vm.name;
     if state.runs_under_lease(vm) {
-        return impossible(format!(
-            "VM {name} is protected, and its node still has a lease: wait"
-        ));
+        return Err(FailoverRefusal::VmHasLease { vm: name.clone() }.into());
     }
     let stays = vm.placement.is_some_and(|at| at.node == recovery.node);
     if stays && state.has_guest_to_stop(vm) {
-        return impossible(format!(
-            "VM {name} is not stopped: run `blixard vm stop {name}` first"
-        ));
+        return Err(VmRefusal::NotStopped { vm: name.clone() }.into());
     }
     Ok(())
 }

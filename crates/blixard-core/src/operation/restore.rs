@@ -7,6 +7,7 @@ use super::change::{check_new_operation, expiry_of, outdated};
 use super::new_vm::define_vm_from;
 use super::progress::{Progress, failed, name_of_source, progress_of_job};
 use super::record::{BackupRestore, Operation, OperationTask, Restore, RestoreStep, Takeover};
+use super::refusal::OperationRefusal;
 use crate::limits::{self, Checked, IMPORTS_MAX, STOP_TIMEOUT_MS_DEFAULT, check_limit};
 use crate::point::{Job, JobTask, RestoreSource};
 use crate::vm::{Power, Vm};
@@ -123,10 +124,10 @@ pub(super) fn begin_restore(
     let job = Job::new(id.into(), JobTask::Restore(source.clone()));
     state.check_job(found, &job, restart)?;
     if state.operations.is_stopping_for_restore(vm) {
-        return Err(Rejection::Impossible(format!(
-            "VM {0} shuts down for another restore: see `blixard operation list --vm {0}`",
-            found.name
-        )));
+        return Err(OperationRefusal::RestoreRuns {
+            vm: found.name.clone(),
+        }
+        .into());
     }
     if restart {
         lifecycle::stop_vm(state, vm, STOP_TIMEOUT_MS_DEFAULT)?;
@@ -236,7 +237,8 @@ pub(super) fn advance_restore(state: &mut State, id: OperationId, command: &Comm
         return Progress::Ended(Some(expiry_of(&operation)));
     }
     if let Err(rejection) = job::add_job(state, vm.id, &job, command.at) {
-        return failed(ErrorCode::Conflict, &rejection.to_string());
+        // The record stores the text, which must be equal in all releases.
+        return failed(ErrorCode::Conflict, &rejection.into_released().to_string());
     }
     if let Some(restore) = restore_mut(state, id) {
         restore.step = RestoreStep::Restoring;

@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 
 use super::record::{Job, PointLogin, Snapshot, VmPoints};
-use crate::limits::{Checked, impossible};
+use super::refusal::PointRefusal;
+use crate::limits::Checked;
 use crate::vm::Vm;
 use crate::{PointId, Rejection, State, VmId};
 
@@ -32,10 +33,10 @@ impl State {
         else {
             return Ok(());
         };
-        impossible(format!(
-            "the disk of VM {0} is being restored: `blixard vm status {0}` shows when that ends",
-            vm.name
-        ))
+        Err(PointRefusal::IsBeingRestored {
+            vm: vm.name.clone(),
+        }
+        .into())
     }
 
     pub(crate) fn snapshot(&self, vm: &Vm, point: PointId) -> Result<&Snapshot, Rejection> {

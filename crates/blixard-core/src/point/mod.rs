@@ -7,6 +7,7 @@
 mod attachment;
 mod lookup;
 mod record;
+mod refusal;
 mod target;
 
 pub use attachment::{
@@ -22,3 +23,4 @@ pub use record::{
 pub use target::BackupTarget;
 
 pub(crate) use record::AdminRetention;
+pub(crate) use refusal::PointRefusal;

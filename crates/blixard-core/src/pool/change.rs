@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::failure::end_needless_evictions;
 use super::record::{DiskLocation, Pool, PoolChange, PoolDefinition, PoolStatus};
+use super::refusal::PoolRefusal;
 use super::relocation::record_of_location;
 use crate::cluster::{Actor, FeatureLevel};
 use crate::disk::{StorageEvent, StorageEventKind};
 use crate::limits::{
     self, Checked, EVENTS_MAX, LOCATIONS_PER_REPORT_MAX, POOL_PATH_BYTES_MAX, POOLS_PER_NODE_MAX,
-    impossible,
 };
 use crate::state::check_reporter;
 use crate::{Answer, DiskId, EventKind, NodeId, Outcome, PoolName, Rejection, State, stamp};
@@ -38,25 +38,28 @@ impl State {
         }
         let member = self.nodes.get(node).ok_or(Rejection::UnknownNode(*node))?;
         if member.is_witness() {
-            return impossible(format!(
-                "node {node} is a witness, and keeps no disks: choose another host"
-            ));
+            return Err(PoolRefusal::OnWitness { node: *node }.into());
         }
 
         if let Some(known) = self.pools.get(*node, name) {
             if known.definition == *definition {
                 return Ok(Some(known));
             }
-            return impossible(format!(
-                "node {node} has pool {name} at {}: choose another name, or remove that pool first",
-                known.definition.path
-            ));
+            return Err(PoolRefusal::NameTaken {
+                node: *node,
+                pool: name.clone(),
+                path: known.definition.path.clone(),
+            }
+            .into());
         }
         if let Some(other) = self.pools.of(*node).find(|it| it.definition.path == *path) {
             let other = &other.definition.name;
-            return impossible(format!(
-                "node {node} has pool {other} at {path} already: use that pool"
-            ));
+            return Err(PoolRefusal::HasAnotherName {
+                node: *node,
+                pool: other.clone(),
+                path: path.clone(),
+            }
+            .into());
         }
         limits::check_limit(
             self.pools.of(*node).count(),
@@ -89,18 +92,18 @@ impl State {
             .filter(|it| it.definition.name == *pool)
             .count();
         if hosts == 0 {
-            return impossible(format!(
-                "no host has a pool named {pool}: add it with `blixard pool add`"
-            ));
+            return Err(PoolRefusal::NotFound { pool: pool.clone() }.into());
         }
 
         // The disk would lose a replica that no host can replace.
         let copies = nodes_keeping(self, disk).len();
         if hosts < copies {
-            return impossible(format!(
-                "{copies} hosts keep a copy of the disk, and only {hosts} have pool {pool}: add it on further hosts, \
-                 or keep fewer replicas"
-            ));
+            return Err(PoolRefusal::TooFewHosts {
+                copies,
+                hosts,
+                pool: pool.clone(),
+            }
+            .into());
         }
         Ok(())
     }
@@ -218,7 +221,7 @@ fn interrupt_promotions(state: &mut State, node: NodeId, is_affected: impl Fn(&P
 
 fn remove_pool(state: &mut State, node: NodeId, name: &PoolName, force: bool) -> Checked {
     if name.is_default() {
-        return impossible("pool default is the data directory, and always exists".to_owned());
+        return Err(PoolRefusal::IsDefault.into());
     }
     let unknown = || Rejection::UnknownPool(node, name.clone());
     let has_failed = state
@@ -231,10 +234,12 @@ fn remove_pool(state: &mut State, node: NodeId, name: &PoolName, force: bool) ->
     let disks = state.disks_in_pool(node, name);
     let disks = limits::listed(disks.filter_map(|disk| state.name_of_disk(disk)));
     if !disks.is_empty() && !force {
-        return impossible(format!(
-            "pool {name} of node {node} has {disks}: first move them to another pool or host, or add --force if \
-             its disk is gone for good"
-        ));
+        return Err(PoolRefusal::InUse {
+            pool: name.clone(),
+            node,
+            disks,
+        }
+        .into());
     }
 
     let locations = state.pools.locations.get_mut(&node).into_iter();

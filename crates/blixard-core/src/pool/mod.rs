@@ -5,6 +5,7 @@
 mod change;
 mod failure;
 mod record;
+mod refusal;
 mod relocation;
 mod space;
 
@@ -16,4 +17,5 @@ pub use relocation::{CopyKind, Relocation};
 
 pub(crate) use change::{change_pools, pool_events, reread_stamps_in_pools};
 pub(crate) use failure::has_to_leave_pool;
+pub(crate) use refusal::PoolRefusal;
 pub(crate) use space::Space;

@@ -1,7 +1,9 @@
 //! Defines and deletes projects, and records which images they have.
 
 use super::record::{Project, ProjectImage};
-use crate::limits::{self, Checked, PROJECTS_MAX, PUBLISH_MAX, check_limit, impossible, listed};
+use super::refusal::ProjectRefusal;
+use crate::limits::{self, Checked, PROJECTS_MAX, PUBLISH_MAX, check_limit, listed};
+use crate::pool::PoolRefusal;
 use crate::vm::{self, Outbound};
 use crate::{Answer, ImageId, Outcome, ProjectName, Rejection, State, UnixMs, image};
 
@@ -60,10 +62,12 @@ impl State {
             if let Some(backup) = &policy.backup
                 && !project.targets.contains(&backup.target)
             {
-                return impossible(format!(
-                    "policy {0} uses target {1}, which project {name} would lose: first `blixard policy set {0}`",
-                    policy.name, backup.target
-                ));
+                return Err(ProjectRefusal::TargetInUse {
+                    policy: policy.name.clone(),
+                    target: backup.target.clone(),
+                    project: name.clone(),
+                }
+                .into());
             }
         }
         let vms = self.vms_of_project(name.as_str(), None);
@@ -72,9 +76,11 @@ impl State {
         });
         match listed(affected.map(|vm| &vm.name)) {
             vms if vms.is_empty() => Ok(()),
-            vms => impossible(format!(
-                "VMs use a network, port, device or target that project {name} would lose: first `blixard vm set` for {vms}"
-            )),
+            vms => Err(ProjectRefusal::AllowanceInUse {
+                project: name.clone(),
+                vms,
+            }
+            .into()),
         }
     }
 }
@@ -96,9 +102,7 @@ fn check_granted_pools(state: &State, project: &Project) -> Checked {
                 .all()
                 .all(|known| known.definition.name != *pool)
         {
-            return impossible(format!(
-                "no host has a pool named {pool}: add it with `blixard pool add`"
-            ));
+            return Err(PoolRefusal::NotFound { pool: pool.clone() }.into());
         }
     }
     Ok(())
@@ -117,7 +121,7 @@ pub(crate) fn define_project(state: &mut State, project: &Project, is_new: bool)
 
 pub(crate) fn delete_project(state: &mut State, name: &ProjectName) -> Outcome {
     if name.is_default() {
-        return impossible("project default always exists".to_owned());
+        return Err(ProjectRefusal::IsDefault.into());
     }
     state.check_project(name)?;
 
@@ -133,7 +137,11 @@ pub(crate) fn delete_project(state: &mut State, name: &ProjectName) -> Outcome {
             .chain(images.map(|image| format!("image {}", image.name))),
     );
     if !objects.is_empty() {
-        return impossible(format!("project {name} has {objects}: delete them first"));
+        return Err(ProjectRefusal::InUse {
+            project: name.clone(),
+            objects,
+        }
+        .into());
     }
 
     state.teams.projects.remove(name);
@@ -166,10 +174,7 @@ pub(crate) fn add_project_image(state: &mut State, added: &ProjectImage, at: Uni
 
     let is_new_to_project = !state.teams.has_image(project.as_str(), image.id);
     if known.name != listed.name && is_new_to_project {
-        return impossible(
-            "another project has the same content under another name: ask an admin to import it for all projects"
-                .to_owned(),
-        );
+        return Err(ProjectRefusal::ImageHasAnotherName.into());
     }
     // Other projects rely on the boot mode and the architecture that the image has.
     let answer = state.add_to_catalog(&listed, at)?;

@@ -3,6 +3,7 @@
 //! These rules hold for each actor, also for an admin. So the role in one project is enough for any change of a VM.
 
 use super::record::Project;
+use super::refusal::ProjectRefusal;
 use crate::limits::{self, Checked};
 use crate::vm::{Network, Outbound, VmDefinition, VmName};
 use crate::{DiskId, PoolName, ProjectName, Rejection, State, TargetName};
@@ -161,9 +162,11 @@ impl VmName {
         if self.project() == new.project() {
             return Ok(());
         }
-        Err(Rejection::Impossible(format!(
-            "VM {self} and its copies stay in project {}, and {new} is a name in another: choose a name without a dot",
-            self.project()
-        )))
+        Err(ProjectRefusal::OtherProject {
+            vm: self.clone(),
+            project: self.project().to_owned(),
+            new_name: new.clone(),
+        }
+        .into())
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::promotion::end_promotion;
+use super::refusal::ReplicaRefusal;
 use super::salvage::{
     remove_salvages_on, report_collected, report_not_salvaged, report_salvaged, salvage_event,
 };
@@ -109,10 +110,10 @@ pub(crate) fn set_replicas(state: &mut State, id: DiskId, nodes: &BTreeSet<NodeI
         || drops_target
         || state.promotion_of(&group).is_some()
     {
-        return Err(Rejection::Impossible(format!(
-            "{} has changed its node",
-            group.name
-        )));
+        return Err(ReplicaRefusal::NodeChanged {
+            group: group.name.clone(),
+        }
+        .into());
     }
     let existing = state.replicas_of(&group);
     let whole = existing
@@ -120,10 +121,10 @@ pub(crate) fn set_replicas(state: &mut State, id: DiskId, nodes: &BTreeSet<NodeI
         .filter(|(node, replica)| replica.is_whole() && nodes.contains(node))
         .count();
     if whole < usize::from(group.replicas) && existing.keys().any(|node| !nodes.contains(node)) {
-        return Err(Rejection::Impossible(format!(
-            "too few whole replicas of {} would remain",
-            group.name
-        )));
+        return Err(ReplicaRefusal::TooFewWouldRemain {
+            group: group.name.clone(),
+        }
+        .into());
     }
 
     for disk in &group.disks {
@@ -216,9 +217,7 @@ pub(crate) fn report_storage(state: &mut State, node: NodeId, report: &StorageRe
         }
         StorageReport::Deleted(disk, replica) => {
             if replica.is_wanted() || state.replica(*disk, node) != Some(*replica) {
-                return Err(Rejection::Impossible(format!(
-                    "node {node} has no such order for disk {disk}"
-                )));
+                return Err(ReplicaRefusal::NoSuchOrder { node, disk: *disk }.into());
             }
             disk::forget_replica(state, *disk, node);
             state.finish_deletions();
@@ -230,9 +229,7 @@ pub(crate) fn report_storage(state: &mut State, node: NodeId, report: &StorageRe
                 Original::Deleted => false,
             };
             if !is_of_use || state.replica(*disk, node) != Some(Replica::Dropped) {
-                return Err(Rejection::Impossible(format!(
-                    "node {node} has no replica of disk {disk} that is still of use"
-                )));
+                return Err(ReplicaRefusal::NoLongerOfUse { node, disk: *disk }.into());
             }
             state.set_replica(*disk, node, Replica::Lagging);
         }
@@ -250,10 +247,11 @@ pub(crate) fn report_storage(state: &mut State, node: NodeId, report: &StorageRe
         } => {
             let group = disk::existing_group(state, *group)?;
             if group.node != Some(node) {
-                return Err(Rejection::Impossible(format!(
-                    "{} is not on node {node}",
-                    group.name
-                )));
+                return Err(ReplicaRefusal::DiskIsElsewhere {
+                    group: group.name.clone(),
+                    node,
+                }
+                .into());
             }
             for disk in &group.disks {
                 if let Some(replica) = disk::replica_mut(state, disk.id, *replica) {

@@ -7,9 +7,11 @@
 mod change;
 mod plan;
 mod promotion;
+mod refusal;
 mod salvage;
 
 pub(crate) use change::{check_storage, remove_storage_of, report_storage, set_replicas};
 pub(crate) use plan::replica_nodes_among;
 pub(crate) use promotion::check_replica_can_take_over;
+pub(crate) use refusal::ReplicaRefusal;
 pub(crate) use salvage::salvage_snapshots_of_replicas;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::refusal::ReplicaRefusal;
 use crate::disk::{self, DiskGroup, Promotion, Replica};
 use crate::limits::{self, Checked};
 use crate::point::PointLogin;
@@ -42,7 +43,7 @@ impl State {
     pub(crate) fn check_can_run(&self, vm: &Vm, definition: &VmDefinition, to: NodeId) -> Checked {
         let node = self.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
         if self.is_fenced(to) {
-            return Err(Rejection::Impossible(format!("node {to} is fenced")));
+            return Err(ReplicaRefusal::NodeIsFenced { node: to }.into());
         }
         placement::can_take_over_as(self, node, vm, definition).map_err(|reason| {
             Rejection::DoesNotFit {
@@ -59,16 +60,15 @@ impl State {
         let is_usable =
             |replica: &Replica| replica.is_whole() || may_be_complete && replica.is_wanted();
         if !self.replicas_of(group).get(&to).is_some_and(is_usable) {
-            return Err(Rejection::Impossible(format!(
-                "node {to} has no whole replica of {}",
-                group.name
-            )));
+            return Err(ReplicaRefusal::NoWholeReplica {
+                node: to,
+                group: group.name.clone(),
+            }
+            .into());
         }
         let mut disks = group.disks.iter();
         if let Some(obstacle) = disks.find_map(|disk| self.pools.obstacle_of_copy(to, disk.id)) {
-            return Err(Rejection::Impossible(format!(
-                "node {to} cannot use its replica: {obstacle}"
-            )));
+            return Err(ReplicaRefusal::ReplicaIsUnusable { node: to, obstacle }.into());
         }
         Ok(())
     }
@@ -109,10 +109,10 @@ pub(super) fn end_promotion(
         .filter(|(_, known)| **known == promotion);
     let disks: Vec<DiskId> = waiting.map(|(disk, _)| *disk).collect();
     if disks.is_empty() {
-        return Err(Rejection::Impossible(format!(
-            "no disk waits for the promotion {}",
-            promotion.id
-        )));
+        return Err(ReplicaRefusal::NoSuchPromotion {
+            promotion: promotion.id,
+        }
+        .into());
     }
 
     for disk in disks {

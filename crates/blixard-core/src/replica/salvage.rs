@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::refusal::ReplicaRefusal;
 use crate::cluster::FeatureLevel;
 use crate::disk::{self, DiskGroup, Failover, Replica, Salvage, StorageReport};
 use crate::lease::AvailabilityEventKind;
@@ -11,7 +12,7 @@ use crate::vm::Placement;
 use crate::{Answer, DiskId, EventKind, NodeId, Outcome, PointId, Rejection, State, UnixMs, VmId};
 
 fn unknown(id: PointId) -> Rejection {
-    Rejection::Impossible(format!("this node has no such work for the failover {id}"))
+    ReplicaRefusal::NoSuchSalvage { failover: id }.into()
 }
 
 impl Salvage {
@@ -149,9 +150,10 @@ impl State {
             .ok_or_else(|| {
                 let vm = &self.vms[&salvage.vm].name;
                 let old = salvage.at.node;
-                Rejection::Impossible(format!(
-                    "VM {vm} has too many snapshots for its last writes on node {old}: delete one"
-                ))
+                ReplicaRefusal::SnapshotLimitReached {
+                    vm: vm.clone(),
+                    node: old,
+                }
             })?;
         Ok((
             salvage.vm,

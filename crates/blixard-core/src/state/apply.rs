@@ -4,11 +4,11 @@
 //! command that can be decoded. Either it makes the whole change, or it rejects the command and changes nothing but the
 //! audit trail and the kept answers.
 //!
-//! These two store rejections with their texts. So the texts here and in `limits.rs` must stay as they were released,
-//! or replicas of different releases would differ.
+//! These two store rejections. So each text that is a value of a rejection must stay as it was released, or replicas of
+//! different releases would differ. The messages in a topic's `refusal.rs` are no such values.
 
 use super::State;
-use crate::cluster::{self, Actor};
+use crate::cluster::{self, Actor, FeatureLevel};
 use crate::lease::AvailabilityChange;
 use crate::limits::{self, ANSWERED_MAX};
 use crate::{
@@ -32,7 +32,10 @@ impl State {
         let entry = history::audit_entry(self, command);
         let mut events = history::events_of(self, command);
         let begun = operation::operations_begun_by(self, command);
-        let outcome = self.execute(command);
+        let mut outcome = self.execute(command);
+        if self.level < FeatureLevel::FIFTH {
+            outcome = outcome.map_err(Rejection::into_released);
+        }
         if let Some(entry) = entry {
             history::keep_entry(self, entry, &outcome);
         }

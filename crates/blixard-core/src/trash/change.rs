@@ -8,12 +8,13 @@ use crate::disk::{
     Deletion, Disk, DiskOwner, Failover, GroupName, OwningVm, Promotion, Replica, StorageEvent,
     StorageEventKind,
 };
-use crate::limits::{self, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most, check_limit, impossible};
+use crate::limits::{self, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most, check_limit};
 use crate::pool::Space;
-use crate::vm::{DefineVm, Power, VolumeDefinition};
+use crate::vm::{DefineVm, Power, VmRefusal, VolumeDefinition};
+use crate::volume::{self, VolumeRefusal};
 use crate::{
     Answer, AuditOperation, Change, DiskId, EventKind, NodeId, Outcome, PointId, Rejection, State,
-    UnixMs, VmId, VmOrder, VolumeName, lifecycle, volume,
+    UnixMs, VmId, VmOrder, VolumeName, lifecycle,
 };
 
 /// Length of the name or id in the record of an emptied trash.
@@ -129,9 +130,10 @@ fn add_restored_volume(
     volume::check_definition(definition)?;
     let name = &definition.name;
     if state.volume_named(name).is_ok() {
-        return impossible(format!(
-            "a volume named {name} exists already: choose another name"
-        ));
+        return Err(VolumeRefusal::NameTaken {
+            volume: name.clone(),
+        }
+        .into());
     }
     if state.storage.volumes.contains_key(&id) || state.vm_with_disk(id).is_some() {
         return limits::invalid(format!("a disk with the id {id} exists already"));
@@ -163,7 +165,10 @@ fn check_replaced_volume(
     state.check_unused(volume)?;
     if volume.node != restoration.from || !volume.is_made {
         let name = &volume.definition.name;
-        return impossible(format!("volume {name} has changed its node meanwhile"));
+        return Err(VolumeRefusal::NodeChanged {
+            volume: name.clone(),
+        }
+        .into());
     }
     Ok(vec![restoration.disk])
 }
@@ -181,13 +186,11 @@ fn leave_present_disks(
         return Err(Rejection::VmDeleting(name.clone()));
     }
     if vm.placement.map(|at| at.node) != restoration.from {
-        return impossible(format!("VM {name} has changed its node meanwhile"));
+        return Err(VmRefusal::NodeChanged { vm: name.clone() }.into());
     }
     let is_here = restoration.from == Some(node);
     if state.runs_under_lease(vm) || is_here && vm.may_have_guest() {
-        return impossible(format!(
-            "VM {name} is not stopped: run `blixard vm stop {name}` first"
-        ));
+        return Err(VmRefusal::NotStopped { vm: name.clone() }.into());
     }
     // No command cancels a committed move, and its new node may be lost. The new placement ends it.
     let is_committed = state

@@ -13,6 +13,7 @@ mod moving;
 mod options;
 mod policies;
 mod record;
+mod refusal;
 mod run;
 
 pub use definition::{
@@ -41,3 +42,4 @@ pub(crate) use definition_store::{
 pub(crate) use effective::ScheduleSettings;
 pub(crate) use guests::report_guest;
 pub(crate) use lookup::{check_revision, is_leaving, vm_not_deleting, vm_placed};
+pub(crate) use refusal::VmRefusal;

@@ -1,8 +1,9 @@
 //! Refuses commands for a VM that is moving or suspended, and finds the VMs that move to a node.
 
 use super::record::Vm;
+use super::refusal::VmRefusal;
 use crate::limits::Checked;
-use crate::{NodeId, Rejection, State, VmId};
+use crate::{NodeId, State, VmId};
 
 impl State {
     pub(crate) fn check_not_moving(&self, id: VmId) -> Checked {
@@ -11,9 +12,11 @@ impl State {
         };
         let name = &vm.name;
         let to = migration.to;
-        Err(Rejection::Impossible(format!(
-            "VM {name} is moving to node {to}: wait, or run `blixard vm migrate {name} --cancel`"
-        )))
+        Err(VmRefusal::IsMoving {
+            vm: name.clone(),
+            node: to,
+        }
+        .into())
     }
 
     /// Checks that no saved guest depends on the hardware and the disks of a VM.
@@ -26,9 +29,7 @@ impl State {
         else {
             return Ok(());
         };
-        Err(Rejection::Impossible(format!(
-            "VM {name} is suspended: run `blixard vm resume {name}`, or `blixard vm stop {name}` to discard its memory"
-        )))
+        Err(VmRefusal::IsSuspended { vm: name.clone() }.into())
     }
 
     /// Returns the VMs that are about to move to a node.

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use super::refusal::VolumeRefusal;
 use crate::cluster::FeatureLevel;
 use crate::disk::{Promotion, Replica, Volume};
 use crate::limits::{
     self, Checked, DISK_MIB_MAX, REPLICAS_MAX, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most,
-    check_limit, impossible,
+    check_limit,
 };
 use crate::point::PointVolume;
 use crate::pool::Space;
@@ -48,15 +49,18 @@ impl State {
         };
 
         if known_id != id {
-            return impossible(format!(
-                "a volume named {name} exists already: choose another name"
-            ));
+            return Err(VolumeRefusal::NameTaken {
+                volume: name.clone(),
+            }
+            .into());
         }
         if *size < known.definition.size {
-            return impossible(format!(
-                "volume {name} has {}, and cannot shrink to {size}",
-                known.definition.size
-            ));
+            return Err(VolumeRefusal::CannotShrink {
+                volume: name.clone(),
+                from: known.definition.size,
+                to: *size,
+            }
+            .into());
         }
         self.check_volume_quota(definition)?;
         let more = Space::of_volume(definition).beyond(&Space::of_volume(&known.definition));
@@ -98,16 +102,18 @@ impl State {
             && vm.desired.deleting
             && self.level >= FeatureLevel::FOURTH
         {
-            return impossible(format!(
-                "VM {} has volume {name} until node {node} has deleted the VM: wait, start that node, or run \
-                 `blixard cluster remove {node} --force` if it is gone for good",
-                vm.name
-            ));
+            return Err(VolumeRefusal::InUseByDeletedVm {
+                vm: vm.name.clone(),
+                volume: name.clone(),
+                node,
+            }
+            .into());
         }
-        impossible(format!(
-            "VM {} has volume {name}: run `blixard volume detach {name}` first",
-            vm.name
-        ))
+        Err(VolumeRefusal::InUse {
+            vm: vm.name.clone(),
+            volume: name.clone(),
+        }
+        .into())
     }
 
     /// Gives a VM the volumes that it lists, and those without a file its node. Releases the unlisted ones that its guest
@@ -175,10 +181,12 @@ impl State {
         else {
             return Ok(());
         };
-        impossible(format!(
-            "VM {} had volume {serial} then: attach a volume of that name with at least {size}, or restore as a new VM",
-            vm.name
-        ))
+        Err(VolumeRefusal::MissingForPoint {
+            vm: vm.name.clone(),
+            serial: serial.clone(),
+            size: *size,
+        }
+        .into())
     }
 
     /// Removes volumes that no VM has got yet, so that no node has them.
@@ -226,10 +234,12 @@ fn source_of(state: &State, definition: &VolumeDefinition) -> Result<Option<Imag
         .disk()
         .map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
     if definition.size.0 < mib {
-        return impossible(format!(
-            "image {name} does not fit into {}: choose at least {mib} MiB",
-            definition.size
-        ));
+        return Err(VolumeRefusal::ImageIsTooLarge {
+            image: name.clone(),
+            size: definition.size,
+            image_mib: mib,
+        }
+        .into());
     }
     Ok(Some(image.id))
 }
@@ -239,7 +249,7 @@ fn volume(state: &State, id: DiskId) -> Result<&Volume, Rejection> {
         .storage
         .volumes
         .get(&id)
-        .ok_or_else(|| Rejection::Impossible("the volume was deleted".to_owned()))
+        .ok_or_else(|| VolumeRefusal::NotFound.into())
 }
 
 pub(crate) fn delete_volume(state: &mut State, id: DiskId) -> Outcome {
@@ -286,9 +296,12 @@ pub(crate) fn check_volumes(
         if let Some(other) = all.iter().find(|other| other.serial == volume.serial) {
             let other = &other.definition.name;
             let serial = &volume.serial;
-            return impossible(format!(
-                "volumes {other} and {name} have the serial number {serial}: detach {other} first"
-            ));
+            return Err(VolumeRefusal::SameSerial {
+                other: other.clone(),
+                volume: name.clone(),
+                serial: serial.clone(),
+            }
+            .into());
         }
         if volume.node != node {
             more.add(&volume.definition.pool, volume.definition.size.0);
@@ -316,7 +329,7 @@ fn volume_on(state: &mut State, id: DiskId, node: NodeId) -> Result<&mut Volume,
         .volumes
         .get_mut(&id)
         .filter(|volume| volume.node == Some(node));
-    volume.ok_or_else(|| Rejection::Impossible(format!("volume {id} is not on node {node}")))
+    volume.ok_or_else(|| VolumeRefusal::IsElsewhere { disk: id, node }.into())
 }
 
 pub(crate) fn report_made(state: &mut State, id: DiskId, node: NodeId) -> Outcome {
@@ -328,7 +341,7 @@ pub(crate) fn report_made(state: &mut State, id: DiskId, node: NodeId) -> Outcom
 
 pub(crate) fn report_released(state: &mut State, id: DiskId, node: NodeId, vm: VmId) -> Outcome {
     if volume_on(state, id, node)?.vm != Some(vm) || !state.is_detaching(volume(state, id)?) {
-        return impossible(format!("volume {id} is not being detached"));
+        return Err(VolumeRefusal::NotBeingDetached { disk: id }.into());
     }
     state.release(id);
     Ok(Answer::Done)
@@ -350,10 +363,11 @@ pub(crate) fn report_arrival(
     let Some(group) =
         group.filter(|_| is_whole && volume(state, id).is_ok_and(|it| it.releases == releases))
     else {
-        return impossible(format!(
-            "volume {id} does not move to node {} with this content",
-            promotion.node
-        ));
+        return Err(VolumeRefusal::NotMoving {
+            disk: id,
+            node: promotion.node,
+        }
+        .into());
     };
     retire(state, id, group.node);
     state.begin_promotion(id, promotion);

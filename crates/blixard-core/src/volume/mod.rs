@@ -5,8 +5,10 @@
 //! Uses `cluster`, `disk`, `image`, `placement`, `point`, `pool`, `project`, `stamp`, `vm`.
 
 mod change;
+mod refusal;
 
 pub(crate) use change::{
     add_volumes_for, check_definition, check_volumes, define_volume, delete_volume, report_arrival,
     report_made, report_released,
 };
+pub(crate) use refusal::VolumeRefusal;

@@ -311,7 +311,8 @@ fn generated_logs_cover_all_changes_and_rejections() {
     let rejections = "ClusterExists Invalid UnknownToken WrongSecret TokenExpired TokenUsedUp TokenRevoked TokenMissing \
                       NodeIdTaken NodeKnownAs NodeRemoved UnknownNode LastNode NodeHasVms NodeHasLastCopy LastAdmin \
                       UnknownClient ImageNameTaken ImageKnownAs UnknownImage ImageInUse VmNameTaken UnknownVm VmDeleting \
-                      StaleEpoch AlreadyPlaced DoesNotFit NotAllowed RequestIdTaken StaleRevision Impossible VmProtected";
+                      StaleEpoch AlreadyPlaced DoesNotFit NotAllowed RequestIdTaken StaleRevision Impossible VmProtected \
+                      Refused";
     // A new kind of change does not compile without a golden file, and then needs a step in the generator.
     let changes: Vec<String> = crate::golden::changes()
         .iter()

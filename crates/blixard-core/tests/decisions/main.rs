@@ -43,6 +43,7 @@ mod policies;
 mod pools;
 mod prefetch;
 mod reconcile;
+mod refusals;
 mod recovery;
 mod released;
 mod resuming;

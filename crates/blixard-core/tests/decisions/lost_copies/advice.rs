@@ -147,7 +147,7 @@ impl World {
                 self.settle();
                 self.restore_from_trash(disk)
             }
-            Err(ref refusal) if let Some((_, rest)) = refusal.split_once("cluster remove ") => {
+            Err(ref refusal) if let Some((_, rest)) = refusal.split_once("host remove ") => {
                 let node = rest.split(' ').next().unwrap().parse().unwrap();
                 self.remove(NodeId(node), true);
                 self.settle();
