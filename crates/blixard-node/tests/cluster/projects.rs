@@ -359,7 +359,10 @@ async fn no_route_shows_or_changes_another_project() {
             assert!(shop.succeeds(line, Value::Null).await.contains("web.shop"));
         }
     }
-    assert_eq!(open, OPEN);
+    let mut expected = OPEN.to_vec();
+    expected.sort_unstable();
+    open.sort_unstable();
+    assert_eq!(open, expected);
     assert_eq!(team.others().await, before);
 }
 

@@ -306,14 +306,16 @@ pub(crate) fn filled(path: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_request_requires_its_role() {
-    let table: Vec<_> = rules()
+    let mut table: Vec<_> = rules()
         .into_iter()
         .map(|rule| (rule.method.to_string(), rule.path, rule.least))
         .collect();
-    let expected: Vec<_> = EXPECTED
+    let mut expected: Vec<_> = EXPECTED
         .iter()
         .map(|(method, path, least)| ((*method).to_owned(), *path, *least))
         .collect();
+    table.sort();
+    expected.sort();
     assert_eq!(table, expected);
 
     let bench = Bench::new();

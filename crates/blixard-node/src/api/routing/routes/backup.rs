@@ -1,0 +1,109 @@
+//! Requests about backups and their targets.
+
+use blixard_api::{BackupLine, JobView, ProbeView, TargetKeyView, TargetView};
+use blixard_core::ClientRole::{Admin, Operator, Viewer};
+use http::Method;
+
+use crate::api::handlers::{backups, restores};
+use crate::api::messages::openapi::{json, lines};
+use crate::api::routing::route::Scope::{Listed, Named};
+use crate::api::routing::route::{Route, route};
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vms/{name}/backups",
+            backups::create,
+            "Begin a backup.",
+            json::<JobView>,
+        )
+        .scoped(Named),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/targets",
+            backups::targets,
+            "List the targets for backups.",
+            json::<Vec<TargetView>>,
+        )
+        .scoped(Listed),
+        route(
+            Admin,
+            Method::PUT,
+            "/v1/targets/{target}",
+            backups::add_target,
+            "Add a target for backups, or replace its credentials.",
+            json::<()>,
+        ),
+        route(
+            Admin,
+            Method::DELETE,
+            "/v1/targets/{target}",
+            backups::remove_target,
+            "Remove a target. Its backups stay.",
+            json::<()>,
+        ),
+        route(
+            Admin,
+            Method::POST,
+            "/v1/targets/{target}/probe",
+            backups::probe_target,
+            "Write and delete an object on a target, and report why retention would free no space.",
+            json::<ProbeView>,
+        ),
+        route(
+            Admin,
+            Method::GET,
+            "/v1/targets/{target}/key",
+            backups::export_key,
+            "Read the key that encrypts the backups on a target.",
+            json::<TargetKeyView>,
+        ),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/targets/{target}/backups",
+            backups::list,
+            "List the backups on a target.",
+            lines::<BackupLine>,
+        )
+        .scoped(Listed),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/targets/{target}/verify",
+            backups::verify,
+            "Read all content of backups, and report their damage.",
+            lines::<BackupLine>,
+        )
+        .scoped(Listed),
+        route(
+            Admin,
+            Method::DELETE,
+            "/v1/targets/{target}/backups/{backup}",
+            backups::delete,
+            "Delete a backup. The answer is a job if the node of the backup's VM does that.",
+            json::<Option<JobView>>,
+        ),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/targets/{target}/backups/{backup}/image",
+            restores::import_image,
+            "Import the image of a backup, unless the cluster has it.",
+            lines::<BackupLine>,
+        )
+        .scoped(Listed),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/targets/{target}/backups/{backup}/restore",
+            restores::restore,
+            "Begin to restore a backup whose image the cluster has.",
+            json::<JobView>,
+        )
+        .scoped(Listed),
+    ]
+}

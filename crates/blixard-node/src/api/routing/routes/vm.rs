@@ -1,0 +1,173 @@
+//! Requests about VMs and their guests.
+
+use blixard_api::{AdjustedView, ExplainView, LoginView, VmChangesView, VmView};
+use blixard_core::ClientRole::{Operator, Viewer};
+use http::Method;
+
+use crate::api::handlers::{console, guests, vms};
+use crate::api::messages::openapi::{json, lines, stream};
+use crate::api::routing::route::Scope::{Listed, Named};
+use crate::api::routing::route::{Route, route};
+use crate::api::services::forward::Subject::Vm;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/vms",
+            vms::list,
+            "List the vms.",
+            json::<Vec<VmView>>,
+        )
+        .scoped(Listed),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/vm-changes",
+            vms::changes,
+            "List the VMs that have changed, as the queried node knows them.",
+            json::<VmChangesView>,
+        )
+        .scoped(Listed),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vms",
+            vms::create,
+            "Create a vm.",
+            json::<VmView>,
+        )
+        .scoped(Listed),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/vms/{name}",
+            vms::show,
+            "Show a vm.",
+            json::<VmView>,
+        )
+        .scoped(Named),
+        route(
+            Operator,
+            Method::DELETE,
+            "/v1/vms/{name}",
+            vms::delete,
+            "Delete a vm with its disk.",
+            json::<()>,
+        )
+        .scoped(Named),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vms/{name}/start",
+            vms::start,
+            "Start a vm.",
+            json::<VmView>,
+        )
+        .scoped(Named),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vms/{name}/stop",
+            vms::stop,
+            "Stop a vm.",
+            json::<VmView>,
+        )
+        .scoped(Named),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vms/{name}/restart",
+            vms::restart,
+            "Restart a vm.",
+            json::<VmView>,
+        )
+        .scoped(Named),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/vms/{name}/explain",
+            vms::explain,
+            "Explain for each node why the vm can run there or not.",
+            json::<ExplainView>,
+        )
+        .scoped(Named),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/vms/{name}/watch",
+            vms::watch,
+            "Follow a vm until it is deleted.",
+            lines::<VmView>,
+        )
+        .scoped(Named),
+        route(
+            Operator,
+            Method::GET,
+            "/v1/vms/{name}/console",
+            console::show,
+            "Open the serial console.",
+            stream,
+        )
+        .about(Vm, "/vms/{id}/console")
+        .scoped(Named),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vms/{name}/change",
+            vms::alter,
+            "Change a vm.",
+            json::<VmView>,
+        )
+        .scoped(Named),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vms/{name}/adjust",
+            guests::adjust,
+            "Apply changes to the guest.",
+            json::<AdjustedView>,
+        )
+        .about(Vm, "/vms/{id}/adjust")
+        .scoped(Named),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vms/{name}/login",
+            guests::log_in,
+            "Sign an ssh login.",
+            json::<LoginView>,
+        )
+        .scoped(Named),
+        route(
+            Operator,
+            Method::GET,
+            "/v1/vms/{name}/tunnel",
+            guests::port,
+            "Connect to a port of the guest.",
+            stream,
+        )
+        .about(Vm, "/vms/{id}/tunnel")
+        .scoped(Named),
+        route(
+            Operator,
+            Method::GET,
+            "/v1/vms/{name}/screen",
+            guests::screen,
+            "Connect to the screen by VNC.",
+            stream,
+        )
+        .about(Vm, "/vms/{id}/screen")
+        .scoped(Named),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vms/{name}/suspend",
+            vms::suspend,
+            "Save the memory of a guest, and end it. The next start continues it.",
+            json::<VmView>,
+        )
+        .scoped(Named),
+    ]
+}
