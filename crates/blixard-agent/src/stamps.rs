@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 
 use blixard_consensus::Raft;
 use blixard_core::copies::{FoundStamps, Occasion, StampFile};
@@ -15,6 +15,7 @@ use blixard_core::stamp::{DiskUse, StampReport};
 use blixard_core::{Actor, BranchId, Change, Command, DiskId, NodeId, Stamp, State};
 use blixard_hypervisor::{Place, stamp_file};
 use blixard_runtime::{clock, tasks};
+use parking_lot::{Condvar, Mutex};
 
 use crate::pools::{DISK_FILE, NodePools};
 
@@ -129,11 +130,9 @@ impl Stamps {
         let Inner {
             locked, unlocked, ..
         } = &*self.inner;
-        let mut locked = locked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locked = locked.lock();
         while disks.iter().any(|disk| locked.contains(disk)) {
-            locked = unlocked
-                .wait(locked)
-                .unwrap_or_else(PoisonError::into_inner);
+            unlocked.wait(&mut locked);
         }
         locked.extend(disks);
         StampLock {
@@ -294,7 +293,7 @@ impl Drop for StampLock {
         let Inner {
             locked, unlocked, ..
         } = &*self.stamps.inner;
-        let mut locked = locked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locked = locked.lock();
         locked.retain(|disk| !self.disks.contains(disk));
         unlocked.notify_all();
     }

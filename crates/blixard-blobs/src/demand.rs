@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::{BlobHash, ByteRange, Manifest, Part};
 use iroh_blobs::protocol::{ChunkRanges, ChunkRangesExt};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -91,10 +92,7 @@ impl Demands {
     }
 
     fn last_reads(&self) -> MutexGuard<'_, BTreeMap<BlobHash, Instant>> {
-        // No holder of this lock can leave the map half changed, so a poisoned lock is safe to use.
-        self.last_reads
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.last_reads.lock()
     }
 
     /// Time of the last read of any of these blobs, if one of them is read while it is fetched.

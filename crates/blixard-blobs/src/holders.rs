@@ -3,13 +3,13 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fmt, io};
 
 use blixard_core::{BlobHash, EndpointId};
 use iroh_blobs::Hash;
 use iroh_blobs::protocol::{ChunkRanges, ObserveItem, ObserveRequest, Request};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -179,9 +179,7 @@ impl Source {
     }
 
     fn connections(&self) -> MutexGuard<'_, VecDeque<Connection>> {
-        self.connections
-            .lock()
-            .expect("no holder of this lock panics")
+        self.connections.lock()
     }
 
     /// Returns the connection for the next request.
@@ -263,10 +261,7 @@ impl Source {
             .iter()
             .find(|path| path.is_selected())
             .map(|path| path.rtt());
-        let mut shortest = self
-            .round_trip
-            .lock()
-            .expect("no holder of this lock panics");
+        let mut shortest = self.round_trip.lock();
         *shortest = now.into_iter().chain(*shortest).min();
         *shortest
     }

@@ -2,10 +2,10 @@
 //! a new chance.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::EndpointId;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Score of a node that has done nothing wrong.
 pub const SCORE_MAX: u32 = 100;
@@ -91,7 +91,7 @@ pub(super) struct PeerScores {
 
 impl PeerScores {
     fn of(&self) -> MutexGuard<'_, BTreeMap<EndpointId, PeerScore>> {
-        self.of.lock().unwrap_or_else(PoisonError::into_inner)
+        self.of.lock()
     }
 
     pub(super) fn received(&self, node: EndpointId, bytes: u64) {

@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use blixard_core::{BlobHash, Manifest};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{Images, Progress};
@@ -96,8 +97,8 @@ struct Fetch {
 }
 
 impl PendingFetches {
-    fn fetches(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, Fetch>> {
-        self.0.lock().expect("no holder of this lock panics")
+    fn fetches(&self) -> parking_lot::MutexGuard<'_, BTreeMap<u64, Fetch>> {
+        self.0.lock()
     }
 
     /// Counts a fetch until the returned value is dropped.

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::Mutex;
 
 use blixard_core::{ImageId, UnixMs};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use blixard_runtime::kept::{FileKind, KeptFile};
@@ -45,8 +45,8 @@ impl Uses {
         Ok(Self { file, used_at })
     }
 
-    fn now(&self) -> std::sync::MutexGuard<'_, BTreeMap<ImageId, UnixMs>> {
-        self.used_at.lock().expect("no holder of this lock panics")
+    fn now(&self) -> parking_lot::MutexGuard<'_, BTreeMap<ImageId, UnixMs>> {
+        self.used_at.lock()
     }
 
     /// Returns true if an image is pinned: it stays on this node even if images need the space.

@@ -1,12 +1,13 @@
 //! Workers of one fetch: a few for each source, all of which follow one plan.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use blixard_core::{BlobHash, EndpointId, Part};
 use blixard_runtime::tasks;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinError, JoinSet};
@@ -146,13 +147,11 @@ impl Job {
     }
 
     pub(super) fn plan(&self) -> MutexGuard<'_, Plan> {
-        self.plan.lock().expect("no holder of this lock panics")
+        self.plan.lock()
     }
 
     pub(super) fn reassigned(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Notify>>> {
-        self.reassigned
-            .lock()
-            .expect("no holder of this lock panics")
+        self.reassigned.lock()
     }
 
     /// Write queue for content of a blob, which must belong to this fetch.

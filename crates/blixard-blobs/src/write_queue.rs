@@ -4,12 +4,13 @@
 //! collects the content from all sources and writes it in batches. It writes at once if a reader waits or the batch is
 //! large, and otherwise after a short delay. A killed process loses at most the content of that delay.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bao_tree::io::BaoContentItem;
 use blixard_core::Part;
 use blixard_runtime::tasks;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until};
 
@@ -120,7 +121,7 @@ impl WriteQueue {
 
 impl Shared {
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().expect("no holder of this lock panics")
+        self.waiting.lock()
     }
 
     /// Writes queued content to the store until no more will come, or the store has failed.

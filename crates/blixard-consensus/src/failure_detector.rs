@@ -7,12 +7,13 @@
 //! A leader without answers from a majority stops its heartbeats after a while: as long as the other voters hear it,
 //! they elect no new leader. It resumes them now and then, to find the others when they are reachable again.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::{LeaderContacts, NodeId};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::environment::{Environment, Vote};
@@ -129,8 +130,8 @@ pub(super) struct FailureDetector {
 }
 
 impl FailureDetector {
-    fn silences(&self) -> std::sync::MutexGuard<'_, Silences> {
-        self.silences.lock().unwrap_or_else(PoisonError::into_inner)
+    fn silences(&self) -> parking_lot::MutexGuard<'_, Silences> {
+        self.silences.lock()
     }
 
     /// Records that a leader is heard.

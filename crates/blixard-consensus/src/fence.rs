@@ -9,11 +9,12 @@
 //! committed on the node. Otherwise the node stops taking part in consensus, and has to join again.
 
 use std::io;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use blixard_core::{Generation, LogPosition, State};
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use parking_lot::Mutex;
 
 use super::environment::{Environment, Group, LogId, SnapshotMeta, Vote};
 use super::machine::OpenRaft;
@@ -126,7 +127,7 @@ impl Fence {
     ) -> io::Result<()> {
         let stands = Generation::of(request.vote.leader_id.term);
         let has = request.last_log_id.map(generation).unwrap_or_default();
-        let heard = *self.0.heard.lock().unwrap_or_else(PoisonError::into_inner);
+        let heard = *self.0.heard.lock();
         if stands == heard && stands == has {
             return Ok(());
         }
@@ -144,7 +145,7 @@ impl Fence {
     ) -> io::Result<Option<LogId>> {
         let leads = Generation::of(vote.leader_id.term);
         {
-            let mut heard = self.0.heard.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut heard = self.0.heard.lock();
             if leads < *heard {
                 return Err(refused(
                     "the cluster was recovered, and no longer follows this leader",

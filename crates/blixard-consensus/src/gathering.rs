@@ -3,11 +3,12 @@
 //! A proposal alone is written at once. Beside several others, it waits a moment for more, and all share one request to
 //! the leader and one log entry.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{ConsensusError, FeatureLevel, Outcome};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::environment::Environment;
@@ -37,7 +38,7 @@ impl Proposals {
     }
 
     fn waiting(&self) -> MutexGuard<'_, Vec<Waiting>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 }
 

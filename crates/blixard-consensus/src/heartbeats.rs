@@ -5,10 +5,11 @@
 //! In a large cluster, the leader also pauses between two sends of entries to such a member, and between two heartbeats.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::raft::AppendEntriesRequest;
+use parking_lot::{Mutex, RwLock};
 
 use super::environment::{Environment, Group, LogId, Vote};
 
@@ -34,34 +35,30 @@ struct Known {
 
 impl Voters {
     pub(super) fn set_current(&self, voters: impl Iterator<Item = u64>, pause: Option<Duration>) {
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.write();
         known.now = voters.collect();
         known.pause = pause;
     }
 
     pub(super) fn set_silent(&self, is_silent: bool) {
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.write();
         known.is_silent = is_silent;
     }
 
     /// Records the voters that this node is about to propose. From this call on, each heartbeat to them is sent: a
     /// remembered answer must not confirm the leadership for a linearizable read.
     pub(super) fn set_proposed(&self, voters: &BTreeSet<u64>) {
-        self.0
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .proposed
-            .clone_from(voters);
+        self.0.write().proposed.clone_from(voters);
     }
 
     /// Returns the pause after each send to a node, if it is a learner of a large cluster.
     pub(super) fn pause_for(&self, node: u64) -> Option<Duration> {
-        let pause = self.0.read().unwrap_or_else(PoisonError::into_inner).pause;
+        let pause = self.0.read().pause;
         pause.filter(|_| self.excludes(node))
     }
 
     fn excludes(&self, node: u64) -> bool {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.read();
         !known.now.is_empty() && !known.now.contains(&node) && !known.proposed.contains(&node)
     }
 }
@@ -109,8 +106,7 @@ impl Heartbeats {
 
     /// Returns true while no heartbeat may be repeated.
     pub(super) fn is_silent(&self) -> bool {
-        let known = self.voters.0.read();
-        known.unwrap_or_else(PoisonError::into_inner).is_silent
+        self.voters.0.read().is_silent
     }
 
     /// Returns true if this member does not vote.
@@ -125,7 +121,7 @@ impl Heartbeats {
         now: Instant,
     ) -> Result<Option<LogId>, Heartbeat> {
         let content = (request.vote, request.prev_log_id, request.leader_commit);
-        let last = *self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = *self.last.lock();
         let is_same = |last: &Answered| {
             last.content == content
                 && now.saturating_duration_since(last.sent_at) < REPEAT_EVERY
@@ -150,11 +146,7 @@ impl Heartbeat {
             answer,
             sent_at: self.sent_at,
         };
-        *self
-            .heartbeats
-            .last
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(last);
+        *self.heartbeats.last.lock() = Some(last);
     }
 }
 

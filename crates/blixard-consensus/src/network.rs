@@ -438,8 +438,8 @@ impl<E: Environment> Peer<E> {
 
 #[cfg(test)]
 mod tests {
+    use parking_lot::Mutex;
     use std::collections::BTreeMap;
-    use std::sync::Mutex;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use tokio::io::DuplexStream;
@@ -495,7 +495,7 @@ mod tests {
             _: u8,
         ) -> futures::future::BoxFuture<'_, io::Result<(Outgoing, Incoming)>> {
             let (near, far) = tokio::io::duplex(1 << 10);
-            self.0.lock().expect("no holder panics").push(far);
+            self.0.lock().push(far);
             let (recv, send) = tokio::io::split(near);
             Box::pin(std::future::ready(Ok((
                 Box::new(send) as Outgoing,
@@ -558,7 +558,7 @@ mod tests {
             };
             let answer = peer.heartbeat(request, Duration::from_millis(40)).await;
             assert!(answer.is_err());
-            link.0.lock().expect("no holder panics").drain(..).count()
+            link.0.lock().drain(..).count()
         };
         assert!(streams_of_heartbeat(false).await > 1);
         assert_eq!(streams_of_heartbeat(true).await, 1);

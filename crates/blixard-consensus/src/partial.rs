@@ -2,10 +2,11 @@
 //! slow link that breaks now and then, a large state would otherwise never arrive.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use tokio::io::AsyncRead;
 
 use super::environment::Environment;
@@ -27,7 +28,7 @@ pub(super) struct Partial(Arc<Mutex<Option<(SnapshotHash, BytesMut, Instant)>>>)
 impl Partial {
     /// Number of bytes that this node has of the snapshot with this hash.
     pub(super) fn held(&self, hash: &SnapshotHash) -> u64 {
-        let held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = self.0.lock();
         held.as_ref()
             .filter(|(of, ..)| of == hash)
             .map_or(0, |(_, bytes, _)| bytes.len() as u64)
@@ -35,7 +36,7 @@ impl Partial {
 
     /// Drops a part that is older than [`KEPT_FOR`].
     pub(super) fn forget_old(&self, now: Instant) {
-        let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.0.lock();
         if held
             .as_ref()
             .is_some_and(|(.., at)| now.saturating_duration_since(*at) > KEPT_FOR)
@@ -53,7 +54,7 @@ impl Partial {
         (hash, from, len): (SnapshotHash, u64, u64),
         limit: Duration,
     ) -> io::Result<Bytes> {
-        let taken = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let taken = self.0.lock().take();
         let mut whole = taken
             .filter(|(of, ..)| *of == hash)
             .map(|(_, bytes, _)| bytes)
@@ -74,8 +75,7 @@ impl Partial {
             Ok(rest) => whole.extend_from_slice(&rest),
             Err(error) => {
                 whole.extend_from_slice(buffer);
-                *self.0.lock().unwrap_or_else(PoisonError::into_inner) =
-                    Some((hash, whole, E::now()));
+                *self.0.lock() = Some((hash, whole, E::now()));
                 return Err(error);
             }
         }

@@ -12,8 +12,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Add, AddAssign, Sub, SubAssign};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::EndpointId;
@@ -21,6 +21,7 @@ use blixard_runtime::tasks;
 use openraft::async_runtime::{Select4, WatchReceiver};
 use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, OptionalSend};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::environment::{Environment, LARGE_MEMBERS};
 use super::link::Link;
@@ -87,7 +88,7 @@ impl Clock {
 }
 
 fn lock_clock() -> MutexGuard<'static, Option<Clock>> {
-    CLOCK.lock().unwrap_or_else(PoisonError::into_inner)
+    CLOCK.lock()
 }
 
 fn clock() -> Clock {

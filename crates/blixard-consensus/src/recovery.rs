@@ -180,8 +180,9 @@ pub fn rewrite(dir: &Path, rewrite: &Rewrite) -> anyhow::Result<()> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use parking_lot::Mutex;
     use std::io;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
     use openraft::RaftLogReader;
     use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
@@ -214,14 +215,14 @@ mod tests {
         }
 
         fn take(&self, step: Step) {
-            let mut bytes = self.bytes.lock().unwrap();
+            let mut bytes = self.bytes.lock();
             match &step {
                 Step::SetLen(len) => bytes.resize(*len, 0),
                 Step::Write(offset, data) => {
                     bytes[*offset..offset + data.len()].copy_from_slice(data)
                 }
             }
-            self.steps.lock().unwrap().push(step);
+            self.steps.lock().push(step);
         }
 
         fn database(&self) -> Database {
@@ -233,12 +234,12 @@ mod tests {
 
     impl StorageBackend for RecordedFile {
         fn len(&self) -> io::Result<u64> {
-            Ok(self.bytes.lock().unwrap().len() as u64)
+            Ok(self.bytes.lock().len() as u64)
         }
 
         fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
             let offset = usize::try_from(offset).unwrap();
-            out.copy_from_slice(&self.bytes.lock().unwrap()[offset..offset + out.len()]);
+            out.copy_from_slice(&self.bytes.lock()[offset..offset + out.len()]);
             Ok(())
         }
 
@@ -282,7 +283,7 @@ mod tests {
             .await
             .unwrap();
         closed(log).await;
-        let before = file.bytes.lock().unwrap().clone();
+        let before = file.bytes.lock().clone();
 
         let vote = Vote::new_committed(1 << 32, 1);
         let entries = vec![entry(id(1 << 32, 9)), entry(id(1 << 32, 10))];
@@ -293,7 +294,7 @@ mod tests {
         };
         let file = RecordedFile::holding(before.clone());
         log::extend(file.database(), "log".into(), &rewrite).unwrap();
-        let steps = file.steps.lock().unwrap().clone();
+        let steps = file.steps.lock().clone();
         let mut found = vec![];
         for killed_at in 0..=steps.len() {
             let left = RecordedFile::holding(before.clone());

@@ -15,10 +15,10 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::folder::DISK_FILE;
@@ -187,7 +187,7 @@ pub(crate) struct MoveClaim<'a> {
 
 impl DiskUses {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, DiskUse>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn change<T>(&self, disk: &str, change: impl FnOnce(&mut DiskUse) -> T) -> T {

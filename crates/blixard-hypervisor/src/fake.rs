@@ -18,10 +18,11 @@ use std::net::Shutdown;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::Architecture;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use blixard_core::{DeviceDefinition, DeviceName, PciAddress};
@@ -166,7 +167,7 @@ impl Shared {
     }
 
     fn lock(&self) -> MutexGuard<'_, Guests> {
-        let mut guests = self.guests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guests = self.guests.lock();
         guests.steady.refresh();
         guests
     }

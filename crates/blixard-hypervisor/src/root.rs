@@ -5,7 +5,9 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::disk_move::{DiskMove, DiskUses};
 use crate::exit::ExitRecord;
@@ -122,14 +124,14 @@ impl Root {
 
     /// Returns the lock that a caller takes before it acts on a vm. Observing needs no lock.
     pub(crate) fn vm_lock(&self, vm: &str) -> Arc<Mutex<()>> {
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.locks.lock();
         locks.entry(vm.to_owned()).or_default().clone()
     }
 
     /// Turns the folder of a replica into that of a volume or of a VM. A folder that is in the way is set aside.
     pub(crate) fn promote(&self, id: &str, vm: Option<&Launch>) -> io::Result<()> {
         let vm_lock = self.vm_lock(id);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         let replica = self.stored(Place::Replicas, id)?;
         let target = self.idle_folder(id, vm.is_some())?;
         if let Some(launch) = vm.filter(|launch| !crate::migration::has_arrived(&replica, launch)) {
@@ -143,7 +145,7 @@ impl Root {
     /// Turns the folder of a volume or of a VM into that of a replica, unless it has none.
     pub(crate) fn demote(&self, id: &str, is_vm: bool) -> io::Result<()> {
         let vm_lock = self.vm_lock(id);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         let replica = self.stored(Place::Replicas, id)?;
         let source = self.idle_folder(id, is_vm)?;
         if !source.exists() {

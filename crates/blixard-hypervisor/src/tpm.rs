@@ -11,11 +11,12 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, chown};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Child;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
+use parking_lot::Mutex;
 use rustix::fs::inotify;
 
 use crate::folder::{TPM_FILE, replace_file};
@@ -206,7 +207,7 @@ impl Drop for Tpm {
     fn drop(&mut self) {
         self.emulator.end();
         // After a failed copy, the last state stays.
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let _ = state.save();
         let _ = fs::remove_dir_all(state.folder.join(WORK_FOLDER));
     }
@@ -218,12 +219,7 @@ fn copy_changes(changes: &OwnedFd, state: &Mutex<StateCopy>) {
         rustix::io::read(changes, &mut buffer),
         Ok(_) | Err(rustix::io::Errno::INTR)
     ) {
-        while state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .save()
-            .is_err()
-        {
+        while state.lock().save().is_err() {
             std::thread::sleep(RETRY_WAIT);
         }
     }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail, ensure};
+use parking_lot::Mutex;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONTENT_TYPE, HeaderName, LOCATION, RETRY_AFTER,
@@ -185,7 +186,7 @@ struct CheckedAddresses(Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>);
 
 impl Resolve for CheckedAddresses {
     fn resolve(&self, name: Name) -> Resolving {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.lock();
         let checked = known.get(name.as_str()).cloned();
         Box::pin(async move {
             let addresses = match checked {
@@ -231,11 +232,7 @@ impl Http {
     async fn check(&self, address: &Address) -> anyhow::Result<()> {
         if let Some(allowed) = self.downloader.allowed_addresses(address).await? {
             let host = address.url().host_str().unwrap_or_default().to_owned();
-            let mut checked = self
-                .checked
-                .0
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut checked = self.checked.0.lock();
             checked.insert(host, allowed);
         }
         Ok(())

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_runtime::tasks;
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -92,7 +93,7 @@ impl ClientSlots {
     /// Takes a connection slot, if the client has one left.
     fn take(&self, address: IpAddr) -> Option<ClientSlot> {
         let client = client_of(address);
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let count = open.entry(client).or_default();
         if *count >= CONNECTIONS_PER_CLIENT_MAX {
             return None;
@@ -107,7 +108,7 @@ impl ClientSlots {
 
 impl Drop for ClientSlot {
     fn drop(&mut self) {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         if let Some(count) = open.get_mut(&self.client) {
             *count -= 1;
             if *count == 0 {
@@ -140,6 +141,6 @@ mod tests {
             "one host, many addresses"
         );
         assert!(!taken("192.0.2.1", "192.0.2.2") && !taken("2001:db8::1", "2001:db8:0:1::1"));
-        assert!(slots.open.lock().unwrap().is_empty());
+        assert!(slots.open.lock().is_empty());
     }
 }

@@ -1,11 +1,12 @@
 //! Progress of long work, and the means to interrupt it.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_disks::{CHUNK_BYTES, Piece};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Interval at which a wait checks whether the work has to end.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
@@ -48,7 +49,7 @@ impl Progress {
     }
 
     fn last_delay(&self) -> MutexGuard<'_, Option<(String, Instant)>> {
-        self.0.delay.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.delay.lock()
     }
 
     /// Waits for a reason, unless the work has to end.

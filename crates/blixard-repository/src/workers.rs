@@ -4,9 +4,11 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::Progress;
 
@@ -52,13 +54,7 @@ impl<T: Send + 'static> Workers<T> {
     ) -> io::Result<()> {
         if self.threads <= self.pending.len() {
             let queue = self.queue.clone();
-            let next = move || {
-                queue
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .recv()
-                    .ok()
-            };
+            let next = move || queue.lock().recv().ok();
             std::thread::Builder::new()
                 .name("repository".into())
                 .spawn(move || std::iter::from_fn(next).for_each(|task| task()))?;

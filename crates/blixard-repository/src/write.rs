@@ -9,12 +9,13 @@ use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use blake3::Hash;
 use blixard_core::{BlobHash, Mebibytes, PointVolume, UnixMs};
 use blixard_disks::{CHUNK_BYTES, Piece};
 use blixard_runtime::clock;
+use parking_lot::Mutex;
 
 use crate::chunk_list::{CHUNKS_MAX, ChunkList, DISK, ListedFile, disk_name};
 use crate::store::{CHUNKS, DAMAGED, POINTS};
@@ -241,10 +242,7 @@ impl Writer<'_> {
         self.workers.push(move || {
             let hash = store.objects.codec.hash(&content);
             let name = store.name(CHUNKS, hash);
-            let is_unknown = present
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(hash);
+            let is_unknown = present.lock().insert(hash);
             let mut bytes = 0;
             if is_unknown && (knows_all_chunks || !store.objects.storage.exists(&name)?) {
                 bytes = store.put(&name, &content)?;

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::{ListenedPort, Protocol};
 use blixard_runtime::tasks;
+use parking_lot::Mutex;
 use socket2::{SockRef, Socket};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::Semaphore;

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::{Outbound, Protocol};
+use parking_lot::{Mutex, MutexGuard};
 use socket2::{Socket, Type};
 use tokio::sync::{Semaphore, watch};
 
@@ -52,7 +53,7 @@ impl Guest {
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl Router {

@@ -6,11 +6,12 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use blixard_core::EndpointId;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -77,17 +78,12 @@ pub struct PeerBytes(Mutex<BTreeMap<EndpointId, Arc<AtomicU64>>>);
 impl PeerBytes {
     /// Returns the counter of a peer.
     pub fn of(&self, peer: EndpointId) -> Arc<AtomicU64> {
-        self.0
-            .lock()
-            .expect("no holder of this lock panics")
-            .entry(peer)
-            .or_default()
-            .clone()
+        self.0.lock().entry(peer).or_default().clone()
     }
 
     /// Returns the current values.
     pub fn read(&self) -> BTreeMap<EndpointId, u64> {
-        let counted = self.0.lock().expect("no holder of this lock panics");
+        let counted = self.0.lock();
         counted
             .iter()
             .map(|(peer, bytes)| (*peer, bytes.load(Ordering::Relaxed)))

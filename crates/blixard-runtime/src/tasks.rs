@@ -3,10 +3,11 @@
 use std::any::Any;
 use std::future::Future;
 use std::io;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
+use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 
@@ -71,7 +72,7 @@ pub fn overflow() -> Handle {
 
 /// Starts a runtime unless it runs. Returns that of the caller if it cannot.
 fn started(runtime: &Mutex<Option<Runtime>>, name: &str) -> Handle {
-    let mut runtime = runtime.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut runtime = runtime.lock();
     if runtime.is_none() {
         let built = Builder::new_multi_thread()
             .thread_name(name)

@@ -5,7 +5,7 @@
 //! host loses its power.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{
@@ -14,6 +14,7 @@ use blixard_core::{
 };
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
+use parking_lot::Mutex;
 
 use super::guards;
 use super::member::Raft;

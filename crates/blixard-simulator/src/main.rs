@@ -4,11 +4,11 @@
 
 use std::ops::Range;
 use std::process::ExitCode;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use blixard_simulator::{Planted, Report, run};
+use parking_lot::Mutex;
 
 /// Number of seeds without a planted bug in a check.
 const CHECK_SEEDS: u64 = 200;
@@ -85,11 +85,11 @@ fn clean(seeds: Range<u64>, seconds: u64, is_terse: bool) -> Vec<u64> {
             println!("seed {seed} gave two different histories");
         }
         if !is_same || !report.violations.is_empty() {
-            broken.lock().expect("no holder panics").push(seed);
+            broken.lock().push(seed);
         }
         true
     });
-    broken.into_inner().expect("no holder panics")
+    broken.into_inner()
 }
 
 /// Returns the first seed that finds a planted bug, with the violation.
@@ -97,15 +97,12 @@ fn find(bug: Planted, seeds: Range<u64>, seconds: u64) -> Option<(u64, String)> 
     let found = Mutex::new(None);
     on_all_processors(seeds, |seed| {
         if let Some(violation) = run(seed, seconds, Some(bug)).violations.first() {
-            found
-                .lock()
-                .expect("no holder panics")
-                .get_or_insert((seed, violation.clone()));
+            found.lock().get_or_insert((seed, violation.clone()));
             return false;
         }
         true
     });
-    found.into_inner().expect("no holder panics")
+    found.into_inner()
 }
 
 fn show_found(bug: Planted, found: Option<(u64, String)>) -> bool {

@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use blixard_consensus::{
@@ -21,6 +21,7 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogStorage, RaftStateMachine};
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftLogReader, RaftSnapshotBuilder};
 use openraft_rt_sim::SimRuntime;
+use parking_lot::Mutex;
 use redb::{Database, StorageBackend};
 use tokio::sync::mpsc;
 
@@ -124,7 +125,7 @@ impl RaftLogReader<Group<Simulated>> for FaultyLog {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        let remembered = *self.vote.lock().unwrap_or_else(PoisonError::into_inner);
+        let remembered = *self.vote.lock();
         Ok(remembered.or(self.log.read_vote().await?))
     }
 }
@@ -142,7 +143,7 @@ impl RaftLogStorage<Group<Simulated>> for FaultyLog {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         if self.planted == Some(Planted::ForgottenVote) {
-            *self.vote.lock().unwrap_or_else(PoisonError::into_inner) = Some(*vote);
+            *self.vote.lock() = Some(*vote);
             return Ok(());
         }
         self.log.save_vote(vote).await

@@ -1,7 +1,8 @@
 //! Random numbers from a seed: the same seed gives the same run on every machine.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 /// A generator of random numbers. It can be shared between tasks.
 pub(crate) struct SeededRng(Mutex<u64>);
@@ -13,7 +14,7 @@ impl SeededRng {
 
     /// Returns the next number of the SplitMix64 generator.
     fn next(&self) -> u64 {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         *state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = *state;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

@@ -1,8 +1,7 @@
 //! The only thread of a run: its virtual time, and its mutexes, for which it never waits.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use openraft_rt_sim::SimInstant;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Nanoseconds of virtual time since the run began.
 pub(crate) fn virtual_ns() -> u64 {
@@ -13,5 +12,5 @@ pub(crate) fn virtual_ns() -> u64 {
 
 /// Locks a mutex that only one thread ever uses. Data that simulated code held while it panicked stays as it was.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

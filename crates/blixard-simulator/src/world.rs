@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use blixard_consensus::{Incoming, Link, Outgoing};
@@ -12,6 +12,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 
 use super::disk::Disk;

@@ -16,7 +16,7 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use blixard_api::TrashReason;
 use blixard_core::copies::{FoundStamps, ReplicaCopy, StampFile};
@@ -26,6 +26,7 @@ use blixard_hypervisor::pools::has_entry;
 use blixard_hypervisor::{BaseDisk, FirmwareFile, Piece, Place, StoredDisk, VmDriver, stamp_file};
 use blixard_repository::stream;
 use blixard_runtime::private_file::write_private;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::driver_error;
@@ -422,7 +423,7 @@ impl ReplicaFiles {
         if self.ready_journals(disks)?.is_empty() {
             return Ok(());
         }
-        let _recovery = self.recovery.lock().unwrap_or_else(PoisonError::into_inner);
+        let _recovery = self.recovery.lock();
         self.ready_journals(disks)?
             .iter()
             .try_for_each(|(path, _)| self.apply(path, base_of))
@@ -533,7 +534,7 @@ impl ReplicaFiles {
 
     /// Gives the replica of a disk to the trash.
     pub(crate) fn discard(&self, disk: DiskId, reason: TrashReason) -> io::Result<()> {
-        let _recovery = self.recovery.lock().unwrap_or_else(PoisonError::into_inner);
+        let _recovery = self.recovery.lock();
         self.give_up_damaged_journals(&[disk])?;
         // A disk with a journal may have a part of it.
         let is_at_rest = self.ready_journals(&[disk])?.is_empty();

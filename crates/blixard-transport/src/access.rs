@@ -2,10 +2,11 @@
 //! read.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{ClientRole, EndpointId, Rights, RoleGrant, UnixMs};
+use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::Protocol;
@@ -71,29 +72,19 @@ impl Keys {
 impl AccessList {
     /// Replaces the members.
     pub fn set_members(&self, members: impl IntoIterator<Item = EndpointId>) {
-        self.keys
-            .write()
-            .expect("no holder of this lock panics")
-            .members = members.into_iter().collect();
+        self.keys.write().members = members.into_iter().collect();
         self.changes.send_modify(|changes| *changes += 1);
     }
 
     /// Adds members that another member confirmed, before the replicated state names them.
     pub fn add_members(&self, members: impl IntoIterator<Item = EndpointId>) {
-        self.keys
-            .write()
-            .expect("no holder of this lock panics")
-            .members
-            .extend(members);
+        self.keys.write().members.extend(members);
     }
 
     /// Replaces the members of the Raft group. A node that was removed from the cluster may use the Raft protocol
     /// until it is out of the group: if it leads, it has to remove itself.
     pub fn set_group(&self, group: impl IntoIterator<Item = EndpointId>) {
-        self.keys
-            .write()
-            .expect("no holder of this lock panics")
-            .group = group.into_iter().collect();
+        self.keys.write().group = group.into_iter().collect();
         self.changes.send_modify(|changes| *changes += 1);
     }
 
@@ -105,17 +96,14 @@ impl AccessList {
 
     /// Replaces the clients and all their grants. This node's clock ends a grant, so that needs no leader.
     pub fn set_grants(&self, clients: impl IntoIterator<Item = (EndpointId, Vec<RoleGrant>)>) {
-        self.keys
-            .write()
-            .expect("no holder of this lock panics")
-            .clients = clients.into_iter().collect();
+        self.keys.write().clients = clients.into_iter().collect();
         self.changes.send_modify(|changes| *changes += 1);
     }
 
     /// Replaces the grants of one key. Without grants, the key is no longer a client.
     #[doc(hidden)]
     pub fn set_grants_of(&self, key: EndpointId, grants: Vec<RoleGrant>) {
-        let mut keys = self.keys.write().expect("no holder of this lock panics");
+        let mut keys = self.keys.write();
         let earlier = if grants.is_empty() {
             keys.clients.remove(&key)
         } else {
@@ -134,7 +122,7 @@ impl AccessList {
     #[doc(hidden)]
     pub fn lookups(&self) -> mpsc::Receiver<KeyLookup> {
         let (sender, receiver) = mpsc::channel(LOOKUPS_QUEUED_MAX);
-        let mut keys = self.keys.write().expect("no holder of this lock panics");
+        let mut keys = self.keys.write();
         keys.lookups = Some(sender);
         receiver
     }
@@ -161,17 +149,14 @@ impl AccessList {
             protocol: Protocol::of_alpn(alpn)?,
             done,
         };
-        let keys = self.keys.read().expect("no holder of this lock panics");
+        let keys = self.keys.read();
         keys.lookups.as_ref()?.try_send(lookup).ok()?;
         Some(ended)
     }
 
     /// Replaces the relay passes and their expiry.
     pub fn set_passes(&self, passes: impl IntoIterator<Item = (String, Option<UnixMs>)>) {
-        self.keys
-            .write()
-            .expect("no holder of this lock panics")
-            .passes = passes.into_iter().collect();
+        self.keys.write().passes = passes.into_iter().collect();
         self.changes.send_modify(|changes| *changes += 1);
     }
 
@@ -186,7 +171,7 @@ impl AccessList {
         key: &EndpointId,
         pass: Option<&str>,
     ) -> Option<&'static str> {
-        let keys = self.keys.read().expect("no holder of this lock panics");
+        let keys = self.keys.read();
         if keys.known().any(|known| known == key) {
             return None;
         }
@@ -204,7 +189,7 @@ impl AccessList {
 
     /// Returns everything that may use this cluster's relays: the known keys, and the passes with their expiry.
     pub fn relayed(&self) -> (Vec<EndpointId>, Vec<(String, Option<UnixMs>)>) {
-        let keys = self.keys.read().expect("no holder of this lock panics");
+        let keys = self.keys.read();
         let known: HashSet<EndpointId> = keys.known().copied().collect();
         (
             known.into_iter().collect(),
@@ -217,25 +202,17 @@ impl AccessList {
 
     /// Returns true for the key of a member.
     pub fn is_member(&self, key: &EndpointId) -> bool {
-        self.keys
-            .read()
-            .expect("no holder of this lock panics")
-            .members
-            .contains(key)
+        self.keys.read().members.contains(key)
     }
 
     /// Keys of all members.
     pub(super) fn members(&self) -> HashSet<EndpointId> {
-        self.keys
-            .read()
-            .expect("no holder of this lock panics")
-            .members
-            .clone()
+        self.keys.read().members.clone()
     }
 
     /// Returns the grants of a client's key, also those that have ended.
     fn grants(&self, key: &EndpointId) -> Vec<RoleGrant> {
-        let keys = self.keys.read().expect("no holder of this lock panics");
+        let keys = self.keys.read();
         keys.clients.get(key).cloned().unwrap_or_default()
     }
 
@@ -257,16 +234,7 @@ impl AccessList {
                 | Protocol::SharedDocuments
                 | Protocol::Published,
             ) => None,
-            Some(Protocol::Raft)
-                if self
-                    .keys
-                    .read()
-                    .expect("no holder of this lock panics")
-                    .group
-                    .contains(key) =>
-            {
-                None
-            }
+            Some(Protocol::Raft) if self.keys.read().group.contains(key) => None,
             Some(
                 Protocol::Raft
                 | Protocol::Peer

@@ -4,9 +4,10 @@
 //! known keys, so one that opens too many connections takes none from the others.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use blixard_core::EndpointId;
+use parking_lot::Mutex;
 
 use super::Protocol;
 
@@ -69,7 +70,7 @@ impl ConnectionSlots {
             | Protocol::Replicas
             | Protocol::Guests => (CONNECTIONS_PER_MEMBER_MAX, usize::MAX),
         };
-        let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.taken.lock();
         let of = (protocol, key, all_max < usize::MAX);
         if taken.get(&of).is_some_and(|count| *count >= a_key_max) {
             return Err("this key has too many connections open: close some");
@@ -95,7 +96,7 @@ impl ConnectionSlots {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.taken.lock();
         if let Some(count) = taken.get_mut(&self.of) {
             *count -= 1;
             if *count == 0 {
@@ -171,7 +172,7 @@ mod tests {
             assert!(slots.take(protocol, key(1), false).is_ok());
         }
         assert!(
-            slots.taken.lock().unwrap().is_empty(),
+            slots.taken.lock().is_empty(),
             "closed connections are still counted"
         );
     }

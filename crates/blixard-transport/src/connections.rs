@@ -3,13 +3,14 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use blixard_core::EndpointId;
 use iroh::address_lookup::MemoryLookup;
 use iroh::endpoint::Connection;
 use iroh::{Endpoint, EndpointAddr};
+use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Protocol;
@@ -166,10 +167,7 @@ impl PeerDials {
     }
 
     fn set_last_failure(&self, failure: Option<DialFailure>) {
-        *self
-            .last_failure
-            .lock()
-            .expect("no holder of this lock panics") = failure;
+        *self.last_failure.lock() = failure;
     }
 
     /// Ends the backoff.
@@ -195,12 +193,7 @@ pub(super) struct Connections {
 impl Connections {
     /// Ends the backoff of a peer that did not answer.
     fn reset_peer_backoff(&self, peer: EndpointId) {
-        if let Some(peer_dials) = self
-            .dials
-            .lock()
-            .expect("no holder of this lock panics")
-            .get(&peer)
-        {
+        if let Some(peer_dials) = self.dials.lock().get(&peer) {
             peer_dials.reset_backoff();
         }
     }
@@ -208,7 +201,7 @@ impl Connections {
     /// Ends all backoff of a peer.
     pub(super) fn reset_backoff(&self, peer: EndpointId) {
         self.reset_peer_backoff(peer);
-        let slots = self.slots.lock().expect("no holder of this lock panics");
+        let slots = self.slots.lock();
         for (_, slot) in slots.iter().filter(|((key, _), _)| *key == peer) {
             // A slot that is locked for a dial has no backoff to end.
             if let Ok(mut slot) = slot.try_lock() {
@@ -219,52 +212,32 @@ impl Connections {
 
     /// Returns the result of the last failed dial of a peer, on any protocol.
     pub(super) fn last_failure(&self, peer: EndpointId) -> Option<DialFailure> {
-        let dials = self.dials.lock().expect("no holder of this lock panics");
-        dials
-            .get(&peer)?
-            .last_failure
-            .lock()
-            .expect("no holder of this lock panics")
-            .clone()
+        let dials = self.dials.lock();
+        dials.get(&peer)?.last_failure.lock().clone()
     }
 
     /// Returns true when the last known process of the peer has this number.
     pub(super) fn is_met(&self, peer: EndpointId, incarnation: u64) -> bool {
-        self.incarnations
-            .lock()
-            .expect("no holder of this lock panics")
-            .get(&peer)
-            == Some(&incarnation)
+        self.incarnations.lock().get(&peer) == Some(&incarnation)
     }
 
     /// Returns true when the peer's process before the last known one had this number.
     pub(super) fn was_replaced(&self, peer: EndpointId, incarnation: u64) -> bool {
-        self.replaced
-            .lock()
-            .expect("no holder of this lock panics")
-            .get(&peer)
-            == Some(&incarnation)
+        self.replaced.lock().get(&peer) == Some(&incarnation)
     }
 
     /// Drops connections to an earlier process of a peer. When the peer's first process is recorded, the existing
     /// connections may belong to it or to an earlier one: only those that receive nothing are closed.
     pub(super) fn met(&self, peer: EndpointId, incarnation: u64) {
-        let before = self
-            .incarnations
-            .lock()
-            .expect("no holder of this lock panics")
-            .insert(peer, incarnation);
+        let before = self.incarnations.lock().insert(peer, incarnation);
         if before == Some(incarnation) {
             return;
         }
         if let Some(before) = before {
-            self.replaced
-                .lock()
-                .expect("no holder of this lock panics")
-                .insert(peer, before);
+            self.replaced.lock().insert(peer, before);
         }
         self.reset_peer_backoff(peer);
-        let slots = self.slots.lock().expect("no holder of this lock panics");
+        let slots = self.slots.lock();
         for (_, slot) in slots.iter().filter(|((key, _), _)| *key == peer) {
             // A slot that is locked for a dial has no connection yet.
             if let Ok(mut slot) = slot.try_lock() {
@@ -286,10 +259,7 @@ impl Connections {
 
     /// Drops all connections. They hold the endpoint, and the endpoint holds them, so neither would be freed.
     pub(super) fn clear(&self) {
-        self.slots
-            .lock()
-            .expect("no holder of this lock panics")
-            .clear();
+        self.slots.lock().clear();
     }
 
     pub(super) async fn get(
@@ -303,7 +273,6 @@ impl Connections {
         let slot = self
             .slots
             .lock()
-            .expect("no holder of this lock panics")
             .entry((peer, protocol))
             .or_default()
             .clone();
@@ -311,13 +280,7 @@ impl Connections {
         let weak_slot = Arc::downgrade(&slot);
         let mut slot = slot.lock_owned().await;
         slot.uses += 1;
-        let peer_dials = self
-            .dials
-            .lock()
-            .expect("no holder of this lock panics")
-            .entry(peer)
-            .or_default()
-            .clone();
+        let peer_dials = self.dials.lock().entry(peer).or_default().clone();
         if let Some(connection) = &slot.connection {
             if connection.close_reason().is_none() {
                 return Ok(connection.clone());
@@ -360,11 +323,7 @@ impl Connections {
         // limit, such as a heartbeat, would interrupt every attempt on a slow link or a busy host, and never get a
         // connection. The task has no span: the driver of a connection would keep the span of the dial open as long
         // as it lives.
-        let peers = self
-            .dials
-            .lock()
-            .expect("no holder of this lock panics")
-            .len();
+        let peers = self.dials.lock().len();
         let dialling = crate::threads::for_one_more(peers).spawn(async move {
             let dialled = peer_dials.dial(&endpoint, address, peer, protocol).await;
             match &dialled {
@@ -457,7 +416,6 @@ mod tests {
             .connections
             .slots
             .lock()
-            .unwrap()
             .values()
             .cloned()
             .collect();
@@ -501,8 +459,7 @@ mod tests {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         let weak = connection.weak_handle();
         drop(connection);
-        let slot =
-            caller.inner.connections.slots.lock().unwrap()[&(peer.id(), Protocol::Peer)].clone();
+        let slot = caller.inner.connections.slots.lock()[&(peer.id(), Protocol::Peer)].clone();
         assert!(slot.lock().await.expiry.is_some());
         let checks =
             |limit| tokio::time::timeout(limit, end_when_unused(Arc::downgrade(&slot), FRESH / 50));

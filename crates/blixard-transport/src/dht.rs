@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -20,6 +20,7 @@ use iroh::address_lookup::{
 };
 use iroh_mainline_address_lookup::DhtAddressLookup;
 use n0_mainline::DhtBuilder;
+use parking_lot::Mutex;
 
 use super::{Transport, host_addresses};
 
@@ -93,7 +94,7 @@ impl AddressLookup for Lookup {
 
     fn resolve(&self, id: iroh::EndpointId) -> Option<BoxStream<'static, Result<Item, Error>>> {
         {
-            let mut outcomes = self.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut outcomes = self.outcomes.lock();
             outcomes.retain(|_, (at, _)| at.elapsed() < LOOKUP_KEPT);
             if let Some((_, found)) = outcomes.get(&id) {
                 return found
@@ -105,7 +106,7 @@ impl AddressLookup for Lookup {
         let outcomes = self.outcomes.clone();
         let record_outcome = move |found: &Result<Item, Error>| {
             if let Ok(item) = found {
-                let mut outcomes = outcomes.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut outcomes = outcomes.lock();
                 outcomes.insert(id, (Instant::now(), Some(item.clone())));
             }
         };

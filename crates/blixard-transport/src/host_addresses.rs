@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
+use parking_lot::Mutex;
 
 use super::is_private;
 use super::path::devices_with_router;
@@ -29,7 +29,7 @@ impl Recent {
         now: Instant,
         read: impl FnOnce() -> Interfaces,
     ) -> Interfaces {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         last.take_if(|(at, known, _)| {
             known != found || now.saturating_duration_since(*at) >= READ_EVERY
         });

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
@@ -11,6 +11,7 @@ use blixard_core::EndpointId;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 use tower::ServiceExt;
@@ -50,7 +51,7 @@ impl Requests {
     }
 
     fn of(&self, key: EndpointId) -> Arc<Semaphore> {
-        let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = self.keys.lock();
         if let Some(known) = keys.get(&key).and_then(Weak::upgrade) {
             return known;
         }
@@ -288,7 +289,7 @@ mod tests {
         drop((first, second));
         assert!(requests.of(one).try_acquire().is_ok());
         assert!(
-            requests.keys.lock().is_ok_and(|keys| keys.len() <= 2),
+            requests.keys.lock().len() <= 2,
             "keys without connections are still stored"
         );
     }

@@ -135,7 +135,7 @@ struct Inner {
     mapping: Mapping,
     neighbours: OnceLock<Neighbours>,
     incarnation: u64,
-    acceptor: std::sync::Mutex<Option<Acceptor>>,
+    acceptor: parking_lot::Mutex<Option<Acceptor>>,
     ended_tasks: EndedTasks,
 }
 
@@ -202,7 +202,7 @@ impl Transport {
         let mut incarnation = [0; 8];
         getrandom::fill(&mut incarnation).context("generate a random number for this process")?;
         let incarnation = u64::from_le_bytes(incarnation);
-        let acceptor = std::sync::Mutex::new(None);
+        let acceptor = parking_lot::Mutex::new(None);
         let slots = ConnectionSlots::default();
         let observed = ObservedAddresses::default();
         let neighbours = OnceLock::new();
@@ -257,7 +257,7 @@ impl Transport {
             slots.clone(),
             ended,
         );
-        *acceptor.lock().expect("no holder of this lock panics") = Some(started);
+        *acceptor.lock() = Some(started);
     }
 
     /// Key of this endpoint.
@@ -394,12 +394,7 @@ impl Transport {
             .into_iter()
             .for_each(Neighbours::stop);
         self.inner.mapping.close();
-        let acceptor = self
-            .inner
-            .acceptor
-            .lock()
-            .expect("no holder of this lock panics")
-            .take();
+        let acceptor = self.inner.acceptor.lock().take();
         if let Some(acceptor) = acceptor {
             acceptor.stop().await;
         }

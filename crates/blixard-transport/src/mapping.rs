@@ -7,10 +7,10 @@
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::num::NonZeroU16;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_runtime::backoff;
+use parking_lot::{Mutex, MutexGuard};
 use portmapper::{Client, Config, ProbeOutput, Protocol};
 
 use super::{Inner as Shared, Transport, is_private};
@@ -111,7 +111,7 @@ impl Inner {
 
 impl Mapping {
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Current state.

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::EndpointId;
 use iroh::TransportAddr;
+use parking_lot::Mutex;
 
 use super::{Connection, Inner as Shared, Transport, host_addresses, is_private};
 
@@ -34,11 +34,7 @@ struct Inner {
 impl ObservedAddresses {
     /// Announced addresses.
     pub(super) fn announced(&self) -> BTreeSet<SocketAddr> {
-        self.inner
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .announced
-            .clone()
+        self.inner.lock().announced.clone()
     }
 
     /// Records a member's report. Returns the addresses to withdraw and the addresses to announce.
@@ -48,7 +44,7 @@ impl ObservedAddresses {
         address: SocketAddr,
         own: &[SocketAddr],
     ) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
-        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.lock();
         inner.reports.retain(|(other, ..)| *other != by);
         inner.reports.push_back((by, address, Instant::now()));
         if inner.reports.len() > REPORTS_MAX {
@@ -165,12 +161,7 @@ impl Transport {
     /// Addresses at which members see this endpoint and that do not belong to this host.
     pub(super) fn seen_outside(&self) -> Vec<SocketAddr> {
         let own = self.inner.known_addresses();
-        let inner = self
-            .inner
-            .observed
-            .inner
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let inner = self.inner.observed.inner.lock();
         let seen: BTreeSet<SocketAddr> = inner
             .reports
             .iter()
@@ -199,12 +190,7 @@ impl Transport {
     /// Drops all reports, because the host has moved to another network.
     pub async fn forget_seen(&self) {
         let announced = {
-            let mut inner = self
-                .inner
-                .observed
-                .inner
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut inner = self.inner.observed.inner.lock();
             inner.reports.clear();
             std::mem::take(&mut inner.announced)
         };
@@ -289,7 +275,6 @@ mod tests {
         observed
             .inner
             .lock()
-            .unwrap()
             .reports
             .iter_mut()
             .for_each(|(_, _, at)| *at -= CONTRADICTS_FOR);
@@ -306,6 +291,6 @@ mod tests {
         for number in 0..100 {
             observed.record(key(number), at("198.18.0.4:7001"), &own);
         }
-        assert_eq!(observed.inner.lock().unwrap().reports.len(), REPORTS_MAX);
+        assert_eq!(observed.inner.lock().reports.len(), REPORTS_MAX);
     }
 }

@@ -2,12 +2,13 @@
 //! trips.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::{EndpointId, UnixMs};
 use iroh::endpoint::{Connection, WeakConnectionHandle};
+use parking_lot::Mutex;
 
 use super::path::{HostRoutes, PathKind};
 use super::quality::{PathHistory, Recent};
@@ -73,8 +74,8 @@ fn if_open(handle: &WeakConnectionHandle) -> Option<Connection> {
 }
 
 impl ConnectionMonitor {
-    fn peers(&self) -> std::sync::MutexGuard<'_, Peers> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+    fn peers(&self) -> parking_lot::MutexGuard<'_, Peers> {
+        self.peers.lock()
     }
 
     /// Records a connection after its handshake. Drops the peers without one whenever their number has doubled.
@@ -224,10 +225,7 @@ impl Transport {
             with.sent_bytes = with.sent_bytes.saturating_add(carried.udp_tx.bytes);
             with.received_bytes = with.received_bytes.saturating_add(carried.udp_rx.bytes);
         }
-        let mut history = monitor
-            .history
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut history = monitor.history.lock();
         let new_totals = history.totals_since(open.iter().map(|(_, connection)| connection));
         let now = Instant::now();
         history.keep(&members);

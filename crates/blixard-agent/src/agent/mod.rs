@@ -32,7 +32,7 @@ mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::{
@@ -42,6 +42,7 @@ use blixard_core::{
 use blixard_hypervisor::{
     ConsoleError, LogChunk, LogError, LogPosition, LogSpan, ObservedVm, PermitFile, VmDriver,
 };
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::lazy::LazyDisks;
@@ -221,12 +222,8 @@ impl Agent {
         }
     }
 
-    fn agent_state(&self) -> std::sync::MutexGuard<'_, AgentState> {
-        // A panic in another thread cannot have left a map half-changed, so a poisoned lock is safe to use.
-        self.inner
-            .agent_state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+    fn agent_state(&self) -> parking_lot::MutexGuard<'_, AgentState> {
+        self.inner.agent_state.lock()
     }
 
     /// Waits between two rounds of a loop over this node's VMs.

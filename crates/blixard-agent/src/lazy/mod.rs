@@ -27,12 +27,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use blixard_core::{BlobHash, BootRecord, Part, VmId};
 use blixard_hypervisor::LAZY_SOCKET;
+use parking_lot::{Mutex, MutexGuard};
 
 use blixard_blobs::{Images, PartialBlob};
 use blixard_runtime::metrics::{Metrics, observe};
@@ -72,11 +73,6 @@ struct Disk {
     _server: TaskGuard,
 }
 
-/// Locks a mutex. No holder can leave a change half done, so a poisoned lock is safe to use.
-fn lock<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
-    lock.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Recorder and metrics for the reads of one disk.
 #[derive(Debug, Clone)]
 struct ReadStats {
@@ -87,7 +83,7 @@ struct ReadStats {
 
 impl ReadStats {
     fn record_read(&self, read: Range<u64>) {
-        lock(&self.recorder).record_read(read, ms_since(self.begun));
+        self.recorder.lock().record_read(read, ms_since(self.begun));
     }
 
     fn count(&self, was_present: bool, is_answered: bool, waited: Duration) {
@@ -158,7 +154,7 @@ impl LazyDisks {
     }
 
     fn served(&self) -> MutexGuard<'_, BTreeMap<VmId, Disk>> {
-        lock(&self.inner.served)
+        self.inner.served.lock()
     }
 
     /// Serves a blob as the disk of a vm, from now on and after restarts. Returns the folder with its socket,
@@ -216,7 +212,7 @@ impl LazyDisks {
         let ended: Vec<VmId> = served.keys().copied().filter(|vm| !is_kept(*vm)).collect();
         for vm in ended {
             if let Some(disk) = served.remove(&vm)
-                && let Some(record) = lock(&disk.recorder).finish(ms_since(self.inner.begun))
+                && let Some(record) = disk.recorder.lock().finish(ms_since(self.inner.begun))
             {
                 self.save_boot(disk.part.hash, record);
             }
@@ -231,15 +227,15 @@ impl LazyDisks {
     pub(crate) fn boot_records(&self) -> BTreeMap<BlobHash, BootRecord> {
         let now_ms = ms_since(self.inner.begun);
         for disk in self.served().values() {
-            if let Some(record) = lock(&disk.recorder).take_complete(now_ms) {
+            if let Some(record) = disk.recorder.lock().take_complete(now_ms) {
                 self.save_boot(disk.part.hash, record);
             }
         }
-        lock(&self.inner.boot_records).clone()
+        self.inner.boot_records.lock().clone()
     }
 
     fn save_boot(&self, blob: BlobHash, record: BootRecord) {
-        let mut boot_records = lock(&self.inner.boot_records);
+        let mut boot_records = self.inner.boot_records.lock();
         // Several vms may boot from one blob. The record of a complete boot is the most useful one.
         if boot_records.get(&blob).is_none_or(|known| !known.is_whole) {
             boot_records.insert(blob, record);
@@ -248,7 +244,10 @@ impl LazyDisks {
 
     /// Removes the records of boots from blobs for which `is_wanted` returns false.
     pub(crate) fn retain_boot_records(&self, is_wanted: impl Fn(BlobHash) -> bool) {
-        lock(&self.inner.boot_records).retain(|blob, _| is_wanted(*blob));
+        self.inner
+            .boot_records
+            .lock()
+            .retain(|blob, _| is_wanted(*blob));
     }
 
     /// Longest time that a read waits. Hypervisors wait as long for this process.

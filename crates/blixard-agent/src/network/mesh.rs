@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{EndpointId, MeshRoutes};
@@ -16,6 +16,7 @@ use blixard_runtime::metrics::Metrics;
 use blixard_runtime::tasks;
 use blixard_transport::{Connection, Handler, Protocol, RecvStream, Transport, handler};
 use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
 use tokio::io::BufReader;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -79,22 +80,14 @@ impl Mesh {
         let runtime = tasks::bulk();
         let _entered = runtime.enter();
         let device = blixard_router::devices::watch(device)?;
-        *self
-            .0
-            .device
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = Some(device.clone());
+        *self.0.device.write() = Some(device.clone());
         *lock(&self.0.reader) = Some(tasks::spawn(self.clone().read_device(device)));
         Ok(())
     }
 
     /// Closes the device. Blocks until that is done.
     pub(super) fn detach(&self) {
-        *self
-            .0
-            .device
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.device.write() = None;
         if let Some(reader) = lock(&self.0.reader).take() {
             reader.abort();
             let _ = futures::executor::block_on(reader);
@@ -244,7 +237,7 @@ impl Mesh {
             } else if dropper.drops(lateness_ms, now_ms, || round_trip(&connection)) {
                 self.count_drop("late");
             } else {
-                let device = self.0.device.read().unwrap_or_else(PoisonError::into_inner);
+                let device = self.0.device.read();
                 if device
                     .as_ref()
                     .is_none_or(|device| frame.write_device(device).is_err())

@@ -29,11 +29,12 @@ mod settings;
 mod work;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::{EndpointId, ImageId, Manifest, UnixMs};
 use futures::FutureExt;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
@@ -184,7 +185,7 @@ struct Worker(Mutex<Option<JoinHandle<()>>>);
 
 impl Worker {
     fn take(&self) -> Option<JoinHandle<()>> {
-        self.0.lock().expect("no holder of this lock panics").take()
+        self.0.lock().take()
     }
 }
 
@@ -527,12 +528,12 @@ impl Transfers {
 }
 
 impl Shared {
-    fn queue(&self) -> std::sync::MutexGuard<'_, Queue> {
-        self.queue.lock().expect("no holder of this lock panics")
+    fn queue(&self) -> parking_lot::MutexGuard<'_, Queue> {
+        self.queue.lock()
     }
 
-    fn expired(&self) -> std::sync::MutexGuard<'_, Vec<ImageId>> {
-        self.expired.lock().expect("no holder of this lock panics")
+    fn expired(&self) -> parking_lot::MutexGuard<'_, Vec<ImageId>> {
+        self.expired.lock()
     }
 
     /// Wakes the worker, and notifies watchers.

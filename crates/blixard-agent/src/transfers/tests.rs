@@ -68,7 +68,6 @@ fn scripted(script: Vec<BoxFuture<'static, Result<(), Failure>>>) -> Transfers {
     let fetch = move |_| {
         script
             .lock()
-            .unwrap()
             .pop_front()
             .expect("no more attempts were expected")
     };

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::io::ErrorKind::{InvalidData, NotFound};
 use std::path::Path;
-use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_api::{TrashEntry, TrashReason, TrashedDisk};
 use blixard_core::stamp::KeptTime;
 use blixard_core::{DiskOwner, EntryId, State, UnixMs};
 use blixard_runtime::{clock, tasks};
+use parking_lot::MutexGuard;
 
 use super::store::Key;
 use super::{Item, Trash};
@@ -114,8 +114,7 @@ impl Trash {
     }
 
     fn chosen(&self) -> MutexGuard<'_, BTreeMap<EntryId, Instant>> {
-        let chosen = self.inner.chosen.lock();
-        let mut chosen = chosen.unwrap_or_else(PoisonError::into_inner);
+        let mut chosen = self.inner.chosen.lock();
         chosen.retain(|_, at| at.elapsed() < CHOSEN_FOR);
         chosen
     }

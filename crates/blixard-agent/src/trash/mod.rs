@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use blixard_api::TrashReason;
@@ -26,6 +26,7 @@ use blixard_core::{DiskId, DiskOwner, EntryId, NodeId, PointId, PointLogin, Stam
 use blixard_hypervisor::pools::{has_entry, pool_of};
 use blixard_hypervisor::{GuestError, Launch, Piece, Place, REPLACED_PREFIX, VmDriver};
 use blixard_runtime::clock;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::login_authority;
@@ -145,8 +146,7 @@ impl Trash {
     }
 
     fn lock(&self) -> MutexGuard<'_, ()> {
-        let moving = self.inner.moving.lock();
-        moving.unwrap_or_else(PoisonError::into_inner)
+        self.inner.moving.lock()
     }
 
     fn is_purged(&self, disk: DiskId) -> bool {

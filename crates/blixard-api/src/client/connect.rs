@@ -1,7 +1,7 @@
 //! Nodes that a client knows, the choice of the one that it connects to, and retries.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
@@ -9,6 +9,7 @@ use blixard_core::EndpointId;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::Method;
+use parking_lot::MutexGuard;
 use serde::de::DeserializeOwned;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -84,9 +85,7 @@ impl Client {
     }
 
     fn later_members(&self) -> MutexGuard<'_, Vec<EndpointId>> {
-        self.later_members
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.later_members.lock()
     }
 
     /// Returns the keys of all nodes that the client may use, in the order in which it tries them.
@@ -163,9 +162,7 @@ impl Client {
     }
 
     fn preferred(&self) -> MutexGuard<'_, Option<EndpointId>> {
-        self.preferred
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.preferred.lock()
     }
 
     /// Connects to a node.
@@ -528,8 +525,8 @@ mod tests {
             (vec![busy(), silent(), Ok(())], true),
             (vec![silent(), Ok(())], false),
         ] {
-            let answers = std::sync::Mutex::new(answers.into_iter());
-            let send = || std::future::ready(answers.lock().unwrap().next().unwrap());
+            let answers = parking_lot::Mutex::new(answers.into_iter());
+            let send = || std::future::ready(answers.lock().next().unwrap());
             assert_eq!(client.retry_while_busy(send).await.is_ok(), succeeds);
         }
     }

@@ -9,11 +9,12 @@
 mod fair_queue;
 mod token_bucket;
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Instant;
 
 use blixard_core::EndpointId;
 use blixard_runtime::tasks;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 use fair_queue::FairQueue;
@@ -76,7 +77,7 @@ impl Drop for Driver {
 
 impl DirectionLimiter {
     fn queue(&self) -> MutexGuard<'_, FairQueue<oneshot::Sender<()>>> {
-        self.queue.lock().expect("no holder of this lock panics")
+        self.queue.lock()
     }
 
     /// Admits all requests that may go now. Returns the time at which the next one may go, if any are left.

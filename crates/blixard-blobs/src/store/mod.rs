@@ -24,12 +24,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use anyhow::Context;
 use blixard_core::{BlobHash, ImageId, Manifest, Part};
 use iroh_blobs::protocol::{ChunkRanges, ChunkRangesExt};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
@@ -210,7 +211,7 @@ impl Store {
     }
 
     fn table(&self) -> MutexGuard<'_, BlobTable> {
-        self.0.table.lock().expect("no holder of this lock panics")
+        self.0.table.lock()
     }
 
     /// Stops all writes and removals. Operations on blobs that are under way fail.
@@ -547,7 +548,7 @@ impl Store {
 
 /// Waits until no other thread holds this lock.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no holder of this lock panics")
+    mutex.lock()
 }
 
 fn remove(path: &Path) -> io::Result<()> {

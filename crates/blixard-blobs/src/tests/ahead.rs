@@ -1,10 +1,11 @@
 //! Order in which content is requested, as its source sees it.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use blixard_core::ByteRange;
 use iroh_blobs::protocol::{ChunkRanges, ChunkRangesExt};
 use iroh_blobs::provider::events::{EventMask, EventSender, ProviderMessage, RequestMode};
+use parking_lot::Mutex;
 
 use super::*;
 use crate::Rates;
@@ -32,7 +33,6 @@ async fn recording_source(content: &[u8]) -> (Transport, Manifest, Requested) {
             if let ProviderMessage::GetRequestReceived(message) = message {
                 recorded
                     .lock()
-                    .unwrap()
                     .push(message.inner.request.ranges[0].clone());
                 // The client may be gone.
                 let _ = message.tx.send(Ok(())).await;
@@ -76,7 +76,7 @@ async fn ranges_known_from_earlier_boots_are_requested_first() {
         ended = target.fetch_from(&manifest, std::slice::from_ref(&id), &progress) => panic!("the fetch ended too soon: {ended:?}"),
         () = eventually("what a boot reads", is_here) => {}
     }
-    let requested = requested.lock().unwrap();
+    let requested = requested.lock();
     let begins: Vec<u64> = requested
         .iter()
         .map(|ranges| ranges.boundaries()[0].0 * KIB)

@@ -1,6 +1,6 @@
 //! The leader's side of leases.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::{
@@ -11,6 +11,7 @@ use openraft::LinearizerOption;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;
 use openraft::vote::leader_id_std::CommittedLeaderId;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::environment::{Environment, Logged};
@@ -74,7 +75,7 @@ impl<E: Environment> Grants<E> {
     }
 
     fn grantor(&self) -> MutexGuard<'_, Grantor> {
-        self.grantor.lock().unwrap_or_else(PoisonError::into_inner)
+        self.grantor.lock()
     }
 
     /// Waits until a majority has answered a heartbeat that is sent after this call, and the state has all entries up to

@@ -1,12 +1,12 @@
 //! A node's side of its lease.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use blixard_core::{HolderId, LeaseRequest, Permit};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 
 use crate::wire::Request;
 use crate::{Environment, Raft};
@@ -49,7 +49,7 @@ pub async fn hold<E: Environment>(raft: Raft<E>, host: impl LeaseHost) {
     // The last permit, with its lease epoch.
     let last = Mutex::new(None::<(u64, Permit)>);
     let publish = |grant: Option<(u64, u64)>| {
-        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = last.lock();
         let before = last.as_ref().map(|(epoch, permit)| (*epoch, permit.end_ms));
         let Some((epoch, end_ms)) = grant.max(before) else {
             return;

@@ -1,9 +1,10 @@
 //! Locks for the work on disks. A lock exists only while a task holds it or waits for it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use blixard_core::{DiskId, VmId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 
 /// Subject of a lock.
@@ -31,7 +32,7 @@ pub struct DiskLocks(Mutex<BTreeMap<DiskLock, Weak<Lock>>>);
 
 impl DiskLocks {
     fn table(&self) -> MutexGuard<'_, BTreeMap<DiskLock, Weak<Lock>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Waits for some locks.

@@ -8,7 +8,7 @@ mod locks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::steps::{AwaitedFacts, NodeTask};
@@ -18,6 +18,7 @@ use blixard_core::{
 };
 use blixard_runtime::backoff;
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::environment::{TaskGuard, spawn_tied};
@@ -91,8 +92,7 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
     }
 
     fn statuses(&self) -> MutexGuard<'_, BTreeMap<NodeTask, TaskStatus<A>>> {
-        let statuses = self.shared.statuses.lock();
-        statuses.unwrap_or_else(PoisonError::into_inner)
+        self.shared.statuses.lock()
     }
 
     /// Runs the tasks that `list` returns. `attempt` gets a task, and the number of its attempts that have failed in a row.

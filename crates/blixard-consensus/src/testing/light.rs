@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use blixard_core::{
@@ -18,6 +18,7 @@ use blixard_transport::{Protocol, Transport, handler};
 use bytes::BytesMut;
 use openraft::EntryPayload;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
@@ -59,7 +60,7 @@ impl LightMembers {
         documents: blixard_transport::Handler,
     ) {
         let (send, placed) = mpsc::unbounded_channel();
-        self.placed.lock().unwrap().insert(node, send);
+        self.placed.lock().insert(node, send);
         let members = self.clone();
         let serve = handler(move |connection| {
             let members = members.clone();
@@ -153,7 +154,7 @@ impl LightMembers {
             {
                 for command in Batch::decode(&logged.0).unwrap().commands {
                     if let Change::PlaceVm { id, node, epoch } = command.change {
-                        let placed = self.placed.lock().unwrap();
+                        let placed = self.placed.lock();
                         placed[&node].send((id, epoch)).unwrap();
                     }
                 }

@@ -5,7 +5,6 @@
 //! changes only when the guest reports that it uses everything.
 
 use std::io;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use super::QemuDriver;
@@ -35,7 +34,7 @@ impl QemuDriver {
         memory_mib: u64,
     ) -> Result<(), GuestError> {
         let vm_lock = self.root.vm_lock(vm);
-        let lock = || vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || vm_lock.lock();
         let (folder, run) = {
             let _locked = lock();
             let folder = self.running(vm)?;

@@ -98,7 +98,7 @@ mod tests {
     fn a_guard_that_ends_without_taking_the_order_counts_as_killed() {
         let dir = tempfile::tempdir().unwrap();
         let folder = Folder::new(dir.path().to_owned());
-        let lock = folder.lock().unwrap();
+        let lock = folder.lock();
         let listener = folder.listen(CONTROL_SOCKET).unwrap();
         let guard = std::thread::spawn(move || drop((listener.accept(), lock)));
         end_unrecorded(&folder).unwrap();

@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
 use crate::folder::Folder;
@@ -53,7 +54,7 @@ impl KnownGuests {
 
     /// Locks the guests, and forgets those whose folders have changed.
     fn current(&self, inotify: &OwnedFd) -> MutexGuard<'_, Guests> {
-        let mut guests = self.guests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guests = self.guests.lock();
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut reader = inotify::Reader::new(inotify, &mut buffer);
         while let Ok(event) = reader.next() {
@@ -143,7 +144,7 @@ impl KnownGuests {
 
     /// Returns a handle of the guard that an observation has; none if it has ended.
     pub(super) fn guard_of(&self, observation: &Observation) -> Option<Arc<ProcessHandle>> {
-        let guests = self.guests.lock().unwrap_or_else(PoisonError::into_inner);
+        let guests = self.guests.lock();
         let known = guests.by_vm.get(&observation.vm.vm);
         match known.filter(|known| known.observation.guard == observation.guard) {
             Some(known) => Some(known.guard.clone()),

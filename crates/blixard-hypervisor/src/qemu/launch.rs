@@ -3,7 +3,6 @@
 use std::io::{self, Read};
 use std::os::fd::AsFd;
 use std::process::{Child, ChildStdout};
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout};
@@ -143,7 +142,7 @@ impl QemuDriver {
             return self.start_guard(folder, &plan);
         }
 
-        let mut vfio = self.vfio.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut vfio = self.vfio.lock();
         let files = groups.iter().map(|group| vfio.take(group));
         let files = files
             .collect::<io::Result<_>>()
@@ -184,10 +183,7 @@ impl QemuDriver {
         };
         match outcome {
             Ok(()) => {
-                self.children
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .push(guard);
+                self.children.lock().push(guard);
                 Ok(())
             }
             Err(detail) => {

@@ -6,7 +6,6 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::sync::PoisonError;
 
 use super::argv::forward_rule;
 use super::launch::cannot_publish;
@@ -60,7 +59,7 @@ impl QemuDriver {
         work: impl FnOnce(&Folder) -> Result<T, GuestError>,
     ) -> Result<T, GuestError> {
         let vm_lock = self.root.vm_lock(vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         work(&self.running(vm)?)
     }
 
@@ -140,7 +139,7 @@ impl QemuDriver {
         disk_bytes: Option<u64>,
     ) -> Result<(), GuestError> {
         let vm_lock = self.root.vm_lock(vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         let folder = self.running(vm)?;
         let mut launch = recorded_launch(&folder)?;
         let missing = |of: &[PortForward], from: &[PortForward]| -> Vec<PortForward> {

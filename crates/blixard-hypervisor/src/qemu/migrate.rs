@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use blixard_core::{Hypervisor, RunHardware, RunReport};
@@ -282,7 +281,7 @@ impl Migrator for QemuDriver {
         };
         launch.validate()?;
         let vm_lock = self.root.vm_lock(&launch.vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
 
         let folder = self
             .root
@@ -370,7 +369,7 @@ impl Migrator for QemuDriver {
 
     fn abandon(&self, vm: &str) -> io::Result<()> {
         let vm_lock = self.root.vm_lock(vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         self.abandon_locked(vm)
     }
 
@@ -421,7 +420,7 @@ impl Migrator for QemuDriver {
 
     fn discard_memory(&self, vm: &str) -> io::Result<()> {
         let vm_lock = self.root.vm_lock(vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         self.folder(vm)
             .map_or(Ok(()), |folder| SavedGuest::discard(&folder))
     }

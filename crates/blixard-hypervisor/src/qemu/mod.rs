@@ -33,9 +33,9 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Child;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::process::{WaitId, WaitIdOptions};
 
 use crate::disk_move::DiskMove;
@@ -206,7 +206,7 @@ impl QemuDriver {
 
     fn probed(&self) -> io::Result<Probed> {
         let asked_at = Instant::now();
-        let mut probed = self.probed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut probed = self.probed.lock();
         let cache = self.root.path().join(PROBE_CACHE);
         let found = host::probe_accelerator(&self.guard_command, &cache, probed.take(), asked_at)?;
         let mut found = probed.insert(found).clone();
@@ -219,7 +219,7 @@ impl QemuDriver {
 
     /// Returns the features of this host's QEMU.
     fn features(&self, program: &Path) -> io::Result<Features> {
-        let mut features = self.features.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut features = self.features.lock();
         let cache = self.root.path().join(FEATURES_CACHE);
         // An unreadable cache counts as none.
         let known = features
@@ -247,7 +247,7 @@ impl QemuDriver {
     /// Ends a VM, and moves its folder to `to` or deletes it.
     fn remove_folder(&self, vm: &str, to: Option<&Path>) -> Result<(), RemoveError> {
         let vm_lock = self.root.vm_lock(vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         let Some(folder) = self.folder(vm) else {
             return Ok(());
         };
@@ -270,7 +270,7 @@ impl QemuDriver {
             let vm_lock = self.root.vm_lock(vm);
             // This does not wait for a launch in progress. Such a vm is reported as starting.
             let locked = vm_lock.try_lock();
-            observe(&folder, vm, locked.is_ok())
+            observe(&folder, vm, locked.is_some())
         })
     }
 
@@ -281,7 +281,7 @@ impl QemuDriver {
         if matches!(rustix::process::waitid(WaitId::All, peek), Ok(None)) {
             return;
         }
-        let mut children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut children = self.children.lock();
         children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
     }
 
@@ -314,7 +314,7 @@ impl RunControl for QemuDriver {
     fn start(&self, launch: &Launch) -> Result<(), LaunchError> {
         launch.validate()?;
         let vm_lock = self.root.vm_lock(&launch.vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         let result = self.launch_locked(launch);
         self.watch.note_change(&launch.vm);
         result
@@ -339,7 +339,7 @@ impl RunControl for QemuDriver {
 
     fn kill(&self, vm: &str) -> Result<(), StopError> {
         let vm_lock = self.root.vm_lock(vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         self.kill_locked(vm)
     }
 
@@ -350,7 +350,7 @@ impl RunControl for QemuDriver {
             source,
         };
         let vm_lock = self.root.vm_lock(vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         let folder = self.folder(vm).ok_or_else(unknown)?;
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         let mut is_ordered = false;
@@ -518,10 +518,7 @@ impl GuestControl for QemuDriver {
     }
 
     fn return_pci_devices(&self, kept: &BTreeSet<PciAddress>) -> io::Result<()> {
-        self.vfio
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .give_back(kept)
+        self.vfio.lock().give_back(kept)
     }
 
     fn console(&self, vm: &str) -> Result<UnixStream, ConsoleError> {

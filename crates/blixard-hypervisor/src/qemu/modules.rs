@@ -1,7 +1,6 @@
 //! Devices that distributions ship as modules of QEMU, in packages of their own.
 
 use std::io;
-use std::sync::PoisonError;
 
 use super::QemuDriver;
 use super::features::ask;
@@ -38,10 +37,7 @@ impl QemuDriver {
     /// Returns true if QEMU has a device. It asks again for a missing one, because the installation of a module does not
     /// change the program.
     fn has_device(&self, device: &str) -> io::Result<bool> {
-        let mut known = self
-            .known_devices
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known_devices.lock();
         if !known.contains(device) {
             let program = self.options.program().ok_or(io::ErrorKind::NotFound)?;
             let request = Request::named(&QomListTypes {

@@ -3,7 +3,6 @@
 use std::ffi::OsString;
 use std::io;
 use std::path::Path;
-use std::sync::PoisonError;
 
 use blixard_core::{Architecture, HostAbilities, HostFeature, Hypervisor};
 
@@ -160,10 +159,7 @@ impl QemuDriver {
             return Ok(());
         };
         let program = Some(Program::at(&path)?);
-        let mut tested = self
-            .tested_tpm
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut tested = self.tested_tpm.lock();
         if *tested == program {
             return Ok(());
         }
@@ -187,7 +183,7 @@ impl QemuDriver {
     /// Asks QEMU, unless the same binary has answered for the same accelerator.
     fn query_qemu(&self, program: &Path, accelerator: Accelerator) -> io::Result<Hypervisor> {
         let features = self.features(program)?;
-        let mut offered = self.offered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut offered = self.offered.lock();
         if let Some((_, known)) = offered
             .as_ref()
             .filter(|(of, it)| *of == features && it.accelerator == accelerator.to_string())

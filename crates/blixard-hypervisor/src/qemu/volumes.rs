@@ -5,7 +5,6 @@
 use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::AsFd;
-use std::sync::PoisonError;
 
 use super::drives::volume_node;
 use super::live::resize;
@@ -66,7 +65,7 @@ impl QemuDriver {
 
     pub(super) fn plug_all(&self, vm: &str, volumes: &[Volume]) -> Result<(), GuestError> {
         let vm_lock = self.root.vm_lock(vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         let folder = self.running(vm)?;
         let machine = Machine::read(&folder)?
             .filter(|it| it.devices.contains(&Device::ScsiController) || !it.disk_bus.is_virtio());
@@ -191,7 +190,7 @@ impl QemuDriver {
         let holder = {
             // The check for a guard takes the folder's lock for a moment, which must not disturb a launch.
             let vm_lock = self.root.vm_lock(vm);
-            let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+            let _locked = vm_lock.lock();
             self.holder(vm, volume)?
         };
         let Some((folder, machine, plugged)) = holder else {
@@ -219,7 +218,7 @@ impl QemuDriver {
 
     pub(super) fn unplug(&self, vm: &str, volume: &str) -> Result<(), GuestError> {
         let vm_lock = self.root.vm_lock(vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         let Some((folder, mut machine, plugged)) = self.holder(vm, volume)? else {
             return Ok(());
         };

@@ -6,11 +6,11 @@
 mod logins;
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, ensure};
 use data_encoding::BASE64;
 use docker_credential::DockerCredential;
+use parking_lot::{Mutex, MutexGuard};
 use reqwest::Method;
 use reqwest::header::{AUTHORIZATION, HeaderName};
 use serde::Deserialize;
@@ -64,9 +64,7 @@ impl Session {
     }
 
     fn authorization(&self) -> MutexGuard<'_, Option<String>> {
-        self.authorization
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.authorization.lock()
     }
 
     /// Sends a request to the registry. After a challenge, it logs in and repeats the request once.

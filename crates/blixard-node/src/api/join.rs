@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -13,6 +13,7 @@ use blixard_core::{
     Actor, Change, ClusterId, Command, EndpointId, Generation, Node, NodeId, Rejection, Role,
     TokenId,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
@@ -165,7 +166,7 @@ pub(crate) fn members(raft: &Raft) -> Vec<Member> {
 
 /// Returns the last key conflict that the member with this key noticed, and the time since then.
 pub(crate) fn last_key_conflict(member: EndpointId) -> Option<(KeyConflict, Duration)> {
-    let conflicts = KEY_CONFLICTS.lock().expect("no holder of this lock panics");
+    let conflicts = KEY_CONFLICTS.lock();
     conflicts
         .get(&member)
         .map(|(conflict, at)| (conflict.clone(), at.elapsed()))
@@ -241,10 +242,7 @@ async fn decide(
                 },
                 Instant::now(),
             );
-            KEY_CONFLICTS
-                .lock()
-                .expect("no holder of this lock panics")
-                .insert(transport.id(), noticed);
+            KEY_CONFLICTS.lock().insert(transport.id(), noticed);
             return JoinAnswer::InUse;
         }
     }

@@ -13,8 +13,8 @@ mod watchdog;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use blixard_consensus::Raft;
@@ -22,6 +22,7 @@ use blixard_consensus::lease::{self, LeaseHost};
 use blixard_core::{HolderId, LeaseRequest, NodeId, Permit, VmId};
 use blixard_hypervisor::{PermitFile, VmDriver, boot_time_ms};
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 
 use blixard_agent::agent::Agent;
 use blixard_storage::Storage;
@@ -107,10 +108,7 @@ impl Availability {
     }
 
     fn failures_by_work(&self) -> MutexGuard<'_, BTreeMap<Work, String>> {
-        self.inner
-            .failures
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.inner.failures.lock()
     }
 
     /// Records the result of an attempt, and logs a new failure.

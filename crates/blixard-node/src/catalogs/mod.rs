@@ -20,11 +20,12 @@ mod serve;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use blixard_core::{BlobHash, DocumentKey, DocumentName, ImageId, ImageName, UnixMs};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use blixard_agent::agent::Agent;

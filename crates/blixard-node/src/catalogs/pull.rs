@@ -244,21 +244,14 @@ impl Catalogs {
         }
     }
 
-    fn failures(&self) -> std::sync::MutexGuard<'_, BTreeMap<ImageId, String>> {
-        self.inner
-            .failures
-            .lock()
-            .expect("no holder of this lock panics")
+    fn failures(&self) -> parking_lot::MutexGuard<'_, BTreeMap<ImageId, String>> {
+        self.inner.failures.lock()
     }
 
     /// Keeps the agent from removing images that are being pulled, and ends the guards of all others.
     pub(super) fn guard_pulls(&self) {
         let pulls = self.inner.pulls.read();
-        let mut guards = self
-            .inner
-            .guards
-            .lock()
-            .expect("no holder of this lock panics");
+        let mut guards = self.inner.guards.lock();
         guards.retain(|image, _| pulls.contains_key(image));
         for image in pulls.keys() {
             guards

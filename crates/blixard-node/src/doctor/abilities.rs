@@ -3,11 +3,12 @@
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use blixard_core::{HostFeature, Hypervisor, Lack, RouterConfig};
 use blixard_hypervisor::VmDriver;
 use blixard_router::control::{Connection, Setup, StartError};
+use parking_lot::Mutex;
 
 use super::Finding;
 use super::routes::routed_subnets;
@@ -81,10 +82,7 @@ impl HostProbe {
     }
 
     fn try_router(&self) -> Result<(), StartError> {
-        let mut can_route = self
-            .can_route
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut can_route = self.can_route.lock();
         let Some(command) = self.router.as_ref().filter(|_| !*can_route) else {
             return Ok(());
         };

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use blixard_core::{BackupTarget, ClusterId, Consistency, Point, UnixMs};
 use blixard_disks::{CHUNK_BYTES, Piece};
 use blixard_runtime::clock;
+use parking_lot::Mutex;
 
 use super::server::Server;
 use super::{VM, id, subject, unlimited};
@@ -130,7 +131,7 @@ fn long_work_waits_through_an_outage_and_continues_where_it_was() {
     let progress = own.get_or_init(|| {
         Progress::new(move || {
             if let Some(reason) = watched.get().and_then(Progress::delay) {
-                *seen.lock().unwrap() = Some(reason);
+                *seen.lock() = Some(reason);
             }
             Ok(())
         })
@@ -139,7 +140,7 @@ fn long_work_waits_through_an_outage_and_continues_where_it_was() {
     fail_from(2, 5);
     assert_eq!(read(&store, 1).unwrap(), disk);
     assert_eq!(server.behaviour().requests.len(), 2 + 5 + disk.len());
-    let delay = delay.lock().unwrap().clone().unwrap();
+    let delay = delay.lock().clone().unwrap();
     assert!(delay.starts_with("waiting for the target"), "{delay}");
 
     fail_from(2, 1);

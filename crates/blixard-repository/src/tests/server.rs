@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use blixard_core::BackupTarget;
 use md5::{Digest, Md5};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Objects in one answer to a list. Real servers send 1,000.
 const PAGE_OBJECTS: usize = 10;
@@ -70,7 +71,7 @@ impl Server {
     }
 
     pub(super) fn behaviour(&self) -> MutexGuard<'_, Behaviour> {
-        self.behaviour.lock().unwrap()
+        self.behaviour.lock()
     }
 
     pub(super) fn target(&self) -> BackupTarget {
@@ -85,7 +86,7 @@ impl Server {
 fn serve(stream: impl Read + Write, behaviour: &Mutex<Behaviour>) -> io::Result<()> {
     let mut reader = BufReader::new(stream);
     let request = read_request(&mut reader)?;
-    let answer = behaviour.lock().unwrap().answer(&request);
+    let answer = behaviour.lock().answer(&request);
 
     let stream = reader.get_mut();
     let head = format!(

@@ -63,11 +63,7 @@ impl Documents {
             shown: clock::now(),
             at: Instant::now(),
         };
-        *self
-            .inner
-            .clock
-            .lock()
-            .expect("no holder of this lock panics") = Some(comparison);
+        *self.inner.clock.lock() = Some(comparison);
         if !was_right {
             // Wakes the scan, which can now correct entries that were written with a wrong clock.
             self.inner.changes.send_modify(|changes| *changes += 1);
@@ -76,11 +72,7 @@ impl Documents {
 
     /// Returns the clock's lead, if it has been measured.
     fn clock_ahead_ms(&self) -> Option<i64> {
-        let comparison = *self
-            .inner
-            .clock
-            .lock()
-            .expect("no holder of this lock panics");
+        let comparison = *self.inner.clock.lock();
         comparison.map(|comparison| comparison.ahead_ms(clock::now(), Instant::now()))
     }
 
@@ -138,11 +130,7 @@ impl Documents {
         self.inner.store.close(space.id).await?;
         self.inner.store.drop_replica(space.id).await?;
         let is_ahead = |stamp_us| is_ahead(stamp_us, now);
-        self.inner
-            .deletions
-            .lock()
-            .expect("no holder of this lock panics")
-            .forget(space.id, is_ahead);
+        self.inner.deletions.lock().forget(space.id, is_ahead);
         self.open_space(space).await?;
         self.restore_entries(space, all, now, true).await?;
         tracing::warn!(

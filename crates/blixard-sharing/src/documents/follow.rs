@@ -13,13 +13,14 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use blixard_core::{DocumentName, EndpointId, UnixMs};
 use iroh_docs::sync::InsertError;
 use iroh_docs::{ContentStatus, NamespaceId, SignedEntry};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -77,9 +78,7 @@ impl Link {
     }
 
     fn connection(&self) -> MutexGuard<'_, Option<Connection>> {
-        self.connection
-            .lock()
-            .expect("no holder of this lock panics")
+        self.connection.lock()
     }
 
     /// Returns the connection if it is still open.
@@ -90,7 +89,7 @@ impl Link {
     }
 
     fn contact(&self) -> MutexGuard<'_, Contact> {
-        self.contact.lock().expect("no holder of this lock panics")
+        self.contact.lock()
     }
 }
 
@@ -161,10 +160,7 @@ impl Documents {
     }
 
     pub(super) fn links(&self) -> MutexGuard<'_, BTreeMap<DocumentName, Arc<Link>>> {
-        self.inner
-            .links
-            .lock()
-            .expect("no holder of this lock panics")
+        self.inner.links.lock()
     }
 
     /// Follows one document until its task is aborted.

@@ -43,7 +43,7 @@ mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -53,6 +53,7 @@ use iroh_docs::actor::{OpenOpts, SyncHandle};
 use iroh_docs::store::fs::Store;
 use iroh_docs::sync::Event;
 use iroh_docs::{Author, Capability, NamespaceId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, RwLock, Semaphore, watch};
 
 use blixard_runtime::damage::{Damage, check_database};
@@ -420,13 +421,7 @@ impl Documents {
 
     /// Records that a document has changed, and wakes the loops and the watchers.
     fn record_change(&self, space: NamespaceId, change_origin: ChangeOrigin) {
-        *self
-            .inner
-            .change_counts
-            .lock()
-            .expect("no holder of this lock panics")
-            .entry(space)
-            .or_default() += 1;
+        *self.inner.change_counts.lock().entry(space).or_default() += 1;
         self.pending()
             .changed
             .entry(space)
@@ -441,7 +436,6 @@ impl Documents {
         self.inner
             .change_counts
             .lock()
-            .expect("no holder of this lock panics")
             .get(&space)
             .copied()
             .unwrap_or_default()
@@ -461,16 +455,12 @@ impl Documents {
         self.inner
             .sizes
             .lock()
-            .expect("no holder of this lock panics")
             .get(&space)
             .copied()
             .unwrap_or_default()
     }
 
     fn pending(&self) -> MutexGuard<'_, PendingChanges> {
-        self.inner
-            .pending_changes
-            .lock()
-            .expect("no holder of this lock panics")
+        self.inner.pending_changes.lock()
     }
 }

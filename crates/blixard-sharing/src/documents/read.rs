@@ -225,12 +225,7 @@ impl Documents {
         while let Some(entry) = found.recv().await {
             entries.push(entry?);
         }
-        let undone = self
-            .inner
-            .deletions
-            .lock()
-            .expect("no holder of this lock panics")
-            .restore(&mut entries);
+        let undone = self.inner.deletions.lock().restore(&mut entries);
         for deletion in undone {
             let own = self.inner.transport.id().0;
             let again =

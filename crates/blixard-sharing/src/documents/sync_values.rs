@@ -133,11 +133,7 @@ impl Documents {
         }
         if !arrived.is_empty() {
             {
-                let mut change_counts = self
-                    .inner
-                    .change_counts
-                    .lock()
-                    .expect("no holder of this lock panics");
+                let mut change_counts = self.inner.change_counts.lock();
                 arrived
                     .into_iter()
                     .for_each(|space| *change_counts.entry(space).or_default() += 1);
@@ -150,11 +146,7 @@ impl Documents {
 
     /// Returns the shortest time until the next scan of all documents.
     fn full_pause(&self) -> Duration {
-        let sizes = self
-            .inner
-            .sizes
-            .lock()
-            .expect("no holder of this lock panics");
+        let sizes = self.inner.sizes.lock();
         let entries = sizes.values().map(|size| size.entries).sum::<usize>();
         (FULL_PAUSE_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX)).min(FULL_PAUSE_MAX)
     }
@@ -210,11 +202,7 @@ impl Documents {
                 entries,
                 bytes,
             };
-            self.inner
-                .sizes
-                .lock()
-                .expect("no holder of this lock panics")
-                .insert(space.id, size);
+            self.inner.sizes.lock().insert(space.id, size);
             for entry in current.into_iter().filter(|entry| !entry.is_deleted()) {
                 named.insert(entry.hash);
                 if is_own && !is_present(&entry.hash) {

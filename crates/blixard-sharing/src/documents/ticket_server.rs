@@ -255,7 +255,6 @@ impl Documents {
             .inner
             .ticket_locks
             .lock()
-            .expect("no holder of this lock panics")
             .entry(id)
             .or_default()
             .clone();
@@ -331,7 +330,6 @@ impl Documents {
                 .inner
                 .sizes
                 .lock()
-                .expect("no holder of this lock panics")
                 .entry(space.id)
                 .or_default()
                 .add(added);

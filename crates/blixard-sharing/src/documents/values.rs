@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use anyhow::Context;
 use blixard_core::BlobHash;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::VALUE_BYTES_MAX;
 use blixard_runtime::damage::read_bounded;
@@ -52,7 +53,7 @@ impl Values {
     }
 
     fn present(&self) -> MutexGuard<'_, BTreeMap<BlobHash, bool>> {
-        self.present.lock().expect("no holder of this lock panics")
+        self.present.lock()
     }
 
     fn path(&self, hash: BlobHash) -> PathBuf {

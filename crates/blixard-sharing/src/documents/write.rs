@@ -88,11 +88,7 @@ impl Documents {
             }
             Some(_) => {}
             None => {
-                let mut size = self
-                    .inner
-                    .sizes
-                    .lock()
-                    .expect("no holder of this lock panics");
+                let mut size = self.inner.sizes.lock();
                 let known = size.entry(space.id).or_default();
                 if known.keys >= keys_max {
                     return Err(DocumentError::Full(name.clone()));

@@ -2,12 +2,13 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use blixard_runtime::tasks::{self, TaskGuard};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::Shared;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 /// Chunks that stay in memory.
@@ -53,7 +54,7 @@ impl<Key: PartialEq> ChunkCache<Key> {
         key: Key,
         read: impl FnOnce() -> io::Result<Vec<u8>> + Send + 'static,
     ) -> Arc<Fetch> {
-        let mut fetches = self.fetches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut fetches = self.fetches.lock();
         let position = fetches.iter().position(|(known, _)| *known == key);
         let fetch = match position.and_then(|position| fetches.remove(position)) {
             Some((_, fetch)) if !fetch.has_failed() => fetch,

@@ -17,7 +17,7 @@ pub(crate) mod source;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_agent::nbd::{create_folder, remove_folder};
@@ -27,6 +27,7 @@ use blixard_core::steps::{NodeTask, reason_of};
 use blixard_core::{Attachment, GuestAttachments, GuestStart, PointId, VmId};
 use blixard_hypervisor::ServedDisks;
 use blixard_runtime::tasks;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinHandle;
 
 use crate::context::Context;
@@ -71,7 +72,7 @@ impl Attachments {
     }
 
     fn guests(&self) -> MutexGuard<'_, BTreeMap<VmId, Vec<Served>>> {
-        self.guests.lock().unwrap_or_else(PoisonError::into_inner)
+        self.guests.lock()
     }
 
     /// Finds the guests that an earlier process has served. Their attachments may have ended meanwhile.

@@ -3,7 +3,7 @@
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_agent::nbd;
@@ -14,6 +14,7 @@ use blixard_hypervisor::ServedDisk;
 use blixard_repository::PointFile;
 use blixard_runtime::tasks::TaskGuard;
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 
 use super::cache::ChunkCache;
 use super::source::Source;
@@ -104,8 +105,7 @@ impl PointServer {
 
     /// Returns the error of the last read, unless that has succeeded.
     pub(super) fn failure(&self) -> Option<String> {
-        let failure = self.reader.failure.lock();
-        failure.unwrap_or_else(PoisonError::into_inner).clone()
+        self.reader.failure.lock().clone()
     }
 }
 
@@ -124,7 +124,7 @@ impl Reader {
         let read = tokio::time::timeout(READ_TIMEOUT, self.read(export, range)).await;
         let read = read.unwrap_or_else(late);
 
-        let mut failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failure = self.failure.lock();
         // A guest repeats a read that fails, so only the first failure is logged.
         if let Err(error) = &read
             && failure.is_none()

@@ -5,8 +5,8 @@ use std::convert::Infallible;
 use std::io;
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_api::MoveProgress;
@@ -15,6 +15,7 @@ use blixard_core::{DiskId, Migration, NodeId, OperationId, RunHardware, State, V
 use blixard_hypervisor::{Departure, GuestDescription, Migrator};
 use blixard_repository::Progress;
 use blixard_runtime::tasks;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::blocks;
 use crate::context::Context;
@@ -71,7 +72,7 @@ impl Departures {
     }
 
     fn leaving(&self) -> MutexGuard<'_, BTreeMap<VmId, Leaving>> {
-        self.leaving.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leaving.lock()
     }
 
     /// Ends the stream of a VM, unless its move goes on. Returns that move.
@@ -206,10 +207,7 @@ impl Departures {
         let _locks = context.lock(&[DiskId::of_vm(vm)]).await;
         self.check_move(vm, id, asking).await?;
         // The move may end before the runner has seen it, and the guest would then stay paused.
-        self.followed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .note(vm);
+        self.followed.lock().note(vm);
         context.runner.wake();
 
         let sending = context.with_migrator(move |migrator| migrator.send(&vm.to_string(), &guest));

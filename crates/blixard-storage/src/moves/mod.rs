@@ -16,12 +16,13 @@ mod departure;
 mod memory;
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_consensus::runner::Repeat;
 use blixard_core::steps::{FollowedMoves, MoveRole, NodeTask};
 use blixard_core::{DiskId, State, VmId};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::context::Context;
 use crate::replicas::ReplicaCopier;
@@ -52,7 +53,7 @@ impl Moves {
     }
 
     fn followed(&self) -> MutexGuard<'_, FollowedMoves> {
-        self.followed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.followed.lock()
     }
 
     /// Follows the VMs that an earlier process was sending or receiving, or that have saved memory.

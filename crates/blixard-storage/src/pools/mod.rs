@@ -16,11 +16,12 @@ mod watch;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use blixard_agent::pools::{DISK_FILE, SNAPSHOTS_FOLDER};
 use blixard_core::{CopyKind, DiskId, PoolName};
 use blixard_hypervisor::Place;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::context::Context;
@@ -65,10 +66,7 @@ impl PoolWorker {
     }
 
     fn attempts(&self) -> MutexGuard<'_, BTreeMap<DiskId, Attempt>> {
-        self.shared
-            .attempts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.shared.attempts.lock()
     }
 }
 

@@ -2,14 +2,15 @@
 //! VM's snapshots in between.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_consensus::runner::Repeat;
 use blixard_core::steps::{CopyRound, CopyStep, PointInfo, ReceiveMode, ReplicaSource};
 use blixard_core::{DiskId, PointId, State, StorageReport, VmId};
 use blixard_repository::{Object, Progress, VmStore};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::receive::{self, Received};
@@ -45,11 +46,11 @@ struct Delay(Mutex<Option<&'static str>>);
 
 impl Delay {
     fn set(&self, reason: Option<&'static str>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+        *self.0.lock() = reason;
     }
 
     fn get(&self) -> Option<String> {
-        let reason = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let reason = self.0.lock();
         reason.map(str::to_owned)
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_api::ReplicaView;
@@ -14,6 +14,7 @@ use blixard_core::{
 };
 use blixard_repository::Progress;
 use blixard_runtime::{clock, tasks};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::context::Context;
@@ -134,7 +135,7 @@ impl Receivers {
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeMap<(DiskId, NodeId), Receiver>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     fn with<T>(&self, group: DiskId, node: NodeId, act: impl FnOnce(&mut Receiver) -> T) -> T {

@@ -8,8 +8,8 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_blobs::{Direction, Limits};
@@ -18,6 +18,7 @@ use blixard_repository::Progress;
 use blixard_runtime::tasks::{TaskGuard, spawn_tied};
 use blixard_transport::{Connection, RecvStream, SendStream};
 use bytes::{Buf, Bytes};
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -93,7 +94,7 @@ pub(crate) struct Channels(Arc<Mutex<ChannelOffers>>);
 
 impl Channels {
     fn lock(&self) -> MutexGuard<'_, ChannelOffers> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn offer(&self, of: u64, number: usize, stream: SendStream) {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use blixard_api::{HistoryView, SampleView};
@@ -20,6 +20,7 @@ use blixard_core::{UnixMs, VmId};
 use blixard_hypervisor::{ObservedVm, VmDriver, VmState};
 use blixard_runtime::{clock, tasks};
 use blixard_transport::Transport;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use kernel::HostTicks;
@@ -101,7 +102,7 @@ impl History {
     /// Measures and stores the figures. Never returns.
     pub async fn record(self, measured: Measured) {
         let measured = Arc::new(measured);
-        *self.measured.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&measured);
+        *self.measured.lock() = Arc::downgrade(&measured);
         let mut earlier = None;
         let mut is_failing = false;
         loop {
@@ -145,10 +146,7 @@ impl History {
                 .iter()
                 .map(|(process, cpu_ms)| (*process, (earlier_ms, *cpu_ms)))
                 .collect();
-            *self
-                .baselines
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner) = baselines;
+            *self.baselines.lock() = baselines;
         }
 
         let vms = measured.driver.list();

@@ -1,7 +1,6 @@
 //! Measures the resources that the VMs of this host use now.
 
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 
 use blixard_api::UsageView;
 use blixard_hypervisor::{ObservedVm, VmState};
@@ -15,19 +14,11 @@ pub(super) type Baselines = BTreeMap<(u32, u64), (u64, u64)>;
 impl History {
     /// Returns the use of each VM that has a process or a disk here. It blocks.
     pub fn usage(&self) -> Vec<UsageView> {
-        let measured = self
-            .measured
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .upgrade();
+        let measured = self.measured.lock().upgrade();
         let Some(measured) = measured else {
             return Vec::new();
         };
-        let baselines = self
-            .baselines
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let baselines = self.baselines.lock().clone();
         measured
             .driver
             .list()

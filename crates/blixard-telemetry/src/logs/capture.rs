@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use blixard_api::{LogLevel, LogLine};
 use blixard_runtime::clock;
+use parking_lot::{Mutex, MutexGuard};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
@@ -25,7 +26,7 @@ enum Target {
 }
 
 fn target() -> MutexGuard<'static, Target> {
-    TARGET.lock().unwrap_or_else(PoisonError::into_inner)
+    TARGET.lock()
 }
 
 /// Sends the earlier lines and all later ones to this queue.

@@ -28,7 +28,7 @@ mod writer;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -36,6 +36,7 @@ use anyhow::Context;
 use blixard_api::{LogLine, LogPage};
 use blixard_core::NodeId;
 use blixard_runtime::{clock, tasks};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub use capture::StoredLog;
@@ -68,11 +69,7 @@ struct Inner {
 impl Inner {
     fn close(&self) {
         self.queue.close();
-        let writer = self
-            .writer
-            .lock()
-            .expect("no holder of this lock panics")
-            .take();
+        let writer = self.writer.lock().take();
         let _ = writer.map(JoinHandle::join);
     }
 }

@@ -1,11 +1,11 @@
 //! Thread that writes log lines to disk, so that no task of the node waits for the disk when it logs.
 
 use std::collections::BTreeMap;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use blixard_api::{LogLevel, LogLine};
 use blixard_runtime::clock;
 use blixard_runtime::secret::without_tickets;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::segments::Appender;
@@ -31,7 +31,7 @@ struct Waiting {
 
 impl Queue {
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     /// Adds a line. The writer gives it its number.
@@ -60,10 +60,8 @@ impl Queue {
     /// Waits for lines. Returns them and the number of dropped ones, or `None` when the queue is closed and empty.
     fn take(&self) -> Option<(Vec<LogLine>, u64)> {
         let is_idle = |waiting: &mut Waiting| waiting.lines.is_empty() && !waiting.is_closed;
-        let mut waiting = self
-            .changed
-            .wait_while(self.waiting(), is_idle)
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting();
+        self.changed.wait_while(&mut waiting, is_idle);
         let lines = std::mem::take(&mut waiting.lines);
         (!lines.is_empty()).then(|| (lines, std::mem::take(&mut waiting.dropped)))
     }

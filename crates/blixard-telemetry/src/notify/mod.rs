@@ -11,7 +11,7 @@ mod smtp;
 mod test_runs;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -21,6 +21,7 @@ use blixard_outbound::{Message, Retry, SendError};
 use blixard_runtime::clock;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 pub use destination::Destination;
@@ -87,9 +88,7 @@ impl Notifier {
     }
 
     fn deliveries(&self) -> MutexGuard<'_, BTreeMap<RecipientName, Delivery>> {
-        self.deliveries
-            .lock()
-            .expect("no holder of this lock panics")
+        self.deliveries.lock()
     }
 
     /// Returns the reason why the last delivery to a recipient failed.

@@ -4,13 +4,13 @@
 //! the next request for the same recipient waits for that test instead of sending another message.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use blixard_core::{Recipient, RecipientName};
 use blixard_runtime::tasks;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// Time for which a request waits. A member that forwards the request waits longer.
@@ -40,7 +40,7 @@ pub(super) struct TestRuns(Mutex<BTreeMap<RecipientName, TestRun>>);
 
 impl TestRuns {
     fn runs(&self) -> MutexGuard<'_, BTreeMap<RecipientName, TestRun>> {
-        self.0.lock().expect("no holder of this lock panics")
+        self.0.lock()
     }
 
     /// Waits a few seconds for the test of a recipient. Starts it with `send` if there is none.

@@ -3,7 +3,7 @@
 //! would carry its own packets.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -12,6 +12,7 @@ use blixard_runtime::tasks;
 use futures::StreamExt;
 use iroh::endpoint::{ConnectOptions, Connection, PathEvent};
 use iroh::{Endpoint, EndpointAddr};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::super::Protocol;
@@ -80,13 +81,7 @@ impl Links {
         endpoint: &Endpoint,
         helper: EndpointId,
     ) -> anyhow::Result<Link> {
-        let slot = self
-            .slots
-            .lock()
-            .expect("no holder of this lock panics")
-            .entry(helper)
-            .or_default()
-            .clone();
+        let slot = self.slots.lock().entry(helper).or_default().clone();
         let mut slot = slot.lock().await;
         if let Some(link) = slot
             .link
@@ -123,18 +118,12 @@ impl Links {
 
     /// Returns true while a helper is being dialled. This dial must not use a route.
     pub(super) fn is_dialling(&self, helper: EndpointId) -> bool {
-        self.dialling
-            .lock()
-            .expect("no holder of this lock panics")
-            .contains(&helper)
+        self.dialling.lock().contains(&helper)
     }
 
     /// Drops all links, because they hold the endpoint.
     pub(super) fn clear(&self) {
-        self.slots
-            .lock()
-            .expect("no holder of this lock panics")
-            .clear();
+        self.slots.lock().clear();
     }
 }
 
@@ -185,18 +174,13 @@ struct DialGuard<'a> {
 
 impl<'a> DialGuard<'a> {
     fn begin(all: &'a Mutex<HashSet<EndpointId>>, helper: EndpointId) -> Self {
-        all.lock()
-            .expect("no holder of this lock panics")
-            .insert(helper);
+        all.lock().insert(helper);
         Self { all, helper }
     }
 }
 
 impl Drop for DialGuard<'_> {
     fn drop(&mut self) {
-        self.all
-            .lock()
-            .expect("no holder of this lock panics")
-            .remove(&self.helper);
+        self.all.lock().remove(&self.helper);
     }
 }

@@ -22,7 +22,7 @@ mod wire;
 
 use std::collections::HashMap;
 use std::future::ready;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -33,6 +33,7 @@ use iroh::address_lookup::{AddressLookup, EndpointData, EndpointInfo, Error, Ite
 use iroh::endpoint::transports::CustomTransport;
 use iroh::endpoint::{Connection, RecvStream, SendStream};
 use iroh::{Endpoint, TransportAddr};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -247,13 +248,7 @@ impl Hops {
         let mut changes = self.shared.open_routes.changes();
         self.start_search(member);
         while !has_route() {
-            let search = self
-                .shared
-                .searches
-                .lock()
-                .expect("no holder of this lock panics")
-                .get(&member)
-                .copied();
+            let search = self.shared.searches.lock().get(&member).copied();
             if search != Some(Search::Running) || changes.changed().await.is_err() {
                 return false;
             }
@@ -267,11 +262,7 @@ impl Hops {
             return;
         };
         {
-            let mut searches = self
-                .shared
-                .searches
-                .lock()
-                .expect("no holder of this lock panics");
+            let mut searches = self.shared.searches.lock();
             if searches.contains_key(&member) {
                 return;
             }
@@ -284,19 +275,11 @@ impl Hops {
             // The endpoint holds the port, so release it before the wait.
             drop(endpoint);
             if !was_open {
-                hops.shared
-                    .searches
-                    .lock()
-                    .expect("no holder of this lock panics")
-                    .insert(member, Search::Failed);
+                hops.shared.searches.lock().insert(member, Search::Failed);
                 hops.shared.open_routes.notify_changes();
                 sleep(RETRY_AFTER).await;
             }
-            hops.shared
-                .searches
-                .lock()
-                .expect("no holder of this lock panics")
-                .remove(&member);
+            hops.shared.searches.lock().remove(&member);
         });
     }
 

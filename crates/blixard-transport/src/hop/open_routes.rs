@@ -7,8 +7,8 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::io::{self, IoSliceMut};
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use blixard_core::EndpointId;
@@ -20,6 +20,7 @@ use iroh::endpoint::transports::{
 use iroh_base::CustomAddr;
 use n0_watcher::{Direct, Watchable};
 use noq_udp::RecvMeta;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use super::QUEUE_FRAMES_MAX;
@@ -98,7 +99,7 @@ impl OpenRoutes {
         let (frames, going) = mpsc::channel(QUEUE_FRAMES_MAX);
         let number = self.0.numbers.fetch_add(1, Ordering::Relaxed);
         {
-            let mut open = self.0.open.lock().expect("no holder of this lock panics");
+            let mut open = self.0.open.lock();
             let open_routes = open.entry(to).or_default();
             open_routes.push(OpenRoute {
                 number,
@@ -127,7 +128,7 @@ impl OpenRoutes {
 
     /// Returns the members through which packets to another member go now, in order.
     pub(super) fn through(&self, to: EndpointId) -> Option<Vec<EndpointId>> {
-        let open = self.0.open.lock().expect("no holder of this lock panics");
+        let open = self.0.open.lock();
         let route = &open.get(&to)?.first()?.route;
         let mut between: Vec<EndpointId> = route[1..route.len() - 1].to_vec();
         if route[0] == to {
@@ -171,12 +172,7 @@ pub(super) struct RouteGuard {
 impl RouteGuard {
     /// Returns true when packets use this route.
     pub(super) fn is_in_use(&self) -> bool {
-        let open = self
-            .open_routes
-            .0
-            .open
-            .lock()
-            .expect("no holder of this lock panics");
+        let open = self.open_routes.0.open.lock();
         open.get(&self.to)
             .and_then(|open_routes| open_routes.first())
             .is_some_and(|route_entry| route_entry.number == self.number)
@@ -186,12 +182,7 @@ impl RouteGuard {
 impl Drop for RouteGuard {
     fn drop(&mut self) {
         {
-            let mut open = self
-                .open_routes
-                .0
-                .open
-                .lock()
-                .expect("no holder of this lock panics");
+            let mut open = self.open_routes.0.open.lock();
             if let Some(open_routes) = open.get_mut(&self.to) {
                 open_routes.retain(|route_entry| route_entry.number != self.number);
                 if open_routes.is_empty() {
@@ -205,12 +196,7 @@ impl Drop for RouteGuard {
 
 impl CustomTransport for OpenRoutes {
     fn bind(&self) -> io::Result<Box<dyn CustomEndpoint>> {
-        let arriving = self
-            .0
-            .arriving
-            .lock()
-            .expect("no holder of this lock panics")
-            .take();
+        let arriving = self.0.arriving.lock().take();
         let arriving = arriving
             .ok_or_else(|| io::Error::other("another endpoint already uses these routes"))?;
         Ok(Box::new(RouteReceiver {
@@ -234,7 +220,7 @@ impl CustomSender for OpenRoutes {
         _: Option<&CustomAddr>,
         transmit: &Transmit<'_>,
     ) -> Poll<io::Result<()>> {
-        let open = self.0.open.lock().expect("no holder of this lock panics");
+        let open = self.0.open.lock();
         if let Some(route_entry) = member(to).and_then(|to| open.get(&to)?.first()) {
             let packet_bytes = transmit.segment_size.unwrap_or(transmit.contents.len());
             for frame in Frame::of(transmit.contents, packet_bytes) {

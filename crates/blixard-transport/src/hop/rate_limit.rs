@@ -1,8 +1,9 @@
 //! Rate limit and counters for the packets that a node forwards for others.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Maximum burst after an idle time, as a time at the full rate. It admits the packets that a link of usual latency
 /// delivers at once.
@@ -64,30 +65,19 @@ fn bytes_per_s(mbit: u32) -> u64 {
 impl ForwardLimiter {
     /// Sets the rate in Mbit/s. 0 disables forwarding.
     pub(super) fn set(&self, mbit: u32) {
-        self.rate_limiter
-            .lock()
-            .expect("no holder of this lock panics")
-            .bytes_per_s = bytes_per_s(mbit);
+        self.rate_limiter.lock().bytes_per_s = bytes_per_s(mbit);
     }
 
     /// Returns true when forwarding is enabled.
     pub(super) fn is_enabled(&self) -> bool {
-        self.rate_limiter
-            .lock()
-            .expect("no holder of this lock panics")
-            .bytes_per_s
-            > 0
+        self.rate_limiter.lock().bytes_per_s > 0
     }
 
     /// Calls `pass` if the rate admits the bytes, and counts them as forwarded if it returns true. Otherwise counts
     /// them as lost.
     pub(super) fn pass(&self, bytes: usize, pass: impl FnOnce() -> bool) {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        let is_admitted = self
-            .rate_limiter
-            .lock()
-            .expect("no holder of this lock panics")
-            .admit(bytes, Instant::now());
+        let is_admitted = self.rate_limiter.lock().admit(bytes, Instant::now());
         let counted = if is_admitted && pass() {
             &self.carried_bytes
         } else {

@@ -181,7 +181,7 @@ async fn no_search_starts_for_a_member_that_has_answered() {
         .for_each(|open| open.close(0u32.into(), b"done"));
     assert!(!timeout(TIMEOUT, sought).await.unwrap());
     assert!(
-        seeker.inner.hops.shared.searches.lock().unwrap().is_empty(),
+        seeker.inner.hops.shared.searches.lock().is_empty(),
         "a search has started"
     );
     seeker.close().await;

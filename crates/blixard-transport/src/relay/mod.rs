@@ -10,12 +10,12 @@ mod proxy;
 mod server;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::SecretHash;
 use iroh::defaults::prod;
 use iroh::{RelayConfig, RelayUrl, Watcher};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::Transport;
 pub(super) use authorities::authorities;
@@ -172,9 +172,7 @@ impl Relays {
     }
 
     fn selection(&self) -> MutexGuard<'_, RelaySelection> {
-        self.selection
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.selection.lock()
     }
 
     /// Returns the relays at which a peer may be when its own relay does not reach it: it may have changed to another

@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -20,6 +20,7 @@ use iroh_relay::server::{
     Access, AccessControl, ClientRequest, ConnectionId, DEFAULT_CERT_RELOAD_INTERVAL, QuicConfig,
     Server, ServerConfig, reloading_resolver,
 };
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
@@ -60,11 +61,7 @@ impl RelayAccess {
     async fn disconnect_revoked(&self, service: &RelayService) {
         let mut changes = self.access.changes();
         loop {
-            let peers = self
-                .peers
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .clone();
+            let peers = self.peers.lock().clone();
             for (connection, relay_peer) in peers {
                 if let Some(reason) = self.refuse(&relay_peer) {
                     tracing::info!(peer = %relay_peer.key.fmt_short(), reason, "disconnected a peer that may no longer use this relay");
@@ -92,16 +89,12 @@ impl AccessControl for RelayAccess {
         }
         self.peers
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
             .insert(request.connection_id(), relay_peer);
         Access::Allow
     }
 
     fn on_disconnect(&self, _: iroh::EndpointId, connection: ConnectionId) {
-        self.peers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&connection);
+        self.peers.lock().remove(&connection);
     }
 }
 

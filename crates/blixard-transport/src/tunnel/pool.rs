@@ -4,9 +4,10 @@
 //! connection of its own. A node accepts few connections of one key, so further tunnels share them.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use blixard_core::EndpointId;
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::{ConnectError, Connection, Protocol, Transport};
@@ -43,7 +44,7 @@ impl Pool {
             slot.get()
                 .is_none_or(|connection| connection.close_reason().is_none())
         };
-        let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.0.lock();
         peers.retain(|_, slots| {
             slots.retain(|slot| slot.upgrade().is_some_and(is_usable));
             !slots.is_empty()

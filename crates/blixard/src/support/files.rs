@@ -2,12 +2,13 @@
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use blixard_disks::{InspectError, unpack_disk};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncWriteExt};
 use tokio_util::io::ReaderStream;
@@ -56,13 +57,13 @@ impl ReadFailure {
     /// Stores an error, and returns another of the same kind, which ends the upload.
     pub(crate) fn store(&self, error: io::Error) -> io::Error {
         let kind = error.kind();
-        *self.0.lock().expect("no holder of this lock panics") = Some(error);
+        *self.0.lock() = Some(error);
         kind.into()
     }
 
     /// Returns the stored error, if there is one.
     pub(crate) fn take(&self) -> Option<io::Error> {
-        self.0.lock().expect("no holder of this lock panics").take()
+        self.0.lock().take()
     }
 }
 

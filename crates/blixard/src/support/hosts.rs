@@ -5,11 +5,12 @@
 
 mod directory;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
 use blixard_api::{Client, ClientError, NodeNameView, NodeView};
 use blixard_core::{NodeId, Publication};
+use parking_lot::RwLock;
 
 use super::{output, values};
 pub(crate) use directory::{Directory, UnknownHost, publication_with_number};
@@ -24,13 +25,12 @@ static HAS_PLACEHOLDER: AtomicBool = AtomicBool::new(false);
 
 /// Returns the directory, if it is loaded.
 fn directory() -> Option<Arc<Directory>> {
-    let directory = DIRECTORY.read();
-    directory.unwrap_or_else(PoisonError::into_inner).clone()
+    DIRECTORY.read().clone()
 }
 
 fn set_directory(views: Vec<NodeNameView>) -> Arc<Directory> {
     let directory = Arc::new(Directory::new(views));
-    *DIRECTORY.write().unwrap_or_else(PoisonError::into_inner) = Some(directory.clone());
+    *DIRECTORY.write() = Some(directory.clone());
     directory
 }
 

@@ -3,7 +3,6 @@
 use std::future::Future;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -18,6 +17,7 @@ use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_otlp::{SpanExporter, WithExportConfig, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, SdkTracerProvider};
+use parking_lot::Mutex;
 use reqwest::Url;
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
@@ -156,7 +156,7 @@ struct CollectorState {
 
 impl Collector {
     fn export(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let mut answer = Response::builder();
         if let Some(wait) = state
             .paused_until

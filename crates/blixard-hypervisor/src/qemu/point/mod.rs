@@ -16,8 +16,9 @@ pub(super) mod stopped;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::QemuDriver;
 use super::machine::{Machine, PluggedVolume};
@@ -55,7 +56,7 @@ pub(super) struct Slots(Mutex<BTreeSet<(String, usize)>>);
 
 impl Slots {
     fn taken(&self) -> MutexGuard<'_, BTreeSet<(String, usize)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn is_idle(&self, vm: &str) -> bool {
@@ -72,21 +73,10 @@ impl Slots {
 
 fn lock<'a>(lock: &'a Mutex<()>, tracking: Option<&Tracking>) -> io::Result<MutexGuard<'a, ()>> {
     if !tracking.is_some_and(|tracking| tracking.is_replica) {
-        return Ok(lock.lock().unwrap_or_else(PoisonError::into_inner));
+        return Ok(lock.lock());
     }
-    let deadline = Instant::now() + REPLICA_LOCK_TIMEOUT;
-    loop {
-        match lock.try_lock() {
-            Ok(locked) => return Ok(locked),
-            Err(TryLockError::Poisoned(poisoned)) => return Ok(poisoned.into_inner()),
-            Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
-                std::thread::sleep(LOCK_POLL)
-            }
-            Err(TryLockError::WouldBlock) => {
-                return Err(io::Error::other("other work has the disk"));
-            }
-        }
-    }
+    lock.try_lock_for(REPLICA_LOCK_TIMEOUT)
+        .ok_or_else(|| io::Error::other("other work has the disk"))
 }
 
 impl QemuDriver {
@@ -144,7 +134,7 @@ impl QemuDriver {
         drop(locked);
 
         let read = taken.and_then(|point| point.read(&folder, tracking, sink));
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         self.point_slots.taken().remove(&(launch.vm.clone(), slot));
         let ended = if self.point_slots.is_idle(&launch.vm) {
             running::end_all(&folder)
@@ -229,7 +219,7 @@ impl QemuDriver {
 
     pub(super) fn end_earlier_points(&self, vm: &str) -> Result<(), GuestError> {
         let vm_lock = self.root.vm_lock(vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         let folder = self
             .running(vm)
             .ok()

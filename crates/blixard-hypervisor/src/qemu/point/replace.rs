@@ -1,7 +1,6 @@
 //! Writes disks that no guest uses: the restore of a point, the content of a replica, and its promotion.
 
 use std::io;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use super::super::QemuDriver;
@@ -33,7 +32,7 @@ impl QemuDriver {
         pieces: Pieces<'_>,
     ) -> io::Result<()> {
         let vm_lock = self.root.vm_lock(&launch.vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _locked = vm_lock.lock();
         let folder = self
             .root
             .folder(&launch.vm)

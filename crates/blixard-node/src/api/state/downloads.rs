@@ -5,13 +5,14 @@ use std::fs::DirBuilder;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::Context;
 use blixard_api::BeginDownload;
 use blixard_containers::Pull;
 use blixard_core::{Architecture, OperationId, Subnet};
 use blixard_images::{Address, Downloader, Event};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::config::NodeConfig;
@@ -44,7 +45,7 @@ impl Downloads {
     }
 
     pub(crate) fn secrets(&self) -> MutexGuard<'_, BTreeMap<OperationId, BeginDownload>> {
-        self.secrets.lock().unwrap_or_else(PoisonError::into_inner)
+        self.secrets.lock()
     }
 
     pub(crate) async fn turn(&self) -> Option<SemaphorePermit<'_>> {

@@ -10,10 +10,11 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::{Actor, NodeId, SILENT_AFTER_MS, State, UnixMs, Vm, VmId, VmPhase};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Time without a leader after which an election counts as an outage. The leader was silent for over a second before.
 const OUTAGE_AFTER: Duration = Duration::from_millis(1500);
@@ -67,7 +68,7 @@ pub(crate) struct Liveness(Arc<Mutex<Tracker>>);
 impl Liveness {
     /// Locks the tracker. A caller that also reads the replicated state does that first.
     pub(crate) fn tracker(&self) -> MutexGuard<'_, Tracker> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the nodes as `me` knows them without asking the leader.

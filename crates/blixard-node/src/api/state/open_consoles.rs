@@ -8,12 +8,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::future::pending;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{EndpointId, RequestId, VmId};
 use blixard_runtime::tasks;
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
@@ -58,7 +59,7 @@ pub(crate) struct Consoles {
 
 impl Consoles {
     fn open(&self) -> MutexGuard<'_, BTreeMap<Key, Open>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     /// Keeps a console open until the guest has ended, or until no client has returned for [`DETACHED_TIMEOUT`].

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::extract::Request;
@@ -17,6 +17,7 @@ use blixard_transport::tunnel::{Broken, Cut, Progress, Socket, Stream, carry};
 use http::{StatusCode, header};
 use hyper::upgrade::OnUpgrade;
 use nix::sys::resource::{Resource, getrlimit};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::api::state::peer_socket;
@@ -110,7 +111,7 @@ impl Tunnels {
         end: TunnelEnd,
     ) -> Result<OwnedFd, GuestError> {
         let lock = {
-            let mut opening = self.opening.lock().expect("no holder of this lock panics");
+            let mut opening = self.opening.lock();
             opening.retain(|_, lock| lock.strong_count() > 0);
             let lock = opening.get(&vm).and_then(Weak::upgrade).unwrap_or_default();
             opening.insert(vm, Arc::downgrade(&lock));

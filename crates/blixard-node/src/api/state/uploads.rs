@@ -1,11 +1,11 @@
 //! Blobs that clients have uploaded, until an image or a share uses them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use blixard_blobs::ImportedBlob;
 use blixard_core::{BlobHash, ProjectName};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Uploaded blob. Several clients may have uploaded the same content independently.
 pub(crate) struct Upload {
@@ -24,7 +24,7 @@ pub(crate) struct Uploads(Mutex<BTreeMap<BlobHash, Upload>>);
 
 impl Uploads {
     pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<BlobHash, Upload>> {
-        self.0.lock().expect("no holder of this lock panics")
+        self.0.lock()
     }
 
     /// Counts one more upload of a blob.

@@ -36,7 +36,6 @@ async fn a_key_that_was_deleted_with_a_fast_clock_can_be_written_again() {
         .inner
         .deletions
         .lock()
-        .unwrap()
         .restore(&mut [ahead(&a, &space, "key", None)]);
     let refused = a
         .documents

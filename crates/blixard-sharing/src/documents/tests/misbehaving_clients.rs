@@ -48,7 +48,7 @@ async fn a_slow_client_does_not_block_other_writers() {
         .unwrap();
     send.write_all(&head).await.unwrap();
     until("receive the entry without its value", async || {
-        let ticket_locks = a.documents.inner.ticket_locks.lock().unwrap();
+        let ticket_locks = a.documents.inner.ticket_locks.lock();
         ticket_locks
             .get(&ShareId([1; 8]))
             .is_some_and(|turn| turn.try_lock().is_err())

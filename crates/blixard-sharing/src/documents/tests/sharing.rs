@@ -556,7 +556,6 @@ async fn ended_tickets_do_not_count_against_the_limit() {
         .inner
         .sizes
         .lock()
-        .unwrap()
         .insert(Space::sharing_state(&SECRET).id, ended);
     ticket(&a, 1, false, None).await;
     a.stop().await;

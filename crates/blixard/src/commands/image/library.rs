@@ -1,8 +1,7 @@
 //! The user's library of names, `blixard image search`, and the progress of downloads on this host.
 
-use std::sync::{Mutex, PoisonError};
-
 use blixard_images::{Address, Downloader, Event, Found, Library};
+use parking_lot::Mutex;
 
 use crate::support::contexts::ContextFile;
 use crate::support::output::{self, Output, Table};
@@ -25,12 +24,7 @@ pub(in crate::commands) fn library() -> Library {
 /// Returns the settings for a download on this host, which show its progress on the terminal.
 pub(super) fn downloader() -> Downloader {
     let shown = Mutex::new(Shown::default());
-    Downloader::new(move |event| {
-        shown
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .show(event)
-    })
+    Downloader::new(move |event| shown.lock().show(event))
 }
 
 #[derive(Default)]

@@ -3,11 +3,12 @@
 //! Reads and writes run on other threads, so a stalled terminal delays neither requests nor signals.
 
 use std::io::{self, IsTerminal, Read};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use blixard_runtime::tasks;
+use parking_lot::Mutex;
 use ratatui::layout::Rect;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -87,11 +88,7 @@ struct SharedMode(Arc<Mutex<Option<RawTerminal>>>);
 impl SharedMode {
     /// Ends raw mode. Returns false if it had ended before.
     fn end(&self) -> bool {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
-            .is_some()
+        self.0.lock().take().is_some()
     }
 
     fn restore(&self) {
@@ -130,11 +127,7 @@ impl Terminal {
 
     /// Returns true if a panic has restored the terminal.
     pub(super) fn is_restored(&self) -> bool {
-        self.mode
-            .0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .is_none()
+        self.mode.0.lock().is_none()
     }
 
     /// Returns true until [`written`](Self::written) has reported the end of all writes.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -10,6 +10,7 @@ use blixard_api::{AddImage, Client, ImageSource, PutDefinition, VmView, VolumeSt
 use blixard_core::{ImageName, Manifest, Mebibytes, VmDefinition, VmName, VolumeName};
 use blixard_disks::{ForeignDisk, ForeignFiles, ForeignVm, InspectError};
 use clap::Args;
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::super::image::{self, Purpose};
@@ -354,7 +355,7 @@ async fn convert(
     let work = move || {
         let report =
             |step: &str, bytes| line.set(&format!("{label}: {step}: {}", output::bytes(bytes)));
-        let mut files = files.lock().expect("no conversion has panicked");
+        let mut files = files.lock();
         let file = files.disk(&source, &files::scratch_folder(), &report)?;
         Ok(Some((label, file)))
     };

@@ -6,10 +6,11 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
 use crate::support::output::output_result;
@@ -65,11 +66,7 @@ impl Screen {
 
     /// Adds bytes to the buffer. Never blocks.
     pub(super) fn take(&self, bytes: &[u8]) {
-        let mut held = self
-            .shared
-            .held
-            .lock()
-            .expect("no holder of this lock panics");
+        let mut held = self.shared.held.lock();
         held.bytes.extend(bytes);
         let surplus = held.bytes.len().saturating_sub(self.bytes_max);
         held.bytes.drain(..surplus);
@@ -89,11 +86,7 @@ impl Screen {
 
     /// Waits until everything is written, but at most for `timeout`.
     pub(super) async fn finish(self, timeout: Duration) -> anyhow::Result<()> {
-        self.shared
-            .held
-            .lock()
-            .expect("no holder of this lock panics")
-            .is_finished = true;
+        self.shared.held.lock().is_finished = true;
         self.shared.changed.notify_one();
         match tokio::time::timeout(timeout, self.ended).await {
             Ok(Ok(result)) => output_result(result),
@@ -105,12 +98,9 @@ impl Screen {
 
 fn copy(shared: &Shared, mut output: impl Write) -> io::Result<()> {
     loop {
-        let held = shared.held.lock().expect("no holder of this lock panics");
+        let mut held = shared.held.lock();
         let is_idle = |held: &mut Held| held.bytes.is_empty() && !held.is_finished;
-        let mut held = shared
-            .changed
-            .wait_while(held, is_idle)
-            .expect("no holder of this lock panics");
+        shared.changed.wait_while(&mut held, is_idle);
         if held.bytes.is_empty() {
             return Ok(());
         }
@@ -147,7 +137,7 @@ mod tests {
     impl Write for Gated {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.gate.recv().map_err(|_| io::ErrorKind::BrokenPipe)?;
-            self.written.lock().unwrap().extend(bytes);
+            self.written.lock().extend(bytes);
             Ok(bytes.len())
         }
         fn flush(&mut self) -> io::Result<()> {
@@ -180,7 +170,7 @@ mod tests {
             open.send(()).unwrap();
         }
         screen.finish(LONG).await.unwrap();
-        let text = String::from_utf8(written.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(written.lock().clone()).unwrap();
         assert!(text.ends_with("0123456789"), "{text:?}");
         // Bytes may be dropped several times, because the thread may already write some of them while others arrive.
         let (notes, shown): (Vec<&str>, Vec<&str>) =
@@ -208,7 +198,7 @@ mod tests {
             open.send(()).unwrap();
         }
         screen.finish(LONG).await.unwrap();
-        assert!(*written.lock().unwrap() == content);
+        assert!(*written.lock() == content);
     }
 
     #[tokio::test]

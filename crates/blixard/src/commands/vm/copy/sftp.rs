@@ -4,10 +4,11 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use blixard_runtime::tasks;
 use bytes::{Buf, BufMut, Bytes};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
@@ -168,17 +169,14 @@ impl Sftp {
         let waiting = pending.clone();
         let reading = async move {
             while let Ok((kind, id, fields)) = read_packet(&mut output).await {
-                let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut waiting = waiting.lock();
                 let Some(caller) = waiting.as_mut().and_then(|waiting| waiting.remove(&id)) else {
                     break;
                 };
                 // The caller may have given up.
                 let _ = caller.send((kind, fields));
             }
-            waiting
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .take();
+            waiting.lock().take();
         };
         let tasks = [tasks::spawn(writing), tasks::spawn(reading)].map(AbortOnDropHandle::new);
         Ok(Self {
@@ -206,7 +204,6 @@ impl Sftp {
         let (caller, answer) = oneshot::channel();
         self.pending
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
             .as_mut()
             .ok_or_else(lost)?
             .insert(id, caller);
