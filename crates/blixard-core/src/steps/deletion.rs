@@ -90,6 +90,10 @@ fn may_have_sought_snapshot(state: &State, disk: DiskId, me: NodeId) -> bool {
     let Some(vm) = state.vm_with_disk(disk).filter(|vm| !vm.desired.deleting) else {
         return false;
     };
+    // The node of the VM also finds a snapshot in its own trash, and a recovery can use the replica only from there.
+    if state.node_of_disk(disk) == Some(me) {
+        return false;
+    }
     state.storage.salvages.values().any(|salvage| {
         salvage.vm == vm.id && salvage.name.is_some() && !salvage.missing_on.contains(&me)
     })

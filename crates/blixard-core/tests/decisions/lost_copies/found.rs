@@ -376,3 +376,16 @@ fn a_replica_of_unknown_age_wins_over_a_recent_one_with_fewer_writes() {
         Restart(1),
     ]);
 }
+
+#[test]
+fn a_replica_that_a_failed_empty_start_has_dropped_is_usable_while_a_snapshot_is_sought() {
+    check(&[
+        SetReplicas(1, 2),
+        Settle,
+        HourPasses(1),
+        Fills(3),
+        OthersDie(3),
+        Recover(1, Choice::Empty),
+        Settle,
+    ]);
+}

@@ -458,7 +458,11 @@ impl World {
                 it.placement
                     .is_some_and(|at| (at.node, at.epoch) == (node, found.epoch))
             });
-            if !is_running(&found) || !is_placed {
+            // A guard pauses a protected guest until its node has a lease again.
+            let protection = self.state.availability.protections.get(&vm);
+            let is_paused = protection.is_some_and(|protection| protection.is_enforced)
+                && self.state.is_fenced(node);
+            if !is_running(&found) || !is_placed || is_paused {
                 continue;
             }
             let attached = self.state.ready_volumes(vm);
