@@ -1,4 +1,6 @@
 //! Reasons to reject a command. A rejection is an answer, not a failure: every replica gives the same one.
+//!
+//! The variants here are released. A new reason belongs in the `refusal.rs` of its topic.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Access control: actors, join tokens, clients and their roles.
+//! Records of actors, join tokens and clients.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! The image below the root disk of a container, which changes with each update and each way back.
+//! The image below the root disk of a container, which changes with each update and each rollback.
 //!
 //! `definition/update.rs` begins an update.
 //!

@@ -1,4 +1,4 @@
-//! Finds the architectures of images and nodes.
+//! Finds the architecture of a node, and the default architecture for images.
 
 use crate::cluster::Architecture;
 use crate::{NodeId, State};

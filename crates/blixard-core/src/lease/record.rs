@@ -1,4 +1,4 @@
-//! Records of leases and of the protection of VMs, from feature level 3 on. `protection.rs` has the decisions.
+//! Records of leases and of the protection of VMs, from feature level 3 on.
 //!
 //! A protected guest executes only while its node has a lease. The leader fences a node whose lease has certainly ended,
 //! and then moves its VMs. The state has the holder of each lease. Its end changes twice a second, so only the leader and

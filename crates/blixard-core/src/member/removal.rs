@@ -1,4 +1,5 @@
-//! Removes a node, with all that the other topics have on that node.
+//! Removes a node, with all that the other topics have on that node. The recovery of a cluster removes its lost nodes
+//! in the same way.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,11 @@
 //! The networks of guests: their addresses, and what follows from them for each node.
 //!
+//! This file assigns addresses, and checks cards against other VMs.
+//!
 //! ```text
-//! network.rs          assigns addresses, and checks cards against other VMs
-//! network/config.rs   turns the state into the configuration of one node's router
-//! network/reach.rs    says whether one VM may connect to another, and why
-//! network/subnet.rs   chooses the subnet
+//! guests/config.rs   turns the state into the configuration of one node's router
+//! guests/reach.rs    says whether one VM may connect to another, and why
+//! guests/subnet.rs   chooses the subnet
 //! ```
 
 mod config;

@@ -1,13 +1,4 @@
 //! The commands about operations, and the rules by which a user may cancel one.
-//!
-//! ```text
-//! records.rs     records each operation that a command begins, and each end that follows from the state
-//! restore.rs     the steps of a restore
-//! recovery.rs    brings a VM back from one of its copies
-//! rebalance.rs   the steps of a rebalancing
-//! detach.rs      the detachment of a volume
-//! download.rs    the download of an image
-//! ```
 
 use super::detach::{begin_detach, detach_events};
 use super::download::{self, check_download};

@@ -1,5 +1,17 @@
 //! Operations: work of the cluster that takes time, such as a restore, a recovery, a download or a drain.
 //!
+//! ```text
+//! progress.rs    records each operation that a command begins, and each end that follows from the state
+//! plan.rs        the steps that the leader decides
+//! jobs.rs        the end of a snapshot, backup or restore on a node
+//! restore.rs     the steps of a restore
+//! new_vm.rs      a clone, or a restore as a new VM
+//! recovery.rs    brings a VM back from one of its copies
+//! rebalance.rs   the steps of a rebalancing
+//! detach.rs      the detachment of a volume
+//! download.rs    the download of an image
+//! ```
+//!
 //! Uses `access`, `cluster`, `container`, `copies`, `definition`, `disk`, `failover`, `job`, `lease`, `lifecycle`,
 //! `migration`, `notification`, `point`, `project`, `replica`, `stamp`, `trash`, `vm`, `volume`.
 

@@ -4,8 +4,8 @@
 //! command that can be decoded. Either it makes the whole change, or it rejects the command and changes nothing but the
 //! audit trail and the kept answers.
 //!
-//! These two store rejections. So each text that is a value of a rejection must stay as it was released, or replicas of
-//! different releases would differ. The messages in a topic's `refusal.rs` are no such values.
+//! The audit trail and the kept answers store rejections. So each text that is a value of a rejection must stay as it was
+//! released, or replicas of different releases would differ. The messages in a topic's `refusal.rs` are no such values.
 
 use super::State;
 use crate::cluster::{self, Actor, FeatureLevel};

@@ -1,4 +1,4 @@
-//! Compares the conditions of a sign-on rule with the claims of a token, and knows the issuers that all the world uses.
+//! Compares the conditions of a sign-on rule with the claims of a token, and knows the public issuers.
 
 use std::collections::BTreeMap;
 

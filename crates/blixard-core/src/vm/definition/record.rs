@@ -1,4 +1,4 @@
-//! A VM together with its definition, and the facts that the released form of a VM keeps beside the definition.
+//! A VM together with its definition, ready to be stored in the state.
 #![allow(
     deprecated,
     reason = "this module reads and writes the deprecated field of a VM"

@@ -1,7 +1,7 @@
 //! Table of all requests of the control API, with a file for each topic.
 //!
-//! Each row has the least role that may make the request. Only this table decides that role
-//! for requests, as [`Change::least_role`](blixard_core::Change::least_role) does for the changes that they write.
+//! Each row has the least role that may make the request. Only this table decides that role for requests, as
+//! [`Change::least_role`](blixard_core::Change::least_role) does for the changes that they write.
 //!
 //! A route cannot be added without a role. A viewer sees the state and the history of the cluster. An operator also
 //! changes vms and images, and accesses their content. An admin also changes the cluster itself, its nodes and its
