@@ -6,7 +6,7 @@ use crate::ErrorCode;
 pub(crate) struct Explanation {
     pub(crate) code: ErrorCode,
     pub(crate) message: String,
-    /// The refusal of a node's report has none. Nor has a refusal with a reason in words, which names its own step.
+    /// The refusal of a node's report has none. Nor has a refusal whose message or values say what to do.
     pub(crate) next_step: Option<String>,
 }
 

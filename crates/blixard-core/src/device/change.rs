@@ -62,7 +62,7 @@ impl State {
             .find(|it| it.is_pci() != device.is_pci())
         {
             let other = &other.definition;
-            return Err(DeviceRefusal::NameTaken {
+            return Err(DeviceRefusal::OtherKind {
                 device: name.clone(),
                 other: other.to_string(),
                 node: other.node,

@@ -10,7 +10,7 @@ use crate::{DeviceName, ErrorCode, NodeId};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum DeviceRefusal {
-    NameTaken {
+    OtherKind {
         device: DeviceName,
         other: String,
         node: NodeId,
@@ -30,12 +30,12 @@ pub(crate) enum DeviceRefusal {
 impl DeviceRefusal {
     pub(crate) fn explain(&self) -> Explanation {
         match self {
-            Self::NameTaken {
+            Self::OtherKind {
                 device,
                 other,
                 node,
             } => Explanation::new(
-                ErrorCode::NameTaken,
+                ErrorCode::Conflict,
                 format!("{device} is {other} on node {node}"),
             )
             .then("choose another name"),

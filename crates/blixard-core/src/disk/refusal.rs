@@ -28,8 +28,7 @@ impl DiskRefusal {
             Self::NotMadeYet { vm } => Explanation::new(
                 ErrorCode::Conflict,
                 format!("VM {vm} has no disk yet: its first start makes one"),
-            )
-            .with_hint(format!("run `blixard vm start {vm}`")),
+            ),
             Self::IsBeingChanged { group } => Explanation::new(
                 ErrorCode::Conflict,
                 format!("the disks of {group} are being changed"),
