@@ -49,8 +49,13 @@ pub fn read_note(folder: &Path) -> io::Result<Option<Vec<u8>>> {
     unless_missing(fs::read(folder.join(STAMP_FILE)))
 }
 
-/// Writes the stamp of the disk in a folder, durably.
-pub fn write(folder: &Path, content: &[u8]) -> io::Result<()> {
+/// Writes the stamp of the disk in a folder durably, and leaves its note as it is.
+pub fn write_without_note(folder: &Path, content: &[u8]) -> io::Result<()> {
+    write_beside_data(folder, content).map(drop)
+}
+
+/// Returns the folders that have got the stamp.
+fn write_beside_data(folder: &Path, content: &[u8]) -> io::Result<Vec<PathBuf>> {
     let mut written = Vec::new();
     // The disk comes first, and again last. A change of pool that commits meanwhile turns the staged file into it.
     for file in [DISK_FILE, STAGED_FILE, DISK_FILE] {
@@ -70,7 +75,12 @@ pub fn write(folder: &Path, content: &[u8]) -> io::Result<()> {
     if written.is_empty() {
         return Err(io::Error::other("the disk has no file"));
     }
+    Ok(written)
+}
 
+/// Writes the stamp of the disk in a folder, durably, and then its note.
+pub fn write(folder: &Path, content: &[u8]) -> io::Result<()> {
+    let written = write_beside_data(folder, content)?;
     if written.iter().any(|beside| beside == folder) {
         return Ok(());
     }

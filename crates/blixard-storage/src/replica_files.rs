@@ -260,6 +260,21 @@ impl ReplicaFiles {
         stamps::write_in(folder, &file)
     }
 
+    /// Gives the disk in a folder a point, and keeps the note which shows that the disk has gone back with its pool.
+    pub(crate) fn set_point_of_old_copy(&self, folder: &Path, point: PointInfo) -> io::Result<()> {
+        let Some(file) = self.stamps_in(folder)?.beside else {
+            // With a note and no stamp, the disk would count as incomplete, and could be deleted.
+            return self.set_point_in(folder, Some(point));
+        };
+        remove_record_in(folder)?;
+        let file = StampFile {
+            point: Some(point),
+            opened_in: None,
+            ..file
+        };
+        stamp_file::write_without_note(folder, &serde_json::to_vec(&file)?)
+    }
+
     /// Gives a replica to the trash whose pool has lost its file, so that a new one can take its place.
     pub(crate) fn discard_if_lost(&self, disk: DiskId) -> io::Result<()> {
         let link = self.folder(Place::Replicas, disk).join(DISK_FILE);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::volume::Salvage;
 use crate::point::Snapshot;
 use crate::vm::Placement;
-use crate::{PointId, State, UnixMs, VmId};
+use crate::{DiskId, NodeId, PointId, State, UnixMs, VmId};
 
 impl Salvage {
     pub(crate) fn of_snapshot(
@@ -29,6 +29,27 @@ impl Salvage {
 }
 
 impl State {
+    /// Returns the snapshots that the VM of a disk has lost, and for which it has yet to ask the replica on a node.
+    #[doc(hidden)]
+    pub fn sought_snapshots(&self, disk: DiskId, node: NodeId) -> Vec<PointId> {
+        let Some(vm) = self.vm_with_disk(disk).filter(|vm| !vm.desired.deleting) else {
+            return Vec::new();
+        };
+        // The node of the VM also finds a snapshot in its own trash, and a recovery can use the replica only from there.
+        if self.node_of_disk(disk) == Some(node) {
+            return Vec::new();
+        }
+
+        let mut sought = Vec::new();
+        for (id, salvage) in &self.storage.salvages {
+            if salvage.vm == vm.id && salvage.name.is_some() && !salvage.missing_on.contains(&node)
+            {
+                sought.push(*id);
+            }
+        }
+        sought
+    }
+
     /// Has the node of a VM look for each snapshot again, after its pool has lost files. Replicas may have the others.
     pub(crate) fn seek_snapshots_again(&mut self, vm: VmId) {
         let Some(at) = self.vms.get(&vm).and_then(|vm| vm.placement) else {

@@ -7,7 +7,7 @@ use super::record::{DiskLocation, Pool, PoolChange, PoolDefinition, PoolStatus};
 use super::refusal::PoolRefusal;
 use super::relocation::record_of_location;
 use crate::cluster::{Actor, FeatureLevel};
-use crate::disk::{StorageEvent, StorageEventKind};
+use crate::disk::{Replica, StorageEvent, StorageEventKind};
 use crate::limits::{
     self, Checked, EVENTS_MAX, LOCATIONS_PER_REPORT_MAX, POOL_PATH_BYTES_MAX, POOLS_PER_NODE_MAX,
 };
@@ -219,6 +219,21 @@ fn interrupt_promotions(state: &mut State, node: NodeId, is_affected: impl Fn(&P
     }
 }
 
+/// Returns the disks whose dropped replicas in a pool may have a snapshot that their VM has lost.
+fn replicas_kept_for_snapshots(state: &State, node: NodeId, name: &PoolName) -> Vec<DiskId> {
+    let mut kept = Vec::new();
+    // A node reports no location of a dropped replica.
+    for disk in state.storage.replicas.keys().copied() {
+        if state.replica(disk, node) == Some(Replica::Dropped)
+            && state.pool_of_disk(disk).as_ref() == Some(name)
+            && !state.sought_snapshots(disk, node).is_empty()
+        {
+            kept.push(disk);
+        }
+    }
+    kept
+}
+
 fn remove_pool(state: &mut State, node: NodeId, name: &PoolName, force: bool) -> Checked {
     if name.is_default() {
         return Err(PoolRefusal::IsDefault.into());
@@ -231,8 +246,15 @@ fn remove_pool(state: &mut State, node: NodeId, name: &PoolName, force: bool) ->
         .status
         .problem
         .is_some();
-    let disks = state.disks_in_pool(node, name);
-    let disks = limits::listed(disks.filter_map(|disk| state.name_of_disk(disk)));
+    let mut disks = BTreeSet::from_iter(state.disks_in_pool(node, name));
+    if state.level >= FeatureLevel::FIFTH {
+        disks.extend(replicas_kept_for_snapshots(state, node, name));
+    }
+    let disks = limits::listed(
+        disks
+            .into_iter()
+            .filter_map(|disk| state.name_of_disk(disk)),
+    );
     if !disks.is_empty() && !force {
         return Err(PoolRefusal::InUse {
             pool: name.clone(),

@@ -1,5 +1,6 @@
 //! The deletion of a replica. The leader may have ordered it before the disk's host was lost, or before it knew that.
-//! So a complete replica goes only after the node of the disk has answered.
+//! So a complete replica goes only after the node of the disk has answered. A replica also stays while its VM has yet
+//! to get one of its snapshots back.
 
 use crate::cluster::FeatureLevel;
 use crate::disk::{Original, Replica, StorageReport};
@@ -10,6 +11,8 @@ use crate::{DiskId, NodeId, State};
 pub struct DeletionFacts {
     /// True if the replica has a complete point.
     pub has_point: bool,
+    /// True if its folder has one of [`State::sought_snapshots`], or cannot be read while there are any.
+    pub has_sought_snapshot: bool,
     /// Node that has answered after [`DeletionStep::Ask`].
     pub answering: Option<NodeId>,
     /// Node that has not.
@@ -71,7 +74,7 @@ impl State {
             }
         }
 
-        if may_have_sought_snapshot(self, disk, me) {
+        if facts.has_sought_snapshot {
             return DeletionStep::Wait;
         }
 
@@ -83,20 +86,6 @@ impl State {
         let report = StorageReport::Deleted(disk, order);
         DeletionStep::Discard { volume, report }
     }
-}
-
-/// Returns true if a VM seeks a snapshot that it has lost, and has yet to ask this node's replica for it.
-fn may_have_sought_snapshot(state: &State, disk: DiskId, me: NodeId) -> bool {
-    let Some(vm) = state.vm_with_disk(disk).filter(|vm| !vm.desired.deleting) else {
-        return false;
-    };
-    // The node of the VM also finds a snapshot in its own trash, and a recovery can use the replica only from there.
-    if state.node_of_disk(disk) == Some(me) {
-        return false;
-    }
-    state.storage.salvages.values().any(|salvage| {
-        salvage.vm == vm.id && salvage.name.is_some() && !salvage.missing_on.contains(&me)
-    })
 }
 
 impl DeletionFacts {

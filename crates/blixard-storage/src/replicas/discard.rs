@@ -18,6 +18,24 @@ const ORIGINAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the folders are compared with the state.
 const STRAYS_EVERY: Duration = Duration::from_secs(10);
 
+/// Returns true if a replica has, or may have, a snapshot that its VM has lost. It blocks.
+fn has_sought_snapshot(context: &Context, disk: DiskId) -> bool {
+    let sought = context
+        .raft
+        .read(|state| state.sought_snapshots(disk, context.me));
+    if sought.is_empty() {
+        return false;
+    }
+    match context
+        .snapshots_in_replica(disk)
+        .and_then(|store| store.points())
+    {
+        Ok(present) => sought.iter().any(|id| present.contains(id)),
+        // Its pool is unavailable, and may return with the snapshot.
+        Err(_) => true,
+    }
+}
+
 /// Carries out the order to delete a replica, unless it has become the last copy within reach.
 pub(crate) async fn delete(
     context: &Arc<Context>,
@@ -30,6 +48,9 @@ pub(crate) async fn delete(
     };
     let mut facts = DeletionFacts {
         has_point: context.blocking(has_point).await?,
+        has_sought_snapshot: context
+            .blocking(move |context| Ok(has_sought_snapshot(context, disk)))
+            .await?,
         ..DeletionFacts::default()
     };
     loop {

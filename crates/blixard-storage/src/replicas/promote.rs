@@ -259,13 +259,15 @@ fn take_from_trash(
     // The first disk goes last, so that each attempt gives all disks the same point.
     for (item, folder) in items.iter().rev() {
         context.files.discard(item.disk, TrashReason::Dropped)?;
-        // A new point would also renew the note, which alone shows that the entry has gone back with its pool.
         let found = context.files.stamps_in(folder)?;
         if context
             .raft
             .read(|state| state.is_as_chosen(item.disk, &found))
         {
             context.files.set_point_in(folder, Some(point))?;
+        } else {
+            // The disk then counts as outdated, so no guest starts on it until a user has chosen again.
+            context.files.set_point_of_old_copy(folder, point)?;
         }
 
         // The folder of the placement just before has the snapshots that the VM has made since the entry.

@@ -229,8 +229,10 @@ impl World {
         {
             file.snapshots = std::mem::take(&mut present.snapshots);
         }
-        if is_as_chosen {
-            file.set_point(Some(PointInfo::new(entry.into(), file.content_at())));
+        let note = file.stamps.noted.clone();
+        file.set_point(Some(PointInfo::new(entry.into(), file.content_at())));
+        if !is_as_chosen && file.stamps.beside.is_some() {
+            file.stamps.noted = note;
         }
         let in_the_way = host.replicas.insert(disk, file);
         self.discard(node, disk, in_the_way, false);
@@ -244,8 +246,16 @@ impl World {
             Some(file) if host.is_in_failed_pool(file) => !self.is_release_4,
             _ => self.readable_replica(node, disk).is_some(),
         };
+        let sought = self.state.sought_snapshots(disk, node);
+        let has_sought_snapshot = host.replicas.get(&disk).is_some_and(|file| {
+            let is_unknown = host.is_in_failed_pool(file);
+            sought
+                .iter()
+                .any(|id| is_unknown || file.snapshots.contains_key(id))
+        });
         let mut facts = DeletionFacts {
             has_point,
+            has_sought_snapshot,
             ..DeletionFacts::default()
         };
         let (volume, report) = loop {
