@@ -36,3 +36,10 @@ pub use file_offer::{FileOffer, FileProgress};
 pub use proxy::Proxy;
 pub use target::Target;
 pub use views::*;
+
+// Names of releases up to 0.4.0.
+#[doc(hidden)]
+pub use {
+    MigrationActivity as MoveActivity, MigrationPlan as MovePlan,
+    MigrationProgress as MoveProgress, MigrationView as MoveView,
+};

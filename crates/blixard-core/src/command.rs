@@ -20,7 +20,7 @@ use crate::host::RunReport;
 use crate::image::{BootRecord, Image, PrefetchReason};
 use crate::lease::AvailabilityChange;
 use crate::login::LoginSecret;
-use crate::migration::MoveChange;
+use crate::migration::MigrationChange;
 use crate::network::{LanDefinition, Subnet};
 use crate::notification::{Recipient, RecipientName};
 use crate::operation::OperationChange;
@@ -419,7 +419,7 @@ pub enum Change {
         session: u32,
     },
     /// Moves or suspends a VM, or cordons a node.
-    Move(MoveChange),
+    Move(MigrationChange),
     /// Reports the name of a node's host.
     ReportHostName {
         /// The node.

@@ -72,7 +72,7 @@ pub use device::{
     Device, DeviceChange, DeviceDefinition, DeviceIds, Devices, PciAddress, PciGroup, UsbPort,
 };
 pub use disk::{
-    Deletion, Disk, DiskDuty, DiskGroup, DiskOwner, Failover, GroupDisk, GroupName, Original,
+    Deletion, Disk, DiskGroup, DiskOwner, DiskStep, Failover, GroupDisk, GroupName, Original,
     OwningVm, Promotion, Replica, Salvage, Storage, StorageEvent, StorageEventKind, StorageReport,
     Volume,
 };
@@ -84,10 +84,10 @@ pub use encoding::decode_text;
 pub use error_code::ErrorCode;
 pub use event::{
     AUDIT_MAX, Audit, AuditEntry, AuditOperation, DataAccess, Event, EventKind, History, Note,
-    VmOrder,
+    VmRequest,
 };
 pub use failover::{
-    CopyAge, FailoverPlan, Move, Proposal, ProtectionGap, ReplicaAnswer, ReplicaPoint,
+    CopyAge, FailoverPlan, PlannedFailover, Proposal, ProtectionGap, ReplicaAnswer, ReplicaPoint,
 };
 pub use history::SILENT_AFTER_MS;
 pub use host::{
@@ -105,13 +105,14 @@ pub use image::{
 };
 pub use lease::{
     Availability, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, Enforcer, Grantor,
-    GuardOrder, GuardStep, LeaderContacts, Lease, LeaseRequest, Permit, Protection, lease_ms,
+    GuardRequest, GuardStep, LeaderContacts, Lease, LeaseRequest, Permit, Protection, lease_ms,
 };
 pub use login::{LoginGeneration, LoginSecret, Logins};
 pub use member::{LogStatus, RecoveryPlan, RecoveryRefusal, Zone};
 pub use migration::{
-    Cordon, Departure, Drain, EndedMove, Migration, MoveChange, MoveEvent, MoveEventKind, MoveKind,
-    MoveMode, MoveStage, MoveStep, Moves, Obstacle, PlannedMove,
+    Cordon, Departure, Drain, EndedMigration, Migration, MigrationChange, MigrationEvent,
+    MigrationEventKind, MigrationKind, MigrationMode, MigrationStage, MigrationStep, Migrations,
+    Obstacle, PlannedMigration,
 };
 pub use names::{
     DeviceName, ImageName, LanName, NameError, PolicyName, PoolName, ProjectName, TargetName,
@@ -126,21 +127,21 @@ pub use notification::{
 };
 pub use operation::{
     BackupRestore, Detach, ImageDownload, Operation, OperationChange, OperationEnd,
-    OperationFailure, OperationTask, OperationVm, Operations, Rebalance, Restore, RestoreStep,
+    OperationFailure, OperationSteps, OperationVm, Operations, Rebalance, Restore, RestoreStep,
     Takeover,
 };
 pub use placement::{Fit, NodeVerdict, RefusalReason, Resource, Verdict};
 pub use point::{
     Attachment, AttachmentChange, AttachmentSource, Backup, BackupFailure, BackupTarget,
-    Consistency, EndedJob, GuestAttachments, GuestStart, Job, JobResult, JobTask, LastBackup,
+    Consistency, EndedJob, GuestAttachments, GuestStart, Job, JobKind, JobResult, LastBackup,
     Point, PointLogin, PointVolume, Points, Pruning, RestoreSource, Snapshot, SnapshotName,
     Verification, VmPoints,
 };
 pub use pool::{DiskLocation, Pool, PoolChange, PoolDefinition, PoolStatus, Pools};
 pub use project::{PortRange, Project, ProjectImage, ProjectUse};
 pub use reconcile::{
-    Action, Ages, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan,
-    reconcile,
+    AgentStep, AgentStepKind, Ages, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need,
+    Plan, reconcile,
 };
 pub use refusal::Refusal;
 pub use rejection::Rejection;
@@ -176,4 +177,15 @@ pub use vm::{VmOptions, VmSpec};
 pub use {
     event::{AuditOperation as Deed, EventKind as Happening},
     member::LogStatus as Standing,
+};
+
+// Names of releases up to 0.4.0.
+#[doc(hidden)]
+pub use {
+    AgentStep as Action, AgentStepKind as Order, DiskStep as DiskDuty, EndedMigration as EndedMove,
+    GuardRequest as GuardOrder, JobKind as JobTask, MigrationChange as MoveChange,
+    MigrationEvent as MoveEvent, MigrationEventKind as MoveEventKind, MigrationKind as MoveKind,
+    MigrationMode as MoveMode, MigrationStage as MoveStage, MigrationStep as MoveStep,
+    Migrations as Moves, OperationSteps as OperationTask, PlannedFailover as Move,
+    PlannedMigration as PlannedMove, VmRequest as VmOrder,
 };

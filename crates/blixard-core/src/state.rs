@@ -21,7 +21,7 @@ use crate::host::Runs;
 use crate::image::{BootRecord, Image, Prefetch, Starts};
 use crate::lease::Availability;
 use crate::login::Logins;
-use crate::migration::Moves;
+use crate::migration::Migrations;
 use crate::network::{Lans, PrivateNetwork};
 use crate::notification::Notifications;
 use crate::operation::Operations;
@@ -120,7 +120,7 @@ pub struct State {
     pub lans: Lans,
     /// Moves, cordons and suspended guests.
     #[serde(skip)]
-    pub moves: Moves,
+    pub moves: Migrations,
     /// Names of the nodes' hosts.
     #[serde(skip)]
     pub host_names: BTreeMap<NodeId, String>,

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{
-    Action, Actor, Ages, Change, Command, DiskId, ImageId, LocalImage, LocalView, LocalVm,
-    LocalVmState, Order, UnixMs, VmId, reconcile,
+    Actor, AgentStep, AgentStepKind, Ages, Change, Command, DiskId, ImageId, LocalImage, LocalView,
+    LocalVm, LocalVmState, UnixMs, VmId, reconcile,
 };
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
@@ -59,7 +59,7 @@ pub(crate) fn wipe(world: &World, number: u64) {
 /// Work in progress of the node's process, lost when the process dies.
 #[derive(Default)]
 struct AgentState {
-    orders: BTreeMap<VmId, Order>,
+    orders: BTreeMap<VmId, AgentStepKind>,
     /// Fetches in progress, with the reason for each.
     fetches: BTreeMap<ImageId, LocalImage>,
     /// Copies that this node is giving up.
@@ -80,7 +80,7 @@ pub(crate) async fn run(world: Arc<World>, raft: Raft, number: u64) {
         let mut reports = Vec::new();
         for action in plan.actions {
             match action {
-                Action::Propose(change) => reports.push(change),
+                AgentStep::Propose(change) => reports.push(change),
                 action => carry_out(&world, number, &agent_state, action),
             }
         }
@@ -188,7 +188,7 @@ fn release_copy(
         let is_launching = agent_state
             .orders
             .values()
-            .any(|order| *order == Order::Launch);
+            .any(|order| *order == AgentStepKind::Launch);
         // A report in progress could say that the copy is here after it was given up. Other nodes would then count on
         // it.
         if is_launching || agent_state.is_reporting || !agent_state.leaving.insert(image) {
@@ -230,10 +230,10 @@ fn carry_out(
     world: &Arc<World>,
     number: u64,
     agent_state: &Arc<Mutex<AgentState>>,
-    action: Action,
+    action: AgentStep,
 ) {
     let takes = world.rng.millis(2, 200);
-    let order = |vm: VmId, order: Order, act: Act| {
+    let order = |vm: VmId, order: AgentStepKind, act: Act| {
         lock(agent_state).orders.insert(vm, order);
         let world = world.clone();
         let agent_state = agent_state.clone();
@@ -244,9 +244,9 @@ fn carry_out(
         }));
     };
     match action {
-        Action::FetchImage { image, .. } | Action::Prefetch { image } => {
+        AgentStep::FetchImage { image, .. } | AgentStep::Prefetch { image } => {
             let fetching = match action {
-                Action::FetchImage { need, .. } => LocalImage::Fetching {
+                AgentStep::FetchImage { need, .. } => LocalImage::Fetching {
                     need: Some(need),
                     failure: None,
                 },
@@ -265,7 +265,7 @@ fn carry_out(
             }));
         }
         // The fetch continues: the image may arrive in spite of the cancellation.
-        Action::CancelFetch { image } => {
+        AgentStep::CancelFetch { image } => {
             if let Some(fetching) = lock(agent_state).fetches.get_mut(&image) {
                 *fetching = LocalImage::Fetching {
                     need: None,
@@ -273,12 +273,12 @@ fn carry_out(
                 };
             }
         }
-        Action::DropImage { image } => {
+        AgentStep::DropImage { image } => {
             world.with_host(number, |host| host.guests.images.remove(&image));
         }
         // The release of a copy comes first. The next reconciliation checks whether the vm can still be launched.
-        Action::Launch { .. } if !lock(agent_state).leaving.is_empty() => {}
-        Action::Launch {
+        AgentStep::Launch { .. } if !lock(agent_state).leaving.is_empty() => {}
+        AgentStep::Launch {
             vm,
             epoch,
             run,
@@ -290,7 +290,7 @@ fn carry_out(
             let protection = world.raft_of(number).and_then(|(raft, _)| protection(raft));
             order(
                 vm,
-                Order::Launch,
+                AgentStepKind::Launch,
                 Box::new(move |world| {
                     let state = LocalVmState::Running {
                         stopping: false,
@@ -317,24 +317,24 @@ fn carry_out(
                 }),
             );
         }
-        Action::Stop { vm, .. } => stop(world, number, vm),
-        Action::Kill { vm } => order(
+        AgentStep::Stop { vm, .. } => stop(world, number, vm),
+        AgentStep::Kill { vm } => order(
             vm,
-            Order::Kill,
+            AgentStepKind::Kill,
             Box::new(move |world| {
                 end_guest(world, number, vm, None, "killed", wall_clock());
             }),
         ),
-        Action::Remove { vm } => order(
+        AgentStep::Remove { vm } => order(
             vm,
-            Order::Remove,
+            AgentStepKind::Remove,
             Box::new(move |world| {
                 world.with_oracle(|oracle| oracle.files_removed(id(number), vm));
                 world.with_host(number, |host| host.guests.vms.remove(&vm));
             }),
         ),
         // No vm in the simulator is lazy, and a cancelled prefetch may still complete.
-        Action::CancelPrefetch { .. } | Action::Settle { .. } | Action::Propose(_) => {}
+        AgentStep::CancelPrefetch { .. } | AgentStep::Settle { .. } | AgentStep::Propose(_) => {}
     }
 }
 

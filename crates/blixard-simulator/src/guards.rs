@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{
-    Enforcer, GuardOrder, GuardStep, Halted, HolderId, LocalVmState, Placement, VmId,
+    Enforcer, GuardRequest, GuardStep, Halted, HolderId, LocalVmState, Placement, VmId,
 };
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
@@ -105,7 +105,7 @@ pub(crate) fn executes(world: &World, vm: VmId, at: Placement) -> bool {
 }
 
 /// Gives an order to a guard. Returns true if it was carried out.
-pub(crate) fn give(world: &World, number: u64, vm: VmId, order: GuardOrder) -> bool {
+pub(crate) fn give(world: &World, number: u64, vm: VmId, order: GuardRequest) -> bool {
     let now_ms = world.with_host(number, |host| host.hardware.boot_ms());
     world.with_fleet(
         |Fleet {
@@ -123,10 +123,10 @@ pub(crate) fn give(world: &World, number: u64, vm: VmId, order: GuardOrder) -> b
             }
             guard.read_permit(host);
             let is_done = match order {
-                GuardOrder::Enforce(at, number) => {
+                GuardRequest::Enforce(at, number) => {
                     at.epoch == guard.guest.epoch && guard.enforcer.enforce(number, now_ms)
                 }
-                GuardOrder::Release(number) => {
+                GuardRequest::Release(number) => {
                     guard.enforcer.release(number);
                     true
                 }

@@ -13,7 +13,7 @@ use blixard_agent::pools::{NodePools, SNAPSHOTS_FOLDER};
 use blixard_agent::stamps::Stamps;
 use blixard_agent::transfers::Transfers;
 use blixard_agent::trash::Trash;
-use blixard_api::MoveProgress;
+use blixard_api::MigrationProgress;
 use blixard_blobs::Images;
 use blixard_consensus::Raft;
 use blixard_consensus::runner::{DiskLock, HeldLocks};
@@ -57,7 +57,7 @@ pub enum Activity {
         bytes_total: u64,
     },
     /// It brings a VM to this node.
-    Arriving(MoveProgress),
+    Arriving(MigrationProgress),
 }
 
 /// Parts of the node that the work on disks needs.

@@ -42,8 +42,8 @@ use std::io;
 use std::sync::Arc;
 
 use blixard_consensus::runner::Repeat;
-use blixard_core::steps::NodeTask;
-use blixard_core::{DiskDuty, DiskId, OperationId, State, VmId};
+use blixard_core::steps::NodeStep;
+use blixard_core::{DiskId, DiskStep, OperationId, State, VmId};
 use blixard_runtime::tasks;
 use blixard_transport::Handler;
 
@@ -51,7 +51,7 @@ pub use attachments::Attachments;
 use context::Context;
 pub use context::{Activity, Runner, StorageServices};
 pub use failure::driver_error;
-use moves::Moves;
+use moves::Migrations;
 pub use points::{PointWorker, pacing};
 pub use pools::PoolWorker;
 pub use queries::Queries;
@@ -75,7 +75,7 @@ pub struct Storage {
     pub queries: Queries,
     copier: ReplicaCopier,
     receivers: Receivers,
-    moves: Moves,
+    moves: Migrations,
 }
 
 impl Storage {
@@ -90,7 +90,7 @@ impl Storage {
             attachments: Attachments::new(context.clone(), sockets),
             pools: PoolWorker::new(context.clone()),
             queries: Queries::new(context.clone(), receivers.clone()),
-            moves: Moves::new(context.clone(), copier.clone()),
+            moves: Migrations::new(context.clone(), copier.clone()),
             copier,
             receivers,
             context,
@@ -121,7 +121,7 @@ impl Storage {
     }
 
     /// Returns all tasks of this node.
-    pub fn tasks(&self, state: &State) -> BTreeSet<NodeTask> {
+    pub fn tasks(&self, state: &State) -> BTreeSet<NodeStep> {
         self.receivers.forget_others(state);
         let mut tasks = state.tasks_of(self.context.me);
         tasks.extend(self.moves.tasks(state));
@@ -156,18 +156,18 @@ impl Storage {
     }
 
     /// Makes an attempt at the work on a volume or replica, after this number of failed ones.
-    pub async fn attempt_duty(&self, duty: DiskDuty, failures: u32) -> io::Result<Repeat> {
+    pub async fn attempt_duty(&self, duty: DiskStep, failures: u32) -> io::Result<Repeat> {
         let context = &self.context;
         let report = match duty {
-            DiskDuty::Replicate(group) => return self.copier.update(group).await,
-            DiskDuty::Watch(group) => match self.receivers.watch(group).await {},
-            DiskDuty::Create(volume) => volumes::create(context, volume).await?,
-            DiskDuty::Release(volume, vm) => volumes::release(context, volume, vm).await?,
-            DiskDuty::Promote(group) => promote::attempt(context, group, failures).await?,
-            DiskDuty::Delete(disk) => discard::delete(context, disk).await?,
-            DiskDuty::Salvage(id) => salvage::salvage(context, id, failures).await?,
-            DiskDuty::Collect(id) => collect::collect(context, &self.points, id).await?,
-            DiskDuty::Vacate(id) => {
+            DiskStep::Replicate(group) => return self.copier.update(group).await,
+            DiskStep::Watch(group) => match self.receivers.watch(group).await {},
+            DiskStep::Create(volume) => volumes::create(context, volume).await?,
+            DiskStep::Release(volume, vm) => volumes::release(context, volume, vm).await?,
+            DiskStep::Promote(group) => promote::attempt(context, group, failures).await?,
+            DiskStep::Delete(disk) => discard::delete(context, disk).await?,
+            DiskStep::Salvage(id) => salvage::salvage(context, id, failures).await?,
+            DiskStep::Collect(id) => collect::collect(context, &self.points, id).await?,
+            DiskStep::Vacate(id) => {
                 salvage::vacate(context, id).await?;
                 None
             }

@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use blixard_agent::trash::Item;
-use blixard_api::{MoveProgress, TrashEntry};
+use blixard_api::{MigrationProgress, TrashEntry};
 use blixard_core::copies::FoundCopy;
-use blixard_core::steps::NodeTask;
+use blixard_core::steps::NodeStep;
 use blixard_core::{CopyAge, DiskId, EntryId, NodeId, RunHardware, VmId};
 use blixard_hypervisor::Place;
 
@@ -73,14 +73,14 @@ impl Queries {
         vm: VmId,
         node: NodeId,
         limit: Duration,
-    ) -> io::Result<MoveProgress> {
+    ) -> io::Result<MigrationProgress> {
         if node != self.context.me {
             let request = Request::Arrival { vm };
             return self.context.peers.ask(node, &request, limit).await;
         }
-        Ok(match self.context.runner.activity(NodeTask::Moves(vm)) {
+        Ok(match self.context.runner.activity(NodeStep::Moves(vm)) {
             Some(Activity::Arriving(progress)) => progress,
-            _ => MoveProgress::default(),
+            _ => MigrationProgress::default(),
         })
     }
 

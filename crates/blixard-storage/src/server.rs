@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::steps::NodeTask;
-use blixard_core::{DiskDuty, DiskId, EndpointId, NodeId, State};
+use blixard_core::steps::NodeStep;
+use blixard_core::{DiskId, DiskStep, EndpointId, NodeId, State};
 use blixard_runtime::tasks;
 use blixard_transport::Connection;
 use tokio::task::JoinSet;
@@ -146,7 +146,7 @@ impl Server {
         if context.raft.read(source_of) == Some(asking) {
             context
                 .runner
-                .hurry(NodeTask::Disk(DiskDuty::Replicate(group)));
+                .hurry(NodeStep::Disk(DiskStep::Replicate(group)));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Facts about a VM for code that reads or replaces its disk.
 
 use blixard_core::stamp::StampReport;
-use blixard_core::{DiskId, ImageId, Manifest, Order, Stamp, State, VmId};
+use blixard_core::{AgentStepKind, DiskId, ImageId, Manifest, Stamp, State, VmId};
 use blixard_hypervisor::{BaseDisk, Launch, VmState};
 use blixard_runtime::tasks;
 
@@ -168,6 +168,9 @@ impl Agent {
             .orders
             .get(&vm)
             .map(|running| running.order);
-        matches!(order, Some(Order::Launch | Order::Kill | Order::Remove))
+        matches!(
+            order,
+            Some(AgentStepKind::Launch | AgentStepKind::Kill | AgentStepKind::Remove)
+        )
     }
 }

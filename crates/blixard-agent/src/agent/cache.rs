@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use blixard_core::{Cached, Change, Image, ImageId, LocalImage, LocalView, Manifest, UnixMs, VmId};
 
 use super::Agent;
-use super::execute::RunningOrder;
+use super::execute::RunningStep;
 use crate::transfers::{Priority, TransferState, TransferStatus};
 use blixard_blobs::{NoRoom, Usage};
 use blixard_runtime::{clock, tasks};
@@ -300,7 +300,7 @@ impl Agent {
     /// Registers a launch, which protects the vm's image from eviction. Returns false when the image is being evicted,
     /// or when this node starts no more guests. Counts in the metrics whether the image was present or had to be
     /// fetched.
-    pub(super) fn register_launch(&self, vm: VmId, launch: RunningOrder) -> bool {
+    pub(super) fn register_launch(&self, vm: VmId, launch: RunningStep) -> bool {
         let image = self
             .inner
             .raft

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_api::TrashReason;
-use blixard_core::{Action, Actor, Change, Command, ImageId, Need, Order, VmId};
+use blixard_core::{Actor, AgentStep, AgentStepKind, Change, Command, ImageId, Need, VmId};
 use blixard_hypervisor::LaunchError;
 use tracing::{Instrument, info_span};
 
@@ -24,20 +24,20 @@ const REPORTS_AT_ONCE: usize = 256;
 
 /// Order in progress. For a launch, `launching` holds epoch, run and restarts.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RunningOrder {
-    pub(super) order: Order,
+pub(super) struct RunningStep {
+    pub(super) order: AgentStepKind,
     pub(super) launching: Option<(u64, u64, u32)>,
 }
 
 /// Returns the metric label of an order.
-fn metric_label(order: Order) -> &'static str {
+fn metric_label(order: AgentStepKind) -> &'static str {
     match order {
-        Order::Prepare => "prepare",
-        Order::Launch => "launch",
-        Order::Stop => "stop",
-        Order::Kill => "kill",
-        Order::Remove => "remove",
-        Order::Settle => "settle",
+        AgentStepKind::Prepare => "prepare",
+        AgentStepKind::Launch => "launch",
+        AgentStepKind::Stop => "stop",
+        AgentStepKind::Kill => "kill",
+        AgentStepKind::Remove => "remove",
+        AgentStepKind::Settle => "settle",
     }
 }
 
@@ -55,14 +55,14 @@ fn may_pass(error: &anyhow::Error) -> bool {
 
 impl Agent {
     /// Executes the actions of a plan. Slow actions run in the background.
-    pub(super) async fn execute(&self, actions: Vec<Action>) {
+    pub(super) async fn execute(&self, actions: Vec<AgentStep>) {
         self.agent_state()
             .last_orders
             .retain(|_, (_, at)| at.elapsed() < ORDER_RETRY_WAIT);
         let mut reports = Vec::new();
         for action in actions {
             match action {
-                Action::FetchImage { image, need } => {
+                AgentStep::FetchImage { image, need } => {
                     let priority = match need {
                         Need::Copy => Priority::Copy,
                         Need::Vm => Priority::Vm,
@@ -73,22 +73,22 @@ impl Agent {
                     }
                     self.fetch(image, priority).await;
                 }
-                Action::CancelFetch { image } => self.cancel_fetch(image).await,
-                Action::Prefetch { image } => self.prefetch(image).await,
-                Action::CancelPrefetch { image } => self.end_prefetch(image).await,
-                Action::DropImage { image } => self.drop_unknown(image).await,
-                Action::Launch {
+                AgentStep::CancelFetch { image } => self.cancel_fetch(image).await,
+                AgentStep::Prefetch { image } => self.prefetch(image).await,
+                AgentStep::CancelPrefetch { image } => self.end_prefetch(image).await,
+                AgentStep::DropImage { image } => self.drop_unknown(image).await,
+                AgentStep::Launch {
                     vm,
                     epoch,
                     run,
                     restarts,
                 } => self.launch(vm, epoch, run, restarts),
-                Action::Settle { vm } => self.settle(vm),
-                Action::Stop { vm, timeout_ms } => {
+                AgentStep::Settle { vm } => self.settle(vm),
+                AgentStep::Stop { vm, timeout_ms } => {
                     let raft = &self.inner.raft;
                     let suspended_run = raft.read(|state| state.moves.suspended.get(&vm).copied());
                     let timeout = Duration::from_millis(timeout_ms);
-                    self.order(vm, Order::Stop, None, async move |agent| {
+                    self.order(vm, AgentStepKind::Stop, None, async move |agent| {
                         if let Some(run) = suspended_run
                             && !agent.has_resumed(vm, run).await
                         {
@@ -100,20 +100,24 @@ impl Agent {
                             .await?)
                     });
                 }
-                Action::Kill { vm } => self.order(vm, Order::Kill, None, async move |agent| {
-                    tracing::info!(%vm, "killing a vm");
-                    Ok(agent
-                        .blocking(move |driver| driver.kill(&vm.to_string()))
-                        .await?)
-                }),
-                Action::Remove { vm } => self.order(vm, Order::Remove, None, async move |agent| {
-                    tracing::info!(%vm, "removing all files of a vm");
-                    agent.agent_state().launch_failures.remove(&vm);
-                    let trash = agent.inner.trash.clone();
-                    let discard = move || trash.discard_vm(vm, TrashReason::Deleted);
-                    Ok(blixard_runtime::tasks::blocking(discard).await??)
-                }),
-                Action::Propose(change) => reports.push(change),
+                AgentStep::Kill { vm } => {
+                    self.order(vm, AgentStepKind::Kill, None, async move |agent| {
+                        tracing::info!(%vm, "killing a vm");
+                        Ok(agent
+                            .blocking(move |driver| driver.kill(&vm.to_string()))
+                            .await?)
+                    })
+                }
+                AgentStep::Remove { vm } => {
+                    self.order(vm, AgentStepKind::Remove, None, async move |agent| {
+                        tracing::info!(%vm, "removing all files of a vm");
+                        agent.agent_state().launch_failures.remove(&vm);
+                        let trash = agent.inner.trash.clone();
+                        let discard = move || trash.discard_vm(vm, TrashReason::Deleted);
+                        Ok(blixard_runtime::tasks::blocking(discard).await??)
+                    })
+                }
+                AgentStep::Propose(change) => reports.push(change),
             }
         }
         self.report(reports);
@@ -124,7 +128,7 @@ impl Agent {
     pub(super) fn order<F, Fut>(
         &self,
         vm: VmId,
-        order: Order,
+        order: AgentStepKind,
         launching: Option<(u64, u64, u32)>,
         action: F,
     ) where
@@ -136,7 +140,7 @@ impl Agent {
         }
         self.agent_state()
             .orders
-            .insert(vm, RunningOrder { order, launching });
+            .insert(vm, RunningStep { order, launching });
         let task = tasks::spawn(action(self.clone()));
         let agent = self.clone();
         tasks::spawn(async move {
@@ -183,7 +187,7 @@ impl Agent {
             }
             match order {
                 // The server of the guest's image can end too.
-                Order::Settle => agent.wake(),
+                AgentStepKind::Settle => agent.wake(),
                 _ => agent.wake_for([vm]),
             }
         });
@@ -222,14 +226,14 @@ impl Agent {
         let launching = Some((epoch, run, restarts));
         if !self.register_launch(
             vm,
-            RunningOrder {
-                order: Order::Launch,
+            RunningStep {
+                order: AgentStepKind::Launch,
                 launching,
             },
         ) {
             return;
         }
-        self.order(vm, Order::Launch, launching, move |agent| {
+        self.order(vm, AgentStepKind::Launch, launching, move |agent| {
             async move { action(agent).await }.instrument(span)
         });
     }
@@ -359,11 +363,11 @@ impl Agent {
 impl AgentState {
     /// Records an order and returns true, unless it repeats the vm's last order too early. Launches may always be
     /// repeated, because the plan delays them.
-    fn may_order(&mut self, vm: VmId, order: Order, now: Instant) -> bool {
-        let is_repeated = |(last, at): &(Order, Instant)| {
+    fn may_order(&mut self, vm: VmId, order: AgentStepKind, now: Instant) -> bool {
+        let is_repeated = |(last, at): &(AgentStepKind, Instant)| {
             *last == order && now.duration_since(*at) < ORDER_RETRY_WAIT
         };
-        if order != Order::Launch && self.last_orders.get(&vm).is_some_and(is_repeated) {
+        if order != AgentStepKind::Launch && self.last_orders.get(&vm).is_some_and(is_repeated) {
             return false;
         }
         self.last_orders.insert(vm, (order, now));
@@ -409,13 +413,13 @@ mod tests {
         let vm = VmId([1; 16]);
         let mut started = Vec::new();
         for order in [
-            Order::Stop,
-            Order::Stop,
-            Order::Kill,
-            Order::Kill,
-            Order::Launch,
-            Order::Launch,
-            Order::Kill,
+            AgentStepKind::Stop,
+            AgentStepKind::Stop,
+            AgentStepKind::Kill,
+            AgentStepKind::Kill,
+            AgentStepKind::Launch,
+            AgentStepKind::Launch,
+            AgentStepKind::Kill,
         ] {
             agent.order(vm, order, None, |_| {
                 started.push(order);
@@ -425,18 +429,18 @@ mod tests {
         assert_eq!(
             started,
             [
-                Order::Stop,
-                Order::Kill,
-                Order::Launch,
-                Order::Launch,
-                Order::Kill
+                AgentStepKind::Stop,
+                AgentStepKind::Kill,
+                AgentStepKind::Launch,
+                AgentStepKind::Launch,
+                AgentStepKind::Kill
             ]
         );
-        assert!(
-            agent
-                .agent_state()
-                .may_order(vm, Order::Kill, Instant::now() + ORDER_RETRY_WAIT)
-        );
+        assert!(agent.agent_state().may_order(
+            vm,
+            AgentStepKind::Kill,
+            Instant::now() + ORDER_RETRY_WAIT
+        ));
     }
 
     #[test]

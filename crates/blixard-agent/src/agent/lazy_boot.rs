@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use blixard_core::{
-    BootRecord, ImageId, LocalView, LocalVmState, Manifest, NodeId, Order, Power, State, VmId,
+    AgentStepKind, BootRecord, ImageId, LocalView, LocalVmState, Manifest, NodeId, Power, State,
+    VmId,
 };
 
 use super::Agent;
@@ -200,7 +201,7 @@ impl Agent {
             return;
         }
         self.agent_state().settled.insert(vm, Instant::now());
-        self.order(vm, Order::Settle, None, async move |agent| {
+        self.order(vm, AgentStepKind::Settle, None, async move |agent| {
             agent
                 .blocking(move |driver| driver.settle(&vm.to_string()))
                 .await?;

@@ -36,8 +36,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::{
-    Actor, Ages, Change, Command, ConsensusError, ImageId, Manifest, NodeId, Note, Order, Outcome,
-    UnixMs, VmId,
+    Actor, AgentStepKind, Ages, Change, Command, ConsensusError, ImageId, Manifest, NodeId, Note,
+    Outcome, UnixMs, VmId,
 };
 use blixard_hypervisor::{
     ConsoleError, LogChunk, LogError, LogPosition, LogSpan, ObservedVm, PermitFile, VmDriver,
@@ -101,9 +101,9 @@ struct AgentState {
     has_stopped_launches: bool,
     /// What the next round has to look at, apart from the changes in the log.
     changes: rounds::Changes,
-    orders: BTreeMap<VmId, execute::RunningOrder>,
+    orders: BTreeMap<VmId, execute::RunningStep>,
     /// Last order to each vm, with its time. Old ones are removed.
-    last_orders: BTreeMap<VmId, (Order, Instant)>,
+    last_orders: BTreeMap<VmId, (AgentStepKind, Instant)>,
     launch_failures: BTreeMap<VmId, observe::LaunchFailure>,
     /// Images that are being imported or pulled here, with the number of these operations.
     importing: BTreeMap<ImageId, usize>,
@@ -244,7 +244,7 @@ impl Agent {
             .agent_state()
             .orders
             .values()
-            .any(|order| order.order == Order::Launch)
+            .any(|order| order.order == AgentStepKind::Launch)
         {
             tokio::time::sleep(ROUND_WAIT_MIN).await;
         }
@@ -398,9 +398,12 @@ mod tests {
         let first = VmId([1; 16]);
         let second = VmId([2; 16]);
         let (start, started) = oneshot::channel::<()>();
-        agent.order(first, Order::Launch, Some((1, 1, 0)), async move |_| {
-            Ok(started.await?)
-        });
+        agent.order(
+            first,
+            AgentStepKind::Launch,
+            Some((1, 1, 0)),
+            async move |_| Ok(started.await?),
+        );
         let stopping = tokio::spawn({
             let agent = agent.clone();
             async move { agent.stop_launches().await }
@@ -408,8 +411,8 @@ mod tests {
         while !agent.agent_state().has_stopped_launches {
             tokio::task::yield_now().await;
         }
-        let launch = execute::RunningOrder {
-            order: Order::Launch,
+        let launch = execute::RunningStep {
+            order: AgentStepKind::Launch,
             launching: Some((1, 1, 0)),
         };
         assert!(!agent.register_launch(second, launch));

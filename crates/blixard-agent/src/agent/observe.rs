@@ -67,7 +67,7 @@ fn existing_disks(driver: &dyn VmDriver, vms: Vec<VmId>) -> BTreeSet<DiskId> {
 fn local_state(state: VmState, stopping_since: UnixMs) -> LocalVmState {
     match state {
         VmState::Starting => LocalVmState::Busy {
-            what: blixard_core::Order::Launch,
+            what: blixard_core::AgentStepKind::Launch,
         },
         VmState::Running(running) if running.stopping => LocalVmState::Running {
             stopping: true,

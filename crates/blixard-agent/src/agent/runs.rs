@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::Context;
 use blixard_core::limits::EVENT_REASON_BYTES_MAX;
 use blixard_core::{
-    Change, DiskId, FeatureLevel, Migration, MoveChange, NodeId, OnHostShutdown, RunReport, State,
-    VmId, WorkloadHealth,
+    Change, DiskId, FeatureLevel, Migration, MigrationChange, NodeId, OnHostShutdown, RunReport,
+    State, VmId, WorkloadHealth,
 };
 use blixard_hypervisor::Launch;
 
@@ -192,7 +192,7 @@ impl Agent {
 
         let reason = error.to_string().replace(char::is_control, " ");
         let reason = reason[..reason.floor_char_boundary(EVENT_REASON_BYTES_MAX)].to_owned();
-        let change = Change::Move(MoveChange::NotSuspended(vm, run, reason));
+        let change = Change::Move(MigrationChange::NotSuspended(vm, run, reason));
         // A rejection means that a user has stopped the VM meanwhile. Without an answer, the order is repeated.
         let _ = self.propose(change).await?;
         Err(error.into())

@@ -1,20 +1,26 @@
 //! Requests about moves, suspended guests and cordons. [`ClientError`] describes the errors of all of them.
 
-use blixard_core::{NodeId, PlannedMove, VmName};
+use blixard_core::{NodeId, PlannedMigration, VmName};
 use http::Method;
 
 use super::{Client, ClientError};
-use crate::views::{CordonView, DrainView, Migrate, MovePlan, MoveView, PutCordon, VmView};
+use crate::views::{
+    CordonView, DrainView, Migrate, MigrationPlan, MigrationView, PutCordon, VmView,
+};
 
 impl Client {
     /// Begins to move a VM to another node.
-    pub async fn migrate(&self, name: &VmName, request: &Migrate) -> Result<MovePlan, ClientError> {
+    pub async fn migrate(
+        &self,
+        name: &VmName,
+        request: &Migrate,
+    ) -> Result<MigrationPlan, ClientError> {
         self.call(Method::POST, &format!("/v1/vms/{name}/move"), Some(request))
             .await
     }
 
     /// Returns the progress of a VM's move, and the result of its last one.
-    pub async fn vm_move(&self, name: &VmName) -> Result<MoveView, ClientError> {
+    pub async fn vm_move(&self, name: &VmName) -> Result<MigrationView, ClientError> {
         self.get(&format!("/v1/vms/{name}/move")).await
     }
 
@@ -70,7 +76,7 @@ impl Client {
     }
 
     /// Returns the moves that would restore placement rules, and even out the load.
-    pub async fn rebalancing(&self) -> Result<Vec<PlannedMove>, ClientError> {
+    pub async fn rebalancing(&self) -> Result<Vec<PlannedMigration>, ClientError> {
         self.get("/v1/cluster/rebalance").await
     }
 }

@@ -1,6 +1,6 @@
 //! Moves of VMs, cordons and drains.
 
-use blixard_core::{EndedMove, MoveMode, NodeId, PlannedMove, PointId};
+use blixard_core::{EndedMigration, MigrationMode, NodeId, PlannedMigration, PointId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,8 @@ pub struct Migrate {
 /// A move that has begun, or would.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct MovePlan {
+#[schemars(rename = "MovePlan")]
+pub struct MigrationPlan {
     /// Its id; `null` in a dry run.
     pub id: Option<PointId>,
     /// The old node.
@@ -28,7 +29,7 @@ pub struct MovePlan {
     /// The new node.
     pub to: NodeId,
     /// Way in which the VM moves.
-    pub mode: MoveMode,
+    pub mode: MigrationMode,
     /// Size of the disks of which the new node has no replica. Only what the guest has written is copied.
     pub disk_mib: u64,
     /// Expected pause of a live move, for a guest that is not busy.
@@ -40,13 +41,14 @@ pub struct MovePlan {
 /// Moves of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct MoveView {
+#[schemars(rename = "MoveView")]
+pub struct MigrationView {
     /// Id of the move in progress.
     pub active: Option<PointId>,
     /// Its progress; `null` also if its new node does not answer.
-    pub progress: Option<MoveProgress>,
+    pub progress: Option<MigrationProgress>,
     /// The last move that has ended.
-    pub ended: Option<EndedMove>,
+    pub ended: Option<EndedMigration>,
     /// True while the old node of that move still has the VM's folder.
     pub is_vacating: bool,
 }
@@ -55,9 +57,10 @@ pub struct MoveView {
 #[derive(Debug, Clone, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
-pub struct MoveProgress {
+#[schemars(rename = "MoveProgress")]
+pub struct MigrationProgress {
     /// What the new node does.
-    pub activity: MoveActivity,
+    pub activity: MigrationActivity,
     /// Bytes of that work that are done.
     pub bytes_done: u64,
     /// Bytes of that work; 0 if they are not known.
@@ -70,7 +73,8 @@ pub struct MoveProgress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum MoveActivity {
+#[schemars(rename = "MoveActivity")]
+pub enum MigrationActivity {
     /// It fetches the image.
     Image,
     /// It copies disks and snapshots.
@@ -105,7 +109,7 @@ pub struct DrainView {
     /// True if the node is being drained.
     pub is_draining: bool,
     /// The moves, and what cannot move.
-    pub moves: Vec<PlannedMove>,
+    pub moves: Vec<PlannedMigration>,
     /// The operation of the node's last drain; `null` below feature level 4.
     #[serde(default)]
     pub operation: Option<blixard_core::OperationId>,
@@ -128,9 +132,9 @@ impl CordonView {
     }
 }
 
-impl MovePlan {
+impl MigrationPlan {
     /// Describes a move that has not begun.
-    pub fn new(from: NodeId, to: NodeId, mode: MoveMode) -> Self {
+    pub fn new(from: NodeId, to: NodeId, mode: MigrationMode) -> Self {
         Self {
             id: None,
             from,

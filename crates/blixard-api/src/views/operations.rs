@@ -312,18 +312,20 @@ impl OperationProgress {
     }
 
     /// Describes a move from the answer of its new node.
-    pub fn of_move(to: NodeId, answer: Option<super::MoveProgress>) -> Self {
-        use super::MoveActivity;
+    pub fn of_move(to: NodeId, answer: Option<super::MigrationProgress>) -> Self {
+        use super::MigrationActivity;
 
         let Some(answer) = answer else {
             return Self::new(format!("node {to} does not answer"));
         };
         let step = match answer.activity {
-            MoveActivity::Image => "the new node fetches its image",
-            MoveActivity::Shutdown => "the guest shuts down",
-            MoveActivity::Disks => "copying its disks",
-            MoveActivity::Memory => "copying its memory",
-            MoveActivity::Switchover | MoveActivity::Unknown => "the new node takes it over",
+            MigrationActivity::Image => "the new node fetches its image",
+            MigrationActivity::Shutdown => "the guest shuts down",
+            MigrationActivity::Disks => "copying its disks",
+            MigrationActivity::Memory => "copying its memory",
+            MigrationActivity::Switchover | MigrationActivity::Unknown => {
+                "the new node takes it over"
+            }
         };
         Self {
             bytes_done: answer.bytes_done,
@@ -334,10 +336,10 @@ impl OperationProgress {
     }
 
     /// Describes a drain from what is left on its node.
-    pub fn of_drain(node: NodeId, left: &[blixard_core::PlannedMove]) -> Self {
+    pub fn of_drain(node: NodeId, left: &[blixard_core::PlannedMigration]) -> Self {
         /// Names that one text lists.
         const NAMES_MAX: usize = 5;
-        let names = |lines: Vec<&blixard_core::PlannedMove>| {
+        let names = |lines: Vec<&blixard_core::PlannedMigration>| {
             let shown = lines.iter().take(NAMES_MAX).map(|line| line.name.as_str());
             let more = if lines.len() > NAMES_MAX { ", ..." } else { "" };
             Vec::from_iter(shown).join(", ") + more
@@ -348,7 +350,7 @@ impl OperationProgress {
         if !active.is_empty() {
             progress.step += &format!("; moving: {active}");
         }
-        if !left.is_empty() && left.iter().all(blixard_core::PlannedMove::is_blocked) {
+        if !left.is_empty() && left.iter().all(blixard_core::PlannedMigration::is_blocked) {
             let staying = names(left.iter().collect());
             progress.obstacle = Some(format!(
                 "node {node} still has {staying}: see `blixard host drain {node} --dry-run`"

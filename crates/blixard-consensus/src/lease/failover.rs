@@ -173,7 +173,7 @@ where
         });
         let moves = moves
             .into_iter()
-            .filter_map(|planned| state.step_of_move(planned, now));
+            .filter_map(|planned| state.step_of_failover(planned, now));
         moves.chain(evictions).collect()
     });
     let writes = futures::stream::iter(changes).map(|change| write(raft, change));

@@ -11,9 +11,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::steps::{AwaitedFacts, NodeTask};
+use blixard_core::steps::{AwaitedFacts, NodeStep};
 use blixard_core::{
-    Actor, Change, Command, MoveChange, MoveStep, NodeId, OperationId, Outcome, State,
+    Actor, Change, Command, MigrationChange, MigrationStep, NodeId, OperationId, Outcome, State,
     StorageReport, VmId,
 };
 use blixard_runtime::backoff;
@@ -56,7 +56,7 @@ pub struct Runner<A, E: Environment = Real> {
 struct Shared<A> {
     started_at: Instant,
     locks: DiskLocks,
-    statuses: Mutex<BTreeMap<NodeTask, TaskStatus<A>>>,
+    statuses: Mutex<BTreeMap<NodeStep, TaskStatus<A>>>,
     has_local_change: Notify,
 }
 
@@ -91,7 +91,7 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
         }
     }
 
-    fn statuses(&self) -> MutexGuard<'_, BTreeMap<NodeTask, TaskStatus<A>>> {
+    fn statuses(&self) -> MutexGuard<'_, BTreeMap<NodeStep, TaskStatus<A>>> {
         self.shared.statuses.lock()
     }
 
@@ -99,12 +99,12 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
     /// Never returns.
     pub async fn run(
         self,
-        list: impl Fn(&State) -> BTreeSet<NodeTask>,
-        attempt: impl Fn(NodeTask, u32) -> Attempt + Clone + Send + Sync + 'static,
+        list: impl Fn(&State) -> BTreeSet<NodeStep>,
+        attempt: impl Fn(NodeStep, u32) -> Attempt + Clone + Send + Sync + 'static,
     ) {
         self.catch_up().await;
         let mut applied = self.raft.watch();
-        let mut running = BTreeMap::<NodeTask, TaskGuard>::new();
+        let mut running = BTreeMap::<NodeStep, TaskGuard>::new();
         loop {
             applied.notice();
             let tasks = self.raft.read(&list);
@@ -129,8 +129,8 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
     /// Gives a task its status, and returns its work.
     fn start(
         &self,
-        task: NodeTask,
-        attempt: impl Fn(NodeTask, u32) -> Attempt + Send + Sync + 'static,
+        task: NodeStep,
+        attempt: impl Fn(NodeStep, u32) -> Attempt + Send + Sync + 'static,
     ) -> BoxFuture<'static, ()> {
         let hurry = Arc::new(Notify::new());
         let status = TaskStatus {
@@ -146,8 +146,8 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
     /// it disappear.
     async fn repeat(
         self,
-        task: NodeTask,
-        attempt: impl Fn(NodeTask, u32) -> Attempt,
+        task: NodeStep,
+        attempt: impl Fn(NodeStep, u32) -> Attempt,
         hurry: Arc<Notify>,
     ) {
         let mut failures = 0;
@@ -179,7 +179,7 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
     }
 
     /// Stores the result of an attempt. It logs a failure once, and not at each retry.
-    fn record(&self, task: NodeTask, result: &io::Result<Repeat>) {
+    fn record(&self, task: NodeStep, result: &io::Result<Repeat>) {
         let failure = result.as_ref().err().map(ToString::to_string);
         let earlier = match self.statuses().get_mut(&task) {
             Some(status) => std::mem::replace(&mut status.failure, failure.clone()),
@@ -194,12 +194,12 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
         }
     }
 
-    fn awaited_facts(&self, task: NodeTask) -> Option<AwaitedFacts> {
+    fn awaited_facts(&self, task: NodeStep) -> Option<AwaitedFacts> {
         self.raft
             .read(|state| state.awaited_facts(task, self.node()))
     }
 
-    async fn await_change(&self, task: NodeTask, facts: Option<AwaitedFacts>) {
+    async fn await_change(&self, task: NodeStep, facts: Option<AwaitedFacts>) {
         if facts.is_none() {
             return std::future::pending().await;
         }
@@ -216,28 +216,28 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
     }
 
     /// Ends the present or next wait of a task.
-    pub fn hurry(&self, task: NodeTask) {
+    pub fn hurry(&self, task: NodeStep) {
         if let Some(status) = self.statuses().get(&task) {
             status.hurry.notify_one();
         }
     }
 
     /// Changes what a task is said to be doing.
-    pub fn show(&self, task: NodeTask, change: impl FnOnce(&mut Option<A>)) {
+    pub fn show(&self, task: NodeStep, change: impl FnOnce(&mut Option<A>)) {
         if let Some(status) = self.statuses().get_mut(&task) {
             change(&mut status.activity);
         }
     }
 
     /// Returns what a task is doing.
-    pub fn activity(&self, task: NodeTask) -> Option<A> {
+    pub fn activity(&self, task: NodeStep) -> Option<A> {
         self.statuses().get(&task)?.activity.clone()
     }
 
     /// Returns the tasks whose last attempt has failed, each with the error.
-    pub fn failures(&self) -> Vec<(NodeTask, String)> {
+    pub fn failures(&self) -> Vec<(NodeStep, String)> {
         let failure =
-            |(task, status): (&NodeTask, &TaskStatus<A>)| Some((*task, status.failure.clone()?));
+            |(task, status): (&NodeStep, &TaskStatus<A>)| Some((*task, status.failure.clone()?));
         self.statuses().iter().filter_map(failure).collect()
     }
 
@@ -294,8 +294,8 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
     }
 
     /// Proposes a step of a move until the cluster has answered.
-    pub async fn take_step(&self, vm: VmId, id: OperationId, step: MoveStep) -> Outcome {
-        let change = MoveChange::Step(vm, id.into(), step);
+    pub async fn take_step(&self, vm: VmId, id: OperationId, step: MigrationStep) -> Outcome {
+        let change = MigrationChange::Step(vm, id.into(), step);
         self.insist(Change::Move(change)).await
     }
 

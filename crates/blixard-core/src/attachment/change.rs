@@ -4,7 +4,7 @@ use super::refusal::AttachmentRefusal;
 use crate::cluster::FeatureLevel;
 use crate::limits::{self, ATTACHMENTS_PER_VM_MAX, Checked, VOLUMES_PER_VM_MAX, check_limit};
 use crate::point::{
-    Attachment, AttachmentChange, AttachmentSource, GuestAttachments, GuestStart, JobTask,
+    Attachment, AttachmentChange, AttachmentSource, GuestAttachments, GuestStart, JobKind,
 };
 use crate::vm::{OnHostShutdown, Vm};
 use crate::{Answer, Outcome, PointId, Rejection, State, VmId};
@@ -111,7 +111,7 @@ fn check_readable(state: &State, vm: &Vm, attachment: &Attachment) -> Checked {
             state.check_target_in(vm.name.project(), target)?;
             state.target(target)?;
 
-            let deletion = JobTask::DeleteBackup(target.clone(), attachment.id);
+            let deletion = JobKind::DeleteBackup(target.clone(), attachment.id);
             let mut jobs = state.points.vms.values().flat_map(|points| &points.jobs);
             if state.level >= FeatureLevel::FIFTH && jobs.any(|job| job.task == deletion) {
                 return Err(AttachmentRefusal::BackupIsBeingDeleted {

@@ -3,7 +3,7 @@
 use super::refusal::BackupRefusal;
 use crate::cluster::FeatureLevel;
 use crate::limits::Checked;
-use crate::point::{JobTask, VmPoints};
+use crate::point::{JobKind, VmPoints};
 use crate::vm::{BackupPolicy, Schedule, Vm};
 use crate::{State, UnixMs, VmId};
 
@@ -68,7 +68,7 @@ impl VmPoints {
 
 impl State {
     /// Returns the backup or verification that a VM's policy asks for at this time, if it is neither done nor queued.
-    pub fn plan_backup(&self, vm: &Vm, now: UnixMs) -> Option<JobTask> {
+    pub fn plan_backup(&self, vm: &Vm, now: UnixMs) -> Option<JobKind> {
         let policy = &self.backup_policy(vm)?;
         let points = self.points_of(vm.id);
         let is_busy = points.is_restoring() || points.jobs.iter().any(|job| job.task.is_backup());
@@ -79,11 +79,11 @@ impl State {
 
         let target = policy.target.clone();
         if points.is_backup_due(policy, now) {
-            return Some(JobTask::ScheduledBackup(target));
+            return Some(JobKind::ScheduledBackup(target));
         }
         let is_verifying = points.jobs.iter().any(|job| job.task.is_verification());
         if !is_verifying && points.is_verification_due(policy, now) {
-            return Some(JobTask::VerifyBackups(target));
+            return Some(JobKind::VerifyBackups(target));
         }
         None
     }

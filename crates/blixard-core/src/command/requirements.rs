@@ -6,9 +6,9 @@ use crate::cluster::{ClientRole, FeatureLevel};
 use crate::device::DeviceChange;
 use crate::disk::StorageReport;
 use crate::lease::AvailabilityChange;
-use crate::migration::{MoveChange, MoveStep};
+use crate::migration::{MigrationChange, MigrationStep};
 use crate::operation::OperationChange;
-use crate::point::{Job, JobResult, JobTask};
+use crate::point::{Job, JobKind, JobResult};
 use crate::pool::PoolChange;
 use crate::vm::{Allow, VmName};
 
@@ -99,7 +99,7 @@ impl Change {
             | Self::AddJob {
                 job:
                     Job {
-                        task: JobTask::VerifyBackups(_),
+                        task: JobKind::VerifyBackups(_),
                         ..
                     },
                 ..
@@ -112,7 +112,7 @@ impl Change {
                 report: StorageReport::Kept(_),
                 ..
             } => FeatureLevel::FOURTH,
-            Self::Move(MoveChange::ReportHypervisor(_, hypervisor))
+            Self::Move(MigrationChange::ReportHypervisor(_, hypervisor))
                 if hypervisor.abilities.is_some() || !hypervisor.architecture.is_default() =>
             {
                 FeatureLevel::FOURTH
@@ -189,9 +189,9 @@ impl Change {
                 job:
                     Job {
                         task:
-                            JobTask::DeleteBackup(..)
-                            | JobTask::ScheduledBackup(_)
-                            | JobTask::VerifyBackups(_),
+                            JobKind::DeleteBackup(..)
+                            | JobKind::ScheduledBackup(_)
+                            | JobKind::VerifyBackups(_),
                         ..
                     },
                 ..
@@ -211,7 +211,11 @@ impl Change {
             | Self::DeleteLan(_)
             | Self::SetSubnet(_)
             | Self::LabelNode(..)
-            | Self::Move(MoveChange::Cordon(_) | MoveChange::Drain(..) | MoveChange::Uncordon(_))
+            | Self::Move(
+                MigrationChange::Cordon(_)
+                | MigrationChange::Drain(..)
+                | MigrationChange::Uncordon(_),
+            )
             | Self::Pool(PoolChange::Add(_) | PoolChange::Remove { .. })
             | Self::Device(DeviceChange::Define(_) | DeviceChange::Remove(..))
             | Self::RevokeClient(_) => Some(ClientRole::Admin),
@@ -233,9 +237,9 @@ impl Change {
             | Self::FailOver(_)
             | Self::ConnectClient { .. }
             | Self::Move(
-                MoveChange::Begin(..)
-                | MoveChange::Step(.., MoveStep::Cancel(_))
-                | MoveChange::Suspend(_),
+                MigrationChange::Begin(..)
+                | MigrationChange::Step(.., MigrationStep::Cancel(_))
+                | MigrationChange::Suspend(_),
             )
             | Self::CancelJobs(_)
             | Self::Trash(_)

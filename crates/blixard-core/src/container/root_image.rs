@@ -3,7 +3,7 @@
 //! The image changes when an update ends, and whenever the VM gets a copy from before or after an update.
 
 use super::refusal::ContainerRefusal;
-use crate::point::{JobResult, JobTask, RestoreSource};
+use crate::point::{JobKind, JobResult, RestoreSource};
 use crate::vm::{Record, Vm};
 use crate::{
     Answer, DiskId, EventKind, ImageId, NodeId, Outcome, PointId, Rejection, State, VmId, limits,
@@ -116,7 +116,7 @@ pub(crate) fn report_image_of_copy(
         return Ok(Answer::Done);
     }
     match state.job(id, work).map(|job| &job.task) {
-        Some(JobTask::Restore(_)) => state.set_image_of_job(id, work, image),
+        Some(JobKind::Restore(_)) => state.set_image_of_job(id, work, image),
         _ => return limits::invalid(format!("no restore or promotion has the id {work}")),
     }
     Ok(Answer::Done)
@@ -130,7 +130,7 @@ pub(crate) fn image_event_of_job(
     result: &JobResult,
 ) -> Option<EventKind> {
     let job = state.job(vm, id)?;
-    let is_update = job.task == JobTask::Restore(RestoreSource::Update);
+    let is_update = job.task == JobKind::Restore(RestoreSource::Update);
     if is_update || !matches!(result, JobResult::Restored(_)) {
         return None;
     }

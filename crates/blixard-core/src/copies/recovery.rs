@@ -5,7 +5,7 @@ use super::record::{Recovery, RecoverySource, VolumeSource};
 use super::refusal::CopiesRefusal;
 use crate::disk::{DiskGroup, Original};
 use crate::limits::Checked;
-use crate::point::{JobTask, RestoreSource};
+use crate::point::{JobKind, RestoreSource};
 use crate::pool::Space;
 use crate::replica::ReplicaRefusal;
 use crate::vm::{Vm, VmRefusal};
@@ -40,11 +40,11 @@ impl State {
         };
         let name = &vm.name;
         let next = self.points_of(id).next_job().map(|job| &job.task);
-        if next == Some(&JobTask::Restore(RestoreSource::Update)) {
+        if next == Some(&JobKind::Restore(RestoreSource::Update)) {
             return Ok(());
         }
         // A container whose image is lost gets another one by an update, which needs a root disk to replace.
-        let is_empty = next == Some(&JobTask::Restore(RestoreSource::Empty));
+        let is_empty = next == Some(&JobKind::Restore(RestoreSource::Empty));
         let needs_image = !(is_empty && self.is_container(vm));
         let image = self.image_as_in(vm.name.project(), self.image_of_restore(vm));
         if let Some(image) = image

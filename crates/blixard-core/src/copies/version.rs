@@ -2,7 +2,7 @@
 
 use crate::cluster::FeatureLevel;
 use crate::disk::DiskGroup;
-use crate::migration::MoveStage;
+use crate::migration::MigrationStage;
 use crate::vm::Vm;
 use crate::{BlobHash, PointId, State};
 
@@ -29,7 +29,7 @@ impl State {
 /// Returns the id of a move for which the guest of a VM has stopped.
 fn stopped_move(state: &State, vm: &Vm) -> Option<PointId> {
     let migration = state.moves.active.get(&vm.id)?;
-    (migration.stage == MoveStage::Stopped).then_some(migration.id)
+    (migration.stage == MigrationStage::Stopped).then_some(migration.id)
 }
 
 fn last_job(state: &State, vm: &Vm) -> Option<PointId> {

@@ -14,7 +14,7 @@ use super::refusal::DefinitionRefusal;
 use crate::cluster::FeatureLevel;
 use crate::image::Image;
 use crate::limits::Checked;
-use crate::point::{Job, JobTask, RestoreSource};
+use crate::point::{Job, JobKind, RestoreSource};
 use crate::vm::{Applies, DefineVm, Difference, Mebibytes, Vm, VmRefusal};
 use crate::{ImageId, PointId, Rejection, State, UnixMs, VmId, lifecycle};
 
@@ -43,7 +43,7 @@ impl State {
         let mut hasher = blake3::Hasher::new();
         hasher.update(facts.as_bytes());
         hasher.finalize_xof().fill(&mut id.0);
-        Some(Job::new(id, JobTask::Restore(RestoreSource::Update)))
+        Some(Job::new(id, JobKind::Restore(RestoreSource::Update)))
     }
 }
 

@@ -46,7 +46,7 @@ pub struct GroupDisk {
 /// Work of a node on volumes or replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
-pub enum DiskDuty {
+pub enum DiskStep {
     /// Create the file of a volume.
     Create(DiskId),
     /// Take a volume from the guest of a VM that no longer lists it.
@@ -336,7 +336,7 @@ impl State {
     }
 
     /// Returns all work that a node has with volumes and replicas.
-    pub fn disk_duties(&self, me: NodeId) -> BTreeSet<DiskDuty> {
+    pub fn disk_duties(&self, me: NodeId) -> BTreeSet<DiskStep> {
         let mut duties = BTreeSet::new();
         for (id, volume) in volumes_on(self, me) {
             let has_source = volume.source.is_none_or(|id| {
@@ -344,12 +344,12 @@ impl State {
                     .get(&id)
                     .is_some_and(|it| it.holders.contains(&me))
             });
-            duties.extend((!volume.is_made && has_source).then_some(DiskDuty::Create(id)));
+            duties.extend((!volume.is_made && has_source).then_some(DiskStep::Create(id)));
             duties.extend(
                 volume
                     .vm
                     .filter(|_| self.is_detaching(volume))
-                    .map(|vm| DiskDuty::Release(id, vm)),
+                    .map(|vm| DiskStep::Release(id, vm)),
             );
         }
 
@@ -362,16 +362,16 @@ impl State {
             let own = replicas.get(&me);
             let node = self.node_of_disk(*disk);
             duties.extend(match own {
-                Some(replica) if !replica.is_wanted() => Some(DiskDuty::Delete(*disk)),
-                _ if node != Some(me) => own.map(|_| DiskDuty::Replicate(group)),
-                _ if self.storage.promotions.contains_key(disk) => Some(DiskDuty::Promote(group)),
-                _ => Some(DiskDuty::Watch(group)),
+                Some(replica) if !replica.is_wanted() => Some(DiskStep::Delete(*disk)),
+                _ if node != Some(me) => own.map(|_| DiskStep::Replicate(group)),
+                _ if self.storage.promotions.contains_key(disk) => Some(DiskStep::Promote(group)),
+                _ => Some(DiskStep::Watch(group)),
             });
         }
 
         for (id, salvage) in &self.storage.salvages {
             duties
-                .extend((self.collector_of(salvage) == Some(me)).then_some(DiskDuty::Collect(*id)));
+                .extend((self.collector_of(salvage) == Some(me)).then_some(DiskStep::Collect(*id)));
             if salvage.at.node != me {
                 continue;
             }
@@ -379,24 +379,24 @@ impl State {
             let may_come_back =
                 salvage.name.is_some() && self.needs_its_copies(DiskId::of_vm(salvage.vm));
             if !may_come_back {
-                duties.insert(DiskDuty::Salvage(*id));
+                duties.insert(DiskStep::Salvage(*id));
             }
             // Nothing may delete the snapshot before it is collected, or use the folders that the disks will get.
-            duties.remove(&DiskDuty::Delete(DiskId::of_vm(salvage.vm)));
+            duties.remove(&DiskStep::Delete(DiskId::of_vm(salvage.vm)));
             for disk in salvage.disks().filter(|_| salvage.saved.is_none()) {
-                duties.remove(&DiskDuty::Delete(disk));
-                duties.remove(&DiskDuty::Replicate(self.group_id_of(disk)));
+                duties.remove(&DiskStep::Delete(disk));
+                duties.remove(&DiskStep::Replicate(self.group_id_of(disk)));
             }
             // A VM that returns at once must not have its new disk taken for the old one.
             if salvage.saved.is_none() {
-                duties.remove(&DiskDuty::Promote(DiskId::of_vm(salvage.vm)));
+                duties.remove(&DiskStep::Promote(DiskId::of_vm(salvage.vm)));
             }
         }
 
         // A move updates and promotes its own replicas, and the old node's folders are not those of a replica yet.
         for (vm, _) in self.moves.active.iter().filter(|(_, it)| it.to == me) {
-            duties.remove(&DiskDuty::Replicate(DiskId::of_vm(*vm)));
-            duties.remove(&DiskDuty::Promote(DiskId::of_vm(*vm)));
+            duties.remove(&DiskStep::Replicate(DiskId::of_vm(*vm)));
+            duties.remove(&DiskStep::Promote(DiskId::of_vm(*vm)));
         }
         for (id, departure) in self
             .moves
@@ -404,11 +404,11 @@ impl State {
             .iter()
             .filter(|(_, it)| it.at.node == me)
         {
-            duties.insert(DiskDuty::Vacate(*id));
+            duties.insert(DiskStep::Vacate(*id));
             for disk in &departure.disks {
-                duties.remove(&DiskDuty::Delete(*disk));
-                duties.remove(&DiskDuty::Replicate(self.group_id_of(*disk)));
-                duties.remove(&DiskDuty::Promote(self.group_id_of(*disk)));
+                duties.remove(&DiskStep::Delete(*disk));
+                duties.remove(&DiskStep::Replicate(self.group_id_of(*disk)));
+                duties.remove(&DiskStep::Promote(self.group_id_of(*disk)));
             }
         }
         duties

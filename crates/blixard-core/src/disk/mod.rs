@@ -17,7 +17,7 @@ mod salvage;
 mod volume;
 
 pub use deletion::{Deletion, DiskOwner, OwningVm};
-pub use groups::{DiskDuty, DiskGroup, GroupDisk};
+pub use groups::{DiskGroup, DiskStep, GroupDisk};
 pub use original::Original;
 pub use record::Disk;
 pub use volume::{

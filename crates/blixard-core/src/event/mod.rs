@@ -9,6 +9,6 @@ mod text;
 
 pub use audit::{AUDIT_MAX, Audit, AuditEntry, AuditOperation, DataAccess};
 pub use note::Note;
-pub use record::{Event, EventKind, History, VmOrder};
+pub use record::{Event, EventKind, History, VmRequest};
 
 pub(crate) use audit::OBJECT_CHARS_MAX;

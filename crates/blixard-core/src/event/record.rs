@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::{Actor, ClientRole, FeatureLevel, Settings};
 use crate::disk::StorageEvent;
 use crate::lease::AvailabilityEvent;
-use crate::migration::MoveEvent;
+use crate::migration::MigrationEvent;
 use crate::notification::RecipientName;
-use crate::point::JobTask;
+use crate::point::JobKind;
 use crate::vm::VmName;
 use crate::{ImageName, NodeId, TargetName, TokenId, UnixMs};
 
@@ -149,7 +149,7 @@ pub enum EventKind {
         /// The vm.
         vm: VmName,
         /// The order.
-        order: VmOrder,
+        order: VmRequest,
     },
     /// A vm was placed on a node.
     VmPlaced {
@@ -290,7 +290,7 @@ pub enum EventKind {
         /// Its node.
         node: NodeId,
         /// The job.
-        task: JobTask,
+        task: JobKind,
         /// Cause of its failure.
         failure: Option<String>,
     },
@@ -299,7 +299,7 @@ pub enum EventKind {
     /// Something has happened to a lease or a protected VM.
     Availability(AvailabilityEvent),
     /// Something has happened to a move, a cordon or a suspended guest.
-    Move(MoveEvent),
+    Move(MigrationEvent),
     /// A retention has deleted backups of a VM, or has failed to.
     BackupsPruned {
         /// The VM.
@@ -318,7 +318,7 @@ pub enum EventKind {
 /// Order of a user to a vm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum VmOrder {
+pub enum VmRequest {
     /// Start the vm.
     Start,
     /// Stop the vm.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::record::{EventKind, VmOrder};
+use super::record::{EventKind, VmRequest};
 use crate::limits::listed;
 use crate::{NodeId, cluster};
 
@@ -59,10 +59,10 @@ impl fmt::Display for EventKind {
             Self::VmCreated { vm } => write!(f, "vm {vm} was created"),
             Self::VmOrdered { vm, order } => {
                 let order = match order {
-                    VmOrder::Start => "start",
-                    VmOrder::Stop => "stop",
-                    VmOrder::Restart => "restart",
-                    VmOrder::Delete => "be deleted",
+                    VmRequest::Start => "start",
+                    VmRequest::Stop => "stop",
+                    VmRequest::Restart => "restart",
+                    VmRequest::Delete => "be deleted",
                 };
                 write!(f, "vm {vm} is to {order}")
             }

@@ -45,7 +45,7 @@ pub struct CopyAge {
 /// Failover of one VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Move {
+pub struct PlannedFailover {
     /// The VM.
     pub vm: VmId,
     /// Its present placement.
@@ -220,7 +220,7 @@ impl State {
         open: &BTreeSet<NodeId>,
         now: UnixMs,
         copy: impl Fn(VmId, NodeId) -> Option<CopyAge>,
-    ) -> Vec<Move> {
+    ) -> Vec<PlannedFailover> {
         moves(
             self,
             &self.loads(None),
@@ -233,7 +233,11 @@ impl State {
 
     /// Returns the command for a planned move, unless the state already has the reason why there is none.
     #[doc(hidden)]
-    pub fn step_of_move(&self, planned: Move, now: UnixMs) -> Option<AvailabilityChange> {
+    pub fn step_of_failover(
+        &self,
+        planned: PlannedFailover,
+        now: UnixMs,
+    ) -> Option<AvailabilityChange> {
         let known = self.availability.protections.get(&planned.vm)?;
         if planned.to.is_err() && planned.to.as_ref().err() == known.obstacle.as_ref() {
             return None;
@@ -279,7 +283,7 @@ impl State {
                 &fresh,
             )
         };
-        let mut moves: BTreeMap<VmId, Move> = nodes
+        let mut moves: BTreeMap<VmId, PlannedFailover> = nodes
             .into_iter()
             .flat_map(moves_of)
             .map(|it| (it.vm, it))
@@ -340,7 +344,7 @@ pub(super) fn moves<'a>(
     open: &BTreeSet<NodeId>,
     (now, set_aside): (UnixMs, &BTreeSet<NodeId>),
     copy: &dyn Fn(VmId, NodeId) -> Option<CopyAge>,
-) -> Vec<Move> {
+) -> Vec<PlannedFailover> {
     let mut room = Room {
         before: loads,
         changed: BTreeMap::new(),
@@ -435,7 +439,7 @@ pub(super) fn moves<'a>(
                     .entry(node)
                     .or_insert_with(|| loads[&node].clone())
                     .add(state, vm);
-                Move {
+                PlannedFailover {
                     vm: vm.id,
                     from,
                     to: Ok(node),
@@ -446,7 +450,7 @@ pub(super) fn moves<'a>(
                 let refusals = choices
                     .into_iter()
                     .filter_map(|(node, choice)| Some((node, choice.err()?)));
-                Move {
+                PlannedFailover {
                     vm: vm.id,
                     from,
                     to: Err(summary(refusals)),
@@ -458,7 +462,7 @@ pub(super) fn moves<'a>(
     moves
 }
 
-fn gap(state: &State, vm: &Vm, planned: Option<Move>) -> Option<ProtectionGap> {
+fn gap(state: &State, vm: &Vm, planned: Option<PlannedFailover>) -> Option<ProtectionGap> {
     const ROOM: &str =
         "start or add a node, or make room; `blixard cluster what-if` shows the plan";
 
@@ -559,7 +563,7 @@ fn summary(refusals: impl Iterator<Item = (NodeId, String)>) -> String {
 
 impl AvailabilityChange {
     /// Returns the command that carries out a planned move, or records why there is none.
-    pub fn of_move(planned: Move, now: UnixMs) -> Self {
+    pub fn of_move(planned: PlannedFailover, now: UnixMs) -> Self {
         let facts = format!("{} {} {}", planned.vm, planned.from.epoch, now.0);
         let mut promotion = PointId([0; 8]);
         blake3::Hasher::new()

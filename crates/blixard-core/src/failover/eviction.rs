@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::automatic::{self, CopyAge, Move};
+use super::automatic::{self, CopyAge, PlannedFailover};
 use crate::lease::AvailabilityChange;
 use crate::vm::Vm;
 use crate::{NodeId, State, UnixMs, VmId, pool};
@@ -42,10 +42,14 @@ impl State {
     }
 }
 
-fn step_of_eviction(state: &State, planned: Move, now: UnixMs) -> Option<AvailabilityChange> {
+fn step_of_eviction(
+    state: &State,
+    planned: PlannedFailover,
+    now: UnixMs,
+) -> Option<AvailabilityChange> {
     let vm = planned.vm;
     if planned.to.is_err() || state.has_ended_eviction(&state.vms[&vm]) {
-        return state.step_of_move(planned, now);
+        return state.step_of_failover(planned, now);
     }
     let epoch = planned.from.epoch;
     (!state.is_evicted(vm)).then_some(AvailabilityChange::Evict { vm, epoch })

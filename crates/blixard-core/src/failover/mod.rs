@@ -12,7 +12,7 @@ mod eviction;
 mod manual;
 mod refusal;
 
-pub use automatic::{CopyAge, Move, ProtectionGap};
+pub use automatic::{CopyAge, PlannedFailover, ProtectionGap};
 pub use endings::Proposal;
 pub use manual::{FailoverPlan, ReplicaAnswer, ReplicaPoint};
 

@@ -4,7 +4,7 @@ use crate::cluster::Actor;
 use crate::event::OBJECT_CHARS_MAX;
 use crate::limits::listed;
 use crate::operation::OperationChange;
-use crate::point::{AttachmentChange, JobTask, RestoreSource};
+use crate::point::{AttachmentChange, JobKind, RestoreSource};
 use crate::team::{self, TeamChange};
 use crate::vm::VmDefinition;
 use crate::{
@@ -351,14 +351,14 @@ fn audited_operation(state: &State, command: &Command) -> Option<(AuditOperation
 fn operation_object(state: &State, id: OperationId, change: &OperationChange) -> Option<String> {
     Some(match change {
         OperationChange::Restore(vm, source, restart) => {
-            let job = job_object(state, *vm, &JobTask::Restore(source.clone()));
+            let job = job_object(state, *vm, &JobKind::Restore(source.clone()));
             let name = state.vms.get(vm).map(|it| it.name.to_string());
             let restart = if *restart { " restart" } else { "" };
             format!("{job} vm={}{restart}", name.unwrap_or(vm.to_string()))
         }
         OperationChange::Recover(recovery) => {
             let vm = recovery.vm;
-            let job = job_object(state, vm, &JobTask::Restore(recovery.restore_source()));
+            let job = job_object(state, vm, &JobKind::Restore(recovery.restore_source()));
             let name = state.vms.get(&vm).map(|vm| vm.name.to_string());
             format!("{job} vm={} recover", name.unwrap_or(vm.to_string()))
         }
@@ -372,7 +372,7 @@ fn operation_object(state: &State, id: OperationId, change: &OperationChange) ->
             let job = job_object(
                 state,
                 takeover.original,
-                &JobTask::Restore(takeover.source.clone()),
+                &JobKind::Restore(takeover.source.clone()),
             );
             let original = state
                 .vms
@@ -403,7 +403,7 @@ fn operation_object(state: &State, id: OperationId, change: &OperationChange) ->
 }
 
 /// Returns the first words of the object of a job, by which [`AuditEntry::action`] tells its kind.
-fn job_object(state: &State, vm: VmId, task: &JobTask) -> String {
+fn job_object(state: &State, vm: VmId, task: &JobKind) -> String {
     let snapshot = |id| {
         let found = state
             .points_of(vm)
@@ -413,21 +413,21 @@ fn job_object(state: &State, vm: VmId, task: &JobTask) -> String {
         found.map_or_else(|| id.to_string(), |snapshot| snapshot.name.to_string())
     };
     match task {
-        JobTask::Snapshot(name) => format!("snapshot {name}"),
-        JobTask::DeleteSnapshot(id) => format!("delete snapshot {}", snapshot(*id)),
-        JobTask::Backup(target) | JobTask::ScheduledBackup(target) => {
+        JobKind::Snapshot(name) => format!("snapshot {name}"),
+        JobKind::DeleteSnapshot(id) => format!("delete snapshot {}", snapshot(*id)),
+        JobKind::Backup(target) | JobKind::ScheduledBackup(target) => {
             format!("backup target={target}")
         }
-        JobTask::DeleteBackup(target, id) => format!("delete backup {id} target={target}"),
-        JobTask::VerifyBackups(target) => format!("verify target={target}"),
-        JobTask::Restore(RestoreSource::Empty) => "restore empty".to_owned(),
-        JobTask::Restore(RestoreSource::Update) => "update".to_owned(),
-        JobTask::Restore(RestoreSource::CopyOn(node)) => format!("restore copy node={node}"),
-        JobTask::Restore(RestoreSource::Vm(id)) => format!("restore from={id}"),
-        JobTask::Restore(RestoreSource::Snapshot(_, id)) => {
+        JobKind::DeleteBackup(target, id) => format!("delete backup {id} target={target}"),
+        JobKind::VerifyBackups(target) => format!("verify target={target}"),
+        JobKind::Restore(RestoreSource::Empty) => "restore empty".to_owned(),
+        JobKind::Restore(RestoreSource::Update) => "update".to_owned(),
+        JobKind::Restore(RestoreSource::CopyOn(node)) => format!("restore copy node={node}"),
+        JobKind::Restore(RestoreSource::Vm(id)) => format!("restore from={id}"),
+        JobKind::Restore(RestoreSource::Snapshot(_, id)) => {
             format!("restore snapshot {}", snapshot(*id))
         }
-        JobTask::Restore(RestoreSource::Backup(target, id)) => {
+        JobKind::Restore(RestoreSource::Backup(target, id)) => {
             format!("restore backup {id} target={target}")
         }
     }

@@ -3,11 +3,11 @@
 use crate::cluster::{Actor, FeatureLevel};
 use crate::image::PrefetchReason;
 use crate::limits::{self, ADOPTED_MAX, EVENT_REASON_BYTES_MAX, EVENTS_MAX, NODES_MAX, at_most};
-use crate::point::{JobResult, JobTask};
+use crate::point::{JobKind, JobResult};
 use crate::vm::{GuestHalt, Observed, Phase, Vm};
 use crate::{
     Answer, Change, Command, DataAccess, Event, EventKind, ImageId, NodeId, Note, Outcome, PointId,
-    Rejection, State, VmId, VmOrder, container, failover, operation, pool, team, trash,
+    Rejection, State, VmId, VmRequest, container, failover, operation, pool, team, trash,
 };
 
 /// Cuts a reason to the length that an event may keep.
@@ -95,11 +95,11 @@ pub(crate) fn events_of(state: &State, command: &Command) -> Vec<EventKind> {
             copy_events(state, *image, *node, CopyChange::Dropped)
         }
         Change::CreateVm { name, .. } => one(EventKind::VmCreated { vm: name.clone() }),
-        Change::StartVm(id) => state.order_events(*id, VmOrder::Start),
-        Change::StopVm { id, .. } => state.order_events(*id, VmOrder::Stop),
-        Change::RestartVm { id, .. } => state.order_events(*id, VmOrder::Restart),
+        Change::StartVm(id) => state.order_events(*id, VmRequest::Start),
+        Change::StopVm { id, .. } => state.order_events(*id, VmRequest::Stop),
+        Change::RestartVm { id, .. } => state.order_events(*id, VmRequest::Restart),
         Change::DeleteVm(id) | Change::DeleteVmAt { id, .. } => {
-            state.order_events(*id, VmOrder::Delete)
+            state.order_events(*id, VmRequest::Delete)
         }
         Change::PlaceVm { id, node, .. } => state
             .vm_name(*id)
@@ -185,7 +185,7 @@ pub(crate) fn events_of(state: &State, command: &Command) -> Vec<EventKind> {
         } => one(EventKind::JobEnded {
             vm: vm.clone(),
             node: *node,
-            task: JobTask::DeleteBackup(target.clone(), *id),
+            task: JobKind::DeleteBackup(target.clone(), *id),
             failure: None,
         }),
         Change::DefineVolume { .. }
@@ -319,7 +319,7 @@ fn job_event(
     let is_scheduled = job.schedule.is_some()
         || matches!(
             task,
-            JobTask::ScheduledBackup(_) | JobTask::VerifyBackups(_)
+            JobKind::ScheduledBackup(_) | JobKind::VerifyBackups(_)
         );
     if is_scheduled && is_as_before {
         return None;

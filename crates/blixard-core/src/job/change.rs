@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::refusal::JobRefusal;
 use crate::limits::{ENDED_JOBS_MAX, JOBS_PER_VM_MAX, SNAPSHOTS_PER_VM_MAX};
-use crate::point::{BackupFailure, EndedJob, Job, JobTask, Verification, VmPoints};
+use crate::point::{BackupFailure, EndedJob, Job, JobKind, Verification, VmPoints};
 use crate::vm::Power;
 use crate::{Answer, Outcome, PointId, Rejection, State, UnixMs, VmId};
 
@@ -45,7 +45,7 @@ impl VmPoints {
         if job.schedule.is_some() {
             return job.is_scheduled_snapshot() && self.snapshot_failure.is_some();
         }
-        if let JobTask::VerifyBackups(_) = job.task {
+        if let JobKind::VerifyBackups(_) = job.task {
             let last = self.last_verification.as_ref();
             return last.is_some_and(|last| last.failure.is_some());
         }
@@ -54,7 +54,7 @@ impl VmPoints {
 
     /// Returns the number of snapshots, with those that are being made.
     pub(super) fn count_snapshots(&self) -> usize {
-        let is_snapshot = |job: &&Job| matches!(job.task, JobTask::Snapshot(_));
+        let is_snapshot = |job: &&Job| matches!(job.task, JobKind::Snapshot(_));
         self.snapshots.len() + self.jobs.iter().filter(is_snapshot).count()
     }
 
@@ -91,15 +91,15 @@ pub(crate) fn add_job(state: &mut State, id: VmId, job: &Job, at: UnixMs) -> Out
     let points = state.points.vms.entry(id).or_default();
     points.jobs.push(job.clone());
     match &job.task {
-        JobTask::DeleteSnapshot(point) => points
+        JobKind::DeleteSnapshot(point) => points
             .snapshots
             .retain(|snapshot| snapshot.point.id != *point),
-        JobTask::DeleteBackup(_, point) => {
+        JobKind::DeleteBackup(_, point) => {
             drop(points.last_backup.take_if(|last| last.point.id == *point))
         }
-        JobTask::Restore(_) => state.hold_for_restore(id),
-        JobTask::ScheduledBackup(_) => points.end_late_verification(at),
-        JobTask::Snapshot(_) | JobTask::Backup(_) | JobTask::VerifyBackups(_) => {}
+        JobKind::Restore(_) => state.hold_for_restore(id),
+        JobKind::ScheduledBackup(_) => points.end_late_verification(at),
+        JobKind::Snapshot(_) | JobKind::Backup(_) | JobKind::VerifyBackups(_) => {}
     }
     Ok(Answer::Done)
 }
@@ -132,20 +132,20 @@ pub(crate) fn cancel_points(
         }
         match task {
             // Its node may have stored a part of it, or all.
-            JobTask::Snapshot(_) => {
+            JobKind::Snapshot(_) => {
                 points.jobs.push(Job::new(
                     PointId(id.0.map(|byte| !byte)),
-                    JobTask::DeleteSnapshot(id),
+                    JobKind::DeleteSnapshot(id),
                 ));
             }
             // Without a failure, the schedule would repeat it at once.
-            JobTask::ScheduledBackup(_) => {
+            JobKind::ScheduledBackup(_) => {
                 points.backup_failure = Some(BackupFailure {
                     at,
                     reason: reason.to_owned(),
                 });
             }
-            JobTask::VerifyBackups(_) => {
+            JobKind::VerifyBackups(_) => {
                 let failure = Some(reason.to_owned());
                 points.last_verification = Some(Verification { at, failure });
             }

@@ -4,7 +4,7 @@ use super::refusal::JobRefusal;
 use crate::limits::{
     self, Checked, JOBS_PER_VM_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VM_MAX, check_limit,
 };
-use crate::point::{Job, JobTask, RestoreSource, VmPoints};
+use crate::point::{Job, JobKind, RestoreSource, VmPoints};
 use crate::vm::{Vm, VmRefusal};
 use crate::{DiskId, Rejection, State};
 
@@ -45,14 +45,14 @@ impl State {
         }
         if let Some(target) = job.task.target() {
             // Only an admin deletes a backup, also on a target that the project has lost.
-            if !matches!(job.task, JobTask::DeleteBackup(..)) {
+            if !matches!(job.task, JobKind::DeleteBackup(..)) {
                 self.check_target_in(name.project(), target)?;
             }
             self.target(target)?;
         }
 
         match &job.task {
-            JobTask::Snapshot(snapshot) => {
+            JobKind::Snapshot(snapshot) => {
                 self.check_has_disk(vm)?;
                 if points.snapshot(snapshot).is_some()
                     || points.jobs.iter().any(|known| known.task == job.task)
@@ -70,10 +70,10 @@ impl State {
                 }
                 check_limit(count_all_snapshots(self), SNAPSHOTS_MAX, "snapshots")
             }
-            JobTask::DeleteSnapshot(point) => {
+            JobKind::DeleteSnapshot(point) => {
                 self.snapshot(vm, *point)?;
                 self.check_not_attached(*point)?;
-                let reading = JobTask::Restore(RestoreSource::Snapshot(vm.id, *point));
+                let reading = JobKind::Restore(RestoreSource::Snapshot(vm.id, *point));
                 if self
                     .points
                     .vms
@@ -85,15 +85,15 @@ impl State {
                 }
                 Ok(())
             }
-            JobTask::Backup(_) | JobTask::ScheduledBackup(_) => {
+            JobKind::Backup(_) | JobKind::ScheduledBackup(_) => {
                 if points.jobs.iter().any(|known| known.task == job.task) {
                     return Err(JobRefusal::BackupInProgress { vm: name.clone() }.into());
                 }
                 self.check_can_back_up(vm)
             }
-            JobTask::DeleteBackup(_, point) => self.check_not_attached(*point),
-            JobTask::VerifyBackups(_) => Ok(()),
-            JobTask::Restore(source) => {
+            JobKind::DeleteBackup(_, point) => self.check_not_attached(*point),
+            JobKind::VerifyBackups(_) => Ok(()),
+            JobKind::Restore(source) => {
                 self.check_not_restoring(vm.id)
                     .and(self.check_not_suspended(vm.id))?;
                 if !vm.is_off() && !will_stop {

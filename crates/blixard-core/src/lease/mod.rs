@@ -12,7 +12,7 @@ mod refusal;
 
 pub use enforcer::{Enforcer, GuardStep};
 pub use grantor::{Grantor, LeaderContacts, lease_ms};
-pub use protection::GuardOrder;
+pub use protection::GuardRequest;
 pub use record::{
     Availability, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, Lease,
     LeaseRequest, Permit, Protection,

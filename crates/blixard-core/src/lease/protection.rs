@@ -11,7 +11,7 @@ use crate::{DiskId, EventKind, NodeId, Rejection, State, VmId};
 /// Order of a node to the guard of a running guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum GuardOrder {
+pub enum GuardRequest {
     /// Enforce the protection with this number.
     Enforce(Placement, u64),
     /// End all protections up to this number. A protection that came and went unseen has raised it.
@@ -41,7 +41,7 @@ impl State {
     }
 
     /// Returns the orders that the guards of a node have to get once.
-    pub fn guard_orders(&self, node: NodeId) -> BTreeMap<VmId, GuardOrder> {
+    pub fn guard_orders(&self, node: NodeId) -> BTreeMap<VmId, GuardRequest> {
         let Availability {
             leases,
             protections,
@@ -50,10 +50,11 @@ impl State {
         } = &self.availability;
         let order = |vm: &Vm| match protections.get(&vm.id) {
             Some(protection) if protection.is_enforced => None,
-            Some(protection) => {
-                Some((vm.id, GuardOrder::Enforce(vm.placement?, protection.number)))
-            }
-            None => Some((vm.id, GuardOrder::Release(*last_number))),
+            Some(protection) => Some((
+                vm.id,
+                GuardRequest::Enforce(vm.placement?, protection.number),
+            )),
+            None => Some((vm.id, GuardRequest::Release(*last_number))),
         };
         self.vms_on(node)
             .take_while(|_| leases.contains_key(&node))

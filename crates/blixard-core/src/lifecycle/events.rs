@@ -2,18 +2,18 @@
 
 use super::change::needs_new_run;
 use crate::vm::Power;
-use crate::{EventKind, State, VmId, VmOrder};
+use crate::{EventKind, State, VmId, VmRequest};
 
 impl State {
-    pub(crate) fn order_events(&self, id: VmId, order: VmOrder) -> Vec<EventKind> {
+    pub(crate) fn order_events(&self, id: VmId, order: VmRequest) -> Vec<EventKind> {
         let Some(vm) = self.vms.get(&id) else {
             return Vec::new();
         };
         let changes = match order {
-            VmOrder::Start => needs_new_run(self, vm),
-            VmOrder::Stop => vm.desired.power == Power::On,
-            VmOrder::Restart => true,
-            VmOrder::Delete => !vm.desired.deleting,
+            VmRequest::Start => needs_new_run(self, vm),
+            VmRequest::Stop => vm.desired.power == Power::On,
+            VmRequest::Restart => true,
+            VmRequest::Delete => !vm.desired.deleting,
         };
         if !changes {
             return Vec::new();
@@ -21,7 +21,7 @@ impl State {
         let vm_name = || vm.name.clone();
         match (order, vm.placement) {
             // The vm has no files on any node, so it is deleted at once.
-            (VmOrder::Delete, None) => vec![EventKind::VmDeleted { vm: vm_name() }],
+            (VmRequest::Delete, None) => vec![EventKind::VmDeleted { vm: vm_name() }],
             _ => vec![EventKind::VmOrdered {
                 vm: vm_name(),
                 order,

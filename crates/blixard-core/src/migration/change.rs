@@ -1,9 +1,9 @@
 //! Moves, cordons, drains and suspended guests.
 
-use super::plan::{ATTEMPTS_MAX, MoveMode, check_target, move_mode};
+use super::plan::{ATTEMPTS_MAX, MigrationMode, check_target, move_mode};
 use super::record::{
-    Cordon, Departure, Drain, EndedMove, Migration, MoveChange, MoveEvent, MoveEventKind,
-    MoveStage, MoveStep,
+    Cordon, Departure, Drain, EndedMigration, Migration, MigrationChange, MigrationEvent,
+    MigrationEventKind, MigrationStage, MigrationStep,
 };
 use super::refusal::MigrationRefusal;
 use crate::cluster::{Actor, FeatureLevel};
@@ -46,9 +46,10 @@ impl State {
         };
         let mode =
             move_mode(self, vm, !migration.is_live).map_err(|obstacle| refusal(obstacle.reason))?;
-        let is_current =
-            vm.placement == Some(migration.from) && migration.is_live == (mode == MoveMode::Live);
-        let is_new = migration.stage == MoveStage::Copying && !is_move_id_taken(self, migration.id);
+        let is_current = vm.placement == Some(migration.from)
+            && migration.is_live == (mode == MigrationMode::Live);
+        let is_new =
+            migration.stage == MigrationStage::Copying && !is_move_id_taken(self, migration.id);
         if !is_current || !is_new || to == migration.from.node {
             return Err(refusal(
                 "it has changed since the move was planned; try again".to_owned(),
@@ -58,7 +59,7 @@ impl State {
         check_target(
             self,
             vm,
-            MoveMode::Cold,
+            MigrationMode::Cold,
             (to, &self.load_of(to)),
             &self.nodes.keys().copied().collect(),
             None,
@@ -83,19 +84,19 @@ impl State {
         &mut self,
         vm: VmId,
         id: PointId,
-        step: &MoveStep,
+        step: &MigrationStep,
         by: Actor,
     ) -> Checked {
         let migration = self.migration(vm, id).ok_or_else(outdated)?;
         let stage = match (step, migration.stage, migration.is_live) {
-            (MoveStep::Cancel(_), MoveStage::Committed, _) => return Err(outdated()),
-            (MoveStep::Cancel(reason), ..) => {
+            (MigrationStep::Cancel(_), MigrationStage::Committed, _) => return Err(outdated()),
+            (MigrationStep::Cancel(reason), ..) => {
                 check_reason(reason)?;
                 count_failure(self, vm, &migration, reason, by);
                 end_move(self, vm, Err(reason));
                 return Ok(());
             }
-            (MoveStep::ShutDown, MoveStage::Copying, false) => {
+            (MigrationStep::ShutDown, MigrationStage::Copying, false) => {
                 check_reporter(by, migration.to)?;
                 // The last stop of a user may have had no patience.
                 let running = self
@@ -105,18 +106,18 @@ impl State {
                 running
                     .into_iter()
                     .for_each(|vm| vm.desired.stop_timeout_ms = STOP_TIMEOUT_MS_DEFAULT);
-                MoveStage::Stopping
+                MigrationStage::Stopping
             }
-            (MoveStep::Stopped, MoveStage::Stopping, _) => {
-                check_reporter(by, migration.from.node).map(|()| MoveStage::Stopped)?
+            (MigrationStep::Stopped, MigrationStage::Stopping, _) => {
+                check_reporter(by, migration.from.node).map(|()| MigrationStage::Stopped)?
             }
-            (MoveStep::Commit { disks, point }, MoveStage::Copying, true)
-            | (MoveStep::Commit { disks, point }, MoveStage::Stopped, false) => {
+            (MigrationStep::Commit { disks, point }, MigrationStage::Copying, true)
+            | (MigrationStep::Commit { disks, point }, MigrationStage::Stopped, false) => {
                 check_reporter(by, migration.to)?;
                 commit_move(self, vm, &migration, disks, *point)?;
-                MoveStage::Committed
+                MigrationStage::Committed
             }
-            (MoveStep::Arrived(pause_ms), MoveStage::Committed, _) => {
+            (MigrationStep::Arrived(pause_ms), MigrationStage::Committed, _) => {
                 check_reporter(by, migration.to)?;
                 end_move(self, vm, Ok(*pause_ms));
                 return Ok(());
@@ -151,40 +152,40 @@ impl State {
     }
 
     /// Returns the event of a change that is about to be applied.
-    pub(crate) fn move_event(&self, change: &MoveChange) -> Option<EventKind> {
+    pub(crate) fn move_event(&self, change: &MigrationChange) -> Option<EventKind> {
         let node_of = |vm: &VmId| Some(self.vms.get(vm)?.placement?.node);
         let (vm, node, what) = match change {
-            MoveChange::Begin(vm, it) => (
+            MigrationChange::Begin(vm, it) => (
                 Some(vm),
                 it.from.node,
-                MoveEventKind::Began(it.to, it.is_live),
+                MigrationEventKind::Began(it.to, it.is_live),
             ),
-            MoveChange::Step(vm, _, MoveStep::Cancel(reason)) => (
+            MigrationChange::Step(vm, _, MigrationStep::Cancel(reason)) => (
                 Some(vm),
                 node_of(vm)?,
-                MoveEventKind::Cancelled(reason.clone()),
+                MigrationEventKind::Cancelled(reason.clone()),
             ),
-            MoveChange::Step(vm, id, MoveStep::Arrived(pause_ms)) => (
+            MigrationChange::Step(vm, id, MigrationStep::Arrived(pause_ms)) => (
                 Some(vm),
                 node_of(vm)?,
-                MoveEventKind::Moved(self.migration(*vm, *id)?.from.node, *pause_ms),
+                MigrationEventKind::Moved(self.migration(*vm, *id)?.from.node, *pause_ms),
             ),
-            MoveChange::Suspend(vm) if self.vms.get(vm)?.is_running() => {
-                (Some(vm), node_of(vm)?, MoveEventKind::Suspending)
+            MigrationChange::Suspend(vm) if self.vms.get(vm)?.is_running() => {
+                (Some(vm), node_of(vm)?, MigrationEventKind::Suspending)
             }
-            MoveChange::NotSuspended(vm, _, reason) => (
+            MigrationChange::NotSuspended(vm, _, reason) => (
                 Some(vm),
                 node_of(vm)?,
-                MoveEventKind::NotSuspended(reason.clone()),
+                MigrationEventKind::NotSuspended(reason.clone()),
             ),
-            MoveChange::Cordon(node) => (None, *node, MoveEventKind::Cordoned),
-            MoveChange::Drain(node, _) => (None, *node, MoveEventKind::Draining),
-            MoveChange::Uncordon(node) if self.moves.cordons.contains_key(node) => {
-                (None, *node, MoveEventKind::Uncordoned)
+            MigrationChange::Cordon(node) => (None, *node, MigrationEventKind::Cordoned),
+            MigrationChange::Drain(node, _) => (None, *node, MigrationEventKind::Draining),
+            MigrationChange::Uncordon(node) if self.moves.cordons.contains_key(node) => {
+                (None, *node, MigrationEventKind::Uncordoned)
             }
             _ => return None,
         };
-        Some(EventKind::Move(MoveEvent {
+        Some(EventKind::Move(MigrationEvent {
             node,
             vm: vm.and_then(|vm| Some(self.vms.get(vm)?.name.clone())),
             what,
@@ -225,19 +226,19 @@ impl State {
     }
 }
 
-pub(crate) fn change_moves(state: &mut State, change: &MoveChange, by: Actor) -> Outcome {
+pub(crate) fn change_moves(state: &mut State, change: &MigrationChange, by: Actor) -> Outcome {
     match change {
-        MoveChange::Begin(vm, migration) => state.begin_move(*vm, *migration)?,
-        MoveChange::Step(vm, id, step) => state.step_move(*vm, *id, step, by)?,
-        MoveChange::Vacated(id) => {
+        MigrationChange::Begin(vm, migration) => state.begin_move(*vm, *migration)?,
+        MigrationChange::Step(vm, id, step) => state.step_move(*vm, *id, step, by)?,
+        MigrationChange::Vacated(id) => {
             check_reporter(
                 by,
                 state.moves.departures.get(id).ok_or_else(outdated)?.at.node,
             )?;
             state.moves.departures.remove(id);
         }
-        MoveChange::Suspend(vm) => return suspend(state, *vm),
-        MoveChange::NotSuspended(id, run, reason) => {
+        MigrationChange::Suspend(vm) => return suspend(state, *vm),
+        MigrationChange::NotSuspended(id, run, reason) => {
             check_reason(reason)?;
             let is_awaited = state.moves.suspended.get(id) == Some(run);
             let vm = state
@@ -249,8 +250,8 @@ pub(crate) fn change_moves(state: &mut State, change: &MoveChange, by: Actor) ->
             vm.desired.power = Power::On;
             state.moves.suspended.remove(id);
         }
-        MoveChange::Cordon(node) => state.set_cordon(*node, Some(Cordon::default()))?,
-        MoveChange::Drain(node, allows_cold) => {
+        MigrationChange::Cordon(node) => state.set_cordon(*node, Some(Cordon::default()))?,
+        MigrationChange::Drain(node, allows_cold) => {
             let volumes = state
                 .moves
                 .drain_of(*node)
@@ -263,8 +264,8 @@ pub(crate) fn change_moves(state: &mut State, change: &MoveChange, by: Actor) ->
             };
             state.set_cordon(*node, Some(Cordon { drain: Some(drain) }))?;
         }
-        MoveChange::Uncordon(node) => state.set_cordon(*node, None)?,
-        MoveChange::SendVolume(id, to) => {
+        MigrationChange::Uncordon(node) => state.set_cordon(*node, None)?,
+        MigrationChange::SendVolume(id, to) => {
             let node = state.storage.volumes.get(id).and_then(|volume| volume.node);
             let node = node
                 .filter(|node| node != to && state.nodes.contains_key(to))
@@ -276,7 +277,7 @@ pub(crate) fn change_moves(state: &mut State, change: &MoveChange, by: Actor) ->
                 .and_then(|cordon| cordon.drain.as_mut());
             drain.ok_or_else(outdated)?.volumes.insert(*id, *to);
         }
-        MoveChange::ReportHypervisor(node, hypervisor) => {
+        MigrationChange::ReportHypervisor(node, hypervisor) => {
             check_reporter(by, *node)?;
             return host::report_hypervisor(state, *node, hypervisor);
         }
@@ -381,7 +382,7 @@ fn end_move(state: &mut State, vm: VmId, result: Result<Option<u64>, &str>) {
     let failure = result.err().map(str::to_owned);
     state.moves.ended.insert(
         vm,
-        EndedMove {
+        EndedMigration {
             id,
             from: from.node,
             to,
@@ -474,7 +475,7 @@ fn suspend(state: &mut State, id: VmId) -> Outcome {
 }
 
 /// Returns the object of the audit entry for a request of a client.
-pub(crate) fn move_object(state: &State, change: &MoveChange) -> Option<String> {
+pub(crate) fn move_object(state: &State, change: &MigrationChange) -> Option<String> {
     let name = |id: &VmId| {
         state
             .vms
@@ -482,14 +483,16 @@ pub(crate) fn move_object(state: &State, change: &MoveChange) -> Option<String> 
             .map_or_else(|| id.to_string(), |vm| vm.name.to_string())
     };
     Some(match change {
-        MoveChange::Begin(vm, it) => {
+        MigrationChange::Begin(vm, it) => {
             format!("migrate vm={} to={} live={}", name(vm), it.to, it.is_live)
         }
-        MoveChange::Step(vm, _, MoveStep::Cancel(_)) => format!("cancel vm={}", name(vm)),
-        MoveChange::Suspend(vm) => format!("suspend vm={}", name(vm)),
-        MoveChange::Cordon(node) => format!("cordon node={node}"),
-        MoveChange::Drain(node, allows_cold) => format!("drain node={node} cold={allows_cold}"),
-        MoveChange::Uncordon(node) => format!("uncordon node={node}"),
+        MigrationChange::Step(vm, _, MigrationStep::Cancel(_)) => format!("cancel vm={}", name(vm)),
+        MigrationChange::Suspend(vm) => format!("suspend vm={}", name(vm)),
+        MigrationChange::Cordon(node) => format!("cordon node={node}"),
+        MigrationChange::Drain(node, allows_cold) => {
+            format!("drain node={node} cold={allows_cold}")
+        }
+        MigrationChange::Uncordon(node) => format!("uncordon node={node}"),
         _ => return None,
     })
 }

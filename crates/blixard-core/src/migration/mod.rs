@@ -8,10 +8,10 @@ mod plan;
 mod record;
 mod refusal;
 
-pub use plan::{MoveKind, MoveMode, Obstacle, PlannedMove};
+pub use plan::{MigrationKind, MigrationMode, Obstacle, PlannedMigration};
 pub use record::{
-    Cordon, Departure, Drain, EndedMove, Migration, MoveChange, MoveEvent, MoveEventKind,
-    MoveStage, MoveStep, Moves,
+    Cordon, Departure, Drain, EndedMigration, Migration, MigrationChange, MigrationEvent,
+    MigrationEventKind, MigrationStage, MigrationStep, Migrations,
 };
 
 pub(crate) use change::{change_moves, check_moves, move_object, remove_moves_of};

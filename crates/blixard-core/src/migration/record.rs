@@ -24,11 +24,11 @@ use crate::{DiskId, NodeId, PointId, State, UnixMs, VmId};
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
-pub struct Moves {
+pub struct Migrations {
     /// Moves in progress.
     pub active: BTreeMap<VmId, Migration>,
     /// Last move of each VM that has ended.
-    pub ended: BTreeMap<VmId, EndedMove>,
+    pub ended: BTreeMap<VmId, EndedMigration>,
     /// Files that moves have left on old nodes, by the id of the move.
     pub departures: BTreeMap<PointId, Departure>,
     /// VMs whose next start continues a saved guest, each with the run of that guest.
@@ -52,14 +52,14 @@ pub struct Migration {
     /// True if the guest continues with its memory.
     pub is_live: bool,
     /// Its stage.
-    pub stage: MoveStage,
+    pub stage: MigrationStage,
 }
 
 /// Stage of a move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum MoveStage {
+pub enum MigrationStage {
     /// The new node copies the disks, and then the memory of a live move.
     Copying,
     /// The old node shuts the guest down.
@@ -73,7 +73,8 @@ pub enum MoveStage {
 /// Result of a move.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct EndedMove {
+#[schemars(rename = "EndedMove")]
+pub struct EndedMigration {
     /// Id of the move.
     pub id: PointId,
     /// The old node.
@@ -124,11 +125,11 @@ pub struct Drain {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum MoveChange {
+pub enum MigrationChange {
     /// Begins a move, and reserves room on its new node.
     Begin(VmId, Migration),
     /// Takes the move with this id one step further.
-    Step(VmId, PointId, MoveStep),
+    Step(VmId, PointId, MigrationStep),
     /// Reports that the old node of this move has turned its files into a replica.
     Vacated(PointId),
     /// Saves the memory of a running guest, and ends it.
@@ -151,7 +152,7 @@ pub enum MoveChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum MoveStep {
+pub enum MigrationStep {
     /// Ends a move that is not committed, for this reason.
     Cancel(String),
     /// The new node of a cold move lacks only the last writes.
@@ -172,20 +173,20 @@ pub enum MoveStep {
 /// Event about a move, a cordon or a suspended guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct MoveEvent {
+pub struct MigrationEvent {
     /// Node on which it happened.
     pub node: NodeId,
     /// VM that it is about.
     pub vm: Option<VmName>,
     /// Its kind.
-    pub what: MoveEventKind,
+    pub what: MigrationEventKind,
 }
 
-/// Kind of a [`MoveEvent`].
+/// Kind of a [`MigrationEvent`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum MoveEventKind {
+pub enum MigrationEventKind {
     /// A move to this node has begun. True for a live one.
     Began(NodeId, bool),
     /// A VM has come from this node, after a pause of this many milliseconds.
@@ -212,17 +213,17 @@ impl Migration {
             from,
             to,
             is_live,
-            stage: MoveStage::Copying,
+            stage: MigrationStage::Copying,
         }
     }
 
     /// Returns true once the VM is placed on the new node.
     pub fn is_committed(&self) -> bool {
-        self.stage == MoveStage::Committed
+        self.stage == MigrationStage::Committed
     }
 }
 
-impl Moves {
+impl Migrations {
     /// Returns the VMs for which a node has reserved room.
     pub(crate) fn arrivals(&self) -> impl Iterator<Item = (VmId, &Migration)> {
         self.active
@@ -237,44 +238,46 @@ impl Moves {
     }
 }
 
-impl MoveEvent {
+impl MigrationEvent {
     pub(crate) fn name(&self) -> &'static str {
         match self.what {
-            MoveEventKind::Began(..) => "move begun",
-            MoveEventKind::Moved(..) => "vm moved",
-            MoveEventKind::Cancelled(_) => "move cancelled",
-            MoveEventKind::Suspending => "suspend ordered",
-            MoveEventKind::NotSuspended(_) => "suspend failed",
-            MoveEventKind::Cordoned => "node cordoned",
-            MoveEventKind::Draining => "drain begun",
-            MoveEventKind::Uncordoned => "node uncordoned",
+            MigrationEventKind::Began(..) => "move begun",
+            MigrationEventKind::Moved(..) => "vm moved",
+            MigrationEventKind::Cancelled(_) => "move cancelled",
+            MigrationEventKind::Suspending => "suspend ordered",
+            MigrationEventKind::NotSuspended(_) => "suspend failed",
+            MigrationEventKind::Cordoned => "node cordoned",
+            MigrationEventKind::Draining => "drain begun",
+            MigrationEventKind::Uncordoned => "node uncordoned",
         }
     }
 }
 
-impl fmt::Display for MoveEvent {
+impl fmt::Display for MigrationEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let node = self.node;
         let vm = self.vm.as_ref().map_or("", VmName::as_str);
         match &self.what {
-            MoveEventKind::Began(to, true) => {
+            MigrationEventKind::Began(to, true) => {
                 write!(f, "VM {vm} moves live from node {node} to node {to}")
             }
-            MoveEventKind::Began(to, false) => {
+            MigrationEventKind::Began(to, false) => {
                 write!(f, "VM {vm} moves from node {node} to node {to}")
             }
-            MoveEventKind::Moved(from, pause_ms) => {
+            MigrationEventKind::Moved(from, pause_ms) => {
                 write!(f, "VM {vm} has moved from node {from} to node {node}")?;
                 pause_ms.map_or(Ok(()), |ms| write!(f, ", with a pause of {ms} ms"))
             }
-            MoveEventKind::Cancelled(reason) => write!(f, "VM {vm} stays on node {node}: {reason}"),
-            MoveEventKind::Suspending => write!(f, "VM {vm} is to be suspended"),
-            MoveEventKind::NotSuspended(reason) => {
+            MigrationEventKind::Cancelled(reason) => {
+                write!(f, "VM {vm} stays on node {node}: {reason}")
+            }
+            MigrationEventKind::Suspending => write!(f, "VM {vm} is to be suspended"),
+            MigrationEventKind::NotSuspended(reason) => {
                 write!(f, "VM {vm} could not be suspended: {reason}")
             }
-            MoveEventKind::Cordoned => write!(f, "node {node} gets no more VMs"),
-            MoveEventKind::Draining => write!(f, "node {node} is being drained"),
-            MoveEventKind::Uncordoned => write!(f, "node {node} gets VMs again"),
+            MigrationEventKind::Cordoned => write!(f, "node {node} gets no more VMs"),
+            MigrationEventKind::Draining => write!(f, "node {node} is being drained"),
+            MigrationEventKind::Uncordoned => write!(f, "node {node} gets VMs again"),
         }
     }
 }

@@ -4,18 +4,18 @@ use super::detach::{begin_detach, detach_events};
 use super::download::{self, check_download};
 use super::progress::end_operation;
 use super::rebalance::{begin_next_move, check_rebalance};
-use super::record::{Operation, OperationChange, OperationFailure, OperationTask, RestoreStep};
+use super::record::{Operation, OperationChange, OperationFailure, OperationSteps, RestoreStep};
 use super::recovery::{begin_recovery, recovery_event};
 use super::refusal::OperationRefusal;
 use super::restore::{assign_import, begin_restore, begin_takeover, check_import, restart_events};
 use crate::cluster::{Actor, ClientRole};
 use crate::limits::{self, Checked};
-use crate::migration::{Cordon, MoveChange, MoveStep};
-use crate::point::JobTask;
+use crate::migration::{Cordon, MigrationChange, MigrationStep};
+use crate::point::JobKind;
 use crate::state::check_reporter;
 use crate::{
-    Answer, Command, ErrorCode, EventKind, OperationId, Outcome, Rejection, State, UnixMs, VmOrder,
-    job,
+    Answer, Command, ErrorCode, EventKind, OperationId, Outcome, Rejection, State, UnixMs,
+    VmRequest, job,
 };
 
 pub(super) const CANCELLED: &str = "a user has cancelled it";
@@ -37,21 +37,21 @@ impl State {
         let problem = match &operation.task {
             _ if operation.end.is_some() => "it has ended",
             // A node replaces all disks or none, and the stamps show which of the two has happened.
-            OperationTask::Job(JobTask::Restore(_), _) | OperationTask::Restore(_)
+            OperationSteps::Job(JobKind::Restore(_), _) | OperationSteps::Restore(_)
                 if self.has_stamps() =>
             {
                 return Ok(());
             }
-            OperationTask::Job(task, _) if !task.can_be_cancelled() => {
+            OperationSteps::Job(task, _) if !task.can_be_cancelled() => {
                 "its node may have changed data already: wait for its end"
             }
-            OperationTask::Restore(restore) if restore.step == RestoreStep::Restoring => {
+            OperationSteps::Restore(restore) if restore.step == RestoreStep::Restoring => {
                 "its node may have replaced the disk already: wait for its end"
             }
-            OperationTask::Migration(_) if operation.vm_id().is_none_or(is_committed) => {
+            OperationSteps::Migration(_) if operation.vm_id().is_none_or(is_committed) => {
                 "the new node takes the VM over already: wait for its end"
             }
-            OperationTask::Detach(_) => {
+            OperationSteps::Detach(_) => {
                 "the VM no longer lists the volume: `blixard volume attach` gives it back"
             }
             _ => return Ok(()),
@@ -100,7 +100,7 @@ pub(crate) fn operation_events(
     change: &OperationChange,
 ) -> Vec<EventKind> {
     match change {
-        OperationChange::Restore(vm, _, true) => state.order_events(*vm, VmOrder::Stop),
+        OperationChange::Restore(vm, _, true) => state.order_events(*vm, VmRequest::Stop),
         OperationChange::TakeOver(takeover) => {
             let vm = takeover.vm.definition.name.clone();
             vec![EventKind::VmCreated { vm }]
@@ -108,7 +108,7 @@ pub(crate) fn operation_events(
         OperationChange::Recover(recovery) => Vec::from_iter(recovery_event(state, recovery)),
         OperationChange::Detach(volume, _) => detach_events(state, *volume),
         OperationChange::Move(vm, migration) => {
-            Vec::from_iter(state.move_event(&MoveChange::Begin(*vm, *migration)))
+            Vec::from_iter(state.move_event(&MigrationChange::Begin(*vm, *migration)))
         }
         OperationChange::Cancel | OperationChange::Expire => restart_events(state, id),
         _ => Vec::new(),
@@ -130,33 +130,33 @@ fn cancel_operation(state: &mut State, id: OperationId, by: Actor, at: UnixMs) -
     let operation = state.operations.get(id).ok_or_else(outdated)?.clone();
     state.check_cancellation(&operation)?;
     let vm = operation.vm_id().ok_or(Rejection::UnknownVm);
-    let cancel_move = MoveStep::Cancel(CANCELLED.to_owned());
+    let cancel_move = MigrationStep::Cancel(CANCELLED.to_owned());
 
     match &operation.task {
-        OperationTask::Job(JobTask::Restore(_), _) | OperationTask::Restore(_) => {
+        OperationSteps::Job(JobKind::Restore(_), _) | OperationSteps::Restore(_) => {
             if let Ok(vm) = vm {
                 job::cancel_restore(state, vm, id.into());
             }
         }
         // The end of the job or move ends these two records.
-        OperationTask::Job(..) => {
+        OperationSteps::Job(..) => {
             return job::cancel_points(state, vm?, Some(id.into()), at).map(drop);
         }
-        OperationTask::Migration(_) => return state.step_move(vm?, id.into(), &cancel_move, by),
-        OperationTask::Drain(node) => {
+        OperationSteps::Migration(_) => return state.step_move(vm?, id.into(), &cancel_move, by),
+        OperationSteps::Drain(node) => {
             if let Actor::Client(key) = by {
                 state.check_cluster_role(key, ClientRole::Admin, at)?;
             }
             state.set_cordon(*node, Some(Cordon::default()))?;
         }
-        OperationTask::Rebalance(rebalance) => {
+        OperationSteps::Rebalance(rebalance) => {
             let current = rebalance.current.and_then(|id| state.operations.get(id));
             if let Some((child, vm)) = current.and_then(|it| Some((it.id, it.vm_id()?))) {
                 // A committed move ends by itself in a moment.
                 let _ = state.step_move(vm, child.into(), &cancel_move, by);
             }
         }
-        OperationTask::Detach(_) | OperationTask::Download(_) => {}
+        OperationSteps::Detach(_) | OperationSteps::Download(_) => {}
     }
     let failure = OperationFailure::new(ErrorCode::Cancelled, CANCELLED);
     end_operation(state, id, Some(failure), at);
@@ -190,9 +190,9 @@ fn check_end(
         return check_reporter(by, *node);
     }
     match &operation.task {
-        OperationTask::Download(download) => download::check_end(download, failure, by),
-        OperationTask::Drain(node) if state.count_vms_on(*node) == 0 => Ok(()),
-        OperationTask::Rebalance(rebalance) if rebalance.current.is_none() => Ok(()),
+        OperationSteps::Download(download) => download::check_end(download, failure, by),
+        OperationSteps::Drain(node) if state.count_vms_on(*node) == 0 => Ok(()),
+        OperationSteps::Rebalance(rebalance) if rebalance.current.is_none() => Ok(()),
         _ => Err(outdated()),
     }
 }
@@ -206,7 +206,7 @@ pub(super) fn expiry_of(operation: &Operation) -> OperationFailure {
             "the guest did not shut down in time, and its disk was not replaced: check its node, and begin the \
              restore again"
         }
-        None if matches!(operation.task, OperationTask::Download(_)) => {
+        None if matches!(operation.task, OperationSteps::Download(_)) => {
             "it has taken more than a day"
         }
         None => {

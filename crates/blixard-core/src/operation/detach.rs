@@ -2,7 +2,7 @@
 
 use super::change::check_new_operation;
 use super::progress::{Progress, end_operation, failed};
-use super::record::{Detach, Operation, OperationFailure, OperationTask};
+use super::record::{Detach, Operation, OperationFailure, OperationSteps};
 use crate::limits::Checked;
 use crate::vm::DefineVm;
 use crate::volume::VolumeRefusal;
@@ -49,7 +49,7 @@ pub(super) fn begin_detach(
 
 /// Ends the detachment that a newer one replaces, so that a volume has at most one.
 pub(super) fn end_earlier_detach(state: &mut State, volume: DiskId, at: UnixMs) {
-    let is_earlier = |operation: &&Operation| matches!(&operation.task, OperationTask::Detach(it) if it.volume == volume);
+    let is_earlier = |operation: &&Operation| matches!(&operation.task, OperationSteps::Detach(it) if it.volume == volume);
     let earlier = state.operations.running().find(is_earlier);
     if let Some(id) = earlier.map(|operation| operation.id) {
         let reason = "another detachment has replaced it";

@@ -1,7 +1,7 @@
 //! The download of an image. Its node adds the image by the usual command, and then reports the end.
 
 use super::change::check_new_operation;
-use super::record::{ImageDownload, OperationFailure, OperationTask};
+use super::record::{ImageDownload, OperationFailure, OperationSteps};
 use crate::cluster::Actor;
 use crate::limits::{self, Checked, IMPORTS_MAX, URL_BYTES_MAX, check_limit};
 use crate::state::check_reporter;
@@ -16,7 +16,7 @@ pub(super) fn check_download(state: &State, id: OperationId, download: &ImageDow
     }
 
     let running = state.operations.running();
-    let downloads = running.filter(|it| matches!(it.task, OperationTask::Download(_)));
+    let downloads = running.filter(|it| matches!(it.task, OperationSteps::Download(_)));
     check_limit(downloads.count(), IMPORTS_MAX, "downloads")
 }
 

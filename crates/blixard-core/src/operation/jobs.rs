@@ -2,7 +2,7 @@
 
 use crate::notification::Topic;
 use crate::point::{
-    BackupFailure, JobResult, JobTask, LastBackup, RestoreSource, Snapshot, Verification,
+    BackupFailure, JobKind, JobResult, LastBackup, RestoreSource, Snapshot, Verification,
 };
 use crate::stamp::OwnCopy;
 use crate::{Answer, DiskId, NodeId, Outcome, PointId, Rejection, State, UnixMs, VmId, limits};
@@ -30,7 +30,7 @@ pub(crate) fn end_job(
             limits::reason(reason)?;
             failure = Some(reason.clone());
         }
-        (JobTask::Snapshot(name), JobResult::Made(point)) if point.id == job => {
+        (JobKind::Snapshot(name), JobResult::Made(point)) if point.id == job => {
             points.snapshots.push(Snapshot {
                 name: name.clone(),
                 point: point.clone(),
@@ -38,7 +38,7 @@ pub(crate) fn end_job(
                 image: None,
             });
         }
-        (JobTask::Backup(target) | JobTask::ScheduledBackup(target), JobResult::Made(point))
+        (JobKind::Backup(target) | JobKind::ScheduledBackup(target), JobResult::Made(point))
             if point.id == job =>
         {
             points.last_backup = Some(LastBackup {
@@ -46,7 +46,7 @@ pub(crate) fn end_job(
                 point: point.clone(),
             });
         }
-        (JobTask::ScheduledBackup(target), JobResult::MadeAndPruned(point, pruning))
+        (JobKind::ScheduledBackup(target), JobResult::MadeAndPruned(point, pruning))
             if point.id == job =>
         {
             limits::reason(pruning.failure.as_deref().unwrap_or_default())?;
@@ -57,9 +57,9 @@ pub(crate) fn end_job(
             let reason = pruning.failure.clone();
             points.retention_failure = reason.map(|reason| BackupFailure { at, reason });
         }
-        (JobTask::VerifyBackups(_), JobResult::Verified) => {}
-        (JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..), JobResult::Deleted) => {}
-        (JobTask::Restore(source), JobResult::Restored(login)) => {
+        (JobKind::VerifyBackups(_), JobResult::Verified) => {}
+        (JobKind::DeleteSnapshot(_) | JobKind::DeleteBackup(..), JobResult::Deleted) => {}
+        (JobKind::Restore(source), JobResult::Restored(login)) => {
             state.record_restore(id, node, *login);
             if let Some(image) = ended.image {
                 state.follow_root_disk(id, image);
@@ -81,7 +81,7 @@ pub(crate) fn end_job(
         points.backup_failure = failure.clone().map(|reason| BackupFailure { at, reason });
     } else if ended.is_scheduled_snapshot() {
         points.snapshot_failure = failure.clone().map(|reason| BackupFailure { at, reason });
-    } else if let JobTask::VerifyBackups(_) = task {
+    } else if let JobKind::VerifyBackups(_) = task {
         let failure = failure.clone();
         points.last_verification = Some(Verification { at, failure });
     } else {

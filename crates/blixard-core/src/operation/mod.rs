@@ -30,7 +30,7 @@ mod restore;
 
 pub use record::{
     BackupRestore, Detach, ImageDownload, Operation, OperationChange, OperationEnd,
-    OperationFailure, OperationTask, OperationVm, Operations, Rebalance, Restore, RestoreStep,
+    OperationFailure, OperationSteps, OperationVm, Operations, Rebalance, Restore, RestoreStep,
     Takeover,
 };
 

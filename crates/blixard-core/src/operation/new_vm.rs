@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::restore::check_import_goes_on;
 use crate::disk::Disk;
-use crate::point::{Job, JobTask, PointVolume, RestoreSource};
+use crate::point::{Job, JobKind, PointVolume, RestoreSource};
 use crate::vm::{DefineVm, Vm};
 use crate::{
     Answer, DiskId, NodeId, Outcome, PointId, Rejection, State, UnixMs, VmId, limits, volume,
@@ -72,7 +72,7 @@ fn add_vm_from(
         .entry(id)
         .or_default()
         .jobs
-        .push(Job::new(job, JobTask::Restore(source.clone())));
+        .push(Job::new(job, JobKind::Restore(source.clone())));
     state.hold_for_restore(id);
     Ok(Answer::Vm { id, run: 1 })
 }

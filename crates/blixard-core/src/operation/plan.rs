@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::record::{Operation, OperationChange, OperationFailure, OperationTask, Rebalance};
+use super::record::{Operation, OperationChange, OperationFailure, OperationSteps, Rebalance};
 use crate::limits::{REBALANCE_MOVES_MAX, listed};
-use crate::migration::{Migration, MoveMode, Obstacle, PlannedMove};
+use crate::migration::{Migration, MigrationMode, Obstacle, PlannedMigration};
 use crate::vm::Vm;
 use crate::{Change, ErrorCode, NodeId, OperationId, PointId, State, UnixMs};
 
@@ -24,15 +24,15 @@ impl State {
         for operation in self.operations.running() {
             let change = match &operation.task {
                 _ if operation.is_overdue(now) => Some(OperationChange::Expire),
-                OperationTask::Restore(_) | OperationTask::Download(_) => {
+                OperationSteps::Restore(_) | OperationSteps::Download(_) => {
                     plan_import(self, operation, open, steady)
                 }
-                OperationTask::Drain(node) => plan_end_of_drain(self, *node, open),
-                OperationTask::Rebalance(it) => plan_next_move(self, operation, it, open, now),
+                OperationSteps::Drain(node) => plan_end_of_drain(self, *node, open),
+                OperationSteps::Rebalance(it) => plan_next_move(self, operation, it, open, now),
                 // Their nodes report what they have done.
-                OperationTask::Job(..) | OperationTask::Migration(_) | OperationTask::Detach(_) => {
-                    None
-                }
+                OperationSteps::Job(..)
+                | OperationSteps::Migration(_)
+                | OperationSteps::Detach(_) => None,
             };
             changes.extend(change.map(|change| Change::Operation(operation.id, change)));
         }
@@ -40,7 +40,7 @@ impl State {
     }
 
     /// Returns the rebalancing that carries out a plan.
-    pub fn rebalance_for(&self, plan: &[PlannedMove], pace_ms: u64) -> Rebalance {
+    pub fn rebalance_for(&self, plan: &[PlannedMigration], pace_ms: u64) -> Rebalance {
         let mut remaining = std::collections::VecDeque::new();
         let mut staying = Vec::new();
         for line in plan {
@@ -86,7 +86,7 @@ fn plan_import(
     if steady.contains(node) && holds_images(node) {
         return None;
     }
-    if matches!(&operation.task, OperationTask::Download(it) if it.has_secret) {
+    if matches!(&operation.task, OperationSteps::Download(it) if it.has_secret) {
         let reason = format!(
             "node {node} does not answer, and no other node has the secret of the URL: begin again"
         );
@@ -144,7 +144,7 @@ fn plan_next_move(
     match state.plan_move(vm, Some(to), false, open, None) {
         Ok((to, mode)) => {
             let id = move_id(operation.id, vm);
-            let migration = Migration::new(id, vm.placement?, to, mode == MoveMode::Live);
+            let migration = Migration::new(id, vm.placement?, to, mode == MigrationMode::Live);
             Some(OperationChange::Move(vm.id, migration))
         }
         Err(_) if now.since_ms(rebalance.due_at) <= MOVE_WAIT_MS_MAX => None,

@@ -9,8 +9,8 @@ use super::change::CANCELLED;
 use super::detach::{end_earlier_detach, progress_of_detach};
 use super::rebalance::continue_rebalancing_after;
 use super::record::{
-    Detach, Operation, OperationChange, OperationEnd, OperationFailure, OperationTask, OperationVm,
-    RestoreStep,
+    Detach, Operation, OperationChange, OperationEnd, OperationFailure, OperationSteps,
+    OperationVm, RestoreStep,
 };
 use super::recovery::{new_recovery, progress_of_promotion};
 use super::restore::{
@@ -20,8 +20,8 @@ use crate::cluster::{Actor, FeatureLevel};
 use crate::limits::{
     ENDED_OPERATIONS_MAX, ENDED_OPERATIONS_PER_VM_MAX, ENDED_OTHER_OPERATIONS_MAX,
 };
-use crate::migration::{MoveChange, MoveStep};
-use crate::point::{JobTask, RestoreSource, SnapshotName};
+use crate::migration::{MigrationChange, MigrationStep};
+use crate::point::{JobKind, RestoreSource, SnapshotName};
 use crate::vm::DefineVm;
 use crate::{Change, Command, ErrorCode, EventKind, NodeId, OperationId, State, UnixMs, VmId};
 
@@ -61,11 +61,11 @@ pub(crate) fn operations_begun_by(state: &State, command: &Command) -> Vec<Opera
         Change::DefineVmFrom {
             vm, job, source, ..
         } => {
-            let task = job_task(state, vm.id, &JobTask::Restore(source.clone()));
+            let task = job_task(state, vm.id, &JobKind::Restore(source.clone()));
             operation_of_new_vm(state, command, (*job).into(), vm, task)
         }
-        Change::Move(MoveChange::Begin(vm, migration)) => {
-            let task = OperationTask::Migration(*migration);
+        Change::Move(MigrationChange::Begin(vm, migration)) => {
+            let task = OperationSteps::Migration(*migration);
             let operation = new_operation(state, command, migration.id.into(), Some(*vm), task);
             // The leader begins moves by this command only for drains.
             match (command.by, running_drain(state, migration.from.node)) {
@@ -73,7 +73,7 @@ pub(crate) fn operations_begun_by(state: &State, command: &Command) -> Vec<Opera
                 _ => operation,
             }
         }
-        Change::Move(MoveChange::Drain(node, _)) if running_drain(state, *node).is_none() => {
+        Change::Move(MigrationChange::Drain(node, _)) if running_drain(state, *node).is_none() => {
             new_drain(state, command, *node)
         }
         Change::Operation(id, change) => {
@@ -93,25 +93,25 @@ fn requested_operation(
     let (vm, task) = match change {
         OperationChange::Restore(vm, source, restart) => {
             let restore = new_restore(state, state.vms.get(vm)?, source, *restart, command.at);
-            (Some(*vm), OperationTask::Restore(restore))
+            (Some(*vm), OperationSteps::Restore(restore))
         }
         OperationChange::Recover(recovery) => {
             let restore = new_recovery(state, recovery, command.at);
-            (Some(recovery.vm), OperationTask::Restore(restore))
+            (Some(recovery.vm), OperationSteps::Restore(restore))
         }
         OperationChange::Import(node, request) => {
             let restore = new_import(*node, request, command.at);
-            (None, OperationTask::Restore(restore))
+            (None, OperationSteps::Restore(restore))
         }
         OperationChange::TakeOver(takeover) => {
             let restore = new_takeover(takeover, command.at);
-            let task = OperationTask::Restore(restore);
+            let task = OperationSteps::Restore(restore);
             return Some(operation_of_new_vm(state, command, id, &takeover.vm, task));
         }
         OperationChange::Rebalance(rebalance) => {
             let mut rebalance = rebalance.clone();
             rebalance.due_at = command.at;
-            (None, OperationTask::Rebalance(rebalance))
+            (None, OperationSteps::Rebalance(rebalance))
         }
         OperationChange::Detach(disk, is_forced) => {
             let volume = state.storage.volumes.get(disk)?;
@@ -120,11 +120,11 @@ fn requested_operation(
                 name: volume.definition.name.clone(),
                 is_forced: *is_forced,
             };
-            (volume.vm, OperationTask::Detach(detach))
+            (volume.vm, OperationSteps::Detach(detach))
         }
-        OperationChange::Download(download) => (None, OperationTask::Download(download.clone())),
+        OperationChange::Download(download) => (None, OperationSteps::Download(download.clone())),
         OperationChange::Move(vm, migration) => {
-            let task = OperationTask::Migration(*migration);
+            let task = OperationSteps::Migration(*migration);
             let operation = new_operation(state, command, migration.id.into(), Some(*vm), task);
             return Some(as_part_of(operation, state.operations.running.get(&id)?));
         }
@@ -152,7 +152,7 @@ fn operations_under_way(state: &State, command: &Command) -> Vec<Operation> {
         }
     }
     for (vm, migration) in &state.moves.active {
-        let task = OperationTask::Migration(*migration);
+        let task = OperationSteps::Migration(*migration);
         all.push(new_operation(
             state,
             command,
@@ -174,7 +174,7 @@ fn new_operation(
     command: &Command,
     id: OperationId,
     vm: Option<VmId>,
-    task: OperationTask,
+    task: OperationSteps,
 ) -> Operation {
     let vm = vm.and_then(|id| state.vms.get(&id));
     Operation {
@@ -198,7 +198,7 @@ fn operation_of_new_vm(
     command: &Command,
     id: OperationId,
     vm: &DefineVm,
-    task: OperationTask,
+    task: OperationSteps,
 ) -> Operation {
     let mut operation = new_operation(state, command, id, None, task);
     operation.vm = Some(OperationVm {
@@ -215,21 +215,21 @@ fn new_drain(state: &State, command: &Command, node: NodeId) -> Operation {
     let mut hasher = blake3::Hasher::new();
     hasher.update(facts.as_bytes());
     hasher.finalize_xof().fill(&mut id.0);
-    new_operation(state, command, id, None, OperationTask::Drain(node))
+    new_operation(state, command, id, None, OperationSteps::Drain(node))
 }
 
 fn running_drain(state: &State, node: NodeId) -> Option<&Operation> {
     let mut running = state.operations.running();
-    running.find(|it| it.task == OperationTask::Drain(node))
+    running.find(|it| it.task == OperationSteps::Drain(node))
 }
 
-fn job_task(state: &State, vm: VmId, task: &JobTask) -> OperationTask {
+fn job_task(state: &State, vm: VmId, task: &JobKind) -> OperationSteps {
     let snapshot = match task {
-        JobTask::Restore(source) => name_of_source(state, source),
-        JobTask::DeleteSnapshot(id) => name_of_source(state, &RestoreSource::Snapshot(vm, *id)),
+        JobKind::Restore(source) => name_of_source(state, source),
+        JobKind::DeleteSnapshot(id) => name_of_source(state, &RestoreSource::Snapshot(vm, *id)),
         _ => None,
     };
-    OperationTask::Job(task.clone(), snapshot)
+    OperationSteps::Job(task.clone(), snapshot)
 }
 
 pub(super) fn name_of_source(state: &State, source: &RestoreSource) -> Option<SnapshotName> {
@@ -280,7 +280,7 @@ fn advance_operations(state: &mut State, only: Option<VmId>, command: &Command) 
 
 fn original_of_takeover(state: &State, id: OperationId) -> Option<VmId> {
     match &state.operations.running.get(&id)?.task {
-        OperationTask::Restore(restore) => restore.original,
+        OperationSteps::Restore(restore) => restore.original,
         _ => None,
     }
 }
@@ -294,7 +294,7 @@ fn record_operation(state: &mut State, mut operation: Operation, at: UnixMs) {
         }
         return;
     }
-    if let OperationTask::Detach(detach) = &operation.task {
+    if let OperationSteps::Detach(detach) = &operation.task {
         end_earlier_detach(state, detach.volume, at);
     }
     state.operations.count = state.operations.count.saturating_add(1);
@@ -304,26 +304,26 @@ fn record_operation(state: &mut State, mut operation: Operation, at: UnixMs) {
 
 fn progress_of(state: &State, operation: &Operation, change: &Change) -> Progress {
     match &operation.task {
-        OperationTask::Job(..) | OperationTask::Restore(_) => {
+        OperationSteps::Job(..) | OperationSteps::Restore(_) => {
             progress_of_job(state, operation, change)
         }
-        OperationTask::Migration(_) => progress_of_move(state, operation, change),
-        OperationTask::Detach(detach) => progress_of_detach(state, operation, detach),
-        OperationTask::Drain(node) if !state.nodes.contains_key(node) => {
+        OperationSteps::Migration(_) => progress_of_move(state, operation, change),
+        OperationSteps::Detach(detach) => progress_of_detach(state, operation, detach),
+        OperationSteps::Drain(node) if !state.nodes.contains_key(node) => {
             failed(ErrorCode::Failed, "its node was removed")
         }
-        OperationTask::Drain(node) if state.moves.drain_of(*node).is_none() => {
+        OperationSteps::Drain(node) if state.moves.drain_of(*node).is_none() => {
             failed(ErrorCode::Cancelled, "another request has ended it")
         }
         // Its node ends it.
-        OperationTask::Download(_) => Progress::Running,
+        OperationSteps::Download(_) => Progress::Running,
         // The leader ends these two.
-        OperationTask::Drain(_) | OperationTask::Rebalance(_) => Progress::Running,
+        OperationSteps::Drain(_) | OperationSteps::Rebalance(_) => Progress::Running,
     }
 }
 
 pub(super) fn progress_of_job(state: &State, operation: &Operation, change: &Change) -> Progress {
-    if let OperationTask::Restore(restore) = &operation.task
+    if let OperationSteps::Restore(restore) = &operation.task
         && let RestoreSource::CopyOn(node) = restore.source
     {
         return progress_of_promotion(state, operation, node);
@@ -365,7 +365,7 @@ pub(super) fn end_operation(
     let Some(mut operation) = state.operations.running.remove(&id) else {
         return Vec::new();
     };
-    if let OperationTask::Rebalance(rebalance) = &mut operation.task {
+    if let OperationSteps::Rebalance(rebalance) = &mut operation.task {
         rebalance.remaining.clear();
     }
     operation.end = Some(OperationEnd { at, failure });
@@ -428,7 +428,7 @@ fn ended_by(change: &Change, failure: Option<&str>) -> Progress {
     let is_cancellation = match change {
         Change::CancelJobs(_) | Change::Operation(_, OperationChange::Cancel) => true,
         // A node reports the failure of a move by the same step.
-        Change::Move(MoveChange::Step(.., MoveStep::Cancel(_))) => reason == CANCELLED,
+        Change::Move(MigrationChange::Step(.., MigrationStep::Cancel(_))) => reason == CANCELLED,
         _ => false,
     };
     if is_cancellation {

@@ -2,7 +2,7 @@
 
 use super::change::{check_new_operation, outdated};
 use super::progress::end_operation;
-use super::record::{Operation, OperationFailure, OperationTask, Rebalance};
+use super::record::{Operation, OperationFailure, OperationSteps, Rebalance};
 use super::refusal::OperationRefusal;
 use crate::limits::{self, Checked, PACE_MS_MAX, REBALANCE_MOVES_MAX};
 use crate::migration::Migration;
@@ -19,7 +19,7 @@ pub(super) fn check_rebalance(state: &State, id: OperationId, rebalance: &Rebala
     }
 
     let mut running = state.operations.running();
-    match running.find(|it| matches!(it.task, OperationTask::Rebalance(_))) {
+    match running.find(|it| matches!(it.task, OperationSteps::Rebalance(_))) {
         Some(other) => Err(OperationRefusal::RebalancingRuns {
             operation: other.id,
         }
@@ -30,7 +30,7 @@ pub(super) fn check_rebalance(state: &State, id: OperationId, rebalance: &Rebala
 
 fn rebalance_mut(state: &mut State, id: OperationId) -> Option<&mut Rebalance> {
     match &mut state.operations.running.get_mut(&id)?.task {
-        OperationTask::Rebalance(rebalance) => Some(rebalance),
+        OperationSteps::Rebalance(rebalance) => Some(rebalance),
         _ => None,
     }
 }

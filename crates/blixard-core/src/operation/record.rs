@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::{Actor, Architecture};
 use crate::copies::Recovery;
 use crate::migration::Migration;
-use crate::point::{JobTask, PointVolume, RestoreSource, SnapshotName};
+use crate::point::{JobKind, PointVolume, RestoreSource, SnapshotName};
 use crate::vm::{DefineVm, Placement, VmName};
 use crate::{
     DiskId, ErrorCode, ImageName, NodeId, OperationId, PointId, ProjectName, TargetName, UnixMs,
@@ -52,7 +52,7 @@ pub struct Operation {
     /// Drain or rebalancing of which it is a part.
     pub parent: Option<OperationId>,
     /// Its kind, with the state of its steps.
-    pub task: OperationTask,
+    pub task: OperationSteps,
     /// Its result, once it has ended.
     pub end: Option<OperationEnd>,
 }
@@ -70,9 +70,9 @@ pub struct OperationVm {
 /// Kind of an operation, with the state of its steps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum OperationTask {
+pub enum OperationSteps {
     /// One job of the VM's node. The name is that of the snapshot which the job reads or deletes.
-    Job(JobTask, Option<SnapshotName>),
+    Job(JobKind, Option<SnapshotName>),
     /// A restore that may have steps before and after its job.
     Restore(Restore),
     /// The move of a VM, as it was begun.
@@ -321,14 +321,14 @@ impl Operations {
     /// Returns the newest drain of a node.
     pub fn last_drain(&self, node: NodeId) -> Option<&Operation> {
         let all = self.running().chain(&self.ended_others);
-        let drains = all.filter(|it| it.task == OperationTask::Drain(node));
+        let drains = all.filter(|it| it.task == OperationSteps::Drain(node));
         drains.max_by_key(|it| it.number)
     }
 
     /// Returns true if a volume has to leave its guest even while that has it mounted.
     pub fn is_detach_forced(&self, volume: DiskId) -> bool {
         self.running().any(|operation| {
-            matches!(&operation.task, OperationTask::Detach(it) if it.volume == volume && it.is_forced)
+            matches!(&operation.task, OperationSteps::Detach(it) if it.volume == volume && it.is_forced)
         })
     }
 
@@ -350,7 +350,7 @@ impl Operation {
     /// Returns the step of a restore.
     pub fn restore_step(&self) -> Option<&RestoreStep> {
         match &self.task {
-            OperationTask::Restore(restore) => Some(&restore.step),
+            OperationSteps::Restore(restore) => Some(&restore.step),
             _ => None,
         }
     }
@@ -358,7 +358,7 @@ impl Operation {
     /// Returns the node that has to import an image for it now.
     pub fn importing_node(&self) -> Option<NodeId> {
         match (&self.task, self.restore_step()) {
-            (OperationTask::Download(download), _) => Some(download.node),
+            (OperationSteps::Download(download), _) => Some(download.node),
             (_, Some(RestoreStep::Importing(node, _))) => Some(*node),
             _ => None,
         }
@@ -372,11 +372,11 @@ impl Operation {
         const DOWNLOAD_MS: u64 = 24 * 60 * 60 * 1000;
 
         match &self.task {
-            OperationTask::Restore(it) if it.step != RestoreStep::Restoring => Some(it.deadline),
-            OperationTask::Detach(it) if it.is_forced => {
+            OperationSteps::Restore(it) if it.step != RestoreStep::Restoring => Some(it.deadline),
+            OperationSteps::Detach(it) if it.is_forced => {
                 Some(self.begun_at.plus_ms(FORCED_DETACH_MS))
             }
-            OperationTask::Download(_) => Some(self.begun_at.plus_ms(DOWNLOAD_MS)),
+            OperationSteps::Download(_) => Some(self.begun_at.plus_ms(DOWNLOAD_MS)),
             _ => None,
         }
     }
@@ -389,7 +389,7 @@ impl Operation {
     pub fn project(&self) -> Option<&str> {
         let project = match (&self.vm, &self.task, self.restore_step()) {
             (Some(vm), ..) => return Some(vm.name.project()),
-            (_, OperationTask::Download(download), _) => download.project.as_ref(),
+            (_, OperationSteps::Download(download), _) => download.project.as_ref(),
             (_, _, Some(RestoreStep::Importing(_, request))) => request.project.as_ref(),
             _ => None,
         };

@@ -3,13 +3,13 @@
 //! Its record is that of a restore. A snapshot, a backup and the empty disk need a job, and the other copies a promotion.
 
 use super::progress::{Progress, end_operation, failed, name_of_source};
-use super::record::{Operation, OperationFailure, OperationTask, Restore, RestoreStep};
+use super::record::{Operation, OperationFailure, OperationSteps, Restore, RestoreStep};
 use super::restore::check_import_goes_on;
 use crate::copies::{Recovery, RecoverySource, VolumeSource};
 use crate::disk::{Disk, Failover, GroupName, Promotion, Replica, StorageEvent, StorageEventKind};
 use crate::failover::FailoverRefusal;
 use crate::limits::{Checked, STOP_TIMEOUT_MS_DEFAULT};
-use crate::point::{Job, JobTask, RestoreSource};
+use crate::point::{Job, JobKind, RestoreSource};
 use crate::stamp::OwnCopy;
 use crate::trash::Restoration;
 use crate::vm::{DefineVm, VmRefusal};
@@ -94,7 +94,7 @@ fn end_earlier_restores(state: &mut State, id: OperationId, vm: VmId, at: UnixMs
     for operation in state.operations.running.values_mut() {
         if operation.id != id
             && operation.vm_id() == Some(vm)
-            && let OperationTask::Restore(restore) = &mut operation.task
+            && let OperationSteps::Restore(restore) = &mut operation.task
         {
             restore.restarts = false;
             earlier.push(operation.id);
@@ -198,7 +198,7 @@ fn replace_own_disk(
         RecoverySource::Point(source) => {
             state.check_promotion_id(id.into())?;
             make_way_for_restore(state, recovery, &failover)?;
-            let job = Job::new(id.into(), JobTask::Restore(source.clone()));
+            let job = Job::new(id.into(), JobKind::Restore(source.clone()));
             let points = state.points.vms.entry(recovery.vm).or_default();
             points.jobs.push(job);
             state.hold_for_restore(recovery.vm);

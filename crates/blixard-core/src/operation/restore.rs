@@ -6,14 +6,14 @@
 use super::change::{check_new_operation, expiry_of, outdated};
 use super::new_vm::define_vm_from;
 use super::progress::{Progress, failed, name_of_source, progress_of_job};
-use super::record::{BackupRestore, Operation, OperationTask, Restore, RestoreStep, Takeover};
+use super::record::{BackupRestore, Operation, OperationSteps, Restore, RestoreStep, Takeover};
 use super::refusal::OperationRefusal;
 use crate::limits::{self, Checked, IMPORTS_MAX, STOP_TIMEOUT_MS_DEFAULT, check_limit};
-use crate::point::{Job, JobTask, RestoreSource};
+use crate::point::{Job, JobKind, RestoreSource};
 use crate::vm::{Power, Vm};
 use crate::{
     Change, Command, ErrorCode, EventKind, NodeId, OperationId, Rejection, State, UnixMs, VmId,
-    VmOrder, job, lifecycle,
+    VmRequest, job, lifecycle,
 };
 
 /// Time for the shutdown of a guest. Its node forces it off much sooner, so only a node that is away misses this.
@@ -85,11 +85,11 @@ pub(super) fn check_import(
 pub(super) fn assign_import(state: &mut State, id: OperationId, to: NodeId) -> Checked {
     state.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
     match state.operations.running.get_mut(&id).map(|it| &mut it.task) {
-        Some(OperationTask::Restore(Restore {
+        Some(OperationSteps::Restore(Restore {
             step: RestoreStep::Importing(node, _),
             ..
         })) => *node = to,
-        Some(OperationTask::Download(download)) if !download.has_secret => download.node = to,
+        Some(OperationSteps::Download(download)) if !download.has_secret => download.node = to,
         _ => return Err(outdated()),
     }
     Ok(())
@@ -121,7 +121,7 @@ pub(super) fn begin_restore(
 ) -> Checked {
     check_import_goes_on(state, id, at)?;
     let found = state.vms.get(&vm).ok_or(Rejection::UnknownVm)?;
-    let job = Job::new(id.into(), JobTask::Restore(source.clone()));
+    let job = Job::new(id.into(), JobKind::Restore(source.clone()));
     state.check_job(found, &job, restart)?;
     if state.operations.is_stopping_for_restore(vm) {
         return Err(OperationRefusal::RestoreRuns {
@@ -165,7 +165,7 @@ fn stop_original(state: &mut State, original: VmId) -> Vec<EventKind> {
     for operation in state.operations.running.values_mut() {
         // An earlier restore would start the original again.
         if operation.vm_id() == Some(original)
-            && let OperationTask::Restore(restore) = &mut operation.task
+            && let OperationSteps::Restore(restore) = &mut operation.task
         {
             restore.restarts = false;
         }
@@ -176,7 +176,7 @@ fn stop_original(state: &mut State, original: VmId) -> Vec<EventKind> {
     if vm.is_none_or(|vm| vm.desired.power == Power::Off) {
         return Vec::new();
     }
-    let events = state.order_events(original, VmOrder::Stop);
+    let events = state.order_events(original, VmRequest::Stop);
     let suspended_run = state.moves.suspended.get(&original).copied();
     if lifecycle::stop_vm(state, original, STOP_TIMEOUT_MS_DEFAULT).is_err() {
         // The original is being deleted.
@@ -192,7 +192,7 @@ fn stop_original(state: &mut State, original: VmId) -> Vec<EventKind> {
 
 fn restore_mut(state: &mut State, id: OperationId) -> Option<&mut Restore> {
     match &mut state.operations.running.get_mut(&id)?.task {
-        OperationTask::Restore(restore) => Some(restore),
+        OperationSteps::Restore(restore) => Some(restore),
         _ => None,
     }
 }
@@ -214,7 +214,7 @@ pub(super) fn advance_restore(state: &mut State, id: OperationId, command: &Comm
         RestoreStep::Stopping(run, placement) => (run, placement),
         RestoreStep::Restoring => return progress_of_job(state, &operation, &command.change),
     };
-    let job = Job::new(id.into(), JobTask::Restore(restore.source.clone()));
+    let job = Job::new(id.into(), JobKind::Restore(restore.source.clone()));
 
     let vm = operation.vm_id().and_then(|id| state.vms.get(&id));
     let Some(vm) = vm.filter(|vm| !vm.desired.deleting) else {
@@ -252,10 +252,10 @@ pub(super) fn restart_events(state: &State, id: OperationId) -> Vec<EventKind> {
         return Vec::new();
     };
     match (&operation.task, operation.vm_id()) {
-        (OperationTask::Restore(restore), Some(vm))
+        (OperationSteps::Restore(restore), Some(vm))
             if restore.restarts && restore.step != RestoreStep::Restoring =>
         {
-            state.order_events(vm, VmOrder::Start)
+            state.order_events(vm, VmRequest::Start)
         }
         _ => Vec::new(),
     }
@@ -264,7 +264,7 @@ pub(super) fn restart_events(state: &State, id: OperationId) -> Vec<EventKind> {
 /// Starts the guest that an ended restore has shut down. After a failed job, its user has to decide whether it runs
 /// on the old disk.
 pub(super) fn restart_after_restore(state: &mut State, operation: &Operation) -> Vec<EventKind> {
-    let OperationTask::Restore(restore) = &operation.task else {
+    let OperationSteps::Restore(restore) = &operation.task else {
         return Vec::new();
     };
     let Some(vm) = operation.vm_id().and_then(|id| state.vms.get(&id)) else {
@@ -284,7 +284,7 @@ pub(super) fn restart_after_restore(state: &mut State, operation: &Operation) ->
     }
 
     let id = vm.id;
-    let mut events = state.order_events(id, VmOrder::Start);
+    let mut events = state.order_events(id, VmRequest::Start);
     if lifecycle::start_vm(state, id).is_err() {
         // The VM is being deleted.
         return Vec::new();

@@ -16,7 +16,7 @@ pub use attachment::{
 #[doc(hidden)]
 pub use record::PointInfo;
 pub use record::{
-    Backup, BackupFailure, Consistency, EndedJob, Job, JobResult, JobTask, LastBackup, Point,
+    Backup, BackupFailure, Consistency, EndedJob, Job, JobKind, JobResult, LastBackup, Point,
     PointLogin, PointVolume, Points, Pruning, RestoreSource, Snapshot, SnapshotName, Verification,
     VmPoints,
 };

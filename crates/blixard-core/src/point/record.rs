@@ -231,7 +231,7 @@ pub struct Job {
     /// Id of the job, and of the point if it makes one.
     pub id: PointId,
     /// The work.
-    pub task: JobTask,
+    pub task: JobKind,
     /// Schedule that asks for this snapshot, or for its deletion. From feature level 4 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) schedule: Option<SnapshotPolicy>,
@@ -244,7 +244,7 @@ pub struct Job {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum JobTask {
+pub enum JobKind {
     /// Make a snapshot.
     Snapshot(SnapshotName),
     /// Free the space of a snapshot. The state stops listing it when it accepts the job.
@@ -380,7 +380,7 @@ impl PointLogin {
 
 impl Job {
     /// Creates a job.
-    pub fn new(id: PointId, task: JobTask) -> Self {
+    pub fn new(id: PointId, task: JobKind) -> Self {
         Self {
             id,
             task,
@@ -390,11 +390,11 @@ impl Job {
     }
 
     pub(crate) fn is_scheduled_snapshot(&self) -> bool {
-        self.schedule.is_some() && matches!(self.task, JobTask::Snapshot(_))
+        self.schedule.is_some() && matches!(self.task, JobKind::Snapshot(_))
     }
 }
 
-impl JobTask {
+impl JobKind {
     /// Returns the target that the job uses.
     pub fn target(&self) -> Option<&TargetName> {
         match self {
@@ -445,7 +445,7 @@ impl JobTask {
     }
 }
 
-impl fmt::Display for JobTask {
+impl fmt::Display for JobKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Snapshot(name) => write!(f, "snapshot {name}"),
@@ -496,7 +496,7 @@ impl VmPoints {
     pub fn is_restoring(&self) -> bool {
         self.jobs
             .iter()
-            .any(|job| matches!(job.task, JobTask::Restore(_)))
+            .any(|job| matches!(job.task, JobKind::Restore(_)))
     }
 }
 

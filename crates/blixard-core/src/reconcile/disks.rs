@@ -3,7 +3,7 @@
 //! A node deletes a VM's disk only while the state says that this VM, placed on this node, is being deleted. Any other
 //! files may hold the newest copy of a disk, for example after a recovery that has lost the last changes of the state.
 
-use super::{Action, LocalView, LocalVm, LocalVmState, Plan};
+use super::{AgentStep, LocalView, LocalVm, LocalVmState, Plan};
 use crate::vm::{Placement, Vm};
 use crate::{Change, DiskId, NodeId, State, VmId};
 
@@ -58,7 +58,7 @@ pub(super) fn report(vm: VmId, at: Placement, state: &State, local: &LocalView, 
         .get(&disk)
         .is_some_and(|record| record.holders.contains(&at.node) != present)
     {
-        plan.push(Action::Propose(Change::ReportVmDisk {
+        plan.push(AgentStep::Propose(Change::ReportVmDisk {
             disk,
             node: at.node,
             epoch: at.epoch,
@@ -85,11 +85,11 @@ pub(super) fn is_obsolete(id: VmId, found: &LocalVm, state: &State, local: &Loca
 pub(super) fn delete(vm: VmId, found: &LocalVm, plan: &mut Plan) {
     match found.state {
         LocalVmState::Busy { .. } => {}
-        LocalVmState::Running { .. } => plan.push(Action::Kill { vm }),
+        LocalVmState::Running { .. } => plan.push(AgentStep::Kill { vm }),
         LocalVmState::Exited { .. }
         | LocalVmState::LaunchFailed { .. }
         | LocalVmState::Damaged { .. } => {
-            plan.push(Action::Remove { vm });
+            plan.push(AgentStep::Remove { vm });
         }
     }
 }
@@ -97,6 +97,6 @@ pub(super) fn delete(vm: VmId, found: &LocalVm, plan: &mut Plan) {
 /// Ends a guest that may not run here, and keeps its files.
 pub(super) fn keep(vm: VmId, found: &LocalVm, plan: &mut Plan) {
     if matches!(found.state, LocalVmState::Running { .. }) {
-        plan.push(Action::Kill { vm });
+        plan.push(AgentStep::Kill { vm });
     }
 }

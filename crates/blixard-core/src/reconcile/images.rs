@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::vms::Needs;
-use super::{Action, LocalImage, LocalView, Need, Plan};
+use super::{AgentStep, LocalImage, LocalView, Need, Plan};
 use crate::{Change, ImageId, NodeId, State, UnixMs};
 
 /// Time until the next look at an image that could not be fetched, in milliseconds, to see if data arrives again.
@@ -31,7 +31,7 @@ pub(super) fn reconcile(
         let here = local.images.get(&id);
         let Some(image) = state.images.get(&id) else {
             if !has_strays && here != Some(&LocalImage::Importing) {
-                plan.push(Action::DropImage { image: id });
+                plan.push(AgentStep::DropImage { image: id });
             }
             continue;
         };
@@ -39,7 +39,7 @@ pub(super) fn reconcile(
         // While the image is being imported or given up here, the command for that reports the change.
         let is_reported = matches!(here, Some(LocalImage::Importing | LocalImage::Evicting));
         if !is_reported && present != image.holders.contains(&me) {
-            plan.push(Action::Propose(Change::ReportCopy {
+            plan.push(AgentStep::Propose(Change::ReportCopy {
                 image: id,
                 node: me,
                 present,
@@ -50,7 +50,7 @@ pub(super) fn reconcile(
             .get(&id)
             .filter(|record| state.wants_boot(id, record))
         {
-            plan.push(Action::Propose(Change::RecordBoot {
+            plan.push(AgentStep::Propose(Change::RecordBoot {
                 image: id,
                 node: me,
                 record: record.clone(),
@@ -62,12 +62,12 @@ pub(super) fn reconcile(
                 .prefetches_of(id)
                 .any(|(node, prefetch)| node == me && !prefetch.is_refused);
             match here {
-                None if is_assigned => plan.push(Action::Prefetch { image: id }),
+                None if is_assigned => plan.push(AgentStep::Prefetch { image: id }),
                 Some(LocalImage::Prefetching) if !is_assigned => {
-                    plan.push(Action::CancelPrefetch { image: id })
+                    plan.push(AgentStep::CancelPrefetch { image: id })
                 }
                 Some(LocalImage::Fetching { need: Some(_), .. }) => {
-                    plan.push(Action::CancelFetch { image: id })
+                    plan.push(AgentStep::CancelFetch { image: id })
                 }
                 _ => {}
             }
@@ -75,14 +75,14 @@ pub(super) fn reconcile(
         };
         match here {
             None | Some(LocalImage::Prefetching) => {
-                plan.push(Action::FetchImage { image: id, need })
+                plan.push(AgentStep::FetchImage { image: id, need })
             }
             Some(LocalImage::Fetching {
                 need: known,
                 failure,
             }) => {
                 if *known != Some(need) {
-                    plan.push(Action::FetchImage { image: id, need });
+                    plan.push(AgentStep::FetchImage { image: id, need });
                 }
                 if failure.is_some() {
                     plan.look_again(now.plus_ms(FAILURE_LOOK_MS));

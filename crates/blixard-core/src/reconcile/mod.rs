@@ -88,7 +88,7 @@ pub struct LocalVm {
     pub epoch: u64,
     /// Run for which it was launched.
     pub run: u64,
-    /// Restarts by the restart policy in this run, as given with [`Action::Launch`].
+    /// Restarts by the restart policy in this run, as given with [`AgentStep::Launch`].
     pub restarts: u32,
     /// Present state.
     pub state: LocalVmState,
@@ -102,7 +102,7 @@ pub enum LocalVmState {
     /// An order is being carried out. Until it is done, the vm gets no other.
     Busy {
         /// The order.
-        what: Order,
+        what: AgentStepKind,
     },
     /// The guest runs.
     Running {
@@ -140,18 +140,18 @@ pub enum LocalVmState {
 
 /// Order that is being carried out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Order {
+pub enum AgentStepKind {
     /// Make the vm's disk.
     Prepare,
-    /// See [`Action::Launch`].
+    /// See [`AgentStep::Launch`].
     Launch,
-    /// See [`Action::Stop`].
+    /// See [`AgentStep::Stop`].
     Stop,
-    /// See [`Action::Kill`].
+    /// See [`AgentStep::Kill`].
     Kill,
-    /// See [`Action::Remove`].
+    /// See [`AgentStep::Remove`].
     Remove,
-    /// See [`Action::Settle`].
+    /// See [`AgentStep::Settle`].
     Settle,
 }
 
@@ -193,7 +193,7 @@ pub enum Need {
     clippy::large_enum_variant,
     reason = "a plan is short and short-lived, so a box would gain nothing"
 )]
-pub enum Action {
+pub enum AgentStep {
     /// Fetch an image from other nodes. If the image is already being fetched, this changes its need.
     FetchImage {
         /// The image.
@@ -259,7 +259,7 @@ pub enum Action {
     Propose(Change),
 }
 
-impl Action {
+impl AgentStep {
     /// Returns the VM of an action that concerns nothing else.
     #[doc(hidden)]
     pub fn only_vm(&self) -> Option<VmId> {
@@ -298,13 +298,13 @@ impl Action {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Plan {
     /// Actions to carry out now, in this order.
-    pub actions: Vec<Action>,
+    pub actions: Vec<AgentStep>,
     /// Time when something is due: a restart, a retry, or the end of a guest's time to shut down.
     pub look_again_at: Option<UnixMs>,
 }
 
 impl Plan {
-    fn push(&mut self, action: Action) {
+    fn push(&mut self, action: AgentStep) {
         self.actions.push(action);
     }
 
@@ -326,7 +326,7 @@ pub fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixMs) -> P
         let needs = vms::reconcile(me, state, local, now, &mut plan);
         images::reconcile(me, state, local, &needs, now, &mut plan);
     }
-    plan.actions.sort_by_key(Action::rank);
+    plan.actions.sort_by_key(AgentStep::rank);
     plan
 }
 
@@ -350,6 +350,6 @@ pub fn reconcile_vms(
     let mut boot_slots = usize::MAX;
     let needs = vms::reconcile_each(me, state, local, ids, &mut boot_slots, now, &mut plan);
     let has_images = needs.keys().all(|image| local.images.contains_key(image));
-    plan.actions.sort_by_key(Action::rank);
+    plan.actions.sort_by_key(AgentStep::rank);
     (has_images && boot_slots == usize::MAX).then_some(plan)
 }

@@ -4,12 +4,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Action, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, disks,
+    AgentStep, AgentStepKind, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Plan,
+    disks,
 };
 use crate::cluster::FeatureLevel;
 use crate::disk::Volume;
 use crate::limits::REASON_BYTES_MAX;
-use crate::migration::{Migration, MoveChange, MoveStage, MoveStep};
+use crate::migration::{Migration, MigrationChange, MigrationStage, MigrationStep};
 use crate::vm::{GuestHalt, Observed, Phase, Placement, Power, RestartPolicy, Vm, VmDefinition};
 use crate::{Change, DiskId, ImageId, ImageName, NodeId, State, UnixMs, VmId, copies};
 
@@ -172,15 +173,15 @@ pub(super) fn reconcile_each(
                     _ if let Some((it, reason)) =
                         migration.zip(state.check_handover(id, local.holder).err()) =>
                     {
-                        context.take_step(it, MoveStep::Cancel(reason.to_owned()));
+                        context.take_step(it, MigrationStep::Cancel(reason.to_owned()));
                     }
-                    _ if migration.is_some_and(|it| it.stage != MoveStage::Copying) => {
+                    _ if migration.is_some_and(|it| it.stage != MigrationStage::Copying) => {
                         // A move that does not know of a new disk would leave it behind.
                         let is_known =
                             !local.disks.contains(&DiskId::of_vm(id)) || state.is_disk_made(id);
                         context.leave(
                             found,
-                            migration.filter(|it| it.stage == MoveStage::Stopping && is_known),
+                            migration.filter(|it| it.stage == MigrationStage::Stopping && is_known),
                         );
                     }
                     // The new node may have the guest already. Another one starts only if the move is cancelled.
@@ -189,14 +190,14 @@ pub(super) fn reconcile_each(
                     {
                         context.take_step(
                             migration,
-                            MoveStep::Cancel("its guest has ended".to_owned()),
+                            MigrationStep::Cancel("its guest has ended".to_owned()),
                         );
                     }
                     (None, Power::On) => context.on(found),
                     (None, Power::Off) => context.off(found),
                 }
             }
-            (Some((vm, at)), None) => plan.push(Action::Propose(Change::ForgetVm {
+            (Some((vm, at)), None) => plan.push(AgentStep::Propose(Change::ForgetVm {
                 id: vm.id,
                 node: me,
                 epoch: at.epoch,
@@ -211,7 +212,7 @@ pub(super) fn reconcile_each(
 
 fn is_booting(vm: &LocalVm) -> bool {
     match vm.state {
-        LocalVmState::Busy { what } => what == Order::Launch,
+        LocalVmState::Busy { what } => what == AgentStepKind::Launch,
         LocalVmState::Running { stopping, .. } => !stopping && vm.for_ms < BOOTING_MS,
         _ => false,
     }
@@ -410,18 +411,18 @@ impl VmContext<'_> {
                 return self.stop(found, *stopping, *since);
             }
             Some((_, LocalVmState::Damaged { .. })) => {
-                MoveStep::Cancel("its folder is damaged".to_owned())
+                MigrationStep::Cancel("its folder is damaged".to_owned())
             }
-            _ => MoveStep::Stopped,
+            _ => MigrationStep::Stopped,
         };
         if let Some(migration) = waiting {
             self.take_step(migration, step);
         }
     }
 
-    fn take_step(&mut self, migration: &Migration, step: MoveStep) {
+    fn take_step(&mut self, migration: &Migration, step: MigrationStep) {
         self.plan
-            .push(Action::Propose(Change::Move(MoveChange::Step(
+            .push(AgentStep::Propose(Change::Move(MigrationChange::Step(
                 self.vm.id,
                 migration.id,
                 step,
@@ -448,13 +449,13 @@ impl VmContext<'_> {
     fn stop(&mut self, found: &LocalVm, stopping: bool, since: UnixMs) {
         let timeout_ms = self.vm.desired.stop_timeout_ms;
         if !stopping {
-            return self.plan.push(Action::Stop {
+            return self.plan.push(AgentStep::Stop {
                 vm: self.vm.id,
                 timeout_ms,
             });
         }
         match due(found.for_ms, timeout_ms, self.now) {
-            None => self.plan.push(Action::Kill { vm: self.vm.id }),
+            None => self.plan.push(AgentStep::Kill { vm: self.vm.id }),
             Some(deadline) => {
                 self.plan.look_again(deadline);
                 self.report_running(found, stopping, since);
@@ -499,7 +500,7 @@ impl VmContext<'_> {
             .unwrap_or((&self.definition.image, self.image));
         match image {
             _ if self.is_ready() => {
-                self.plan.push(Action::Launch {
+                self.plan.push(AgentStep::Launch {
                     vm: self.vm.id,
                     epoch: self.at.epoch,
                     run,
@@ -623,12 +624,12 @@ impl VmContext<'_> {
         self.report(found.run, found.restarts, phase, Some(ending.at));
     }
 
-    fn report_busy(&mut self, found: &LocalVm, what: Order) {
+    fn report_busy(&mut self, found: &LocalVm, what: AgentStepKind) {
         let phase = match what {
-            Order::Prepare | Order::Launch => Phase::Preparing,
+            AgentStepKind::Prepare | AgentStepKind::Launch => Phase::Preparing,
             // The guest keeps running as if nothing happened.
-            Order::Settle => return,
-            Order::Stop | Order::Kill | Order::Remove => Phase::Stopping,
+            AgentStepKind::Settle => return,
+            AgentStepKind::Stop | AgentStepKind::Kill | AgentStepKind::Remove => Phase::Stopping,
         };
         self.report(found.run, found.restarts, phase, None);
     }
@@ -637,7 +638,7 @@ impl VmContext<'_> {
         // The guest read the image while it was being fetched. Now that the image is complete, the guest can read the
         // file itself.
         if self.reads_lazily && self.image == Some(&LocalImage::Complete) {
-            self.plan.push(Action::Settle { vm: self.vm.id });
+            self.plan.push(AgentStep::Settle { vm: self.vm.id });
         }
         match self.halted {
             _ if stopping => self.report(found.run, found.restarts, Phase::Stopping, Some(since)),
@@ -677,7 +678,7 @@ impl VmContext<'_> {
             since: self.now,
             restarts: found.restarts,
         };
-        self.plan.push(Action::Propose(Change::ReportHalt {
+        self.plan.push(AgentStep::Propose(Change::ReportHalt {
             id: self.vm.id,
             node: self.me,
             observed,
@@ -717,7 +718,7 @@ impl VmContext<'_> {
             since: since.unwrap_or(self.now),
             restarts,
         };
-        self.plan.push(Action::Propose(Change::ReportVm {
+        self.plan.push(AgentStep::Propose(Change::ReportVm {
             id: self.vm.id,
             node: self.me,
             observed,

@@ -7,7 +7,7 @@ use crate::cluster::FeatureLevel;
 use crate::disk::{self, DiskGroup, Failover, Replica, Salvage, StorageReport};
 use crate::lease::AvailabilityEventKind;
 use crate::limits::{self, EVENT_REASON_BYTES_MAX, SALVAGES_PER_VM_MAX, SNAPSHOTS_PER_VM_MAX};
-use crate::point::{JobTask, Point, PointVolume, Snapshot, SnapshotName};
+use crate::point::{JobKind, Point, PointVolume, Snapshot, SnapshotName};
 use crate::vm::Placement;
 use crate::{Answer, DiskId, EventKind, NodeId, Outcome, PointId, Rejection, State, UnixMs, VmId};
 
@@ -128,7 +128,7 @@ impl State {
 
         let points = self.points_of(salvage.vm);
         let queued = points.jobs.iter().filter_map(|job| {
-            if let JobTask::Snapshot(it) = &job.task {
+            if let JobKind::Snapshot(it) = &job.task {
                 Some(it)
             } else {
                 None

@@ -1,7 +1,7 @@
 //! Decides when a VM's schedule asks for a snapshot, and which scheduled snapshots have expired.
 
 use crate::limits::SNAPSHOTS_PER_VM_MAX;
-use crate::point::{Job, JobTask, Snapshot, SnapshotName, VmPoints};
+use crate::point::{Job, JobKind, Snapshot, SnapshotName, VmPoints};
 use crate::vm::{self, SnapshotPolicy, Vm};
 use crate::{NodeId, PointId, State, UnixMs, backup};
 
@@ -96,16 +96,16 @@ impl State {
             // Only a newer snapshot lets an old one go. A failover would otherwise find neither of them.
             Some(made_at) => {
                 let copied_at = newest_copied_snapshot(self, vm, has_copy)?;
-                JobTask::DeleteSnapshot(expired_at(made_at.min(copied_at))?)
+                JobKind::DeleteSnapshot(expired_at(made_at.min(copied_at))?)
             }
             // Snapshots of an earlier schedule may fill the list, and would then never expire.
             None if points.snapshots.len() >= SNAPSHOTS_PER_VM_MAX => {
                 let newest = points.snapshots.last()?.point.id;
-                JobTask::DeleteSnapshot(expired_at(now).filter(|it| *it != newest)?)
+                JobKind::DeleteSnapshot(expired_at(now).filter(|it| *it != newest)?)
             }
             // Each snapshot interrupts a backup, which might then never end.
             None if points.jobs.iter().any(|job| job.task.is_background()) => return None,
-            None => JobTask::Snapshot(name_at(now)),
+            None => JobKind::Snapshot(name_at(now)),
         };
         let mut job = Job::new(id, task);
         job.schedule = Some(policy);

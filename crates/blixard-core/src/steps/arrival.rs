@@ -11,9 +11,9 @@
 use super::PlantedBug;
 use super::copy::ReplicaSource;
 use super::moves::cancellation;
-use super::tasks::NodeTask;
+use super::tasks::NodeStep;
 use crate::disk::StorageReport;
-use crate::migration::{Migration, MoveStage, MoveStep};
+use crate::migration::{Migration, MigrationStage, MigrationStep};
 use crate::point::PointInfo;
 use crate::{DiskId, PointMark, State, VmId};
 
@@ -51,7 +51,7 @@ pub enum ArrivalStep {
     /// Have the old node send the rest of its guest and hold it, and wait until this hypervisor has all.
     HoldGuest,
     /// Propose this step until the cluster has answered. A rejection is a failure.
-    Propose(MoveStep),
+    Propose(MigrationStep),
     /// Promote the replicas. The result is [`ArrivalResult::Promoted`].
     Promote,
     /// Promote the folder of a guest that has no disk of its own, if that is still to do.
@@ -144,10 +144,10 @@ impl Arrival {
     /// Begins or continues a move.
     pub fn new(vm: VmId, migration: Migration) -> Self {
         let stage = match migration.stage {
-            MoveStage::Committed => Stage::Promote,
-            MoveStage::Copying if migration.is_live => Stage::Check,
-            MoveStage::Copying => Stage::Image,
-            MoveStage::Stopping | MoveStage::Stopped => Stage::AwaitStop,
+            MigrationStage::Committed => Stage::Promote,
+            MigrationStage::Copying if migration.is_live => Stage::Check,
+            MigrationStage::Copying => Stage::Image,
+            MigrationStage::Stopping | MigrationStage::Stopped => Stage::AwaitStop,
         };
         Self {
             vm,
@@ -212,7 +212,7 @@ impl Arrival {
     fn step_or_skip(
         &mut self,
         state: &State,
-        stage: MoveStage,
+        stage: MigrationStage,
         now_ms: u64,
     ) -> Option<ArrivalStep> {
         let disk = DiskId::of_vm(self.vm);
@@ -236,9 +236,9 @@ impl Arrival {
                     }
                 }
             }
-            Stage::ShutDown => return Some(ArrivalStep::Propose(MoveStep::ShutDown)),
-            Stage::AwaitStop if stage == MoveStage::Committed => Stage::Promote,
-            Stage::AwaitStop if stage != MoveStage::Stopped => {
+            Stage::ShutDown => return Some(ArrivalStep::Propose(MigrationStep::ShutDown)),
+            Stage::AwaitStop if stage == MigrationStage::Committed => Stage::Promote,
+            Stage::AwaitStop if stage != MigrationStage::Stopped => {
                 return Some(ArrivalStep::AwaitShutdown);
             }
             Stage::AwaitStop => {
@@ -267,7 +267,7 @@ impl Arrival {
             },
             // The cluster rejects this if an earlier attempt has committed the move.
             Stage::Cancel(reason) => return Some(ArrivalStep::Propose(cancellation(reason))),
-            Stage::AwaitCommit if stage == MoveStage::Committed => Stage::Promote,
+            Stage::AwaitCommit if stage == MigrationStage::Committed => Stage::Promote,
             Stage::AwaitCommit | Stage::AwaitEnd => return Some(ArrivalStep::AwaitState),
             Stage::Promote => return Some(ArrivalStep::Promote),
             Stage::PromoteFolder if state.is_disk_made(self.vm) => Stage::Resume,
@@ -281,7 +281,9 @@ impl Arrival {
                 Some((report, _)) => return Some(ArrivalStep::Report(report.clone())),
                 None => Stage::Arrived,
             },
-            Stage::Arrived => return Some(ArrivalStep::Propose(MoveStep::Arrived(self.pause_ms))),
+            Stage::Arrived => {
+                return Some(ArrivalStep::Propose(MigrationStep::Arrived(self.pause_ms)));
+            }
         };
         None
     }
@@ -299,7 +301,7 @@ impl Arrival {
         self.point.is_some_and(|it| it.is_current(source.version))
     }
 
-    fn commit(&self, state: &State) -> MoveStep {
+    fn commit(&self, state: &State) -> MigrationStep {
         let disk = DiskId::of_vm(self.vm);
         // Without a source, the point of a stopped VM was not compared with the version of its disks.
         let is_checked =
@@ -310,7 +312,7 @@ impl Arrival {
             _ => Vec::new(),
         };
         let point = point.map(|point| (point.mark.into(), point.at));
-        MoveStep::Commit { disks, point }
+        MigrationStep::Commit { disks, point }
     }
 
     /// Records the result of the last action.
@@ -378,7 +380,7 @@ impl Arrival {
             Stage::ShutDown | Stage::Cancel(_) | Stage::Arrived => self.stage_after_success(),
             Stage::Promote | Stage::PromoteFolder | Stage::Resume | Stage::Report => {
                 self.failures += 1;
-                self.sleep_ms = Some(NodeTask::Moves(self.vm).retry_wait_ms(self.failures));
+                self.sleep_ms = Some(NodeStep::Moves(self.vm).retry_wait_ms(self.failures));
                 Stage::Promote
             }
             Stage::AwaitCommit | Stage::AwaitEnd => self.stage.clone(),

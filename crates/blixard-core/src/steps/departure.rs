@@ -8,7 +8,7 @@
 
 use super::PlantedBug;
 use super::moves::{SILENCE_MS_MAX, cancellation};
-use crate::migration::{Migration, MoveStep};
+use crate::migration::{Migration, MigrationStep};
 use crate::{State, VmId};
 
 /// Time in which the rest of a paused guest has to be sent, and the move to be committed.
@@ -23,7 +23,7 @@ pub enum DepartureStep {
     /// also without a majority.
     CloseStream,
     /// Propose this step until the cluster has answered. It is rejected if the move is committed.
-    Propose(MoveStep),
+    Propose(MigrationStep),
     /// Clean up, which resumes a guest that is still placed here.
     CleanUp,
 }

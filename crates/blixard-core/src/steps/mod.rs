@@ -33,9 +33,12 @@ pub use copy::{CopyRound, CopyStep, ReceiveMode, ReplicaSource};
 pub use deletion::{DeletionFacts, DeletionStep, VolumeFate};
 pub use demotion::{Demotion, OldFolder, OldGuest, SalvageFacts, SalvageStep};
 pub use departure::{DepartureStep, DepartureWatch};
-pub use moves::{CleanUp, FollowedMoves, MoveRole, SILENCE_MS_MAX};
+pub use moves::{CleanUp, FollowedMigrations, MigrationRole, SILENCE_MS_MAX};
 pub use promotion::{PendingPromotion, PromotionFacts, PromotionPlan, SnapshotFates};
-pub use tasks::{AwaitedFacts, NodeTask};
+pub use tasks::{AwaitedFacts, NodeStep};
+
+// Names of release 0.4.0.
+pub use {FollowedMigrations as FollowedMoves, MigrationRole as MoveRole, NodeStep as NodeTask};
 
 /// Mistake that the simulator plants in these steps, to show that it would find it. A tidy rule keeps it out of nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

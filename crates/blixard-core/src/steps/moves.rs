@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use super::reason_of;
-use super::tasks::NodeTask;
-use crate::migration::{Migration, MoveStep};
+use super::tasks::NodeStep;
+use crate::migration::{Migration, MigrationStep};
 use crate::{HolderId, NodeId, OperationId, State, VmId};
 
 /// Time for which the other node of a move may not answer, as during its restart.
@@ -14,7 +14,7 @@ pub const SILENCE_MS_MAX: u64 = 20_000;
 
 /// Part that a node has in what happens to a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MoveRole {
+pub enum MigrationRole {
     /// The VM moves here.
     NewNode(Migration),
     /// The VM moves away, and the move is not committed.
@@ -34,7 +34,7 @@ pub struct CleanUp {
 
 /// The VMs for which a node has a part in a move or suspension, or has yet to clean up after one.
 #[derive(Debug, Default)]
-pub struct FollowedMoves(BTreeMap<VmId, Followed>);
+pub struct FollowedMigrations(BTreeMap<VmId, Followed>);
 
 #[derive(Debug, Default)]
 struct Followed {
@@ -43,25 +43,25 @@ struct Followed {
     has_news: bool,
 }
 
-impl FollowedMoves {
+impl FollowedMigrations {
     /// Records that a VM may have a guest or files of a move.
     pub fn note(&mut self, vm: VmId) {
         self.0.entry(vm).or_default().has_news = true;
     }
 
     /// Notes the moves that the state has for this node, and returns the tasks for all that it follows.
-    pub fn tasks(&mut self, state: &State, me: NodeId) -> impl Iterator<Item = NodeTask> {
+    pub fn tasks(&mut self, state: &State, me: NodeId) -> impl Iterator<Item = NodeStep> {
         let moves = &state.moves;
         for vm in moves.active.keys().chain(moves.suspended.keys()) {
             if state.move_role(*vm, me).is_some() {
                 self.note(*vm);
             }
         }
-        self.0.keys().map(|vm| NodeTask::Moves(*vm))
+        self.0.keys().map(|vm| NodeStep::Moves(*vm))
     }
 
     /// Returns the part that this node has to take next. It takes none before a failed clean-up has succeeded.
-    pub fn next_role(&self, state: &State, vm: VmId, me: NodeId) -> Option<MoveRole> {
+    pub fn next_role(&self, state: &State, vm: VmId, me: NodeId) -> Option<MigrationRole> {
         if self.0.get(&vm)?.is_cleaning_up {
             return None;
         }
@@ -86,18 +86,20 @@ impl FollowedMoves {
     }
 }
 
-pub(super) fn cancellation(reason: impl ToString) -> MoveStep {
-    MoveStep::Cancel(reason_of(reason))
+pub(super) fn cancellation(reason: impl ToString) -> MigrationStep {
+    MigrationStep::Cancel(reason_of(reason))
 }
 
 impl State {
     /// Returns the part that a node has in the move or suspension of a VM.
-    pub fn move_role(&self, vm: VmId, me: NodeId) -> Option<MoveRole> {
+    pub fn move_role(&self, vm: VmId, me: NodeId) -> Option<MigrationRole> {
         match self.moves.active.get(&vm) {
-            Some(it) if it.to == me => Some(MoveRole::NewNode(*it)),
-            Some(it) if it.from.node == me && !it.is_committed() => Some(MoveRole::OldNode(*it)),
+            Some(it) if it.to == me => Some(MigrationRole::NewNode(*it)),
+            Some(it) if it.from.node == me && !it.is_committed() => {
+                Some(MigrationRole::OldNode(*it))
+            }
             _ if self.moves.suspended.contains_key(&vm) && epoch_on(self, vm, me).is_some() => {
-                Some(MoveRole::Suspended)
+                Some(MigrationRole::Suspended)
             }
             _ => None,
         }
@@ -106,8 +108,8 @@ impl State {
     /// Returns true while a node has its part in the move with this id.
     pub fn takes_part_in(&self, vm: VmId, id: OperationId, me: NodeId) -> bool {
         match self.move_role(vm, me) {
-            Some(MoveRole::NewNode(it) | MoveRole::OldNode(it)) => it.id == id.into(),
-            Some(MoveRole::Suspended) | None => false,
+            Some(MigrationRole::NewNode(it) | MigrationRole::OldNode(it)) => it.id == id.into(),
+            Some(MigrationRole::Suspended) | None => false,
         }
     }
 
@@ -124,7 +126,9 @@ impl State {
         holder: Option<HolderId>,
     ) -> Result<(), &'static str> {
         match self.move_role(vm, me) {
-            Some(MoveRole::OldNode(it)) if it.id == id.into() && it.is_live && it.to == asking => {
+            Some(MigrationRole::OldNode(it))
+                if it.id == id.into() && it.is_live && it.to == asking =>
+            {
                 self.check_handover(vm, holder)
             }
             _ => Err("the move has ended"),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::copy::ReplicaSource;
-use crate::disk::{DiskDuty, Replica};
+use crate::disk::{DiskStep, Replica};
 use crate::point::GuestAttachments;
 use crate::pool::Relocation;
 use crate::stamp::{DiskHistory, DiskUse};
@@ -11,13 +11,13 @@ use crate::{DiskId, NodeId, OperationId, State, VmId};
 
 /// Work of a node that takes time. Each attempt may be interrupted at any moment, and can be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum NodeTask {
+pub enum NodeStep {
     /// The next job of a VM: a snapshot, backup, restore or clone.
     Job(VmId, OperationId),
     /// Adds the jobs for the backups and snapshots that are due.
     Schedules,
     /// Work on volumes or replicas.
-    Disk(DiskDuty),
+    Disk(DiskStep),
     /// Follows the move or the suspension of a VM, and cleans up after it.
     Moves(VmId),
     /// Imports the image that an operation needs.
@@ -50,18 +50,18 @@ pub enum AwaitedFacts {
     Stamp(Option<Box<DiskHistory>>, DiskUse),
 }
 
-impl NodeTask {
+impl NodeStep {
     /// Returns the longest wait after this number of failed attempts in a row, in milliseconds.
     pub fn retry_wait_ms(self, failures: u32) -> u64 {
         let doublings = failures.saturating_sub(1).min(20);
         let (first_ms, longest_ms) = match self {
             // These give up after a few attempts, so their waits grow faster.
-            Self::Job(..) | Self::Disk(DiskDuty::Salvage(_)) => {
+            Self::Job(..) | Self::Disk(DiskStep::Salvage(_)) => {
                 return (1_000_u64 << (2 * doublings)).min(15_000);
             }
-            Self::Disk(DiskDuty::Replicate(_)) => (1_000_u64, 15_000),
+            Self::Disk(DiskStep::Replicate(_)) => (1_000_u64, 15_000),
             // Each attempt may read a whole disk.
-            Self::Disk(DiskDuty::Collect(_)) => (200, 600_000),
+            Self::Disk(DiskStep::Collect(_)) => (200, 600_000),
             Self::Import(_) => (1_000, 30_000),
             Self::Attachments(_) => (500, 8_000),
             Self::Relocate(_) => (500, 60_000),
@@ -76,7 +76,7 @@ impl NodeTask {
         match self {
             // A guest that stops or reboots during a point fails one attempt.
             Self::Job(..) => failures > 2,
-            Self::Disk(DiskDuty::Salvage(_)) => failures > 3,
+            Self::Disk(DiskStep::Salvage(_)) => failures > 3,
             Self::Schedules
             | Self::Disk(_)
             | Self::Moves(_)
@@ -89,18 +89,18 @@ impl NodeTask {
 }
 
 impl State {
-    /// Returns the tasks of a node, apart from those of its [moves](super::FollowedMoves).
-    pub fn tasks_of(&self, me: NodeId) -> BTreeSet<NodeTask> {
-        let mut tasks = BTreeSet::from_iter(self.disk_duties(me).into_iter().map(NodeTask::Disk));
+    /// Returns the tasks of a node, apart from those of its [moves](super::FollowedMigrations).
+    pub fn tasks_of(&self, me: NodeId) -> BTreeSet<NodeStep> {
+        let mut tasks = BTreeSet::from_iter(self.disk_duties(me).into_iter().map(NodeStep::Disk));
         for vm in self.vms_on(me).filter(|vm| !vm.desired.deleting) {
             if let Some(job) = self.points_of(vm.id).next_job() {
-                tasks.insert(NodeTask::Job(vm.id, job.id.into()));
+                tasks.insert(NodeStep::Job(vm.id, job.id.into()));
             }
             if self.backup_policy(vm).is_some() || self.snapshot_policy(vm).is_some() {
-                tasks.insert(NodeTask::Schedules);
+                tasks.insert(NodeStep::Schedules);
             }
             if self.attachments_of(vm.id).is_some() {
-                tasks.insert(NodeTask::Attachments(vm.id));
+                tasks.insert(NodeStep::Attachments(vm.id));
             }
         }
 
@@ -108,25 +108,25 @@ impl State {
             let of_vms = self.vms_on(me).map(|vm| DiskId::of_vm(vm.id));
             let disks = of_vms.chain(self.disks_on(me));
             let due = disks.filter(|disk| self.is_stamp_due(*disk, me));
-            tasks.extend(due.map(NodeTask::Stamp));
+            tasks.extend(due.map(NodeStep::Stamp));
         }
 
         let located = self.pools.located_on(me);
         let misplaced = located.filter(|disk| self.relocation_of(*disk, me).is_some());
-        tasks.extend(misplaced.map(NodeTask::Relocate));
+        tasks.extend(misplaced.map(NodeStep::Relocate));
         // The leader gives the import of a witness to another node.
         if self.nodes.get(&me).is_some_and(|node| !node.is_witness()) {
             let imports = self.operations.running();
             let own = imports.filter(|operation| operation.importing_node() == Some(me));
-            tasks.extend(own.map(|operation| NodeTask::Import(operation.id)));
+            tasks.extend(own.map(|operation| NodeStep::Import(operation.id)));
         }
         tasks
     }
 
     /// Returns the facts whose change ends a wait of this task, if there are any.
-    pub fn awaited_facts(&self, task: NodeTask, me: NodeId) -> Option<AwaitedFacts> {
+    pub fn awaited_facts(&self, task: NodeStep, me: NodeId) -> Option<AwaitedFacts> {
         match task {
-            NodeTask::Disk(DiskDuty::Replicate(group)) => {
+            NodeStep::Disk(DiskStep::Replicate(group)) => {
                 let mut source = self.replica_source(group, me);
                 // The replica reports this change itself.
                 if let Some(source) = &mut source {
@@ -134,21 +134,21 @@ impl State {
                 }
                 Some(AwaitedFacts::Source(source.map(Box::new)))
             }
-            NodeTask::Disk(DiskDuty::Collect(id)) => {
+            NodeStep::Disk(DiskStep::Collect(id)) => {
                 let salvage = self.storage.salvages.get(&id)?;
                 Some(AwaitedFacts::OldNode {
                     is_lost: self.history.lost.contains(&salvage.at.node),
                     replica: self.replica(DiskId::of_vm(salvage.vm), salvage.at.node),
                 })
             }
-            NodeTask::Relocate(disk) => {
+            NodeStep::Relocate(disk) => {
                 Some(AwaitedFacts::Relocation(self.relocation_of(disk, me)))
             }
-            NodeTask::Stamp(disk) => {
+            NodeStep::Stamp(disk) => {
                 let history = self.histories.get(&disk).cloned().map(Box::new);
                 Some(AwaitedFacts::Stamp(history, self.use_of(disk)))
             }
-            NodeTask::Attachments(vm) => {
+            NodeStep::Attachments(vm) => {
                 Some(AwaitedFacts::Attachments(self.attachments_of(vm).cloned()))
             }
             _ => None,
@@ -156,29 +156,29 @@ impl State {
     }
 
     /// Describes a task for the log.
-    pub fn describe_task(&self, task: NodeTask) -> String {
+    pub fn describe_task(&self, task: NodeStep) -> String {
         let own_disk = |vm: Option<VmId>| vm.map(DiskId::of_vm);
         let salvaged = |id| own_disk(self.storage.salvages.get(&id).map(|it| it.vm));
         let (work, disk) = match task {
-            NodeTask::Schedules => {
+            NodeStep::Schedules => {
                 return "begin the backups and snapshots that are due".to_owned();
             }
-            NodeTask::Import(id) => return format!("import the image for operation {id}"),
-            NodeTask::Job(vm, _) => ("carry out a job of", own_disk(Some(vm))),
-            NodeTask::Attachments(vm) => ("serve what is attached to", own_disk(Some(vm))),
-            NodeTask::Relocate(disk) => ("change the pool of", Some(disk)),
-            NodeTask::Stamp(disk) => ("read the stamp of", Some(disk)),
-            NodeTask::Moves(vm) => ("clean up after a move of", own_disk(Some(vm))),
-            NodeTask::Disk(duty) => match duty {
-                DiskDuty::Create(disk) => ("create", Some(disk)),
-                DiskDuty::Release(disk, _) => ("detach", Some(disk)),
-                DiskDuty::Replicate(disk) => ("update the replica of", Some(disk)),
-                DiskDuty::Watch(disk) => ("watch the replicas of", Some(disk)),
-                DiskDuty::Promote(disk) => ("promote the replica of", Some(disk)),
-                DiskDuty::Delete(disk) => ("delete the replica of", Some(disk)),
-                DiskDuty::Salvage(id) => ("save the last writes of", salvaged(id)),
-                DiskDuty::Collect(id) => ("fetch a snapshot of", salvaged(id)),
-                DiskDuty::Vacate(id) => {
+            NodeStep::Import(id) => return format!("import the image for operation {id}"),
+            NodeStep::Job(vm, _) => ("carry out a job of", own_disk(Some(vm))),
+            NodeStep::Attachments(vm) => ("serve what is attached to", own_disk(Some(vm))),
+            NodeStep::Relocate(disk) => ("change the pool of", Some(disk)),
+            NodeStep::Stamp(disk) => ("read the stamp of", Some(disk)),
+            NodeStep::Moves(vm) => ("clean up after a move of", own_disk(Some(vm))),
+            NodeStep::Disk(duty) => match duty {
+                DiskStep::Create(disk) => ("create", Some(disk)),
+                DiskStep::Release(disk, _) => ("detach", Some(disk)),
+                DiskStep::Replicate(disk) => ("update the replica of", Some(disk)),
+                DiskStep::Watch(disk) => ("watch the replicas of", Some(disk)),
+                DiskStep::Promote(disk) => ("promote the replica of", Some(disk)),
+                DiskStep::Delete(disk) => ("delete the replica of", Some(disk)),
+                DiskStep::Salvage(id) => ("save the last writes of", salvaged(id)),
+                DiskStep::Collect(id) => ("fetch a snapshot of", salvaged(id)),
+                DiskStep::Vacate(id) => {
                     let vm = self.moves.departures.get(&id).map(|it| it.vm);
                     ("make a replica from the old disks of", own_disk(vm))
                 }

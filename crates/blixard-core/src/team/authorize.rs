@@ -2,7 +2,7 @@
 
 use super::record::TeamChange;
 use crate::cluster::ClientRole;
-use crate::migration::MoveChange;
+use crate::migration::MigrationChange;
 use crate::operation::{Operation, OperationChange};
 use crate::trash::TrashChange;
 use crate::{Change, DiskId, EndpointId, ProjectName, Rejection, State, UnixMs, VmId};
@@ -84,7 +84,9 @@ fn reach_of(state: &State, change: &Change) -> Reach {
         | Change::CancelJobs(id)
         | Change::Attachment(id, _)
         | Change::Move(
-            MoveChange::Begin(id, _) | MoveChange::Step(id, ..) | MoveChange::Suspend(id),
+            MigrationChange::Begin(id, _)
+            | MigrationChange::Step(id, ..)
+            | MigrationChange::Suspend(id),
         )
         | Change::Trash(TrashChange::PurgeVm(id, _))
         | Change::Operation(_, OperationChange::Restore(id, ..)) => of_vm(id),

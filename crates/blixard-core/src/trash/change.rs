@@ -14,7 +14,7 @@ use crate::vm::{DefineVm, Power, VmRefusal, VolumeDefinition};
 use crate::volume::{self, VolumeRefusal};
 use crate::{
     Answer, AuditOperation, Change, DiskId, EventKind, NodeId, Outcome, PointId, Rejection, State,
-    UnixMs, VmId, VmOrder, VolumeName, lifecycle,
+    UnixMs, VmId, VmRequest, VolumeName, lifecycle,
 };
 
 /// Length of the name or id in the record of an emptied trash.
@@ -235,7 +235,7 @@ fn restored_name(state: &State, restoration: &Restoration) -> Option<GroupName> 
 /// Returns the events of a change that is about to be applied.
 pub(crate) fn trash_events(state: &State, change: &TrashChange) -> Vec<EventKind> {
     let restoration = match change {
-        TrashChange::PurgeVm(id, _) => return state.order_events(*id, VmOrder::Delete),
+        TrashChange::PurgeVm(id, _) => return state.order_events(*id, VmRequest::Delete),
         TrashChange::PurgeVolume(id) => {
             return Vec::from_iter(state.storage_event(&Change::DeleteVolume(*id)));
         }

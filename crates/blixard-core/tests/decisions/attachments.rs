@@ -2,8 +2,8 @@
 
 use blixard_core::{
     Attachment, AttachmentChange, AttachmentSource, Change, Consistency, DiskBus, FeatureLevel,
-    Job, JobTask, Mebibytes, MoveChange, NodeId, Observed, OnHostShutdown, Phase, Point, PointId,
-    PointVolume, Rejection, UnixMs,
+    Job, JobKind, Mebibytes, MigrationChange, NodeId, Observed, OnHostShutdown, Phase, Point,
+    PointId, PointVolume, Rejection, UnixMs,
 };
 use proptest::prelude::*;
 use serde_json::json;
@@ -106,10 +106,10 @@ fn an_attachment_ends_with_its_start_of_the_guest() {
         id: vm_id(1),
         job: Job::new(
             PointId([9; 8]),
-            JobTask::DeleteBackup(nas(), PointId([7; 8])),
+            JobKind::DeleteBackup(nas(), PointId([7; 8])),
         ),
     };
-    let suspend = || Change::Move(MoveChange::Suspend(vm_id(1)));
+    let suspend = || Change::Move(MigrationChange::Suspend(vm_id(1)));
     let mut bench = running();
     bench.ask(example()).unwrap();
     check_refused(
@@ -173,7 +173,7 @@ fn each_disk_has_its_own_serial_number_of_at_most_36_characters() {
 fn a_backup_that_is_being_deleted_is_not_attached() {
     let mut bench = running();
     raise_to(&mut bench.state, FeatureLevel::FIFTH);
-    let deletion = JobTask::DeleteBackup(nas(), PointId([7; 8]));
+    let deletion = JobKind::DeleteBackup(nas(), PointId([7; 8]));
     let job = Job::new(PointId([9; 8]), deletion);
     bench.ask(Change::AddJob { id: vm_id(1), job }).unwrap();
 

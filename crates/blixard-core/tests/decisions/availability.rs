@@ -2,7 +2,7 @@
 
 use blixard_core::{
     AvailabilityChange, Change, CopyAge, Enforcer, Grantor, GuardStep, HolderId, LeaderContacts,
-    LeaseRequest, Move, NodeId, Note, Outcome, Promotion, State, Topic, UnixMs, VmId,
+    LeaseRequest, NodeId, Note, Outcome, PlannedFailover, Promotion, State, Topic, UnixMs, VmId,
 };
 use proptest::prelude::*;
 
@@ -125,7 +125,7 @@ impl World {
         world
     }
 
-    fn planned(&self, age_ms: u64) -> Move {
+    fn planned(&self, age_ms: u64) -> PlannedFailover {
         let now = UnixMs(0);
         let open = self.state.nodes.keys().copied().collect();
         self.state

@@ -2,7 +2,7 @@
 
 use blixard_core::{
     Actor, BackupPolicy, Change, Client, ClientRole, Command, Consistency, DataAccess, DefineVm,
-    EndpointId, FeatureLevel, Job, JobResult, JobTask, NodeId, Outcome, Point, Pruning, State,
+    EndpointId, FeatureLevel, Job, JobKind, JobResult, NodeId, Outcome, Point, Pruning, State,
     UnixMs, Vm,
 };
 
@@ -102,7 +102,7 @@ impl Bench {
         self.apply(command)
     }
 
-    fn due(&self) -> Option<JobTask> {
+    fn due(&self) -> Option<JobKind> {
         self.state.plan_backup(self.vm(), UnixMs(self.now_ms))
     }
 
@@ -246,7 +246,7 @@ fn a_vm_that_has_never_run_gets_backups_or_a_reason() {
 
     let mut bench = Bench::new(FeatureLevel::FOURTH);
     bench.set(ClientRole::Admin, policy("daily", "1")).unwrap();
-    assert_eq!(bench.due(), Some(JobTask::ScheduledBackup(nas())));
+    assert_eq!(bench.due(), Some(JobKind::ScheduledBackup(nas())));
     assert_eq!(bench.state.backup_obstacle(bench.vm()), None);
 }
 
@@ -260,7 +260,7 @@ fn failures_of_retention_and_verification_stay_until_the_next_success() {
     denied.failure = Some("AccessDenied".to_owned());
 
     bench.run_job(|point| JobResult::MadeAndPruned(point, denied.clone()));
-    assert_eq!(bench.due(), Some(JobTask::VerifyBackups(nas())));
+    assert_eq!(bench.due(), Some(JobKind::VerifyBackups(nas())));
     bench.run_job(|_| JobResult::Failed("1 backup is damaged".to_owned()));
     bench.now_ms += DAY_MS;
     bench.run_job(|point| JobResult::MadeAndPruned(point, denied));
@@ -286,15 +286,15 @@ fn a_long_verification_delays_no_backup() {
     bench.now_ms += 12 * HOUR_MS;
     bench.set(ClientRole::Admin, verified).unwrap();
     bench.back_up(1);
-    let add = |bench: &mut Bench, number: u8, task: JobTask| {
+    let add = |bench: &mut Bench, number: u8, task: JobKind| {
         let job = Job::new(id(number), task);
         bench.apply(by_user(0, Change::AddJob { id: vm_id(1), job }))
     };
-    add(&mut bench, 101, JobTask::VerifyBackups(nas())).unwrap();
+    add(&mut bench, 101, JobKind::VerifyBackups(nas())).unwrap();
     assert_eq!(bench.due(), None);
 
     bench.now_ms += 15 * HOUR_MS;
-    assert_eq!(bench.due(), Some(JobTask::ScheduledBackup(nas())));
+    assert_eq!(bench.due(), Some(JobKind::ScheduledBackup(nas())));
     bench.back_up(1);
     let points = bench.state.points_of(vm_id(1));
     assert_eq!(points.jobs, []);
@@ -305,12 +305,12 @@ fn a_long_verification_delays_no_backup() {
     bench.now_ms += 22 * HOUR_MS;
     assert_eq!(bench.due(), None);
     bench.back_up(1);
-    assert_eq!(bench.due(), Some(JobTask::VerifyBackups(nas())));
+    assert_eq!(bench.due(), Some(JobKind::VerifyBackups(nas())));
 
-    add(&mut bench, 102, JobTask::VerifyBackups(nas())).unwrap();
-    add(&mut bench, 103, JobTask::Backup(nas())).unwrap();
+    add(&mut bench, 102, JobKind::VerifyBackups(nas())).unwrap();
+    add(&mut bench, 103, JobKind::Backup(nas())).unwrap();
     let next = bench.state.points_of(vm_id(1)).next_job().unwrap();
-    assert_eq!(next.task, JobTask::Backup(nas()));
+    assert_eq!(next.task, JobKind::Backup(nas()));
 }
 
 /// A backup of its bare image would be the newest, and would push out those with its data.

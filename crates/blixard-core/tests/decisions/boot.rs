@@ -2,7 +2,7 @@
 
 use blixard_core::limits::{BOOT_BYTES_MAX, BOOT_RANGES_MAX};
 use blixard_core::{
-    Action, BlobHash, BootRecord, ByteRange, Change, DiskFormat, DiskPart, Image, ImageId,
+    AgentStep, BlobHash, BootRecord, ByteRange, Change, DiskFormat, DiskPart, Image, ImageId,
     LocalImage, LocalView, Manifest, Need, NodeId, Part, Rejection, State, UnixMs, reconcile,
 };
 
@@ -165,7 +165,8 @@ fn a_record_is_proposed_until_the_cluster_has_a_complete_one() {
             ..LocalView::default()
         };
         let plan = reconcile(NodeId(2), state, &local, UnixMs(0));
-        let is_it = |action: &&Action| matches!(action, Action::Propose(Change::RecordBoot { .. }));
+        let is_it =
+            |action: &&AgentStep| matches!(action, AgentStep::Propose(Change::RecordBoot { .. }));
         plan.actions.iter().find(is_it).cloned()
     };
     let change = Change::RecordBoot {
@@ -173,7 +174,7 @@ fn a_record_is_proposed_until_the_cluster_has_a_complete_one() {
         node: NodeId(2),
         record: seen.clone(),
     };
-    assert_eq!(proposed(&state), Some(Action::Propose(change)));
+    assert_eq!(proposed(&state), Some(AgentStep::Propose(change)));
     report(&mut state, 1, id, &seen).unwrap();
     assert_eq!(proposed(&state), None);
 }

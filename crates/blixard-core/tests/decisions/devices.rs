@@ -1,7 +1,7 @@
 //! Named devices: which VMs may have them, and what they keep a VM from doing.
 
 use blixard_core::{
-    Change, DefineVm, Device, DeviceChange, DeviceDefinition, DeviceName, MoveChange, NodeId,
+    Change, DefineVm, Device, DeviceChange, DeviceDefinition, DeviceName, MigrationChange, NodeId,
     Observed, Outcome, PciGroup, Phase, UnixMs,
 };
 use proptest::prelude::*;
@@ -137,7 +137,7 @@ fn a_guest_with_a_device_moves_only_cold() {
     });
 
     let begin = |to, is_live| crate::moves::begin(vm_id(1), 1, to, is_live);
-    let suspend = Change::Move(MoveChange::Suspend(vm_id(1)));
+    let suspend = Change::Move(MigrationChange::Suspend(vm_id(1)));
     check_refused(bench.ask(suspend), "device stick");
     check_refused(bench.ask(begin(2, true)), "add --cold");
     check_refused(bench.ask(begin(3, false)), "has no device stick");

@@ -1,8 +1,8 @@
 //! Records of disks, and the files that a node keeps.
 
 use blixard_core::{
-    Action, Actor, Change, DiskId, FeatureLevel, LocalImage, LocalView, LocalVm, LocalVmState,
-    Node, NodeId, Observed, Order, Phase, Rejection, State, UnixMs, VmId, reconcile,
+    Actor, AgentStep, AgentStepKind, Change, DiskId, FeatureLevel, LocalImage, LocalView, LocalVm,
+    LocalVmState, Node, NodeId, Observed, Phase, Rejection, State, UnixMs, VmId, reconcile,
 };
 use proptest::prelude::*;
 
@@ -138,14 +138,14 @@ fn host(found: Option<(u64, LocalVmState)>) -> LocalView {
     view
 }
 
-fn actions(state: &State, view: &LocalView) -> Vec<Action> {
+fn actions(state: &State, view: &LocalView) -> Vec<AgentStep> {
     reconcile(ME, state, view, UnixMs(10_000)).actions
 }
 
 /// Carries out the reports of a plan.
 fn settle(state: &mut State, view: &LocalView) {
     for action in actions(state, view) {
-        if let Action::Propose(change) = action {
+        if let AgentStep::Propose(change) = action {
             state.apply(&by_node(1, change)).unwrap();
         }
     }
@@ -160,7 +160,7 @@ fn a_disk_stays_made_when_its_file_is_lost() {
         &host(Some((
             1,
             LocalVmState::Busy {
-                what: Order::Launch,
+                what: AgentStepKind::Launch,
             },
         ))),
     );
@@ -170,7 +170,7 @@ fn a_disk_stays_made_when_its_file_is_lost() {
     let first = actions(&state, &runs).remove(0);
     assert_eq!(
         first,
-        Action::Propose(report(id, ME, 1, true)),
+        AgentStep::Propose(report(id, ME, 1, true)),
         "a VM that is shown as running has a recorded disk"
     );
     settle(&mut state, &runs);
@@ -322,7 +322,7 @@ fn files_of_a_vm_that_is_not_placed_here_are_kept() {
     for state in [cluster(2), elsewhere, deleted_elsewhere] {
         assert_eq!(
             actions(&state, &host(Some((1, running())))),
-            [Action::Kill { vm: id }]
+            [AgentStep::Kill { vm: id }]
         );
         for found in [
             exited(),
@@ -368,7 +368,7 @@ fn files_of_an_earlier_placement_are_neither_used_nor_deleted() {
     state.apply(&by_user(6_000, Change::StartVm(id))).unwrap();
     assert_eq!(
         actions(&state, &host(Some((1, running())))),
-        [Action::Kill { vm: id }]
+        [AgentStep::Kill { vm: id }]
     );
 
     let earlier = host(Some((1, exited())));
@@ -393,13 +393,13 @@ fn files_of_an_earlier_placement_are_neither_used_nor_deleted() {
     )));
     blank.disks.clear();
     // The state takes the run for over, and has to learn of the launch first.
-    let [Action::Propose(report)] = &actions(&state, &blank)[..] else {
+    let [AgentStep::Propose(report)] = &actions(&state, &blank)[..] else {
         panic!("the guest would write to disks that count as at rest")
     };
     state.apply(&by_node(ME.0, report.clone())).unwrap();
     assert_eq!(
         actions(&state, &blank),
-        [Action::Launch {
+        [AgentStep::Launch {
             vm: id,
             epoch: 2,
             run: 2,

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use blixard_core::{
     Actor, AuditOperation, AvailabilityChange, BlobHash, BootMode, BootRecord, ByteRange, Change,
     Client, ClientRole, ClusterId, Command, ConfigFile, DefineVm, DiskId, DocumentsSecret,
-    Failover, FeatureLevel, Firmware, HolderId, Job, JobResult, JobTask, LogPosition, LoginSecret,
+    Failover, FeatureLevel, Firmware, HolderId, Job, JobKind, JobResult, LogPosition, LoginSecret,
     Mebibytes, NodeId, Note, Observed, Phase, PointVolume, PrefetchReason, Promotion, Replica,
     RestartPolicy, RestoreSource, Revision, SecretHash, Seed, Settings, State, StorageReport,
     Strategy, Token, TokenId, Topic, UnixMs, VmId, VmSpec,
@@ -284,7 +284,7 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
             id,
             job: Job::new(
                 points::id(1),
-                JobTask::DeleteBackup(points::nas(), points::id(2)),
+                JobKind::DeleteBackup(points::nas(), points::id(2)),
             ),
         },
         Change::DefineVmFrom {
@@ -729,7 +729,7 @@ fn points_keep_their_encoding() {
     state
         .apply(&crate::generator::by_user(9, points::add_nas()))
         .unwrap();
-    let backup = || JobTask::Backup(points::nas());
+    let backup = || JobKind::Backup(points::nas());
     let jobs = [
         (points::snapshot("a"), Some(points::made(0, 7))),
         (backup(), Some(points::made(1, 8))),

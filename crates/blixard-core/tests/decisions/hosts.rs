@@ -2,7 +2,7 @@
 
 use blixard_core::{
     Architecture, BootMode, Change, DefineVm, DiskBus, FeatureLevel, Firmware, HostAbilities,
-    HostFeature, Hypervisor, MoveChange, NodeId, RunReport, VmDefinition, VmId,
+    HostFeature, Hypervisor, MigrationChange, NodeId, RunReport, VmDefinition, VmId,
 };
 
 use crate::disks::raise_to;
@@ -372,7 +372,7 @@ fn release_0_3_0_is_sent_nothing_that_it_cannot_read() {
         .unwrap_err();
     let mut report = hypervisor("kvm", "10.0", "EPYC");
     report.abilities = Some(Box::default());
-    let change = Change::Move(MoveChange::ReportHypervisor(NodeId(1), report));
+    let change = Change::Move(MigrationChange::ReportHypervisor(NodeId(1), report));
     world.state.check_level(&change).unwrap_err();
 }
 

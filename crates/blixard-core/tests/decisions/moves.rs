@@ -1,10 +1,10 @@
 //! Moves, drains, rebalancing and suspended guests. `storage.rs` mixes moves with failovers at random.
 
 use blixard_core::{
-    Action, Actor, AvailabilityChange, Change, ClientRole, DefineVm, Enforcer, GuardStep, HolderId,
-    Hypervisor, LocalImage, LocalView, Mebibytes, Migration, MoveChange, MoveStage, MoveStep,
-    NodeId, Observed, Phase, Placement, PlannedMove, PointId, Replica, RestartPolicy, RunHardware,
-    State, UnixMs, VmDefinition, VmId, reconcile,
+    Actor, AgentStep, AvailabilityChange, Change, ClientRole, DefineVm, Enforcer, GuardStep,
+    HolderId, Hypervisor, LocalImage, LocalView, Mebibytes, Migration, MigrationChange,
+    MigrationStage, MigrationStep, NodeId, Observed, Phase, Placement, PlannedMigration, PointId,
+    Replica, RestartPolicy, RunHardware, State, UnixMs, VmDefinition, VmId, reconcile,
 };
 use proptest::prelude::*;
 
@@ -18,19 +18,19 @@ pub(crate) fn begin(vm: VmId, from: u64, to: u64, is_live: bool) -> Change {
         node: NodeId(from),
         epoch: 1,
     };
-    Change::Move(MoveChange::Begin(
+    Change::Move(MigrationChange::Begin(
         vm,
         Migration::new(ID, from, NodeId(to), is_live),
     ))
 }
 
 /// Returns the role that a client needs for a change, unless only nodes may propose it.
-pub(crate) fn least_role(change: &MoveChange) -> Option<ClientRole> {
+pub(crate) fn least_role(change: &MigrationChange) -> Option<ClientRole> {
     match change {
-        MoveChange::Begin(..)
-        | MoveChange::Step(.., MoveStep::Cancel(_))
-        | MoveChange::Suspend(_) => Some(ClientRole::Operator),
-        MoveChange::Cordon(_) | MoveChange::Drain(..) | MoveChange::Uncordon(_) => {
+        MigrationChange::Begin(..)
+        | MigrationChange::Step(.., MigrationStep::Cancel(_))
+        | MigrationChange::Suspend(_) => Some(ClientRole::Operator),
+        MigrationChange::Cordon(_) | MigrationChange::Drain(..) | MigrationChange::Uncordon(_) => {
             Some(ClientRole::Admin)
         }
         _ => None,
@@ -45,28 +45,28 @@ pub(crate) fn any_change(
         let id = PointId([byte; 8]);
         let from = Placement { node, epoch: 1 };
         Change::Move(match kind {
-            0..3 => MoveChange::Begin(vm, Migration::new(id, from, node, kind == 0)),
-            3 => MoveChange::Step(vm, id, MoveStep::Cancel("asked".to_owned())),
-            4 => MoveChange::Suspend(vm),
-            5 => MoveChange::NotSuspended(vm, 1, "full".to_owned()),
-            6 => MoveChange::Cordon(node),
-            7 => MoveChange::Drain(node, byte % 2 == 0),
-            8 | 9 => MoveChange::Uncordon(node),
-            10 => MoveChange::ReportHypervisor(node, hypervisor("tcg", "10.0", "")),
-            11 => MoveChange::Vacated(id),
-            _ => MoveChange::Step(vm, id, MoveStep::Stopped),
+            0..3 => MigrationChange::Begin(vm, Migration::new(id, from, node, kind == 0)),
+            3 => MigrationChange::Step(vm, id, MigrationStep::Cancel("asked".to_owned())),
+            4 => MigrationChange::Suspend(vm),
+            5 => MigrationChange::NotSuspended(vm, 1, "full".to_owned()),
+            6 => MigrationChange::Cordon(node),
+            7 => MigrationChange::Drain(node, byte % 2 == 0),
+            8 | 9 => MigrationChange::Uncordon(node),
+            10 => MigrationChange::ReportHypervisor(node, hypervisor("tcg", "10.0", "")),
+            11 => MigrationChange::Vacated(id),
+            _ => MigrationChange::Step(vm, id, MigrationStep::Stopped),
         })
     })
 }
 
 /// Turns a change into one that may be due.
-pub(crate) fn adapt(change: &mut MoveChange, by: &mut Actor, state: &State) {
+pub(crate) fn adapt(change: &mut MigrationChange, by: &mut Actor, state: &State) {
     match (
         change,
         state.moves.active.first_key_value(),
         state.moves.departures.first_key_value(),
     ) {
-        (MoveChange::Begin(vm, migration), ..) => {
+        (MigrationChange::Begin(vm, migration), ..) => {
             let Some((id, at)) = state
                 .vms
                 .values()
@@ -77,28 +77,28 @@ pub(crate) fn adapt(change: &mut MoveChange, by: &mut Actor, state: &State) {
             *vm = id;
             migration.from = at;
         }
-        (MoveChange::Step(vm, id, step), Some((moving, it)), _) => {
+        (MigrationChange::Step(vm, id, step), Some((moving, it)), _) => {
             *vm = *moving;
             *id = it.id;
             *by = Actor::Node(it.to);
             match it.stage {
-                _ if *step != MoveStep::Stopped => {}
-                MoveStage::Stopping => *by = Actor::Node(it.from.node),
-                MoveStage::Copying if !it.is_live => *step = MoveStep::ShutDown,
-                MoveStage::Committed => *step = MoveStep::Arrived(Some(80)),
+                _ if *step != MigrationStep::Stopped => {}
+                MigrationStage::Stopping => *by = Actor::Node(it.from.node),
+                MigrationStage::Copying if !it.is_live => *step = MigrationStep::ShutDown,
+                MigrationStage::Committed => *step = MigrationStep::Arrived(Some(80)),
                 _ => {
-                    *step = MoveStep::Commit {
+                    *step = MigrationStep::Commit {
                         disks: Vec::new(),
                         point: None,
                     }
                 }
             }
         }
-        (MoveChange::Vacated(id), _, Some((left, it))) => {
+        (MigrationChange::Vacated(id), _, Some((left, it))) => {
             *id = *left;
             *by = Actor::Node(it.at.node);
         }
-        (MoveChange::ReportHypervisor(node, _), ..) if state.nodes.contains_key(node) => {
+        (MigrationChange::ReportHypervisor(node, _), ..) if state.nodes.contains_key(node) => {
             *by = Actor::Node(*node)
         }
         _ => {}
@@ -125,7 +125,7 @@ impl World {
     pub(crate) fn has_hypervisor(&mut self, node: u64, it: Hypervisor) {
         self.apply(&by_node(
             node,
-            Change::Move(MoveChange::ReportHypervisor(NodeId(node), it)),
+            Change::Move(MigrationChange::ReportHypervisor(NodeId(node), it)),
         ))
         .unwrap();
     }
@@ -192,10 +192,10 @@ impl World {
         world
     }
 
-    fn step(&mut self, node: u64, step: MoveStep) -> bool {
+    fn step(&mut self, node: u64, step: MigrationStep) -> bool {
         self.apply(&by_node(
             node,
-            Change::Move(MoveChange::Step(vm_id(1), ID, step)),
+            Change::Move(MigrationChange::Step(vm_id(1), ID, step)),
         ))
         .is_ok()
     }
@@ -209,8 +209,8 @@ impl World {
     }
 }
 
-fn text(plan: &[PlannedMove]) -> Vec<String> {
-    let line = |it: &PlannedMove| {
+fn text(plan: &[PlannedMigration]) -> Vec<String> {
+    let line = |it: &PlannedMigration| {
         let to = it.to.map_or("stays".to_owned(), |to| format!("to {to}"));
         let more = it
             .mode
@@ -282,7 +282,7 @@ fn a_drain_moves_two_vms_at_a_time_and_names_what_stays() {
     );
 
     world
-        .ask(Change::Move(MoveChange::Drain(NodeId(1), false)))
+        .ask(Change::Move(MigrationChange::Drain(NodeId(1), false)))
         .unwrap();
     world.lead();
     world.lead();
@@ -314,7 +314,7 @@ fn a_drain_moves_volumes_and_replicas_and_orders_the_last_images() {
     [1, 2].into_iter().for_each(|node| {
         drop(
             world
-                .ask(Change::Move(MoveChange::Drain(NodeId(node), true)))
+                .ask(Change::Move(MigrationChange::Drain(NodeId(node), true)))
                 .unwrap(),
         )
     });
@@ -339,16 +339,16 @@ fn a_drain_moves_volumes_and_replicas_and_orders_the_last_images() {
 fn a_drain_tries_a_move_three_times_and_the_last_time_cold() {
     let mut world = World::of("1: 512\n2:");
     world
-        .ask(Change::Move(MoveChange::Drain(NodeId(1), true)))
+        .ask(Change::Move(MigrationChange::Drain(NodeId(1), true)))
         .unwrap();
     for is_live in [true, true, false] {
         world.lead();
         let migration = world.state.moves.active[&vm_id(1)];
         assert_eq!(migration.is_live, is_live);
-        let cancel = MoveChange::Step(
+        let cancel = MigrationChange::Step(
             vm_id(1),
             migration.id,
-            MoveStep::Cancel("no room".to_owned()),
+            MigrationStep::Cancel("no room".to_owned()),
         );
         world.apply(&by_node(2, Change::Move(cancel))).unwrap();
     }
@@ -361,7 +361,7 @@ fn a_drain_tries_a_move_three_times_and_the_last_time_cold() {
 
 #[test]
 fn the_log_decides_between_a_commit_and_a_cancellation() {
-    let cancel = || MoveStep::Cancel("late".to_owned());
+    let cancel = || MigrationStep::Cancel("late".to_owned());
     for is_committed in [true, false] {
         let mut world = World::of("1: 512\n2: 3072\n3:");
         world.ask(begin(vm_id(1), 1, 2, true)).unwrap();
@@ -373,7 +373,7 @@ fn the_log_decides_between_a_commit_and_a_cancellation() {
                 .to_string()
                 .contains("vm migrate a --cancel")
         );
-        let commit = || MoveStep::Commit {
+        let commit = || MigrationStep::Commit {
             disks: vec![DB],
             point: Some((ID, UnixMs(1))),
         };
@@ -428,16 +428,17 @@ fn no_guest_starts_on_the_old_node_while_the_new_one_may_commit() {
     let launches = |state: &State| {
         actions(state)
             .iter()
-            .any(|action| matches!(action, Action::Launch { .. }))
+            .any(|action| matches!(action, AgentStep::Launch { .. }))
     };
 
-    let cancel = Change::Move(MoveChange::Step(
+    let cancel = Change::Move(MigrationChange::Step(
         vm_id(1),
         ID,
-        MoveStep::Cancel("its guest has ended".to_owned()),
+        MigrationStep::Cancel("its guest has ended".to_owned()),
     ));
     assert!(
-        !launches(&world.state) && actions(&world.state).contains(&Action::Propose(cancel.clone()))
+        !launches(&world.state)
+            && actions(&world.state).contains(&AgentStep::Propose(cancel.clone()))
     );
     world.apply(&by_node(1, cancel)).unwrap();
     assert!(launches(&world.state));
@@ -487,7 +488,7 @@ fn only_the_holder_of_the_lease_hands_a_protected_vm_over() {
     world
         .apply(&by_node(
             2,
-            Change::Move(MoveChange::Step(vm, ID, MoveStep::ShutDown)),
+            Change::Move(MigrationChange::Step(vm, ID, MigrationStep::ShutDown)),
         ))
         .unwrap();
 
@@ -502,10 +503,10 @@ fn only_the_holder_of_the_lease_hands_a_protected_vm_over() {
             UnixMs(1),
         );
         plan.actions
-            .contains(&Action::Propose(Change::Move(MoveChange::Step(
+            .contains(&AgentStep::Propose(Change::Move(MigrationChange::Step(
                 vm,
                 ID,
-                MoveStep::Stopped,
+                MigrationStep::Stopped,
             ))))
     };
     assert_eq!(
@@ -601,7 +602,7 @@ fn a_guest_that_has_yet_to_release_a_volume_is_not_suspended() {
     crate::disks::raise_to(&mut world.state, blixard_core::FeatureLevel::FIFTH);
     world.edit(1, |vm| vm.volumes.clear()).unwrap();
 
-    let refusal = world.ask(Change::Move(MoveChange::Suspend(vm_id(1))));
+    let refusal = world.ask(Change::Move(MigrationChange::Suspend(vm_id(1))));
 
     let refusal = refusal.unwrap_err().to_string();
     assert!(refusal.contains("has yet to release volume"), "{refusal}");
@@ -611,7 +612,7 @@ fn a_guest_that_has_yet_to_release_a_volume_is_not_suspended() {
 fn a_suspended_vm_keeps_its_hardware_until_it_is_stopped() {
     let mut world = World::of("1: 512\n2:");
     world
-        .ask(Change::Move(MoveChange::Suspend(vm_id(1))))
+        .ask(Change::Move(MigrationChange::Suspend(vm_id(1))))
         .unwrap();
     assert!(
         world

@@ -2,9 +2,9 @@
 
 use blixard_core::{
     Actor, BackupRestore, Change, ClientRole, Command, DefineVm, ErrorCode, FeatureLevel,
-    ImageDownload, Job, JobResult, JobTask, MoveChange, MoveStep, NodeId, Observed, Operation,
-    OperationChange, OperationFailure, OperationId, OperationTask, Outcome, Phase, Power,
-    RestoreSource, RestoreStep, State, Takeover, UnixMs, VmDefinition, VmId,
+    ImageDownload, Job, JobKind, JobResult, MigrationChange, MigrationStep, NodeId, Observed,
+    Operation, OperationChange, OperationFailure, OperationId, OperationSteps, Outcome, Phase,
+    Power, RestoreSource, RestoreStep, State, Takeover, UnixMs, VmDefinition, VmId,
 };
 use proptest::prelude::*;
 
@@ -171,8 +171,8 @@ impl World {
         let (&vm, &migration) = self.state.moves.active.first_key_value().unwrap();
         self.settle();
         if self.state.moves.active.contains_key(&vm) {
-            let step = MoveStep::Arrived(None);
-            let arrival = Change::Move(MoveChange::Step(vm, migration.id, step));
+            let step = MigrationStep::Arrived(None);
+            let arrival = Change::Move(MigrationChange::Step(vm, migration.id, step));
             self.at(at_ms, migration.to.0, arrival).unwrap();
         }
     }
@@ -335,7 +335,7 @@ fn the_original_runs_on_unless_the_new_vm_starts() {
 #[test]
 fn a_suspended_original_keeps_its_memory() {
     let mut world = taking_over();
-    let suspend = Change::Move(MoveChange::Suspend(vm_id(1)));
+    let suspend = Change::Move(MigrationChange::Suspend(vm_id(1)));
     world.ask(suspend).unwrap();
     world.job_ends(vm_id(COPY), OPERATION, JobResult::Restored(None));
     assert_eq!(world.state.vms[&vm_id(COPY)].desired.power, Power::On);
@@ -432,7 +432,8 @@ fn a_rebalancing_makes_its_moves_at_its_pace() {
 fn a_rebalancing_fails_with_its_move_and_cancels_it() {
     let mut world = rebalancing();
     let (vm, migration) = world.state.moves.active.first_key_value().unwrap();
-    let failure = MoveChange::Step(*vm, migration.id, MoveStep::Cancel("full".to_owned()));
+    let failure =
+        MigrationChange::Step(*vm, migration.id, MigrationStep::Cancel("full".to_owned()));
     world.at(7_000, 2, Change::Move(failure)).unwrap();
     assert_eq!(world.failure(), Some(ErrorCode::Failed));
     assert_eq!(world.decide_operations(HOUR_MS), 0);
@@ -454,7 +455,7 @@ fn a_rebalancing_fails_with_its_move_and_cancels_it() {
 #[test]
 fn a_drain_runs_until_its_node_is_empty() {
     let mut world = World::with_operations("1:\n2: 1024");
-    let drain = Change::Move(MoveChange::Drain(NodeId(2), false));
+    let drain = Change::Move(MigrationChange::Drain(NodeId(2), false));
     world.ask(drain).unwrap();
     let id = world.state.operations.last_drain(NodeId(2)).unwrap().id;
     assert_eq!(world.decide_operations(6_000), 0);
@@ -492,12 +493,12 @@ fn a_forced_detachment_expires() {
 fn work_from_before_the_rise_of_the_level_gets_a_record() {
     let mut world = World::of("1: 1024\n2:");
     world.ask(add_nas()).unwrap();
-    let job = Job::new(OPERATION.into(), JobTask::DeleteBackup(nas(), id(1)));
+    let job = Job::new(OPERATION.into(), JobKind::DeleteBackup(nas(), id(1)));
     world.ask(Change::AddJob { id: vm_id(1), job }).unwrap();
     assert_eq!(world.state.operations.running().count(), 0);
 
     raise_to(&mut world.state, FeatureLevel::FOURTH);
-    assert!(matches!(world.operation().task, OperationTask::Job(..)));
+    assert!(matches!(world.operation().task, OperationSteps::Job(..)));
     world.job_ends(vm_id(1), OPERATION, JobResult::Deleted);
     assert_eq!(world.failure(), None);
 }
@@ -506,7 +507,7 @@ fn work_from_before_the_rise_of_the_level_gets_a_record() {
 fn neither_other_vms_nor_schedules_erase_the_history_of_a_vm() {
     let mut world = World::with_operations("1: 1024 1024");
     let failed = || JobResult::Failed("full".to_owned());
-    let job = Job::new(OPERATION.into(), JobTask::DeleteBackup(nas(), id(1)));
+    let job = Job::new(OPERATION.into(), JobKind::DeleteBackup(nas(), id(1)));
     world.ask(Change::AddJob { id: vm_id(1), job }).unwrap();
     world.job_ends(vm_id(1), OPERATION, failed());
 
@@ -515,7 +516,7 @@ fn neither_other_vms_nor_schedules_erase_the_history_of_a_vm() {
         let vm = vm_id(1 + (number % 2) as u8);
         let add = Change::AddJob {
             id: vm,
-            job: Job::new(job.into(), JobTask::VerifyBackups(nas())),
+            job: Job::new(job.into(), JobKind::VerifyBackups(nas())),
         };
         world.at(6_000, 1, add).unwrap();
         world.job_ends(vm, job, failed());

@@ -2,7 +2,7 @@
 
 use blixard_core::{
     Actor, BackupPolicy, BackupTarget, Change, Consistency, DefineVm, DiskId, FeatureLevel, Job,
-    JobResult, JobTask, LoginSecret, NodeId, Observed, Outcome, Phase, Point, PointId, PointLogin,
+    JobKind, JobResult, LoginSecret, NodeId, Observed, Outcome, Phase, Point, PointId, PointLogin,
     RestoreSource, State, TargetName, Topic, UnixMs, VmId,
 };
 use proptest::prelude::*;
@@ -32,8 +32,8 @@ pub(crate) fn add_nas() -> Change {
     }
 }
 
-pub(crate) fn snapshot(name: &str) -> JobTask {
-    JobTask::Snapshot(name.parse().unwrap())
+pub(crate) fn snapshot(name: &str) -> JobKind {
+    JobKind::Snapshot(name.parse().unwrap())
 }
 
 pub(crate) fn made(job: u8, at: u64) -> JobResult {
@@ -46,9 +46,9 @@ pub(crate) fn any_change() -> impl Strategy<Value = Change> {
     let job = || (0_u8..12).prop_map(id);
     let task = prop_oneof![
         prop_oneof![Just("a"), Just("b")].prop_map(snapshot),
-        job().prop_map(JobTask::DeleteSnapshot),
-        Just(JobTask::Backup(nas())),
-        any_source().prop_map(JobTask::Restore),
+        job().prop_map(JobKind::DeleteSnapshot),
+        Just(JobKind::Backup(nas())),
+        any_source().prop_map(JobKind::Restore),
     ];
     let result = prop_oneof![
         Just(JobResult::Deleted),
@@ -83,8 +83,8 @@ pub(crate) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
         Change::AddJob { id, job } => {
             *id = with_disk().map_or(*id, |vm| vm.id);
             match (&mut job.task, state.points_of(*id).snapshots.first()) {
-                (JobTask::DeleteSnapshot(point), Some(known)) => *point = known.point.id,
-                (JobTask::Restore(source @ RestoreSource::Snapshot(..)), Some(known)) => {
+                (JobKind::DeleteSnapshot(point), Some(known)) => *point = known.point.id,
+                (JobKind::Restore(source @ RestoreSource::Snapshot(..)), Some(known)) => {
                     *source = RestoreSource::Snapshot(*id, known.point.id);
                 }
                 _ => {}
@@ -119,7 +119,7 @@ pub(crate) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
                 *id = vm;
                 *node = placed;
                 *job = next.id;
-                if matches!(next.task, JobTask::Snapshot(_) | JobTask::Backup(_))
+                if matches!(next.task, JobKind::Snapshot(_) | JobKind::Backup(_))
                     && *result == JobResult::Deleted
                 {
                     *result = made(next.id.0[0], 1);
@@ -222,7 +222,7 @@ impl Cluster {
         self.observe(Phase::Stopped { reason: None });
     }
 
-    fn add(&mut self, job: u8, task: JobTask) -> Outcome {
+    fn add(&mut self, job: u8, task: JobKind) -> Outcome {
         self.ask(Change::AddJob {
             id: vm_id(1),
             job: Job::new(id(job), task),
@@ -268,8 +268,8 @@ fn refusal(outcome: Outcome) -> String {
     outcome.unwrap_err().to_string()
 }
 
-fn restore_of_a() -> JobTask {
-    JobTask::Restore(RestoreSource::Snapshot(vm_id(1), id(1)))
+fn restore_of_a() -> JobKind {
+    JobKind::Restore(RestoreSource::Snapshot(vm_id(1), id(1)))
 }
 
 #[test]
@@ -313,7 +313,7 @@ fn a_snapshot_is_listed_only_while_it_is_complete() {
         "a repeated report counts once"
     );
 
-    cluster.add(3, JobTask::DeleteSnapshot(id(2))).unwrap();
+    cluster.add(3, JobKind::DeleteSnapshot(id(2))).unwrap();
     assert_eq!(
         (
             count(&cluster),
@@ -350,7 +350,7 @@ fn no_guest_runs_during_a_restore() {
         assert!(refusal(cluster.ask(change)).contains("being restored"));
     }
     assert!(
-        refusal(cluster.add(3, JobTask::DeleteSnapshot(id(1)))).contains("reads this snapshot")
+        refusal(cluster.add(3, JobKind::DeleteSnapshot(id(1)))).contains("reads this snapshot")
     );
     cluster
         .end(vm_id(1), 2, 1, JobResult::Restored(None))
@@ -443,7 +443,7 @@ fn a_backup_is_due_once_in_each_period_and_its_failure_is_notified_once() {
                 at,
                 Change::AddJob {
                     id: vm_id(1),
-                    job: Job::new(id(job), JobTask::ScheduledBackup(nas())),
+                    job: Job::new(id(job), JobKind::ScheduledBackup(nas())),
                 },
             )
             .unwrap();
@@ -492,7 +492,7 @@ fn a_backup_is_due_once_in_each_period_and_its_failure_is_notified_once() {
 #[test]
 fn a_snapshot_comes_before_a_backup_and_both_end_with_their_node() {
     let mut cluster = Cluster::with_snapshot();
-    cluster.add(2, JobTask::Backup(nas())).unwrap();
+    cluster.add(2, JobKind::Backup(nas())).unwrap();
     cluster.add(3, snapshot("b")).unwrap();
     assert_eq!(cluster.0.points_of(vm_id(1)).next_job().unwrap().id, id(3));
 
@@ -510,7 +510,7 @@ fn a_snapshot_comes_before_a_backup_and_both_end_with_their_node() {
     );
     // The VM has lost its disk, and a backup can bring it back.
     cluster
-        .add(4, JobTask::Restore(RestoreSource::Backup(nas(), id(9))))
+        .add(4, JobKind::Restore(RestoreSource::Backup(nas(), id(9))))
         .unwrap();
     assert!(refusal(cluster.ask(Change::RemoveTarget(nas()))).contains("a restore reads"));
 }
@@ -522,7 +522,7 @@ fn only_an_admin_deletes_backups() {
         job: Job::new(id(1), task),
     };
     assert_eq!(
-        change(JobTask::DeleteBackup(nas(), id(2))).least_role(),
+        change(JobKind::DeleteBackup(nas(), id(2))).least_role(),
         Some(blixard_core::ClientRole::Admin)
     );
 }
@@ -535,7 +535,7 @@ fn a_cancelled_snapshot_is_deleted_and_a_late_report_is_refused() {
             .contains("no snapshot or backup in progress")
     );
     cluster.add(1, snapshot("slow")).unwrap();
-    cluster.add(2, JobTask::Backup(nas())).unwrap();
+    cluster.add(2, JobKind::Backup(nas())).unwrap();
     cluster.ask(Change::CancelJobs(vm_id(1))).unwrap();
     cluster
         .report(
@@ -552,7 +552,7 @@ fn a_cancelled_snapshot_is_deleted_and_a_late_report_is_refused() {
     let points = cluster.0.points_of(vm_id(1));
     assert_eq!(
         Vec::from_iter(points.jobs.iter().map(|job| &job.task)),
-        [&JobTask::DeleteSnapshot(id(1))]
+        [&JobKind::DeleteSnapshot(id(1))]
     );
     assert_eq!(
         Vec::from_iter(points.ended.iter().map(|job| job.failure.as_deref())),

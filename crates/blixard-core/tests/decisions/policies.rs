@@ -1,7 +1,7 @@
 //! Policies: which settings a VM has from them, what stays when it leaves one, and scheduled snapshots.
 
 use blixard_core::{
-    Actor, Change, Command, Consistency, DefineVm, DiskId, FeatureLevel, Job, JobResult, JobTask,
+    Actor, Change, Command, Consistency, DefineVm, DiskId, FeatureLevel, Job, JobKind, JobResult,
     NodeId, Outcome, Point, PointId, PolicyChange, PolicySetting, Rejection, SnapshotPolicy, State,
     StorageReport, UnixMs, Vm, VmChange, VmDefinition,
 };
@@ -148,7 +148,7 @@ impl Bench {
         let point = Point::new(job.id, UnixMs(self.now_ms), Consistency::Crash);
         let result = match (&job.task, failure) {
             (_, Some(reason)) => JobResult::Failed(reason.to_owned()),
-            (JobTask::Snapshot(_), None) => JobResult::Made(point),
+            (JobKind::Snapshot(_), None) => JobResult::Made(point),
             (_, None) => JobResult::Deleted,
         };
         let ended = Change::EndJob {
@@ -194,7 +194,7 @@ fn a_policy_reaches_present_and_future_vms_of_its_project_only() {
     assert_eq!(state.definition(bench.vm()).revision(), revision);
     assert_eq!(
         state.plan_backup(bench.vm(), UnixMs(NEW_YEAR_MS)),
-        Some(JobTask::ScheduledBackup(nas()))
+        Some(JobKind::ScheduledBackup(nas()))
     );
     let group = state.disk_group(DiskId::of_vm(vm_id(1))).unwrap();
     assert_eq!((group.replicas, group.rpo.ms()), (1, 5_000));
@@ -293,7 +293,7 @@ fn a_schedule_keeps_its_last_snapshots_and_all_of_users() {
     let mut bench = Bench::new();
     let own = Job::new(
         PointId([9; 8]),
-        JobTask::Snapshot("auto-mine".parse().unwrap()),
+        JobKind::Snapshot("auto-mine".parse().unwrap()),
     );
     bench.run_job(own, None);
     bench.add_prod(json!({ "snapshots": "hourly:2" }));
@@ -448,7 +448,7 @@ fn a_vm_without_a_disk_says_that_it_gets_no_snapshots() {
 fn a_scheduled_snapshot_interrupts_no_backup() {
     let mut bench = Bench::new();
     bench.add_prod(json!({ "snapshots": "hourly:1" }));
-    let job = Job::new(PointId([9; 8]), JobTask::Backup(nas()));
+    let job = Job::new(PointId([9; 8]), JobKind::Backup(nas()));
     bench.ask(Change::AddJob { id: vm_id(1), job }).unwrap();
     assert_eq!(bench.due_job(), None);
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_core::{
-    Action, Change, Command, ImageId, LocalImage, LocalView, Need, NodeId, Observed,
+    AgentStep, Change, Command, ImageId, LocalImage, LocalView, Need, NodeId, Observed,
     PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX, Phase, PrefetchReason, SITE_LABEL, State, UnixMs,
     VmSpec, reconcile,
 };
@@ -308,10 +308,10 @@ fn a_needed_image_is_fetched_instead_of_prefetched() {
         );
         plan.actions
             .into_iter()
-            .filter(|action| !matches!(action, Action::Propose(_)))
+            .filter(|action| !matches!(action, AgentStep::Propose(_)))
             .collect::<Vec<_>>()
     };
-    let ahead = Action::Prefetch { image: id(0) };
+    let ahead = AgentStep::Prefetch { image: id(0) };
     let coming = Some(LocalImage::Prefetching);
     assert_eq!(plan(&state, None), [ahead]);
     assert_eq!(plan(&state, coming.clone()), []);
@@ -328,7 +328,7 @@ fn a_needed_image_is_fetched_instead_of_prefetched() {
     assert!(wanted.prefetches.is_empty());
     assert_eq!(
         plan(&wanted, coming.clone()),
-        [Action::FetchImage {
+        [AgentStep::FetchImage {
             image: id(0),
             need: Need::Copy
         }]
@@ -345,7 +345,7 @@ fn a_needed_image_is_fetched_instead_of_prefetched() {
         .unwrap();
     assert_eq!(
         plan(&state, coming),
-        [Action::CancelPrefetch { image: id(0) }]
+        [AgentStep::CancelPrefetch { image: id(0) }]
     );
     assert_eq!(plan(&state, None), []);
 }

@@ -4,9 +4,9 @@
 //! Long because it is a list of independent cases.
 
 use blixard_core::{
-    Action, Ages, BlobHash, Change, DiskPart, LAZY_BYTES_MIN, LocalImage, LocalView, LocalVm,
-    LocalVmState, Manifest, Need, NodeId, Observed, Order, Part, Phase, Plan, Power, RestartPolicy,
-    State, UnixMs, VmId, VmSpec, limits, reconcile,
+    AgentStep, AgentStepKind, Ages, BlobHash, Change, DiskPart, LAZY_BYTES_MIN, LocalImage,
+    LocalView, LocalVm, LocalVmState, Manifest, Need, NodeId, Observed, Part, Phase, Plan, Power,
+    RestartPolicy, State, UnixMs, VmId, VmSpec, limits, reconcile,
 };
 
 use crate::generator::{by_node, by_user, cluster, image, manifest, spec, vm_id};
@@ -99,16 +99,16 @@ fn plan(state: &State, found: Option<LocalVm>) -> Plan {
 }
 
 /// Returns the orders of a plan, without its reports.
-fn orders(plan: &Plan) -> Vec<&Action> {
+fn orders(plan: &Plan) -> Vec<&AgentStep> {
     plan.actions
         .iter()
-        .filter(|action| !matches!(action, Action::Propose(_)))
+        .filter(|action| !matches!(action, AgentStep::Propose(_)))
         .collect()
 }
 
 fn reported(plan: &Plan) -> Option<&Observed> {
     plan.actions.iter().find_map(|action| match action {
-        Action::Propose(Change::ReportVm { observed, .. }) => Some(observed),
+        AgentStep::Propose(Change::ReportVm { observed, .. }) => Some(observed),
         _ => None,
     })
 }
@@ -136,7 +136,7 @@ fn a_vm_that_should_run_is_launched_and_then_reported_once() {
     let (mut state, id) = with_vm(on_failure(5));
     assert_eq!(
         orders(&plan(&state, None)),
-        vec![&Action::Launch {
+        vec![&AgentStep::Launch {
             vm: id,
             epoch: 1,
             run: 1,
@@ -146,7 +146,7 @@ fn a_vm_that_should_run_is_launched_and_then_reported_once() {
     let busy = plan(
         &state,
         Some(local(LocalVmState::Busy {
-            what: Order::Launch,
+            what: AgentStepKind::Launch,
         })),
     );
     assert_eq!(
@@ -182,7 +182,7 @@ fn a_missing_image_is_fetched_at_once_and_its_failure_is_reported() {
             UnixMs(NOW),
         )
     };
-    let fetch = Action::FetchImage {
+    let fetch = AgentStep::FetchImage {
         image,
         need: Need::Vm,
     };
@@ -248,7 +248,7 @@ fn a_lazy_vm_starts_before_its_image_is_complete_and_is_settled_later() {
         need: Some(Need::Vm),
         failure: failure.map(str::to_owned),
     };
-    let launch = Action::Launch {
+    let launch = AgentStep::Launch {
         vm: id,
         epoch: 1,
         run: 1,
@@ -256,7 +256,7 @@ fn a_lazy_vm_starts_before_its_image_is_complete_and_is_settled_later() {
     };
     assert_eq!(
         orders(&see(&state, fetching(None), true, None)),
-        Vec::<&Action>::new(),
+        Vec::<&AgentStep>::new(),
         "its image is small, and no user chose a lazy boot"
     );
     // Without its stored definition, the VM has the one of its spec.
@@ -275,15 +275,15 @@ fn a_lazy_vm_starts_before_its_image_is_complete_and_is_settled_later() {
     );
     assert_eq!(
         orders(&see(&lazy, fetching(None), false, None)),
-        Vec::<&Action>::new(),
+        Vec::<&AgentStep>::new(),
         "too few parts are present"
     );
     assert_eq!(
         orders(&see(&lazy, LocalImage::Importing, true, None)),
-        Vec::<&Action>::new()
+        Vec::<&AgentStep>::new()
     );
 
-    let read = Action::FetchImage {
+    let read = AgentStep::FetchImage {
         image,
         need: Need::Guest,
     };
@@ -304,9 +304,9 @@ fn a_lazy_vm_starts_before_its_image_is_complete_and_is_settled_later() {
             true,
             Some(local(running()))
         )),
-        Vec::<&Action>::new()
+        Vec::<&AgentStep>::new()
     );
-    let settle = Action::Settle { vm: id };
+    let settle = AgentStep::Settle { vm: id };
     assert_eq!(
         orders(&see(
             &lazy,
@@ -321,7 +321,7 @@ fn a_lazy_vm_starts_before_its_image_is_complete_and_is_settled_later() {
         LocalImage::Complete,
         false,
         Some(local(LocalVmState::Busy {
-            what: Order::Settle,
+            what: AgentStepKind::Settle,
         })),
     );
     assert_eq!(
@@ -363,7 +363,7 @@ fn a_fetch_ends_when_no_vm_needs_the_image() {
         )
     };
     state.vms.get_mut(&id).unwrap().desired.power = Power::Off;
-    let copy = Action::FetchImage {
+    let copy = AgentStep::FetchImage {
         image,
         need: Need::Copy,
     };
@@ -375,11 +375,11 @@ fn a_fetch_ends_when_no_vm_needs_the_image() {
     state.vms.remove(&id);
     assert_eq!(
         orders(&see(&state, Some(Need::Copy))),
-        vec![&Action::CancelFetch { image }]
+        vec![&AgentStep::CancelFetch { image }]
     );
     assert_eq!(
         orders(&see(&state, None)),
-        Vec::<&Action>::new(),
+        Vec::<&AgentStep>::new(),
         "an operator requested it"
     );
 }
@@ -434,7 +434,7 @@ fn a_second_stop_shortens_the_deadline() {
     stop(&mut state, 30_000);
     assert_eq!(
         orders(&plan(&state, Some(local(running())))),
-        vec![&Action::Stop {
+        vec![&AgentStep::Stop {
             vm: id,
             timeout_ms: 30_000
         }]
@@ -458,7 +458,7 @@ fn a_second_stop_shortens_the_deadline() {
     stop(&mut state, 10_000);
     assert_eq!(
         orders(&plan(&state, Some(stopping))),
-        vec![&Action::Kill { vm: id }]
+        vec![&AgentStep::Kill { vm: id }]
     );
     let done = LocalVmState::Exited {
         clean: true,
@@ -493,7 +493,7 @@ fn a_restart_ends_the_old_run_before_it_begins_the_next() {
         .unwrap();
     assert_eq!(
         orders(&plan(&state, Some(local(running())))),
-        vec![&Action::Stop {
+        vec![&AgentStep::Stop {
             vm: id,
             timeout_ms: 700
         }]
@@ -504,7 +504,7 @@ fn a_restart_ends_the_old_run_before_it_begins_the_next() {
     };
     assert_eq!(
         orders(&plan(&state, Some(gone))),
-        vec![&Action::Launch {
+        vec![&AgentStep::Launch {
             vm: id,
             epoch: 1,
             run: 2,
@@ -533,7 +533,7 @@ fn restarts_back_off_and_end_at_the_limit() {
                 retrying: true
             })
         );
-        let launch = Action::Launch {
+        let launch = AgentStep::Launch {
             vm: id,
             epoch: 1,
             run: 1,
@@ -568,7 +568,7 @@ fn restarts_back_off_and_end_at_the_limit() {
     );
     assert_eq!(
         orders(&was_well),
-        vec![&Action::Launch {
+        vec![&AgentStep::Launch {
             vm: id,
             epoch: 1,
             run: 1,
@@ -606,7 +606,7 @@ fn a_changed_clock_does_not_affect_waits() {
                 plan.look_again_at.map(|at| at.0 - now),
             )
         };
-    let launch = vec![Action::Launch {
+    let launch = vec![AgentStep::Launch {
         vm: id,
         epoch: 1,
         run: 1,
@@ -654,17 +654,19 @@ fn a_changed_clock_does_not_affect_waits() {
         );
         assert_eq!(
             see(&mut ages, &state, &stopping, (set(30_000), 30_400)).0,
-            vec![Action::Kill { vm: id }]
+            vec![AgentStep::Kill { vm: id }]
         );
         // If the kill fails, the wait does not begin again.
-        let killing = LocalVmState::Busy { what: Order::Kill };
+        let killing = LocalVmState::Busy {
+            what: AgentStepKind::Kill,
+        };
         assert_eq!(
             see(&mut ages, &state, &killing, (set(30_100), 30_500)),
             (vec![], None)
         );
         assert_eq!(
             see(&mut ages, &state, &stopping, (set(31_000), 31_400)).0,
-            vec![Action::Kill { vm: id }]
+            vec![AgentStep::Kill { vm: id }]
         );
     }
 }
@@ -741,32 +743,34 @@ fn a_deleted_vm_is_killed_then_removed_then_forgotten() {
     state.apply(&by_user(6_000, Change::DeleteVm(id))).unwrap();
     assert_eq!(
         orders(&plan(&state, Some(local(running())))),
-        vec![&Action::Kill { vm: id }]
+        vec![&AgentStep::Kill { vm: id }]
     );
     assert!(
         orders(&plan(
             &state,
-            Some(local(LocalVmState::Busy { what: Order::Kill }))
+            Some(local(LocalVmState::Busy {
+                what: AgentStepKind::Kill
+            }))
         ))
         .is_empty()
     );
     assert_eq!(
         orders(&plan(&state, Some(local(ended(false, NOW, 5))))),
-        vec![&Action::Remove { vm: id }]
+        vec![&AgentStep::Remove { vm: id }]
     );
     let damaged = LocalVmState::Damaged {
         reason: "no record".into(),
     };
     assert_eq!(
         orders(&plan(&state, Some(local(damaged)))),
-        vec![&Action::Remove { vm: id }]
+        vec![&AgentStep::Remove { vm: id }]
     );
     let forget = Change::ForgetVm {
         id,
         node: ME,
         epoch: 1,
     };
-    assert_eq!(plan(&state, None).actions, vec![Action::Propose(forget)]);
+    assert_eq!(plan(&state, None).actions, vec![AgentStep::Propose(forget)]);
 }
 
 #[test]
@@ -778,12 +782,12 @@ fn guests_of_other_placements_are_killed() {
     };
     assert_eq!(
         orders(&plan(&state, Some(old))),
-        vec![&Action::Kill { vm: id }]
+        vec![&AgentStep::Kill { vm: id }]
     );
     let unknown = cluster(2);
     assert_eq!(
         orders(&plan(&unknown, Some(local(running())))),
-        vec![&Action::Kill { vm: id }]
+        vec![&AgentStep::Kill { vm: id }]
     );
     state
         .apply(&by_user(
@@ -796,7 +800,7 @@ fn guests_of_other_placements_are_killed() {
         .unwrap();
     assert_eq!(
         orders(&plan(&state, Some(local(running())))),
-        vec![&Action::Kill { vm: id }]
+        vec![&AgentStep::Kill { vm: id }]
     );
     assert!(
         plan(&state, Some(local(ended(true, NOW, 5))))
@@ -917,10 +921,10 @@ fn images_are_reported_fetched_and_dropped() {
             },
             UnixMs(NOW),
         );
-        let is_about = |action: &Action| match action {
-            Action::Propose(Change::ReportCopy { image, .. })
-            | Action::FetchImage { image, .. }
-            | Action::DropImage { image } => *image == id,
+        let is_about = |action: &AgentStep| match action {
+            AgentStep::Propose(Change::ReportCopy { image, .. })
+            | AgentStep::FetchImage { image, .. }
+            | AgentStep::DropImage { image } => *image == id,
             _ => false,
         };
         plan.actions
@@ -929,7 +933,7 @@ fn images_are_reported_fetched_and_dropped() {
             .collect::<Vec<_>>()
     };
     let copy = |node, present| {
-        Action::Propose(Change::ReportCopy {
+        AgentStep::Propose(Change::ReportCopy {
             image: id,
             node: NodeId(node),
             present,
@@ -953,7 +957,7 @@ fn images_are_reported_fetched_and_dropped() {
         .unwrap();
     assert_eq!(
         see(&state, 2, None),
-        vec![Action::FetchImage {
+        vec![AgentStep::FetchImage {
             image: id,
             need: Need::Copy
         }]
@@ -981,7 +985,7 @@ fn images_are_reported_fetched_and_dropped() {
                 failure: None
             })
         ),
-        vec![Action::DropImage { image: id }]
+        vec![AgentStep::DropImage { image: id }]
     );
     assert_eq!(
         see(&state, 1, Some(LocalImage::Importing)),
@@ -1012,7 +1016,7 @@ fn an_image_in_eviction_is_neither_reported_nor_used() {
     let copies = |plan: &Plan| {
         plan.actions
             .iter()
-            .filter(|it| matches!(it, Action::Propose(Change::ReportCopy { .. })))
+            .filter(|it| matches!(it, AgentStep::Propose(Change::ReportCopy { .. })))
             .count()
     };
     // The two other images of the pool are missing, and are reported as such.
@@ -1051,7 +1055,7 @@ fn no_image_is_dropped_while_an_unknown_vm_may_use_it() {
     let drops = |plan: &Plan| {
         orders(plan)
             .iter()
-            .any(|action| matches!(action, Action::DropImage { .. }))
+            .any(|action| matches!(action, AgentStep::DropImage { .. }))
     };
     assert!(!drops(&plan(&state, Some(local(ended(true, NOW, 5))))));
     assert!(drops(&plan(&state, None)));
@@ -1075,11 +1079,11 @@ fn actions_that_free_resources_come_first() {
         },
         UnixMs(NOW),
     );
-    let launch = Action::Launch {
+    let launch = AgentStep::Launch {
         vm: id,
         epoch: 1,
         run: 1,
         restarts: 0,
     };
-    assert_eq!(orders(&plan), vec![&Action::Kill { vm: stray }, &launch]);
+    assert_eq!(orders(&plan), vec![&AgentStep::Kill { vm: stray }, &launch]);
 }

@@ -62,11 +62,11 @@ fn launches(state: &mut State, view: &LocalView) -> Vec<VmId> {
     let mut launched = Vec::new();
     for action in reconcile(ME, state, view, NOW).actions {
         match action {
-            Action::Launch { vm, restarts, .. } => {
+            AgentStep::Launch { vm, restarts, .. } => {
                 assert_eq!(restarts, 0);
                 launched.push(vm);
             }
-            Action::Propose(change) => drop(state.apply(&by_node(1, change)).unwrap()),
+            AgentStep::Propose(change) => drop(state.apply(&by_node(1, change)).unwrap()),
             _ => {}
         }
     }
@@ -139,7 +139,7 @@ fn guests_start_four_at_a_time_after_a_boot_of_their_host() {
         since: NOW,
     };
     let launching = LocalVmState::Busy {
-        what: Order::Launch,
+        what: AgentStepKind::Launch,
     };
     for (id, (found, for_ms)) in ids.iter().zip([
         (&running, 2_999),

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::{
-    Change, Command, Consistency, DefineVm, DiskDuty, DiskId, Failover, FeatureLevel, Mebibytes,
-    Migration, MoveChange, MoveStage, MoveStep, NodeId, Observed, Outcome, Phase, Point, PointId,
-    Promotion, Replica, State, StorageReport, Topic, UnixMs, VmDefinition, VmId, VolumeDefinition,
-    VolumeName,
+    Change, Command, Consistency, DefineVm, DiskId, DiskStep, Failover, FeatureLevel, Mebibytes,
+    Migration, MigrationChange, MigrationStage, MigrationStep, NodeId, Observed, Outcome, Phase,
+    Point, PointId, Promotion, Replica, State, StorageReport, Topic, UnixMs, VmDefinition, VmId,
+    VolumeDefinition, VolumeName,
 };
 use proptest::prelude::*;
 
@@ -206,7 +206,7 @@ impl World {
                 .moves
                 .active
                 .get(&id)
-                .is_some_and(|it| it.stage == MoveStage::Stopped)
+                .is_some_and(|it| it.stage == MigrationStage::Stopped)
             {
                 continue;
             }
@@ -255,21 +255,21 @@ impl World {
         self.expected.insert(disk, content);
     }
 
-    fn carry_out(&mut self, node: NodeId, duty: DiskDuty) {
+    fn carry_out(&mut self, node: NodeId, duty: DiskStep) {
         let report = match duty {
-            DiskDuty::Create(volume) => {
+            DiskStep::Create(volume) => {
                 self.write(node, volume);
                 StorageReport::VolumeMade(volume)
             }
-            DiskDuty::Release(volume, vm) => StorageReport::VolumeReleased(volume, vm),
-            DiskDuty::Delete(disk) => {
+            DiskStep::Release(volume, vm) => StorageReport::VolumeReleased(volume, vm),
+            DiskStep::Delete(disk) => {
                 let order = self.state.replica(disk, node).unwrap();
                 self.replicas.remove(&(node, disk));
                 self.disks
                     .retain(|file, _| order != Replica::Retired || *file != (node, disk));
                 StorageReport::Deleted(disk, order)
             }
-            DiskDuty::Promote(id) => {
+            DiskStep::Promote(id) => {
                 let Some(promotion) = self
                     .state
                     .disk_group(id)
@@ -293,7 +293,7 @@ impl World {
                     login: None,
                 }
             }
-            DiskDuty::Salvage(id) => {
+            DiskStep::Salvage(id) => {
                 let Some(salvage) = self
                     .state
                     .storage
@@ -319,17 +319,17 @@ impl World {
                 }
                 StorageReport::Salvaged(id, Some(Point::new(id, UnixMs(2), Consistency::Crash)))
             }
-            DiskDuty::Vacate(id) => {
+            DiskStep::Vacate(id) => {
                 for disk in self.state.moves.departures[&id].disks.clone() {
                     self.replicas.extend(self.disks.remove_entry(&(node, disk)));
                 }
                 return self
-                    .apply(&by_node(node.0, Change::Move(MoveChange::Vacated(id))))
+                    .apply(&by_node(node.0, Change::Move(MigrationChange::Vacated(id))))
                     .map(drop)
                     .unwrap();
             }
-            DiskDuty::Collect(id) => StorageReport::Collected(id),
-            DiskDuty::Replicate(id) => return self.replicate(node, id),
+            DiskStep::Collect(id) => StorageReport::Collected(id),
+            DiskStep::Replicate(id) => return self.replicate(node, id),
             _ => return,
         };
         assert!(self.report(node, report), "{duty:?} of node {node}");
@@ -385,18 +385,18 @@ impl World {
         let own = DiskId::of_vm(vm);
         let is_new = migration.to == node;
         let step = match migration.stage {
-            MoveStage::Stopping if migration.from.node == node => MoveStep::Stopped,
-            MoveStage::Committed if is_new => {
-                self.carry_out(node, DiskDuty::Promote(own));
-                MoveStep::Arrived(None)
+            MigrationStage::Stopping if migration.from.node == node => MigrationStep::Stopped,
+            MigrationStage::Committed if is_new => {
+                self.carry_out(node, DiskStep::Promote(own));
+                MigrationStep::Arrived(None)
             }
             _ if !is_new
                 || self.away.contains(&migration.from.node)
-                || migration.stage == MoveStage::Stopping =>
+                || migration.stage == MigrationStage::Stopping =>
             {
                 return;
             }
-            MoveStage::Copying if !migration.is_live => MoveStep::ShutDown,
+            MigrationStage::Copying if !migration.is_live => MigrationStep::ShutDown,
             _ => {
                 self.replicate(node, own);
                 let disks = Vec::from_iter(
@@ -406,7 +406,7 @@ impl World {
                         .flat_map(|it| it.disks)
                         .map(|it| it.id),
                 );
-                MoveStep::Commit {
+                MigrationStep::Commit {
                     point: disks.first().map(|_| (migration.id, UnixMs(3))),
                     disks,
                 }
@@ -414,7 +414,7 @@ impl World {
         };
         let _ = self.apply(&by_node(
             node.0,
-            Change::Move(MoveChange::Step(vm, migration.id, step)),
+            Change::Move(MigrationChange::Step(vm, migration.id, step)),
         ));
     }
 
@@ -423,7 +423,7 @@ impl World {
             return self.ask(Change::StartVm(vm_id(vm)));
         };
         let migration = Migration::new(self.promotion(NodeId(to)).id, at, NodeId(to), is_live);
-        self.ask(Change::Move(MoveChange::Begin(vm_id(vm), migration)))
+        self.ask(Change::Move(MigrationChange::Begin(vm_id(vm), migration)))
     }
 
     pub(crate) fn work(&mut self, node: NodeId, duties_max: usize) {
@@ -612,7 +612,7 @@ fn a_failover_starts_no_guest_that_had_shut_down_and_none_before_the_promotion()
             let plan = blixard_core::reconcile(NodeId(2), state, &local, UnixMs(1));
             plan.actions
                 .iter()
-                .any(|action| matches!(action, blixard_core::Action::Launch { epoch: 2, .. }))
+                .any(|action| matches!(action, blixard_core::AgentStep::Launch { epoch: 2, .. }))
         };
         assert!(!launches(&world.state));
         world.settle();
@@ -696,14 +696,14 @@ fn play(steps: &[(u8, u8, u8)]) {
             12..16 => world.lead(),
             16 => drop(world.edit(a, |vm| vm.placement.node = None)),
             17 | 18 => drop(world.begin_move(a, node.0, false)),
-            19 if a == 1 => drop(world.ask(Change::Move(MoveChange::Drain(node, true)))),
-            19 => drop(world.ask(Change::Move(MoveChange::Uncordon(node)))),
+            19 if a == 1 => drop(world.ask(Change::Move(MigrationChange::Drain(node, true)))),
+            19 => drop(world.ask(Change::Move(MigrationChange::Uncordon(node)))),
             _ => world.work(node, a.into()),
         }
     }
 
     world.away.clear();
-    (1..5).for_each(|node| drop(world.ask(Change::Move(MoveChange::Uncordon(NodeId(node))))));
+    (1..5).for_each(|node| drop(world.ask(Change::Move(MigrationChange::Uncordon(NodeId(node))))));
     world.settle();
     assert!(
         world.state.moves.active.is_empty() && world.state.moves.departures.is_empty(),

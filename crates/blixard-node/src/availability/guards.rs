@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use blixard_core::{Actor, AvailabilityChange, Change, Command, GuardOrder, VmId};
+use blixard_core::{Actor, AvailabilityChange, Change, Command, GuardRequest, VmId};
 use blixard_hypervisor::GuestError;
 use blixard_runtime::{clock, tasks};
 use futures::StreamExt;
@@ -55,7 +55,7 @@ impl Availability {
     }
 
     /// Returns the order if the guard has carried it out, and the cluster knows all that it has to.
-    async fn give(self, vm: VmId, order: GuardOrder) -> Option<(VmId, GuardOrder)> {
+    async fn give(self, vm: VmId, order: GuardRequest) -> Option<(VmId, GuardRequest)> {
         let AvailabilityServices {
             me,
             raft,
@@ -63,16 +63,16 @@ impl Availability {
             permit,
             ..
         } = &self.inner.services;
-        if matches!(order, GuardOrder::Enforce(..)) && self.left_ms() == 0 {
+        if matches!(order, GuardRequest::Enforce(..)) && self.left_ms() == 0 {
             return None;
         }
         let driver = driver.clone();
         let permit = permit.clone();
         let given = tasks::blocking(move || match order {
-            GuardOrder::Enforce(at, number) => {
+            GuardRequest::Enforce(at, number) => {
                 driver.enforce_lease(&vm.to_string(), at.epoch, &permit.terms(number))
             }
-            GuardOrder::Release(number) => driver.release_lease(&vm.to_string(), number),
+            GuardRequest::Release(number) => driver.release_lease(&vm.to_string(), number),
             _ => Err(GuestError::Unsupported),
         });
         if let Err(error) = given.await.ok()? {
@@ -85,7 +85,7 @@ impl Availability {
             return None;
         }
 
-        if let GuardOrder::Enforce(at, number) = order {
+        if let GuardRequest::Enforce(at, number) = order {
             let change = Change::Availability(AvailabilityChange::Enforced { vm, at, number });
             raft.propose(&Command {
                 request: None,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 use blixard_consensus::Raft;
 use blixard_core::{
-    Actor, Change, Command, FeatureLevel, HostFeature, Hypervisor, MoveChange, NodeId, State,
+    Actor, Change, Command, FeatureLevel, HostFeature, Hypervisor, MigrationChange, NodeId, State,
 };
 use blixard_hypervisor::{AcceleratorChoice, FakeDriver, QemuDriver, QemuOptions, VmDriver};
 use blixard_runtime::{backoff, clock, tasks};
@@ -192,7 +192,7 @@ async fn report_once(
         request: None,
         at: clock::now(),
         by: Actor::Node(node),
-        change: Change::Move(MoveChange::ReportHypervisor(node, own.clone())),
+        change: Change::Move(MigrationChange::ReportHypervisor(node, own.clone())),
     };
     raft.propose(&command).await??;
     log_lacks(&own);

@@ -4,7 +4,7 @@ use std::io;
 use std::panic::AssertUnwindSafe;
 
 use blixard_consensus::runner::{Attempt, Repeat};
-use blixard_core::steps::NodeTask;
+use blixard_core::steps::NodeStep;
 use blixard_storage::{Runner, Storage};
 use futures::FutureExt;
 
@@ -33,18 +33,18 @@ pub(super) async fn run(runner: Runner, storage: Storage, server: Server) {
 async fn attempt(
     storage: Storage,
     server: Server,
-    task: NodeTask,
+    task: NodeStep,
     failures: u32,
 ) -> io::Result<Repeat> {
     // Each kind has a future of its own size. Most tasks only wait, and must not take the memory of the largest.
     match task {
-        NodeTask::Job(vm, id) => storage.attempt_job(vm, id, failures).boxed().await,
-        NodeTask::Schedules => storage.begin_due_job().boxed().await,
-        NodeTask::Disk(duty) => storage.attempt_duty(duty, failures).boxed().await,
-        NodeTask::Moves(vm) => storage.follow_move(vm).boxed().await,
-        NodeTask::Attachments(vm) => storage.attachments.update(vm).boxed().await,
-        NodeTask::Relocate(disk) => storage.pools.relocate(disk).boxed().await,
-        NodeTask::Stamp(disk) => storage.update_stamp(disk).boxed().await,
-        NodeTask::Import(id) => imports::attempt(&server, id).boxed().await,
+        NodeStep::Job(vm, id) => storage.attempt_job(vm, id, failures).boxed().await,
+        NodeStep::Schedules => storage.begin_due_job().boxed().await,
+        NodeStep::Disk(duty) => storage.attempt_duty(duty, failures).boxed().await,
+        NodeStep::Moves(vm) => storage.follow_move(vm).boxed().await,
+        NodeStep::Attachments(vm) => storage.attachments.update(vm).boxed().await,
+        NodeStep::Relocate(disk) => storage.pools.relocate(disk).boxed().await,
+        NodeStep::Stamp(disk) => storage.update_stamp(disk).boxed().await,
+        NodeStep::Import(id) => imports::attempt(&server, id).boxed().await,
     }
 }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_consensus::lease::{self, LeaseHost};
-use blixard_core::{AvailabilityChange, Change, GuardOrder, HolderId, Lease, LeaseRequest, Permit};
+use blixard_core::{
+    AvailabilityChange, Change, GuardRequest, HolderId, Lease, LeaseRequest, Permit,
+};
 use futures::future::BoxFuture;
 
 use crate::guards;
@@ -138,7 +140,7 @@ pub(super) async fn instruct_guards(world: Arc<World>, raft: Raft, number: u64) 
             if done.contains_key(&vm) || !guards::give(&world, number, vm, order) {
                 continue;
             }
-            if let GuardOrder::Enforce(at, protection) = order {
+            if let GuardRequest::Enforce(at, protection) = order {
                 let change = AvailabilityChange::Enforced {
                     vm,
                     at,

@@ -10,11 +10,11 @@ use std::time::Duration;
 use blixard_consensus::AppliedWatch;
 use blixard_consensus::runner::Repeat;
 use blixard_core::steps::{
-    Arrival, ArrivalResult, ArrivalStep, CopyRound, DepartureStep, DepartureWatch, FollowedMoves,
-    MoveRole, SILENCE_MS_MAX,
+    Arrival, ArrivalResult, ArrivalStep, CopyRound, DepartureStep, DepartureWatch,
+    FollowedMigrations, MigrationRole, SILENCE_MS_MAX,
 };
 use blixard_core::{
-    Change, Enforcer, Migration, MoveChange, MoveStep, NodeId, PointId, State, VmId,
+    Change, Enforcer, Migration, MigrationChange, MigrationStep, NodeId, PointId, State, VmId,
 };
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
@@ -47,12 +47,12 @@ pub(super) async fn request(world: Arc<World>, vms: u8) {
         let new_id = PointId(world.rng.between(0, u64::MAX - 1).to_be_bytes());
         let is_live = world.rng.percent(80);
         let plan = |state: &State| match state.moves.active.get(&vm) {
-            Some(active) => Some(MoveChange::Step(
+            Some(active) => Some(MigrationChange::Step(
                 vm,
                 active.id,
-                MoveStep::Cancel("a user has asked".to_owned()),
+                MigrationStep::Cancel("a user has asked".to_owned()),
             )),
-            None => Some(MoveChange::Begin(
+            None => Some(MigrationChange::Begin(
                 vm,
                 Migration::new(new_id, state.vms.get(&vm)?.placement?, id(node), is_live),
             )),
@@ -147,7 +147,7 @@ impl Worker {
     /// Forgets what an earlier process had in memory, and follows the guests that it has left paused.
     pub(super) fn note_unfinished_moves(&self) {
         self.world.with_fleet(|fleet| {
-            let mut followed = FollowedMoves::default();
+            let mut followed = FollowedMigrations::default();
             for guard in fleet.guards.iter().filter(|it| it.is_held_on(self.number)) {
                 followed.note(guard.guest.vm);
             }
@@ -166,13 +166,13 @@ impl Worker {
                 .until(move |state| !state.takes_part_in(vm, id, me))
         };
         match role {
-            Some(MoveRole::NewNode(migration)) => tokio::select! {
+            Some(MigrationRole::NewNode(migration)) => tokio::select! {
                 biased;
                 () = ended(migration.id.into()) => {}
                 () = self.arrive(vm, migration) => {}
             },
-            Some(MoveRole::OldNode(migration)) => self.watch_departure(vm, migration).await,
-            Some(MoveRole::Suspended) | None => {}
+            Some(MigrationRole::OldNode(migration)) => self.watch_departure(vm, migration).await,
+            Some(MigrationRole::Suspended) | None => {}
         }
 
         self.with_files(|host| host.followed.begin_clean_up(vm));
@@ -325,7 +325,7 @@ impl Worker {
                 runtime::sleep(rng.millis(0, delay_ms_max)).await;
             }
             ArrivalStep::Propose(step) => {
-                let is_last = matches!(step, MoveStep::Arrived(_));
+                let is_last = matches!(step, MigrationStep::Arrived(_));
                 self.world
                     .with_oracle(|oracle| oracle.tally.moves += u64::from(is_last));
                 let outcome = self.runner.take_step(vm, migration.id.into(), step).await;

@@ -11,7 +11,7 @@ use blixard_core::steps::{
     PromotionFacts, ReplicaSource, SalvageFacts, SalvageStep,
 };
 use blixard_core::{
-    Change, Consistency, CopyAge, DiskDuty, DiskId, LocalVm, LocalVmState, MoveChange, NodeId,
+    Change, Consistency, CopyAge, DiskId, DiskStep, LocalVm, LocalVmState, MigrationChange, NodeId,
     Point, PointId, PointMark, State, StorageReport, VmId,
 };
 
@@ -78,22 +78,22 @@ fn read_point(
 }
 
 impl Worker {
-    pub(super) async fn attempt_duty(&self, duty: DiskDuty) -> io::Result<Repeat> {
+    pub(super) async fn attempt_duty(&self, duty: DiskStep) -> io::Result<Repeat> {
         let report = match duty {
-            DiskDuty::Replicate(disk) => return self.update(disk).await,
-            DiskDuty::Promote(disk) => self
+            DiskStep::Replicate(disk) => return self.update(disk).await,
+            DiskStep::Promote(disk) => self
                 .promote(disk.owning_vm())
                 .await?
                 .map(|(report, _)| report),
-            DiskDuty::Delete(disk) => self.delete(disk).await,
-            DiskDuty::Salvage(id) => self.salvage(id).await?,
-            DiskDuty::Collect(id) => self.collect(id).await?,
-            DiskDuty::Vacate(id) => {
+            DiskStep::Delete(disk) => self.delete(disk).await,
+            DiskStep::Salvage(id) => self.salvage(id).await?,
+            DiskStep::Collect(id) => self.collect(id).await?,
+            DiskStep::Vacate(id) => {
                 self.vacate(id).await?;
                 None
             }
             // No oracle judges the reports of a lag.
-            DiskDuty::Watch(_) => None,
+            DiskStep::Watch(_) => None,
             other => panic!("no simulated client causes {other:?}"),
         };
         if let Some(report) = report {
@@ -345,7 +345,7 @@ impl Worker {
         self.demote(&demotion)?;
         drop(locks);
         self.runner
-            .propose(Change::Move(MoveChange::Vacated(id)))
+            .propose(Change::Move(MigrationChange::Vacated(id)))
             .await;
         Ok(())
     }

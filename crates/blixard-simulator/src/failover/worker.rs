@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_consensus::runner::{Attempt, DiskLock, HeldLocks, Repeat, Runner};
-use blixard_core::steps::{NodeTask, PlantedBug};
+use blixard_core::steps::{NodeStep, PlantedBug};
 use blixard_core::{DiskId, NodeId, State, VmId};
 
 use crate::fleet::HostState;
@@ -46,12 +46,12 @@ pub(super) async fn run(world: Arc<World>, raft: Raft, number: u64) {
 }
 
 impl Worker {
-    async fn attempt(self, task: NodeTask) -> io::Result<Repeat> {
+    async fn attempt(self, task: NodeStep) -> io::Result<Repeat> {
         match task {
-            NodeTask::Disk(duty) => self.attempt_duty(duty).await,
-            NodeTask::Moves(vm) => Ok(self.follow_move(vm).await),
+            NodeStep::Disk(duty) => self.attempt_duty(duty).await,
+            NodeStep::Moves(vm) => Ok(self.follow_move(vm).await),
             // Simulated disks have no stamps. The model of lost copies covers those.
-            NodeTask::Stamp(_) => std::future::pending().await,
+            NodeStep::Stamp(_) => std::future::pending().await,
             other => panic!("no simulated client causes {other:?}"),
         }
     }

@@ -5,7 +5,7 @@ mod oracle;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use blixard_core::steps::{FollowedMoves, PointInfo};
+use blixard_core::steps::{FollowedMigrations, PointInfo};
 use blixard_core::{Enforcer, OperationId, Permit, Point, PointId, PointMark, State, VmId};
 
 use super::thread::virtual_ns;
@@ -34,7 +34,7 @@ pub(crate) struct HostState {
     /// True while the node asks for a long lease, as before a restart.
     pub(crate) is_stopping: bool,
     /// What the node's process knows of its moves.
-    pub(crate) followed: FollowedMoves,
+    pub(crate) followed: FollowedMigrations,
     pub(crate) leaving: BTreeMap<VmId, Leaving>,
     pub(crate) files: Files,
 }

@@ -23,7 +23,7 @@ use std::time::Duration;
 use blixard_agent::nbd::{create_folder, remove_folder};
 use blixard_api::{AttachmentState, AttachmentView};
 use blixard_consensus::runner::Repeat;
-use blixard_core::steps::{NodeTask, reason_of};
+use blixard_core::steps::{NodeStep, reason_of};
 use blixard_core::{Attachment, GuestAttachments, GuestStart, PointId, VmId};
 use blixard_hypervisor::ServedDisks;
 use blixard_runtime::tasks;
@@ -89,9 +89,9 @@ impl Attachments {
     }
 
     /// Returns the tasks that have to go on after the state has stopped listing them.
-    pub(crate) fn tasks(&self) -> BTreeSet<NodeTask> {
+    pub(crate) fn tasks(&self) -> BTreeSet<NodeStep> {
         let guests = self.guests();
-        guests.keys().copied().map(NodeTask::Attachments).collect()
+        guests.keys().copied().map(NodeStep::Attachments).collect()
     }
 
     /// Returns the attachments that the state gives to the guest of a VM on this node.

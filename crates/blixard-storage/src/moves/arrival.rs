@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_agent::trash::Disposal;
-use blixard_api::{MoveActivity, MoveProgress, TrashReason};
+use blixard_api::{MigrationActivity, MigrationProgress, TrashReason};
 use blixard_consensus::AppliedWatch;
-use blixard_core::steps::{Arrival, ArrivalResult, ArrivalStep, NodeTask};
+use blixard_core::steps::{Arrival, ArrivalResult, ArrivalStep, NodeStep};
 use blixard_core::{DiskId, Migration, PointMark, VmId};
 use blixard_hypervisor::{Departure, GuestError, Migrator, Place};
 
@@ -69,7 +69,7 @@ pub(super) async fn arrive(
     let mut arrival = Arrival::new(vm, migration);
     let mut silence = std::pin::pin!(node.await_silence());
     let mut has_warned = false;
-    node.show(MoveActivity::Disks);
+    node.show(MigrationActivity::Disks);
 
     loop {
         held.applied.notice();
@@ -120,18 +120,18 @@ impl NewNode<'_> {
         } = self;
         match step {
             ArrivalStep::AwaitImage => {
-                self.show(MoveActivity::Image);
+                self.show(MigrationActivity::Image);
                 held.applied.changed().await;
             }
             ArrivalStep::AwaitShutdown => {
-                self.show(MoveActivity::Shutdown);
+                self.show(MigrationActivity::Shutdown);
                 held.applied.changed().await;
             }
             ArrivalStep::AwaitState | ArrivalStep::CleanUp => held.applied.changed().await,
             ArrivalStep::Sleep(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
             ArrivalStep::CheckGuest => drop(describe_guest(context, vm, migration).await?),
             ArrivalStep::CopyDisks(source) => {
-                self.show(MoveActivity::Disks);
+                self.show(MigrationActivity::Disks);
                 let point = copier.copy_once(&source).await?;
                 let has_snapshots = copier.has_snapshots(&source).await?;
                 return Ok(ArrivalResult::Copied {
@@ -162,7 +162,7 @@ impl NewNode<'_> {
                 outcome.map_err(io::Error::other)?;
             }
             ArrivalStep::Promote => {
-                self.show(MoveActivity::Switchover);
+                self.show(MigrationActivity::Switchover);
                 let promoted = promote::promote(context, DiskId::of_vm(vm)).await?;
                 return Ok(ArrivalResult::Promoted(promoted));
             }
@@ -181,17 +181,17 @@ impl NewNode<'_> {
         Ok(ArrivalResult::Done)
     }
 
-    fn show(self, activity: MoveActivity) {
+    fn show(self, activity: MigrationActivity) {
         self.change_progress(|progress| progress.activity = activity);
     }
 
-    fn change_progress(self, change: impl FnOnce(&mut MoveProgress)) {
+    fn change_progress(self, change: impl FnOnce(&mut MigrationProgress)) {
         self.context
             .runner
-            .show(NodeTask::Moves(self.vm), |activity| {
+            .show(NodeStep::Moves(self.vm), |activity| {
                 let mut progress = match activity.take() {
                     Some(Activity::Arriving(progress)) => progress,
-                    _ => MoveProgress::default(),
+                    _ => MigrationProgress::default(),
                 };
                 change(&mut progress);
                 *activity = Some(Activity::Arriving(progress));
@@ -204,7 +204,7 @@ impl NewNode<'_> {
         let mut heard_at = Instant::now();
         while heard_at.elapsed() < ANSWER_TIMEOUT {
             tokio::time::sleep(ASK_EVERY).await;
-            let answer = self.context.peers.ask::<MoveProgress>(
+            let answer = self.context.peers.ask::<MigrationProgress>(
                 self.migration.from.node,
                 &request,
                 ANSWER_TIMEOUT / 4,
@@ -221,7 +221,7 @@ impl NewNode<'_> {
 
     /// Keeps the disks up to date until the old hypervisor has paused its guest.
     async fn await_pause(self) -> io::Result<()> {
-        self.show(MoveActivity::Memory);
+        self.show(MigrationActivity::Memory);
         let from = self.migration.from.node;
         let request = Request::Departure {
             vm: self.vm,
@@ -236,7 +236,7 @@ impl NewNode<'_> {
                 .ask(from, &request, ANSWER_TIMEOUT)
                 .await?;
             if seen.is_paused {
-                self.show(MoveActivity::Switchover);
+                self.show(MigrationActivity::Switchover);
                 return Ok(());
             }
             let warning = convergence.judge(seen, Instant::now())?;

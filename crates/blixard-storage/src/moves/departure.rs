@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use blixard_api::MoveProgress;
-use blixard_core::steps::{DepartureStep, DepartureWatch, FollowedMoves, SILENCE_MS_MAX};
+use blixard_api::MigrationProgress;
+use blixard_core::steps::{DepartureStep, DepartureWatch, FollowedMigrations, SILENCE_MS_MAX};
 use blixard_core::{DiskId, Migration, NodeId, OperationId, RunHardware, State, VmId};
 use blixard_hypervisor::{Departure, GuestDescription, Migrator};
 use blixard_repository::Progress;
@@ -58,12 +58,12 @@ struct Leaving {
 #[derive(Clone)]
 pub(crate) struct Departures {
     context: Arc<Context>,
-    followed: Arc<Mutex<FollowedMoves>>,
+    followed: Arc<Mutex<FollowedMigrations>>,
     leaving: Arc<Mutex<BTreeMap<VmId, Leaving>>>,
 }
 
 impl Departures {
-    pub(super) fn new(context: Arc<Context>, followed: Arc<Mutex<FollowedMoves>>) -> Self {
+    pub(super) fn new(context: Arc<Context>, followed: Arc<Mutex<FollowedMigrations>>) -> Self {
         Self {
             context,
             followed,
@@ -125,7 +125,7 @@ impl Departures {
             tokio::time::sleep(ASK_EVERY).await;
             let request = Request::Arrival { vm };
             if peers
-                .ask::<MoveProgress>(node, &request, ASK_TIMEOUT)
+                .ask::<MigrationProgress>(node, &request, ASK_TIMEOUT)
                 .await
                 .is_ok()
             {

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_consensus::runner::Repeat;
-use blixard_core::steps::{FollowedMoves, MoveRole, NodeTask};
+use blixard_core::steps::{FollowedMigrations, MigrationRole, NodeStep};
 use blixard_core::{DiskId, State, VmId};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -30,16 +30,16 @@ pub(crate) use departure::Departures;
 
 /// The moves of one node. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct Moves {
+pub(crate) struct Migrations {
     context: Arc<Context>,
     copier: ReplicaCopier,
     departures: Departures,
-    followed: Arc<Mutex<FollowedMoves>>,
+    followed: Arc<Mutex<FollowedMigrations>>,
 }
 
-impl Moves {
+impl Migrations {
     pub(crate) fn new(context: Arc<Context>, copier: ReplicaCopier) -> Self {
-        let followed = Arc::<Mutex<FollowedMoves>>::default();
+        let followed = Arc::<Mutex<FollowedMigrations>>::default();
         Self {
             departures: Departures::new(context.clone(), followed.clone()),
             context,
@@ -52,7 +52,7 @@ impl Moves {
         self.departures.clone()
     }
 
-    fn followed(&self) -> MutexGuard<'_, FollowedMoves> {
+    fn followed(&self) -> MutexGuard<'_, FollowedMigrations> {
         self.followed.lock()
     }
 
@@ -68,7 +68,7 @@ impl Moves {
         }
     }
 
-    pub(crate) fn tasks(&self, state: &State) -> Vec<NodeTask> {
+    pub(crate) fn tasks(&self, state: &State) -> Vec<NodeStep> {
         self.followed().tasks(state, self.context.me).collect()
     }
 
@@ -79,15 +79,15 @@ impl Moves {
         } = &*self.context;
         let ended = |id| runner.until(move |state| !state.takes_part_in(vm, id, *me));
         match raft.read(|state| self.followed().next_role(state, vm, *me)) {
-            Some(MoveRole::NewNode(migration)) => tokio::select! {
+            Some(MigrationRole::NewNode(migration)) => tokio::select! {
                 () = ended(migration.id.into()) => {}
                 () = arrival::arrive(&self.context, &self.copier, vm, migration) => {}
             },
-            Some(MoveRole::OldNode(migration)) => tokio::select! {
+            Some(MigrationRole::OldNode(migration)) => tokio::select! {
                 () = ended(migration.id.into()) => {}
                 () = self.departures.watch(vm, migration) => {}
             },
-            Some(role @ MoveRole::Suspended) => {
+            Some(role @ MigrationRole::Suspended) => {
                 runner
                     .until(|state| state.move_role(vm, *me) != Some(role))
                     .await
@@ -95,7 +95,7 @@ impl Moves {
             None => {}
         }
 
-        runner.show(NodeTask::Moves(vm), |activity| *activity = None);
+        runner.show(NodeStep::Moves(vm), |activity| *activity = None);
         self.followed().begin_clean_up(vm);
         self.clean_up(vm).await?;
         if self.followed().end_clean_up(vm) {

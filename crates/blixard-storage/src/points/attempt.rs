@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use blixard_consensus::runner::Repeat;
-use blixard_core::steps::{NodeTask, reason_of};
-use blixard_core::{Change, ImageId, Job, JobResult, JobTask, OperationId, RestoreSource, VmId};
+use blixard_core::steps::{NodeStep, reason_of};
+use blixard_core::{Change, ImageId, Job, JobKind, JobResult, OperationId, RestoreSource, VmId};
 use blixard_hypervisor::Launch;
 use tokio_util::sync::CancellationToken;
 
@@ -49,7 +49,7 @@ impl PointWorker {
             }
             Outcome::Ended(Ok(result)) => result,
             Outcome::Ended(Err(error)) => {
-                if may_pass(&error) && !NodeTask::Job(vm, id).gives_up_after(failures + 1) {
+                if may_pass(&error) && !NodeStep::Job(vm, id).gives_up_after(failures + 1) {
                     self.show_delay(vm, &job, &format!("retrying: {}", reason_of(&error)));
                     return Err(error);
                 }
@@ -83,7 +83,7 @@ impl PointWorker {
 
     async fn carry_out(&self, vm: VmId, job: &Job) -> Outcome {
         let mut vms = vec![vm];
-        if let JobTask::Restore(RestoreSource::Vm(original)) = job.task {
+        if let JobKind::Restore(RestoreSource::Vm(original)) = job.task {
             vms.insert(0, original);
         }
         let image = match super::image::choose(&self.context, vm, job).await {
@@ -91,7 +91,7 @@ impl PointWorker {
             Err(error) => return Outcome::Ended(Err(error)),
         };
         let launches = match job.task {
-            JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..) | JobTask::VerifyBackups(_) => {
+            JobKind::DeleteSnapshot(_) | JobKind::DeleteBackup(..) | JobKind::VerifyBackups(_) => {
                 Vec::new()
             }
             _ => match self.wait_for_disks(vm, job, &vms, image).await {
@@ -144,12 +144,12 @@ impl PointWorker {
         image: ImageId,
     ) -> io::Result<Vec<Launch>> {
         let Context { raft, agent, .. } = &*self.context;
-        let is_update = job.task == JobTask::Restore(RestoreSource::Update);
-        let is_empty = is_update || job.task == JobTask::Restore(RestoreSource::Empty);
+        let is_update = job.task == JobKind::Restore(RestoreSource::Update);
+        let is_empty = is_update || job.task == JobKind::Restore(RestoreSource::Empty);
         let mut launches = Vec::new();
         for id in vms {
             while raft.read(|state| state.vms.contains_key(id)) {
-                let is_restore = *id == vm && matches!(job.task, JobTask::Restore(_));
+                let is_restore = *id == vm && matches!(job.task, JobKind::Restore(_));
                 if is_restore {
                     raft.read(|state| state.check_restore_can_end(vm))
                         .map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
@@ -183,7 +183,7 @@ impl PointWorker {
     }
 
     fn show(&self, vm: VmId, job: &Job, activity: Activity) {
-        let task = NodeTask::Job(vm, job.id.into());
+        let task = NodeStep::Job(vm, job.id.into());
         self.context
             .runner
             .show(task, |shown| *shown = Some(activity));

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use blixard_core::{ImageId, Job, JobTask, RestoreSource, State, StorageReport, VmId};
+use blixard_core::{ImageId, Job, JobKind, RestoreSource, State, StorageReport, VmId};
 use blixard_repository::{Repository, Subject};
 
 use super::work::{deleted, store_of_backup};
@@ -14,7 +14,7 @@ pub(super) async fn choose(context: &Arc<Context>, vm: VmId, job: &Job) -> io::R
     let raft = &context.raft;
     let record = raft.read(|state| state.vms.get(&vm).cloned());
     let record = record.ok_or_else(deleted)?;
-    let JobTask::Restore(source) = &job.task else {
+    let JobKind::Restore(source) = &job.task else {
         return Ok(record.image());
     };
     let recorded = raft.read(|state| state.image_of_restore(&record));

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use blixard_api::ProgressView;
 use blixard_consensus::runner::Repeat;
-use blixard_core::steps::NodeTask;
+use blixard_core::steps::NodeStep;
 use blixard_core::{Change, Job, NodeId, OperationId, PointId, State, VmId};
 use blixard_runtime::{clock, tasks};
 use tokio::sync::Semaphore;
@@ -98,7 +98,7 @@ impl PointWorker {
         let Some(id) = raft.read(next_job) else {
             return ProgressView::default();
         };
-        let activity = runner.activity(NodeTask::Job(vm, id));
+        let activity = runner.activity(NodeStep::Job(vm, id));
         activity.map(|it| it.view(id)).unwrap_or_default()
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use blixard_consensus::runner::{DiskLock, HeldLocks};
-use blixard_core::{DiskId, JobTask, VmId};
+use blixard_core::{DiskId, JobKind, VmId};
 use blixard_repository::Progress;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
@@ -33,15 +33,15 @@ impl Needs {
         reserve_bytes: SCRATCH_RESERVE_BYTES,
     };
 
-    pub(super) fn of(task: &JobTask) -> Self {
+    pub(super) fn of(task: &JobKind) -> Self {
         let reserve_bytes = match task {
-            JobTask::Snapshot(_) | JobTask::Restore(_) => RESERVE_BYTES,
-            JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..) | JobTask::VerifyBackups(_) => 0,
+            JobKind::Snapshot(_) | JobKind::Restore(_) => RESERVE_BYTES,
+            JobKind::DeleteSnapshot(_) | JobKind::DeleteBackup(..) | JobKind::VerifyBackups(_) => 0,
             _ => SCRATCH_RESERVE_BYTES,
         };
         Self {
             is_background: task.is_background(),
-            uses_disks: !matches!(task, JobTask::VerifyBackups(_)),
+            uses_disks: !matches!(task, JobKind::VerifyBackups(_)),
             reserve_bytes,
         }
     }

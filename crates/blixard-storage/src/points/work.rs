@@ -3,7 +3,7 @@
 use std::io;
 
 use blixard_core::{
-    BackupTarget, Consistency, DiskId, ImageId, Job, JobResult, JobTask, NodeId, Point, PointId,
+    BackupTarget, Consistency, DiskId, ImageId, Job, JobKind, JobResult, NodeId, Point, PointId,
     PointStamp, RestoreSource, State, TargetName, VmId, VolumeName,
 };
 use blixard_hypervisor::{GuestActivity, GuestError, Launch, Piece, Tracking};
@@ -76,7 +76,7 @@ pub(super) fn store_of_backup(repository: &Repository, id: PointId) -> io::Resul
 impl Work<'_> {
     pub(super) fn run(&self, job: &Job) -> io::Result<JobResult> {
         match &job.task {
-            JobTask::Snapshot(_) => {
+            JobKind::Snapshot(_) => {
                 let store = self.context.own_snapshots_to_write(self.vm)?;
                 let raft = &self.context.raft;
                 let made = match raft.read(|state| state.check_accepted_snapshot(job)) {
@@ -91,28 +91,28 @@ impl Work<'_> {
                 }
                 made.map(JobResult::Made)
             }
-            JobTask::Backup(target) => self
+            JobKind::Backup(target) => self
                 .make_point(&self.backups_on(target)?, job.id, Some(&job.task))
                 .map(JobResult::Made),
-            JobTask::ScheduledBackup(target) => {
+            JobKind::ScheduledBackup(target) => {
                 let store = self.backups_on(target)?;
                 let point = self.make_point(&store, job.id, Some(&job.task))?;
                 self.finish_scheduled_backup(&store, target, point)
             }
-            JobTask::VerifyBackups(target) => self.verify(&self.backups_on(target)?),
-            JobTask::DeleteSnapshot(point) => {
+            JobKind::VerifyBackups(target) => self.verify(&self.backups_on(target)?),
+            JobKind::DeleteSnapshot(point) => {
                 self.delete(&self.context.snapshots_of(self.vm)?, &[*point])
             }
-            JobTask::DeleteBackup(target, point) => {
+            JobKind::DeleteBackup(target, point) => {
                 self.delete(&self.backups_on(target)?, &[*point])
             }
-            JobTask::Restore(RestoreSource::Vm(original)) => self.copy_from(job.id, *original),
-            JobTask::Restore(RestoreSource::Empty) => self.restore_empty(job.id),
-            JobTask::Restore(RestoreSource::Update) => self.update(job.id),
-            JobTask::Restore(RestoreSource::Snapshot(of, point)) => {
+            JobKind::Restore(RestoreSource::Vm(original)) => self.copy_from(job.id, *original),
+            JobKind::Restore(RestoreSource::Empty) => self.restore_empty(job.id),
+            JobKind::Restore(RestoreSource::Update) => self.update(job.id),
+            JobKind::Restore(RestoreSource::Snapshot(of, point)) => {
                 self.restore(job.id, &self.context.snapshots_of(*of)?, *point)
             }
-            JobTask::Restore(RestoreSource::Backup(target, point)) => {
+            JobKind::Restore(RestoreSource::Backup(target, point)) => {
                 // The request has just read this backup, so a target that fails now will return.
                 let repository = Repository::open_paced(&self.target(target)?, self.pacing())?;
                 self.restore(job.id, &store_of_backup(&repository, *point)?, *point)
@@ -171,7 +171,7 @@ impl Work<'_> {
         &self,
         store: &VmStore,
         id: PointId,
-        task: Option<&JobTask>,
+        task: Option<&JobKind>,
     ) -> io::Result<Point> {
         // An earlier attempt may have ended between the manifest and its report.
         if let Ok(manifest) = store.manifest(id) {
@@ -181,7 +181,7 @@ impl Work<'_> {
         let launch = self.launch_of(self.vm)?;
         let subject = self.subject()?;
         let mark = random_id()?;
-        let is_backup = task.and_then(JobTask::target).is_some();
+        let is_backup = task.and_then(JobKind::target).is_some();
         let image_files = subject.image_files().into_iter().filter(|_| is_backup);
         let image: Vec<_> = image_files
             .map(|file| (file, self.context.images.place(file.part.hash)))
@@ -229,7 +229,7 @@ impl Work<'_> {
                     .extend(stamp.map(|stamp| PointStamp::new(serial, stamp)));
             }
             let mut manifest = PointManifest::new(point, mark, subject);
-            manifest.is_scheduled = matches!(task, Some(JobTask::ScheduledBackup(_)));
+            manifest.is_scheduled = matches!(task, Some(JobKind::ScheduledBackup(_)));
             Ok(manifest)
         })?;
 

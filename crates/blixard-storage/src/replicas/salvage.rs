@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use blixard_agent::{login_authority, stamps};
 use blixard_api::TrashReason;
-use blixard_core::steps::{Demotion, NodeTask, OldGuest, SalvageFacts, SalvageStep};
+use blixard_core::steps::{Demotion, NodeStep, OldGuest, SalvageFacts, SalvageStep};
 use blixard_core::{
-    Change, Consistency, DiskDuty, DiskId, ImageId, MoveChange, Point, PointId, PointStamp,
+    Change, Consistency, DiskId, DiskStep, ImageId, MigrationChange, Point, PointId, PointStamp,
     Salvage, Stamp, State, StorageReport, UnixMs,
 };
 use blixard_hypervisor::{Disk, Launch, MEMORY_MIB_MIN, Place, Volume};
@@ -60,7 +60,7 @@ pub(crate) async fn salvage(
                         error.kind(),
                         io::ErrorKind::StorageFull | io::ErrorKind::Unsupported
                     );
-                    let task = NodeTask::Disk(DiskDuty::Salvage(id));
+                    let task = NodeStep::Disk(DiskStep::Salvage(id));
                     if is_lasting || task.gives_up_after(failures + 1) {
                         return Ok(Some(SalvageStep::failure(id, error)));
                     }
@@ -154,7 +154,7 @@ pub(crate) async fn vacate(context: &Arc<Context>, id: PointId) -> io::Result<()
         // The state lists the duty until it has this report.
         context
             .runner
-            .propose(Change::Move(MoveChange::Vacated(id)))
+            .propose(Change::Move(MigrationChange::Vacated(id)))
             .await;
     }
     Ok(())

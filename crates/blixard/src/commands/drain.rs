@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use blixard_api::{BeginOperation, BeginRebalance, Client, DrainView, ErrorCode, PutCordon};
-use blixard_core::{NodeId, PlannedMove, VmName};
+use blixard_core::{NodeId, PlannedMigration, VmName};
 use clap::Args;
 
 use super::operation::follow::{Followed, Follower};
@@ -200,11 +200,11 @@ impl Rebalance {
     }
 }
 
-fn names(moves: &[PlannedMove]) -> Vec<String> {
+fn names(moves: &[PlannedMigration]) -> Vec<String> {
     moves.iter().map(|line| line.name.clone()).collect()
 }
 
-fn table(moves: &[PlannedMove]) -> String {
+fn table(moves: &[PlannedMigration]) -> String {
     let mut table = Table::new(&["KIND", "NAME", "FROM", "TO", "HOW", "REASON"]);
     for line in moves {
         let to = line.to.map_or(

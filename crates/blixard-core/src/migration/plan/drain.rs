@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::target::{Loads, MoveKind, MoveMode, Obstacle, PlannedMove, best_target, move_mode};
+use super::target::{
+    Loads, MigrationKind, MigrationMode, Obstacle, PlannedMigration, best_target, move_mode,
+};
 use crate::disk::DiskGroup;
 use crate::image::Image;
-use crate::migration::record::{Drain, Migration, MoveChange};
+use crate::migration::record::{Drain, Migration, MigrationChange};
 use crate::pool::Space;
 use crate::vm::Vm;
 use crate::{Change, DiskId, NodeId, PointId, State, UnixMs, replica};
@@ -16,7 +18,7 @@ const MOVES_AT_ONCE: usize = 2;
 pub(crate) const ATTEMPTS_MAX: u8 = 3;
 
 /// Line of a plan, with the change that begins it.
-type Line = (PlannedMove, Option<Change>);
+type Line = (PlannedMigration, Option<Change>);
 
 impl State {
     /// Returns what has to leave a node, as far as it is still there. `open` has the nodes that answer.
@@ -25,7 +27,7 @@ impl State {
         node: NodeId,
         allows_cold: bool,
         open: &BTreeSet<NodeId>,
-    ) -> Vec<PlannedMove> {
+    ) -> Vec<PlannedMigration> {
         let drain = Drain {
             allows_cold,
             ..self.moves.drain_of(node).cloned().unwrap_or_default()
@@ -57,7 +59,7 @@ impl State {
                 .into_iter()
                 .filter(|(line, _)| !line.is_active);
             let (vms, others): (Vec<Line>, _) =
-                lines.partition(|(line, _)| line.kind == MoveKind::Vm);
+                lines.partition(|(line, _)| line.kind == MigrationKind::Vm);
             changes.extend(
                 vms.into_iter()
                     .filter_map(|(_, change)| change)
@@ -173,12 +175,12 @@ fn vm_line<'a>(
             .update(facts.as_bytes())
             .finalize_xof()
             .fill(&mut id.0);
-        Change::Move(MoveChange::Begin(
+        Change::Move(MigrationChange::Begin(
             vm.id,
-            Migration::new(id, at, *to, *mode == MoveMode::Live),
+            Migration::new(id, at, *to, *mode == MigrationMode::Live),
         ))
     });
-    Some((PlannedMove::of_vm(vm, at.node, planned), change))
+    Some((PlannedMigration::of_vm(vm, at.node, planned), change))
 }
 
 fn volume_line(
@@ -188,7 +190,7 @@ fn volume_line(
     loads: &mut Loads<'_>,
     open: &BTreeSet<NodeId>,
 ) -> Line {
-    let line = |to| PlannedMove::new(MoveKind::Volume, volume.name.as_str(), node, to);
+    let line = |to| PlannedMigration::new(MigrationKind::Volume, volume.name.as_str(), node, to);
     // A volume goes to the node of its VM. An order to send it elsewhere would have no effect, and be repeated.
     let awaited_on = state.node_awaiting(&state.storage.volumes[&volume.id]);
     if let Some(to) = awaited_on.filter(|to| !open.contains(to)) {
@@ -200,7 +202,7 @@ fn volume_line(
         .filter(|to| open.contains(to) && state.moves.drain_of(*to).is_none());
     if let Some(to) = awaited_on.or(chosen) {
         return (
-            PlannedMove {
+            PlannedMigration {
                 is_active: true,
                 ..line(Ok(to))
             },
@@ -242,16 +244,16 @@ fn volume_line(
         .and_modify(|load| load.space.add_all(&space_for(to)));
     (
         line(Ok(to)),
-        Some(Change::Move(MoveChange::SendVolume(volume.id, to))),
+        Some(Change::Move(MigrationChange::SendVolume(volume.id, to))),
     )
 }
 
 fn image_line(state: &State, node: NodeId, image: &Image, open: &BTreeSet<NodeId>) -> Line {
-    let line = |to| PlannedMove::new(MoveKind::Image, image.name.as_str(), node, to);
+    let line = |to| PlannedMigration::new(MigrationKind::Image, image.name.as_str(), node, to);
     let takers = state.sharing_nodes(&takers(state, node, open));
     if let Some(to) = image.wanted.intersection(&takers).next() {
         return (
-            PlannedMove {
+            PlannedMigration {
                 is_active: true,
                 ..line(Ok(*to))
             },
@@ -282,7 +284,7 @@ fn image_line(state: &State, node: NodeId, image: &Image, open: &BTreeSet<NodeId
     }
 }
 
-fn replica_lines(state: &State, node: NodeId, open: &BTreeSet<NodeId>) -> Vec<PlannedMove> {
+fn replica_lines(state: &State, node: NodeId, open: &BTreeSet<NodeId>) -> Vec<PlannedMigration> {
     let here = state
         .storage
         .replicas
@@ -315,9 +317,9 @@ fn replica_lines(state: &State, node: NodeId, open: &BTreeSet<NodeId>) -> Vec<Pl
             None => Err(Obstacle::passing("it is no longer needed")),
         };
         let is_active = new.is_some_and(|to| existing.contains_key(&to));
-        PlannedMove {
+        PlannedMigration {
             is_active,
-            ..PlannedMove::new(MoveKind::Replica, group.name.as_str(), node, to)
+            ..PlannedMigration::new(MigrationKind::Replica, group.name.as_str(), node, to)
         }
     };
     groups.map(line).collect()
@@ -331,19 +333,19 @@ fn takers(state: &State, node: NodeId, open: &BTreeSet<NodeId>) -> BTreeSet<Node
         .collect()
 }
 
-fn active_line(vm: &Vm, migration: &Migration) -> PlannedMove {
+fn active_line(vm: &Vm, migration: &Migration) -> PlannedMigration {
     let cold = if vm.should_run() {
-        MoveMode::Cold
+        MigrationMode::Cold
     } else {
-        MoveMode::Stopped
+        MigrationMode::Stopped
     };
     let mode = if migration.is_live {
-        MoveMode::Live
+        MigrationMode::Live
     } else {
         cold
     };
-    PlannedMove {
+    PlannedMigration {
         is_active: true,
-        ..PlannedMove::of_vm(vm, migration.from.node, Ok((migration.to, mode)))
+        ..PlannedMigration::of_vm(vm, migration.from.node, Ok((migration.to, mode)))
     }
 }

@@ -4,7 +4,7 @@ mod drain;
 mod rebalance;
 mod target;
 
-pub use target::{MoveKind, MoveMode, Obstacle, PlannedMove};
+pub use target::{MigrationKind, MigrationMode, Obstacle, PlannedMigration};
 
 pub(crate) use drain::ATTEMPTS_MAX;
 pub(crate) use target::{check_target, move_mode};

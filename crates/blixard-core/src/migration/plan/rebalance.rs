@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::target::{Loads, MoveMode, PlannedMove, best_target, check_target, move_mode};
+use super::target::{Loads, MigrationMode, PlannedMigration, best_target, check_target, move_mode};
 use crate::placement::{self, Load};
 use crate::vm::{Strategy, Vm};
 use crate::{NodeId, State, VmId};
@@ -21,12 +21,12 @@ struct Rebalancing<'a> {
     open: &'a BTreeSet<NodeId>,
     loads: Loads<'a>,
     moved: BTreeSet<VmId>,
-    lines: Vec<PlannedMove>,
+    lines: Vec<PlannedMigration>,
 }
 
 impl State {
     /// Returns the moves in the order in which they have to be made, and the VMs that break a rule and cannot move.
-    pub fn plan_rebalancing(&self, open: &BTreeSet<NodeId>) -> Vec<PlannedMove> {
+    pub fn plan_rebalancing(&self, open: &BTreeSet<NodeId>) -> Vec<PlannedMigration> {
         let moved = self.moves.active.keys().copied().collect();
         let mut plan = Rebalancing {
             state: self,
@@ -81,7 +81,8 @@ impl<'a> Rebalancing<'a> {
                 mode,
             ))
         };
-        let line = PlannedMove::of_vm(vm, node.id, move_mode(state, vm, false).and_then(target));
+        let line =
+            PlannedMigration::of_vm(vm, node.id, move_mode(state, vm, false).and_then(target));
         self.add(vm, line, broken.to_string());
     }
 
@@ -116,7 +117,7 @@ impl<'a> Rebalancing<'a> {
                 // Among equal moves, that of a running guest also moves real load.
                 let rank = (
                     left.max(filled),
-                    mode != MoveMode::Live,
+                    mode != MigrationMode::Live,
                     state.mib_to_copy(vm, *to),
                     filled,
                     *to,
@@ -145,11 +146,15 @@ impl<'a> Rebalancing<'a> {
         let full = share / PPM_PER_PERCENT;
         let empty = self.share(to) / PPM_PER_PERCENT;
         let reason = format!("node {from} is {full} % full, and node {to} {empty} %");
-        self.add(vm, PlannedMove::of_vm(vm, from, Ok((to, mode))), reason);
+        self.add(
+            vm,
+            PlannedMigration::of_vm(vm, from, Ok((to, mode))),
+            reason,
+        );
         true
     }
 
-    fn add(&mut self, vm: &Vm, line: PlannedMove, reason: String) {
+    fn add(&mut self, vm: &Vm, line: PlannedMigration, reason: String) {
         if let Some(to) = line.to {
             let state: &'a State = self.state;
             self.loads
@@ -160,7 +165,7 @@ impl<'a> Rebalancing<'a> {
                 .and_modify(|load| load.add_moving(state, vm, to));
         }
         self.moved.insert(vm.id);
-        self.lines.push(PlannedMove {
+        self.lines.push(PlannedMigration {
             reason: Some(reason),
             ..line
         });

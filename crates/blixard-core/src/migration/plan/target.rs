@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::{self, RunHardware};
 use crate::placement::{self, Fit, Load};
-use crate::point::{JobTask, RestoreSource};
+use crate::point::{JobKind, RestoreSource};
 use crate::vm::{DiskBus, Phase, Vm};
 use crate::{DiskId, NodeId, State, attachment};
 
@@ -21,7 +21,8 @@ pub(super) type Loads<'a> = BTreeMap<NodeId, Load<'a>>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum MoveMode {
+#[schemars(rename = "MoveMode")]
+pub enum MigrationMode {
     /// Its guest continues after a short pause.
     Live,
     /// Its guest shuts down, and boots on the new node.
@@ -37,7 +38,8 @@ pub enum MoveMode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum MoveKind {
+#[schemars(rename = "MoveKind")]
+pub enum MigrationKind {
     /// A VM, with its volumes and snapshots.
     Vm,
     /// A volume that no VM has.
@@ -64,9 +66,10 @@ pub struct Obstacle {
 /// Line of the plan for a drain or a rebalancing.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct PlannedMove {
+#[schemars(rename = "PlannedMove")]
+pub struct PlannedMigration {
     /// Kind of what moves.
-    pub kind: MoveKind,
+    pub kind: MigrationKind,
     /// Its name.
     pub name: String,
     /// Its node.
@@ -74,7 +77,7 @@ pub struct PlannedMove {
     /// Its new node, unless it has an obstacle.
     pub to: Option<NodeId>,
     /// Way in which a VM moves.
-    pub mode: Option<MoveMode>,
+    pub mode: Option<MigrationMode>,
     /// True if the move has begun.
     pub is_active: bool,
     /// Reason for the move, in a rebalancing.
@@ -99,9 +102,9 @@ impl Obstacle {
     }
 }
 
-impl PlannedMove {
+impl PlannedMigration {
     pub(super) fn new(
-        kind: MoveKind,
+        kind: MigrationKind,
         name: &str,
         from: NodeId,
         to: Result<NodeId, Obstacle>,
@@ -121,11 +124,20 @@ impl PlannedMove {
         }
     }
 
-    pub(super) fn of_vm(vm: &Vm, from: NodeId, plan: Result<(NodeId, MoveMode), Obstacle>) -> Self {
+    pub(super) fn of_vm(
+        vm: &Vm,
+        from: NodeId,
+        plan: Result<(NodeId, MigrationMode), Obstacle>,
+    ) -> Self {
         let mode = plan.as_ref().ok().map(|(_, mode)| *mode);
         Self {
             mode,
-            ..Self::new(MoveKind::Vm, vm.name.as_str(), from, plan.map(|(to, _)| to))
+            ..Self::new(
+                MigrationKind::Vm,
+                vm.name.as_str(),
+                from,
+                plan.map(|(to, _)| to),
+            )
         }
     }
 
@@ -137,7 +149,7 @@ impl PlannedMove {
     }
 }
 
-impl fmt::Display for MoveMode {
+impl fmt::Display for MigrationMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Live => "live",
@@ -148,7 +160,7 @@ impl fmt::Display for MoveMode {
     }
 }
 
-impl fmt::Display for MoveKind {
+impl fmt::Display for MigrationKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Vm => "VM",
@@ -173,7 +185,7 @@ impl State {
         is_cold: bool,
         open: &BTreeSet<NodeId>,
         run: Option<&RunHardware>,
-    ) -> Result<(NodeId, MoveMode), Obstacle> {
+    ) -> Result<(NodeId, MigrationMode), Obstacle> {
         let mode = move_mode(self, vm, is_cold)?;
         if let Some(node) = only.filter(|node| !self.nodes.contains_key(node)) {
             return Err(Obstacle::lasting(format!(
@@ -195,13 +207,13 @@ impl State {
 }
 
 /// Checks all that does not depend on the new node.
-pub(crate) fn move_mode(state: &State, vm: &Vm, is_cold: bool) -> Result<MoveMode, Obstacle> {
+pub(crate) fn move_mode(state: &State, vm: &Vm, is_cold: bool) -> Result<MigrationMode, Obstacle> {
     let id = vm.id;
     let name = &vm.name;
     let at = vm
         .placement
         .ok_or_else(|| Obstacle::lasting("it has no node"))?;
-    let reads_it = |task: &JobTask| matches!(task, JobTask::Restore(RestoreSource::Vm(of) | RestoreSource::Snapshot(of, _)) if *of == id);
+    let reads_it = |task: &JobKind| matches!(task, JobKind::Restore(RestoreSource::Vm(of) | RestoreSource::Snapshot(of, _)) if *of == id);
     let has_job = !state.points_of(id).jobs.is_empty()
         || state.operations.is_stopping_for_restore(id)
         || state
@@ -275,8 +287,8 @@ pub(crate) fn move_mode(state: &State, vm: &Vm, is_cold: bool) -> Result<MoveMod
     }
 
     match vm.observed.as_ref().map(|seen| &seen.phase) {
-        _ if !vm.may_have_guest() => Ok(MoveMode::Stopped),
-        _ if is_cold => Ok(MoveMode::Cold),
+        _ if !vm.may_have_guest() => Ok(MigrationMode::Stopped),
+        _ if is_cold => Ok(MigrationMode::Cold),
         _ if state.definition(vm).hardware.disk_bus == DiskBus::Nvme => Err(Obstacle::lasting(
             "QEMU cannot move a running guest with NVMe: add --cold",
         )),
@@ -285,7 +297,7 @@ pub(crate) fn move_mode(state: &State, vm: &Vm, is_cold: bool) -> Result<MoveMod
         )),
         _ if vm.is_running() => match attachment::attachment_obstacle(state, vm) {
             Some(reason) => Err(Obstacle::lasting(format!("{reason}, or add --cold"))),
-            None => Ok(MoveMode::Live),
+            None => Ok(MigrationMode::Live),
         },
         Some(Phase::Failed { .. }) => Err(Obstacle::lasting("its guest has failed: add --cold")),
         _ => Err(Obstacle::passing("its guest is starting or stopping")),
@@ -296,7 +308,7 @@ pub(crate) fn move_mode(state: &State, vm: &Vm, is_cold: bool) -> Result<MoveMod
 pub(super) fn best_target(
     state: &State,
     vm: &Vm,
-    mode: MoveMode,
+    mode: MigrationMode,
     loads: &Loads<'_>,
     open: &BTreeSet<NodeId>,
     run: Option<&RunHardware>,
@@ -345,7 +357,15 @@ pub(super) fn best_target(
         .map(|(node, it)| format!("node {node}: {}", it.reason));
     let mut reason = Vec::from_iter(listed).join("; ");
     let fits_cold = |(node, _): &(NodeId, _)| {
-        check_target(state, vm, MoveMode::Cold, (*node, &loads[node]), open, None).is_ok()
+        check_target(
+            state,
+            vm,
+            MigrationMode::Cold,
+            (*node, &loads[node]),
+            open,
+            None,
+        )
+        .is_ok()
     };
     if refusals.is_empty() {
         reason += "the cluster has no other node";
@@ -369,7 +389,7 @@ pub(super) fn best_target(
 pub(crate) fn check_target(
     state: &State,
     vm: &Vm,
-    mode: MoveMode,
+    mode: MigrationMode,
     (to, load): (NodeId, &Load<'_>),
     open: &BTreeSet<NodeId>,
     run: Option<&RunHardware>,
@@ -388,7 +408,7 @@ pub(crate) fn check_target(
             "cannot use its replica: {obstacle}"
         )));
     }
-    if mode == MoveMode::Live {
+    if mode == MigrationMode::Live {
         if !state.moves.hypervisors.contains_key(&to) {
             return Err(Obstacle::passing("has not reported its hypervisor yet"));
         }

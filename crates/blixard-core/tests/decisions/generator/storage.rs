@@ -1,6 +1,6 @@
 //! Commands for volumes, replicas and failovers.
 
-use blixard_core::{Consistency, DiskDuty, DiskId, Failover, Point, Promotion, StorageReport};
+use blixard_core::{Consistency, DiskId, DiskStep, Failover, Point, Promotion, StorageReport};
 
 use super::*;
 use crate::storage::{define, disk};
@@ -66,12 +66,12 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
 }
 
 /// Returns what a node reports when it has carried out a duty.
-fn result(duty: DiskDuty, node: NodeId, state: &State) -> Option<StorageReport> {
+fn result(duty: DiskStep, node: NodeId, state: &State) -> Option<StorageReport> {
     Some(match duty {
-        DiskDuty::Create(volume) => StorageReport::VolumeMade(volume),
-        DiskDuty::Release(volume, vm) => StorageReport::VolumeReleased(volume, vm),
-        DiskDuty::Delete(disk) => StorageReport::Deleted(disk, state.replica(disk, node)?),
-        DiskDuty::Replicate(group) => {
+        DiskStep::Create(volume) => StorageReport::VolumeMade(volume),
+        DiskStep::Release(volume, vm) => StorageReport::VolumeReleased(volume, vm),
+        DiskStep::Delete(disk) => StorageReport::Deleted(disk, state.replica(disk, node)?),
+        DiskStep::Replicate(group) => {
             let disks = state
                 .disk_group(group)?
                 .disks
@@ -83,7 +83,7 @@ fn result(duty: DiskDuty, node: NodeId, state: &State) -> Option<StorageReport> 
                 is_whole: true,
             }
         }
-        DiskDuty::Promote(group) => {
+        DiskStep::Promote(group) => {
             let id = state.promotion_of(&state.disk_group(group)?)?.id;
             StorageReport::Promoted {
                 id,
@@ -91,10 +91,10 @@ fn result(duty: DiskDuty, node: NodeId, state: &State) -> Option<StorageReport> 
                 login: None,
             }
         }
-        DiskDuty::Salvage(id) => {
+        DiskStep::Salvage(id) => {
             StorageReport::Salvaged(id, Some(Point::new(id, UnixMs(2), Consistency::Crash)))
         }
-        DiskDuty::Collect(id) => StorageReport::Collected(id),
+        DiskStep::Collect(id) => StorageReport::Collected(id),
         _ => return None,
     })
 }

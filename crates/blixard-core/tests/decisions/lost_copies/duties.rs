@@ -6,8 +6,9 @@ use blixard_core::steps::{
     SalvageFacts, SalvageStep,
 };
 use blixard_core::{
-    Change, Consistency, DiskDuty, DiskId, LocalVmState, Migration, MoveChange, MoveStage,
-    MoveStep, NodeId, Point, PointId, PointStamp, Replica, Salvage, StorageReport, UnixMs, VmId,
+    Change, Consistency, DiskId, DiskStep, LocalVmState, Migration, MigrationChange,
+    MigrationStage, MigrationStep, NodeId, Point, PointId, PointStamp, Replica, Salvage,
+    StorageReport, UnixMs, VmId,
 };
 
 use super::World;
@@ -30,21 +31,21 @@ impl World {
             .all(|it| self.can_write_replica(to, *it));
         let has_failed_pool = !can_copy || [from, to].iter().any(needs_failed_pool);
         let step = match migration.stage {
-            MoveStage::Committed => {
-                self.carry_out(to, DiskDuty::Promote(own));
+            MigrationStage::Committed => {
+                self.carry_out(to, DiskStep::Promote(own));
                 if self.state.storage.promotions.contains_key(&own) {
                     return;
                 }
-                MoveStep::Arrived(None)
+                MigrationStep::Arrived(None)
             }
             _ if !self.is_up(from) || self.hosts[&to].is_full || has_failed_pool => {
-                MoveStep::Cancel("a node is away, or has no room".to_owned())
+                MigrationStep::Cancel("a node is away, or has no room".to_owned())
             }
-            MoveStage::Copying if !migration.is_live => MoveStep::ShutDown,
-            MoveStage::Stopping => return,
+            MigrationStage::Copying if !migration.is_live => MigrationStep::ShutDown,
+            MigrationStage::Stopping => return,
             _ => {
                 let duties = self.state.disk_duties(to);
-                let is_blocked = |duty: &DiskDuty| matches!(duty, DiskDuty::Vacate(_));
+                let is_blocked = |duty: &DiskStep| matches!(duty, DiskStep::Vacate(_));
                 if duties.iter().any(is_blocked) {
                     return;
                 }
@@ -57,22 +58,25 @@ impl World {
                 }
                 let now = self.time_on(from);
                 self.host(from).end_guest(vm, true, now);
-                MoveStep::Commit {
+                MigrationStep::Commit {
                     point: point.map(|point| (point.mark.into(), point.at)),
                     disks: disks.unwrap_or_default(),
                 }
             }
         };
-        self.propose(to, Change::Move(MoveChange::Step(vm, migration.id, step)));
+        self.propose(
+            to,
+            Change::Move(MigrationChange::Step(vm, migration.id, step)),
+        );
     }
 
     pub(super) fn report(&mut self, node: NodeId, report: StorageReport) {
         self.propose(node, Change::ReportStorage { node, report });
     }
 
-    pub(super) fn carry_out(&mut self, node: NodeId, duty: DiskDuty) {
+    pub(super) fn carry_out(&mut self, node: NodeId, duty: DiskStep) {
         match duty {
-            DiskDuty::Create(volume) => {
+            DiskStep::Create(volume) => {
                 if !self.hosts[&node].disks.contains_key(&volume) {
                     if self.place_for(node, volume).is_none() {
                         return;
@@ -81,24 +85,24 @@ impl World {
                 }
                 self.report(node, StorageReport::VolumeMade(volume));
             }
-            DiskDuty::Release(volume, vm) => {
+            DiskStep::Release(volume, vm) => {
                 // A guest keeps a volume while it has it mounted.
                 let plugged = self.hosts[&node].plugged.get(&vm);
                 if !plugged.is_some_and(|it| it.contains(&volume)) {
                     self.report(node, StorageReport::VolumeReleased(volume, vm));
                 }
             }
-            DiskDuty::Replicate(group) => _ = self.update_replica(node, group),
-            DiskDuty::Watch(group) => self.watch(node, group),
-            DiskDuty::Promote(group) => self.promote(node, group),
-            DiskDuty::Delete(disk) => self.delete(node, disk),
-            DiskDuty::Salvage(id) => self.salvage(node, id),
-            DiskDuty::Collect(id) => self.collect(node, id),
-            DiskDuty::Vacate(id) => {
+            DiskStep::Replicate(group) => _ = self.update_replica(node, group),
+            DiskStep::Watch(group) => self.watch(node, group),
+            DiskStep::Promote(group) => self.promote(node, group),
+            DiskStep::Delete(disk) => self.delete(node, disk),
+            DiskStep::Salvage(id) => self.salvage(node, id),
+            DiskStep::Collect(id) => self.collect(node, id),
+            DiskStep::Vacate(id) => {
                 let folder = self.old_folder(node, self.state.moves.departures[&id].vm);
                 if let Some(demotion) = self.state.plan_vacating(id, folder) {
                     self.demote(node, &demotion);
-                    self.propose(node, Change::Move(MoveChange::Vacated(id)));
+                    self.propose(node, Change::Move(MigrationChange::Vacated(id)));
                 }
             }
             other => panic!("{other:?} is not modelled"),

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::steps::NodeTask;
+use blixard_core::steps::NodeStep;
 use blixard_core::{
-    Action, AvailabilityChange, Change, CopyAge, DiskGroup, DiskId, GuardOrder, Halted, HolderId,
-    LocalImage, LocalView, LocalVm, LocalVmState, MoveChange, MoveStep, NodeId, Note, PointId,
-    ReplicaAnswer, UnixMs, VmId, reconcile,
+    AgentStep, AvailabilityChange, Change, CopyAge, DiskGroup, DiskId, GuardRequest, Halted,
+    HolderId, LocalImage, LocalView, LocalVm, LocalVmState, MigrationChange, MigrationStep, NodeId,
+    Note, PointId, ReplicaAnswer, UnixMs, VmId, reconcile,
 };
 
 use super::World;
@@ -287,20 +287,20 @@ impl World {
             if migration.to == node {
                 self.take_move_step(vm, migration);
             } else if migration.from.node == node && !self.is_up(migration.to) {
-                let cancel = MoveStep::Cancel("its new node does not answer".to_owned());
+                let cancel = MigrationStep::Cancel("its new node does not answer".to_owned());
                 self.propose(
                     node,
-                    Change::Move(MoveChange::Step(vm, migration.id, cancel)),
+                    Change::Move(MigrationChange::Step(vm, migration.id, cancel)),
                 );
             }
         }
         for task in self.state.tasks_of(node) {
             match task {
                 // An earlier task may have ended this one.
-                NodeTask::Disk(duty) if self.state.disk_duties(node).contains(&duty) => {
+                NodeStep::Disk(duty) if self.state.disk_duties(node).contains(&duty) => {
                     self.carry_out(node, duty);
                 }
-                NodeTask::Stamp(disk) if self.state.is_stamp_due(disk, node) => {
+                NodeStep::Stamp(disk) if self.state.is_stamp_due(disk, node) => {
                     self.update_stamp(node, disk);
                 }
                 _ => {}
@@ -334,18 +334,18 @@ impl World {
         let now = self.time_on(node);
         for action in reconcile(node, &self.state, &view, now).actions {
             // The agent refuses such a launch, and repeats it without an end.
-            if matches!(action, Action::Launch { vm, .. } if self.needs_failed_pool(node, vm)) {
+            if matches!(action, AgentStep::Launch { vm, .. } if self.needs_failed_pool(node, vm)) {
                 continue;
             }
             self.changes += 1;
             match action {
-                Action::Launch {
+                AgentStep::Launch {
                     vm,
                     epoch,
                     run,
                     restarts,
                 } => self.launch(node, vm, (epoch, run, restarts)),
-                Action::Stop { vm, .. } => {
+                AgentStep::Stop { vm, .. } => {
                     let run = self.hosts[&node].vms[&vm].run;
                     let suspended_run = self.state.moves.suspended.get(&vm);
                     if suspended_run.is_some_and(|it| *it >= run) {
@@ -354,13 +354,13 @@ impl World {
                     }
                     self.host(node).end_guest(vm, true, now);
                 }
-                Action::Kill { vm } => self.host(node).end_guest(vm, true, now),
-                Action::Remove { vm } => {
+                AgentStep::Kill { vm } => self.host(node).end_guest(vm, true, now),
+                AgentStep::Remove { vm } => {
                     self.host(node).vms.remove(&vm);
                     let file = self.host(node).disks.remove(&DiskId::of_vm(vm));
                     self.discard(node, DiskId::of_vm(vm), file, false);
                 }
-                Action::Propose(change) => {
+                AgentStep::Propose(change) => {
                     if let Change::ReportVmDisk { disk, .. } = change {
                         self.oracle.shown_disks.insert(disk);
                     }
@@ -371,7 +371,7 @@ impl World {
         }
 
         for (vm, order) in self.state.guard_orders(node) {
-            if let GuardOrder::Enforce(at, number) = order
+            if let GuardRequest::Enforce(at, number) = order
                 && self.hosts[&node].vms.get(&vm).is_some_and(is_running)
             {
                 let change = AvailabilityChange::Enforced { vm, at, number };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_core::copies::{BackupAge, StampFile};
 use blixard_core::{
-    BackupPolicy, Change, Consistency, DiskId, ImageId, Job, JobResult, JobTask, LocalVmState,
+    BackupPolicy, Change, Consistency, DiskId, ImageId, Job, JobKind, JobResult, LocalVmState,
     NodeId, OperationChange, Point, PointId, PointStamp, PointVolume, RestoreSource, Stamp,
     StorageReport, VmId,
 };
@@ -83,9 +83,9 @@ impl World {
         node: NodeId,
         vm: VmId,
         id: PointId,
-        task: &JobTask,
+        task: &JobKind,
     ) -> Option<JobResult> {
-        if let JobTask::Restore(source) = task {
+        if let JobKind::Restore(source) = task {
             if let Some(image) = self.image_of_source(node, vm, source)
                 && image != self.state.image_of_restore(&self.state.vms[&vm])
             {
@@ -111,23 +111,23 @@ impl World {
         let is_out_of_reach = |disk: &DiskId| match host.disks.get(disk) {
             Some(file) if file.place != Place::Gone => !host.can_read(file),
             _ => {
-                !matches!(task, JobTask::Restore(_) | JobTask::DeleteSnapshot(_))
+                !matches!(task, JobKind::Restore(_) | JobKind::DeleteSnapshot(_))
                     || self.place_for(node, *disk).is_none()
             }
         };
         Some(match task {
             _ if disks.iter().any(is_out_of_reach) => failed(),
-            JobTask::DeleteSnapshot(point) => {
+            JobKind::DeleteSnapshot(point) => {
                 if let Some(file) = self.host(node).disks.get_mut(&DiskId::of_vm(vm)) {
                     file.snapshots.remove(point);
                 }
                 JobResult::Deleted
             }
             _ if host.is_full => failed(),
-            JobTask::Snapshot(_) | JobTask::Backup(_) | JobTask::ScheduledBackup(_) => {
+            JobKind::Snapshot(_) | JobKind::Backup(_) | JobKind::ScheduledBackup(_) => {
                 self.make_point(node, vm, id, task)
             }
-            JobTask::Restore(source) => match self.origins_of(node, vm, source) {
+            JobKind::Restore(source) => match self.origins_of(node, vm, source) {
                 Some(origins) => self.restore(node, vm, id, origins),
                 None => failed(),
             },
@@ -135,7 +135,7 @@ impl World {
         })
     }
 
-    fn make_point(&mut self, node: NodeId, vm: VmId, id: PointId, task: &JobTask) -> JobResult {
+    fn make_point(&mut self, node: NodeId, vm: VmId, id: PointId, task: &JobKind) -> JobResult {
         let disks = self.state.disks_of_guest(vm);
         let Ok(stamps) = self.stamp_point(node, &disks, &[]) else {
             return failed();
@@ -151,13 +151,13 @@ impl World {
             point.stamps.push(PointStamp::new(serial, stamp));
         }
 
-        if matches!(task, JobTask::Snapshot(_)) {
+        if matches!(task, JobKind::Snapshot(_)) {
             self.save_snapshot(node, vm, &point, &disks);
             return JobResult::Made(point);
         }
         let saved = self.saved_point(node, &point, &disks);
         let mut policy = None;
-        if matches!(task, JobTask::ScheduledBackup(_)) {
+        if matches!(task, JobKind::ScheduledBackup(_)) {
             policy = self.state.definition(&self.state.vms[&vm]).backup.clone();
         }
         let has_retention = policy.is_some();

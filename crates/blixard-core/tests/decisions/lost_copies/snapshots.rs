@@ -1,7 +1,7 @@
 //! Steps about snapshots that no user deletes: schedules expire them, and guests that read them keep them.
 
 use blixard_core::{
-    AttachmentChange, AttachmentSource, Change, DiskId, JobTask, LocalVmState, NodeId, PointId,
+    AttachmentChange, AttachmentSource, Change, DiskId, JobKind, LocalVmState, NodeId, PointId,
     UnixMs, VmId,
 };
 
@@ -28,7 +28,7 @@ impl World {
 
         let task = job.task.clone();
         if self.propose(node, Change::AddJob { id: vm, job })
-            && let JobTask::DeleteSnapshot(id) = task
+            && let JobKind::DeleteSnapshot(id) = task
         {
             self.expect_expiry(vm, id);
         }

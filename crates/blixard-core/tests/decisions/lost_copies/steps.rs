@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use blixard_core::{
     BackupPolicy, Change, DefineVm, DiskGroup, DiskId, DiskOwner, Failover, FeatureLevel, Image,
-    Job, JobTask, Migration, MoveChange, MoveStep, NodeId, OperationChange, Original, PointId,
-    Promotion, ReplicaAnswer, RestartPolicy, Restoration, RestoreSource, SecretHash, Takeover,
-    TokenId, TrashChange, VmDefinition, VmId, VmSpec,
+    Job, JobKind, Migration, MigrationChange, MigrationStep, NodeId, OperationChange, Original,
+    PointId, Promotion, ReplicaAnswer, RestartPolicy, Restoration, RestoreSource, SecretHash,
+    Takeover, TokenId, TrashChange, VmDefinition, VmId, VmSpec,
 };
 use serde_json::json;
 
@@ -192,7 +192,7 @@ impl World {
                 let id = vm_id(vm);
                 self.discard_memory(id, Change::RestartVm { id, timeout_ms: 0 });
             }
-            Step::Suspend(vm) => drop(self.ask(Change::Move(MoveChange::Suspend(vm_id(vm))))),
+            Step::Suspend(vm) => drop(self.ask(Change::Move(MigrationChange::Suspend(vm_id(vm))))),
             Step::Delete(vm) => {
                 if self.ask(Change::DeleteVm(vm_id(vm))) {
                     self.oracle.give_up(DiskId::of_vm(vm_id(vm)));
@@ -200,11 +200,11 @@ impl World {
             }
             Step::Snapshot(vm) => {
                 let name = format!("s{}", self.now_ms).parse().unwrap();
-                self.add_job(vm_id(vm), JobTask::Snapshot(name));
+                self.add_job(vm_id(vm), JobKind::Snapshot(name));
             }
             Step::DeleteSnapshot(vm) => {
                 if let Some(id) = self.last_snapshot(vm_id(vm))
-                    && self.add_job(vm_id(vm), JobTask::DeleteSnapshot(id))
+                    && self.add_job(vm_id(vm), JobKind::DeleteSnapshot(id))
                 {
                     self.expect_snapshot_deletion(id);
                 }
@@ -223,7 +223,7 @@ impl World {
                     self.ask_for_restore(vm_id(vm), RestoreSource::Snapshot(vm_id(vm), id));
                 }
             }
-            Step::BackUp(vm) => drop(self.add_job(vm_id(vm), JobTask::Backup(nas()))),
+            Step::BackUp(vm) => drop(self.add_job(vm_id(vm), JobKind::Backup(nas()))),
             Step::BackupIsDue(vm, kept) => {
                 let mut policy = BackupPolicy::new(nas());
                 policy.every = "hourly".parse().unwrap();
@@ -287,8 +287,12 @@ impl World {
             Step::SetPool(vm, is_fast) => self.edit(vm, |it| it.pool = pool_name(is_fast)),
             Step::SetPoolOfVolume(is_fast) => self.set_pool_of_volume(VOLUME, is_fast),
             Step::Join => self.join(),
-            Step::Drain(host) => drop(self.ask(Change::Move(MoveChange::Drain(node(host), true)))),
-            Step::Uncordon(host) => drop(self.ask(Change::Move(MoveChange::Uncordon(node(host))))),
+            Step::Drain(host) => {
+                self.ask(Change::Move(MigrationChange::Drain(node(host), true)));
+            }
+            Step::Uncordon(host) => {
+                self.ask(Change::Move(MigrationChange::Uncordon(node(host))));
+            }
             Step::Remove(host) => self.remove(node(host), false),
             Step::ForceRemove(host) => self.remove(node(host), true),
             Step::Upgrade => {
@@ -470,7 +474,7 @@ impl World {
     /// The API refuses a restore on a node that does not answer.
     fn ask_for_restore(&mut self, vm: VmId, source: RestoreSource) {
         if self.node_of(vm).is_none_or(|node| self.is_up(node)) {
-            self.add_job(vm, JobTask::Restore(source));
+            self.add_job(vm, JobKind::Restore(source));
         }
     }
 
@@ -486,8 +490,12 @@ impl World {
 
     pub(super) fn cancel_move(&mut self, vm: VmId) {
         if let Some(migration) = self.state.moves.active.get(&vm) {
-            let cancel = MoveStep::Cancel("a user has cancelled it".to_owned());
-            self.ask(Change::Move(MoveChange::Step(vm, migration.id, cancel)));
+            let cancel = MigrationStep::Cancel("a user has cancelled it".to_owned());
+            self.ask(Change::Move(MigrationChange::Step(
+                vm,
+                migration.id,
+                cancel,
+            )));
         }
     }
 
@@ -539,7 +547,7 @@ impl World {
         Some(self.state.points_of(vm).snapshots.last()?.point.id)
     }
 
-    fn add_job(&mut self, id: VmId, task: JobTask) -> bool {
+    fn add_job(&mut self, id: VmId, task: JobKind) -> bool {
         let job = Job::new(self.new_id(), task);
         self.ask(Change::AddJob { id, job })
     }
@@ -551,7 +559,7 @@ impl World {
         let is_live = vm.should_run();
         if let Some(from) = vm.placement {
             let migration = Migration::new(self.new_id(), from, to, is_live);
-            self.ask(Change::Move(MoveChange::Begin(id, migration)));
+            self.ask(Change::Move(MigrationChange::Begin(id, migration)));
         }
     }
 

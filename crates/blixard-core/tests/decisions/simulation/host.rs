@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use blixard_core::{
-    Action, Change, Command, ImageId, LocalImage, LocalView, LocalVm, LocalVmState, NodeId, Order,
-    Plan, State, UnixMs, VmId, reconcile, reconcile_vms,
+    AgentStep, AgentStepKind, Change, Command, ImageId, LocalImage, LocalView, LocalVm,
+    LocalVmState, NodeId, Plan, State, UnixMs, VmId, reconcile, reconcile_vms,
 };
 
 use crate::rng::Rng;
@@ -14,7 +14,7 @@ use crate::rng::Rng;
 pub(crate) struct Guest {
     pub(crate) local: LocalVm,
     /// The current order, and the time at which it will be done.
-    order: Option<(Order, u64)>,
+    order: Option<(AgentStepKind, u64)>,
     /// Time at which a guest that was asked to shut down does so. Some guests never do.
     shuts_down_at: Option<u64>,
     started_at: u64,
@@ -25,7 +25,9 @@ impl Guest {
     /// Returns true if the vm's hypervisor runs, or may run.
     pub(crate) fn is_alive(&self) -> bool {
         matches!(self.local.state, LocalVmState::Running { .. })
-            || self.order.is_some_and(|(what, _)| what == Order::Launch)
+            || self
+                .order
+                .is_some_and(|(what, _)| what == AgentStepKind::Launch)
     }
 
     fn since(&self) -> u64 {
@@ -177,32 +179,34 @@ impl Host {
         }
     }
 
-    fn finish(&mut self, id: VmId, what: Order, now: u64, fails: bool) {
+    fn finish(&mut self, id: VmId, what: AgentStepKind, now: u64, fails: bool) {
         let Some(guest) = self.guests.get_mut(&id) else {
             return;
         };
         guest.order = None;
         guest.before = None;
         match what {
-            Order::Settle => unreachable!("no vm here is lazy"),
-            Order::Launch if fails => {
+            AgentStepKind::Settle => unreachable!("no vm here is lazy"),
+            AgentStepKind::Launch if fails => {
                 guest.local.state = LocalVmState::LaunchFailed {
                     reason: "simulated failure".into(),
                     at: UnixMs(now),
                 };
             }
-            Order::Launch => {
+            AgentStepKind::Launch => {
                 guest.started_at = now;
                 guest.local.state = LocalVmState::Running {
                     stopping: false,
                     since: UnixMs(now),
                 };
             }
-            Order::Kill => guest.exit(false, true, now),
-            Order::Remove => {
+            AgentStepKind::Kill => guest.exit(false, true, now),
+            AgentStepKind::Remove => {
                 self.guests.remove(&id);
             }
-            Order::Prepare | Order::Stop => unreachable!("this hypervisor does these at once"),
+            AgentStepKind::Prepare | AgentStepKind::Stop => {
+                unreachable!("this hypervisor does these at once")
+            }
         }
     }
 
@@ -289,7 +293,7 @@ impl Host {
         let mut proposals = Vec::new();
         for action in plan.actions {
             match action {
-                Action::Propose(change) => {
+                AgentStep::Propose(change) => {
                     if !self.in_flight.contains(&change) {
                         self.in_flight.push(change.clone());
                         proposals.push(change);
@@ -304,10 +308,10 @@ impl Host {
         proposals
     }
 
-    fn execute(&mut self, action: Action, truth: &State, now: u64, rng: &mut Rng) {
+    fn execute(&mut self, action: AgentStep, truth: &State, now: u64, rng: &mut Rng) {
         let done_at = now + rng.up_to(400) + 1;
         match action {
-            Action::FetchImage { image, need } => {
+            AgentStep::FetchImage { image, need } => {
                 let known = self.images.get(&image);
                 let is_other = matches!(known, Some(LocalImage::Fetching { need: known_need, .. }) if *known_need != Some(need));
                 let is_ahead = known == Some(&LocalImage::Prefetching);
@@ -326,7 +330,7 @@ impl Host {
                 let due = self.fetches.entry(image).or_insert(done_at);
                 *due = done_at.min(*due);
             }
-            Action::CancelFetch { image } => {
+            AgentStep::CancelFetch { image } => {
                 let known = self.images.remove(&image);
                 assert!(
                     matches!(known, Some(LocalImage::Fetching { need: Some(_), .. })),
@@ -334,7 +338,7 @@ impl Host {
                 );
                 self.fetches.remove(&image);
             }
-            Action::Prefetch { image } => {
+            AgentStep::Prefetch { image } => {
                 assert_eq!(
                     self.images.get(&image),
                     None,
@@ -343,7 +347,7 @@ impl Host {
                 self.images.insert(image, LocalImage::Prefetching);
                 self.fetches.insert(image, done_at);
             }
-            Action::CancelPrefetch { image } => {
+            AgentStep::CancelPrefetch { image } => {
                 let known = self.images.remove(&image);
                 assert_eq!(
                     known,
@@ -352,12 +356,12 @@ impl Host {
                 );
                 self.fetches.remove(&image);
             }
-            Action::DropImage { image } => {
+            AgentStep::DropImage { image } => {
                 assert!(!self.replica.images.contains_key(&image));
                 self.images.remove(&image);
                 self.fetches.remove(&image);
             }
-            Action::Launch {
+            AgentStep::Launch {
                 vm,
                 epoch,
                 run,
@@ -376,7 +380,7 @@ impl Host {
                 },
                 done_at,
             ),
-            Action::Stop { vm, .. } => {
+            AgentStep::Stop { vm, .. } => {
                 let guest = self.idle_guest(vm);
                 let stopping = LocalVmState::Running {
                     stopping: true,
@@ -395,14 +399,14 @@ impl Host {
                 );
                 guest.shuts_down_at = (!rng.one_in(3)).then_some(now + rng.up_to(40_000) + 1);
             }
-            Action::Kill { vm } => {
+            AgentStep::Kill { vm } => {
                 let guest = self.idle_guest(vm);
                 assert!(guest.is_alive(), "killed although it was {:?}", guest.local);
                 guest.before = Some(Box::new(guest.clone()));
                 guest.shuts_down_at = None;
-                guest.order = Some((Order::Kill, done_at));
+                guest.order = Some((AgentStepKind::Kill, done_at));
             }
-            Action::Remove { vm } => {
+            AgentStep::Remove { vm } => {
                 // The check uses the true state of the cluster, because the plan comes from a replica that may lag.
                 let belongs = truth.vms.get(&vm).is_some_and(|known| {
                     !known.desired.deleting
@@ -419,10 +423,10 @@ impl Host {
                     "the disk of a vm that belongs on this host was removed"
                 );
                 guest.before = Some(Box::new(guest.clone()));
-                guest.order = Some((Order::Remove, done_at));
+                guest.order = Some((AgentStepKind::Remove, done_at));
             }
-            Action::Settle { .. } => unreachable!("no vm here is lazy"),
-            Action::Propose(_) => unreachable!("handled before"),
+            AgentStep::Settle { .. } => unreachable!("no vm here is lazy"),
+            AgentStep::Propose(_) => unreachable!("handled before"),
         }
     }
 
@@ -451,7 +455,7 @@ impl Host {
             vm,
             Guest {
                 local,
-                order: Some((Order::Launch, done_at)),
+                order: Some((AgentStepKind::Launch, done_at)),
                 shuts_down_at: None,
                 started_at: 0,
                 before,

@@ -8,7 +8,7 @@ use blixard_api::{
     BackupFilter, CreateBackup, Fault, FaultKind, JobView, ProbeView, TargetKeyView, TargetView,
 };
 use blixard_core::{
-    BackupTarget, Change, DataAccess, JobTask, PointId, Rejection, TargetName, Vm, VmName,
+    BackupTarget, Change, DataAccess, JobKind, PointId, Rejection, TargetName, Vm, VmName,
 };
 use blixard_repository::{Progress, Repository, Selection};
 use blixard_runtime::tasks;
@@ -125,7 +125,7 @@ pub(crate) async fn create(
         };
         let target = request.target.or_else(of_policy).or_else(only);
         target
-            .map(JobTask::Backup)
+            .map(JobKind::Backup)
             .ok_or_else(|| Rejection::Impossible(problem.to_owned()))
     };
     server.add_job_by_name(context, &name, task).await.map(Json)
@@ -222,7 +222,7 @@ pub(crate) async fn delete(
     if is_own && has_vm {
         // Only the VM's node knows that no backup needs the chunks at this moment.
         return server
-            .add_job(context, entry.vm, JobTask::DeleteBackup(name, id))
+            .add_job(context, entry.vm, JobKind::DeleteBackup(name, id))
             .await
             .map(|job| Json(Some(job)));
     }

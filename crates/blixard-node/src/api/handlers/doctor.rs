@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use axum::extract::State;
-use blixard_core::DiskDuty;
-use blixard_core::steps::NodeTask;
+use blixard_core::DiskStep;
+use blixard_core::steps::NodeStep;
 use blixard_core::{EndpointId, EventKind, Network, NodeId, Role};
 use futures::StreamExt;
 
@@ -186,7 +186,7 @@ async fn disks(server: &Server) -> Disks {
     let mut failed_duties = Vec::new();
     for (task, reason) in server.inner.runner.failures() {
         // The status of a replica shows why it is not updated.
-        if matches!(task, NodeTask::Disk(duty) if !matches!(duty, DiskDuty::Replicate(_))) {
+        if matches!(task, NodeStep::Disk(duty) if !matches!(duty, DiskStep::Replicate(_))) {
             failed_duties.push(reason);
         }
     }

@@ -11,7 +11,7 @@ use std::os::fd::AsRawFd;
 use blixard_api::{AddImage, BeginDownload, Fault, FaultKind, ImageSource};
 use blixard_containers::Content;
 use blixard_core::limits::URL_BYTES_MAX;
-use blixard_core::steps::NodeTask;
+use blixard_core::steps::NodeStep;
 use blixard_core::{
     Architecture, Change, ErrorCode, ImageDownload, Node, OperationChange, OperationId, ProjectName,
 };
@@ -239,7 +239,7 @@ fn show(runner: &Runner, id: OperationId, step: &str, bytes_done: u64, bytes_tot
         bytes_done,
         bytes_total: bytes_total.unwrap_or(0),
     };
-    runner.show(NodeTask::Import(id), |shown| *shown = Some(activity));
+    runner.show(NodeStep::Import(id), |shown| *shown = Some(activity));
 }
 
 /// Returns the files of a download, and the architecture of its entry in the library.

@@ -7,10 +7,10 @@ use std::io;
 
 use blixard_api::{Fault, FaultKind};
 use blixard_consensus::runner::Repeat;
-use blixard_core::steps::NodeTask;
+use blixard_core::steps::NodeStep;
 use blixard_core::{
     Actor, Change, ContentHash, Operation, OperationChange, OperationFailure, OperationId,
-    OperationTask, RestoreStep,
+    OperationSteps, RestoreStep,
 };
 use blixard_repository::Progress;
 use blixard_storage::Activity;
@@ -30,7 +30,7 @@ pub(crate) async fn attempt(server: &Server, id: OperationId) -> io::Result<Repe
     let Some(operation) = operation.filter(|it| it.end.is_none()) else {
         return Ok(Repeat::Later);
     };
-    let is_download = matches!(operation.task, OperationTask::Download(_));
+    let is_download = matches!(operation.task, OperationSteps::Download(_));
     let _clean_up = downloads::CleanUpOnDrop(server.clone());
 
     let failure = match import(server, &operation).await {
@@ -66,7 +66,7 @@ async fn import(server: &Server, operation: &Operation) -> Result<(), Fault> {
         content: ContentHash([0; 16]),
     };
 
-    if let OperationTask::Download(download) = &operation.task {
+    if let OperationSteps::Download(download) = &operation.task {
         return downloads::carry_out(server, context, operation.id, download).await;
     }
 
@@ -83,7 +83,7 @@ async fn import(server: &Server, operation: &Operation) -> Result<(), Fault> {
     server
         .inner
         .runner
-        .show(NodeTask::Import(operation.id), |shown| *shown = activity);
+        .show(NodeStep::Import(operation.id), |shown| *shown = activity);
 
     match operation.restore_step() {
         Some(RestoreStep::Importing(_, request)) => {

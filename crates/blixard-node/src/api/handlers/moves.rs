@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use axum::extract::State;
 use blixard_api::{
-    BeginRebalance, CordonView, DrainView, ErrorCode, Fault, FaultKind, Migrate, MoveActivity,
-    MovePlan, MoveProgress, MoveView, PutCordon,
+    BeginRebalance, CordonView, DrainView, ErrorCode, Fault, FaultKind, Migrate, MigrationActivity,
+    MigrationPlan, MigrationProgress, MigrationView, PutCordon,
 };
 use blixard_core::{
-    Change, DiskId, Migration, MoveChange, MoveMode, MoveStep, Network, NodeId, Obstacle,
-    OperationChange, OperationId, PlannedMove, PointId, Rejection, RunHardware, Vm, VmDefinition,
-    VmId, VmName,
+    Change, DiskId, Migration, MigrationChange, MigrationMode, MigrationStep, Network, NodeId,
+    Obstacle, OperationChange, OperationId, PlannedMigration, PointId, Rejection, RunHardware, Vm,
+    VmDefinition, VmId, VmName,
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -50,7 +50,7 @@ pub(crate) async fn begin(
     State(server): State<Server>,
     Path(name): Path<VmName>,
     Body(context, request): Body<Migrate>,
-) -> Result<Json<MovePlan>, Fault> {
+) -> Result<Json<MigrationPlan>, Fault> {
     let vm = current(&server, &name).await?;
     let id = PointId(new_id(context)?);
     let raft = &server.inner.raft;
@@ -93,8 +93,8 @@ pub(crate) async fn begin(
         .await
         .map_err(|it| refusal(it.reason))?;
 
-    let mut plan = MovePlan::new(at.node, to, mode);
-    if let Some(asked) = asked.filter(|_| mode == MoveMode::Live) {
+    let mut plan = MigrationPlan::new(at.node, to, mode);
+    if let Some(asked) = asked.filter(|_| mode == MigrationMode::Live) {
         let (_, round_trips) =
             asked.map_err(|error| refusal(format!("{error}; --cold moves it with a reboot")))?;
         let round_trip = round_trips
@@ -112,9 +112,12 @@ pub(crate) async fn begin(
         )
     });
     if !request.dry_run {
-        let migration = Migration::new(id, at, to, mode == MoveMode::Live);
+        let migration = Migration::new(id, at, to, mode == MigrationMode::Live);
         server
-            .change(context, Change::Move(MoveChange::Begin(vm.id, migration)))
+            .change(
+                context,
+                Change::Move(MigrationChange::Begin(vm.id, migration)),
+            )
             .await?;
         plan.id = Some(id);
     }
@@ -128,7 +131,7 @@ async fn target(
     request: Migrate,
     open: &BTreeSet<NodeId>,
     hardware: Option<&RunHardware>,
-) -> Result<(NodeId, MoveMode), Obstacle> {
+) -> Result<(NodeId, MigrationMode), Obstacle> {
     let raft = &server.inner.raft;
     let deadline = Instant::now() + ROUTER_TIMEOUT;
     let lacks_router = |state: &blixard_core::State| {
@@ -155,7 +158,7 @@ async fn target(
 }
 
 /// Describes the move that the first try of a request has begun.
-fn earlier_plan(state: &blixard_core::State, vm: &Vm, id: PointId) -> Option<MovePlan> {
+fn earlier_plan(state: &blixard_core::State, vm: &Vm, id: PointId) -> Option<MigrationPlan> {
     let ended = state
         .moves
         .ended
@@ -167,16 +170,16 @@ fn earlier_plan(state: &blixard_core::State, vm: &Vm, id: PointId) -> Option<Mov
         .map(|it| (it.from.node, it.to, it.is_live))
         .or(ended)?;
     let cold = if vm.should_run() {
-        MoveMode::Cold
+        MigrationMode::Cold
     } else {
-        MoveMode::Stopped
+        MigrationMode::Stopped
     };
-    let mut plan = MovePlan::new(from, to, if is_live { MoveMode::Live } else { cold });
+    let mut plan = MigrationPlan::new(from, to, if is_live { MigrationMode::Live } else { cold });
     plan.id = Some(id);
     Some(plan)
 }
 
-fn notes(definition: &VmDefinition, plan: &MovePlan) -> Vec<String> {
+fn notes(definition: &VmDefinition, plan: &MigrationPlan) -> Vec<String> {
     let ports: Vec<String> = definition.ports().map(ToString::to_string).collect();
     let ports = (!ports.is_empty()).then(|| {
         format!(
@@ -187,10 +190,10 @@ fn notes(definition: &VmDefinition, plan: &MovePlan) -> Vec<String> {
         )
     });
     let connections = match plan.mode {
-        MoveMode::Live if definition.card().is_private() => Some(
+        MigrationMode::Live if definition.card().is_private() => Some(
             "its connections to the outside, and to ports of its own host, end, and the others continue",
         ),
-        MoveMode::Live => Some("its connections in the user-mode network end"),
+        MigrationMode::Live => Some("its connections in the user-mode network end"),
         _ => None,
     };
     connections
@@ -203,9 +206,9 @@ fn notes(definition: &VmDefinition, plan: &MovePlan) -> Vec<String> {
 pub(crate) async fn show(
     State(server): State<Server>,
     Path(name): Path<VmName>,
-) -> Result<Json<MoveView>, Fault> {
+) -> Result<Json<MigrationView>, Fault> {
     let vm = current(&server, &name).await?.id;
-    let mut view = MoveView::default();
+    let mut view = MigrationView::default();
     let active = server.inner.raft.read(|state| {
         view.ended = state.moves.ended.get(&vm).cloned();
         view.is_vacating = view
@@ -224,14 +227,14 @@ pub(crate) async fn show(
 }
 
 /// Asks the new node of a move for its progress.
-pub(crate) async fn progress(server: &Server, vm: VmId, to: NodeId) -> Option<MoveProgress> {
+pub(crate) async fn progress(server: &Server, vm: VmId, to: NodeId) -> Option<MigrationProgress> {
     let answer = server
         .inner
         .storage
         .queries
         .move_progress(vm, to, PROGRESS_TIMEOUT);
     let mut progress = answer.await.ok()?;
-    if progress.activity == MoveActivity::Disks {
+    if progress.activity == MigrationActivity::Disks {
         let copies = replicas::replicas(server, DiskId::of_vm(vm)).await;
         if let Some(copy) = copies.iter().find(|copy| copy.node == to) {
             progress.bytes_done = copy.bytes_done;
@@ -261,11 +264,11 @@ pub(crate) async fn cancel(
             format!("VM {name} has no move that can be cancelled"),
         )
     })?;
-    let step = MoveStep::Cancel("a user has cancelled it".to_owned());
+    let step = MigrationStep::Cancel("a user has cancelled it".to_owned());
     server
         .change(
             context,
-            Change::Move(MoveChange::Step(vm, migration.id, step)),
+            Change::Move(MigrationChange::Step(vm, migration.id, step)),
         )
         .await
         .map(|_| Json(()))
@@ -290,9 +293,9 @@ pub(crate) async fn cordon(
     Body(context, request): Body<PutCordon>,
 ) -> Result<Json<()>, Fault> {
     let change = if request.drains {
-        MoveChange::Drain(node, request.allows_cold)
+        MigrationChange::Drain(node, request.allows_cold)
     } else {
-        MoveChange::Cordon(node)
+        MigrationChange::Cordon(node)
     };
     server
         .change(context, Change::Move(change))
@@ -306,7 +309,7 @@ pub(crate) async fn uncordon(
     Path(node): Path<NodeId>,
 ) -> Result<Json<()>, Fault> {
     server
-        .change(context, Change::Move(MoveChange::Uncordon(node)))
+        .change(context, Change::Move(MigrationChange::Uncordon(node)))
         .await
         .map(|_| Json(()))
 }
@@ -330,7 +333,7 @@ pub(crate) async fn drain_plan(
 
 pub(crate) async fn rebalancing(
     State(server): State<Server>,
-) -> Result<Json<Vec<PlannedMove>>, Fault> {
+) -> Result<Json<Vec<PlannedMigration>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let open = server.group_status().await.reachable;
     Ok(Json(

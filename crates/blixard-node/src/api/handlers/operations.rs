@@ -6,10 +6,10 @@ use axum::extract::State;
 use blixard_api::{
     BeginOperation, Fault, OperationFilter, OperationProgress, OperationView, ProgressView,
 };
-use blixard_core::steps::NodeTask;
+use blixard_core::steps::NodeStep;
 use blixard_core::{
-    Change, ClientRole, EndpointId, NodeId, Operation, OperationChange, OperationId, OperationTask,
-    RestoreStep,
+    Change, ClientRole, EndpointId, NodeId, Operation, OperationChange, OperationId,
+    OperationSteps, RestoreStep,
 };
 use blixard_runtime::clock;
 use http::Method;
@@ -166,11 +166,11 @@ async fn progress(
 ) -> OperationProgress {
     let raft = &server.inner.raft;
     match (&operation.task, operation.vm_id()) {
-        (OperationTask::Migration(migration), Some(vm)) => {
+        (OperationSteps::Migration(migration), Some(vm)) => {
             let answer = moves::progress(server, vm, migration.to).await;
             return OperationProgress::of_move(migration.to, answer);
         }
-        (OperationTask::Drain(node), _) => {
+        (OperationSteps::Drain(node), _) => {
             let open = server.group_status().await.reachable;
             let left = raft.read(|state| {
                 let drain = state.moves.drain_of(*node);
@@ -178,7 +178,7 @@ async fn progress(
             });
             return OperationProgress::of_drain(*node, &left);
         }
-        (OperationTask::Rebalance(rebalance), _) => {
+        (OperationSteps::Rebalance(rebalance), _) => {
             if rebalance.current.is_none() {
                 let open = server.group_status().await.reachable;
                 if let Some(reason) = raft.read(|state| state.rebalance_obstacle(rebalance, &open))
@@ -202,7 +202,7 @@ async fn progress(
         silent.silent_node = Some(node);
         return silent;
     };
-    let has_no_job = matches!(operation.task, OperationTask::Detach(_))
+    let has_no_job = matches!(operation.task, OperationSteps::Detach(_))
         || matches!(operation.restore_step(), Some(RestoreStep::Stopping(..)));
     if has_no_job {
         return recorded;
@@ -235,7 +235,7 @@ pub(crate) async fn progress_here(
 }
 
 fn local_progress(server: &Server, id: OperationId) -> ProgressView {
-    if let Some(activity) = server.inner.runner.activity(NodeTask::Import(id)) {
+    if let Some(activity) = server.inner.runner.activity(NodeStep::Import(id)) {
         return activity.view(id);
     }
     let raft = &server.inner.raft;

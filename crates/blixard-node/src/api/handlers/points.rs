@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::response::Response;
 use blixard_api::{CloneVm, Fault, FaultKind, JobView, PointsView, ProgressView, SnapshotRestore};
 use blixard_core::{
-    DataAccess, FeatureLevel, ImageName, JobTask, OperationId, Point, PointVolume, Rejection,
+    DataAccess, FeatureLevel, ImageName, JobKind, OperationId, Point, PointVolume, Rejection,
     RestoreSource, SnapshotName, Vm, VmId, VmName, VolumeName,
 };
 
@@ -59,7 +59,7 @@ pub(crate) async fn create(
     Path((vm, name)): Path<(VmName, SnapshotName)>,
 ) -> Result<Json<JobView>, Fault> {
     server
-        .add_job_by_name(context, &vm, |_, _| Ok(JobTask::Snapshot(name)))
+        .add_job_by_name(context, &vm, |_, _| Ok(JobKind::Snapshot(name)))
         .await
         .map(Json)
 }
@@ -90,7 +90,7 @@ pub(crate) async fn delete(
 ) -> Result<Json<JobView>, Fault> {
     server
         .add_job_by_name(context, &vm, |state, vm| {
-            snapshot_of(state, vm, &name).map(|point| JobTask::DeleteSnapshot(point.id))
+            snapshot_of(state, vm, &name).map(|point| JobKind::DeleteSnapshot(point.id))
         })
         .await
         .map(Json)

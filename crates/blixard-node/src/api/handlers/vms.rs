@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::response::Response;
 use blixard_core::{
-    Answer, Change, DefineVm, DiskId, FirstBoot, MoveChange, Placement, Verdict, Vm, VmChange,
+    Answer, Change, DefineVm, DiskId, FirstBoot, MigrationChange, Placement, Verdict, Vm, VmChange,
     VmId, VmName, VmPhase, limits,
 };
 use blixard_runtime::tasks;
@@ -208,7 +208,7 @@ pub(crate) async fn suspend(
             ),
         ));
     }
-    let suspend = Change::Move(MoveChange::Suspend(vm.id));
+    let suspend = Change::Move(MigrationChange::Suspend(vm.id));
     changed(&server, server.change(context, suspend).await?)
 }
 

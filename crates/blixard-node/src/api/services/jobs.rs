@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_api::{Fault, FaultKind, JobView};
 use blixard_core::{
-    Answer, Change, ConfigFile, DefineVm, DiskId, FeatureLevel, Job, JobTask, OperationChange,
+    Answer, Change, ConfigFile, DefineVm, DiskId, FeatureLevel, Job, JobKind, OperationChange,
     OperationId, PointId, PointVolume, PoolName, Rejection, RestoreSource, State, Takeover, Vm,
     VmDefinition, VmId, VmName, VolumeName,
 };
@@ -34,7 +34,7 @@ impl Server {
         &self,
         context: RequestContext,
         name: &VmName,
-        task: impl FnOnce(&State, &Vm) -> Result<JobTask, Rejection>,
+        task: impl FnOnce(&State, &Vm) -> Result<JobKind, Rejection>,
     ) -> Result<JobView, Fault> {
         self.read_barrier(Freshness::default()).await?;
         let found = self
@@ -53,7 +53,7 @@ impl Server {
         &self,
         context: RequestContext,
         id: VmId,
-        task: JobTask,
+        task: JobKind,
     ) -> Result<JobView, Fault> {
         let job = PointId(new_id(context)?);
         self.change(
@@ -83,7 +83,7 @@ impl Server {
         let change = if has_records || restart {
             Change::Operation(id, OperationChange::Restore(vm, source, restart))
         } else {
-            let job = Job::new(id.into(), JobTask::Restore(source));
+            let job = Job::new(id.into(), JobKind::Restore(source));
             Change::AddJob { id: vm, job }
         };
         self.change(context, change).await?;

@@ -2,7 +2,7 @@
 
 use blixard_api::{OperationKind, OperationProgress, OperationView};
 use blixard_core::{
-    Actor, JobTask, Operation, OperationTask, RestoreSource, RestoreStep, SnapshotName, State,
+    Actor, JobKind, Operation, OperationSteps, RestoreSource, RestoreStep, SnapshotName, State,
 };
 
 pub(crate) fn view(state: &State, operation: &Operation) -> OperationView {
@@ -49,7 +49,7 @@ pub(crate) fn name_of_vm<'a>(
 pub(crate) fn finished_parts(state: &State, parent: &Operation) -> Vec<String> {
     if !matches!(
         parent.task,
-        OperationTask::Drain(_) | OperationTask::Rebalance(_)
+        OperationSteps::Drain(_) | OperationSteps::Rebalance(_)
     ) {
         return Vec::new();
     }
@@ -110,67 +110,67 @@ fn describe(state: &State, operation: &Operation) -> (OperationKind, String) {
     };
 
     match &operation.task {
-        OperationTask::Job(JobTask::Restore(source), name) => restore(source, name.as_ref()),
-        OperationTask::Restore(it) => restore(&it.source, it.snapshot.as_ref()),
-        OperationTask::Job(JobTask::DeleteSnapshot(_), Some(name)) => (
+        OperationSteps::Job(JobKind::Restore(source), name) => restore(source, name.as_ref()),
+        OperationSteps::Restore(it) => restore(&it.source, it.snapshot.as_ref()),
+        OperationSteps::Job(JobKind::DeleteSnapshot(_), Some(name)) => (
             OperationKind::Deletion,
             format!("deletion of snapshot {name} of {vm}"),
         ),
-        OperationTask::Job(task, _) => (kind_of_job(task), format!("{task} of {vm}")),
-        OperationTask::Migration(it) => (
+        OperationSteps::Job(task, _) => (kind_of_job(task), format!("{task} of {vm}")),
+        OperationSteps::Migration(it) => (
             OperationKind::Migration,
             format!("move of {vm} from node {} to node {}", it.from.node, it.to),
         ),
-        OperationTask::Download(it) => (
+        OperationSteps::Download(it) => (
             OperationKind::Download,
             format!("download of image {} from {}", it.image, it.source),
         ),
-        OperationTask::Drain(node) => (OperationKind::Drain, format!("drain of node {node}")),
-        OperationTask::Rebalance(it) => {
+        OperationSteps::Drain(node) => (OperationKind::Drain, format!("drain of node {node}")),
+        OperationSteps::Rebalance(it) => {
             let moves = if it.total == 1 { "move" } else { "moves" };
             let text = format!("rebalancing with {} {moves}", it.total);
             (OperationKind::Rebalance, text)
         }
-        OperationTask::Detach(it) => (
+        OperationSteps::Detach(it) => (
             OperationKind::Detach,
             format!("detachment of volume {} from {vm}", it.name),
         ),
     }
 }
 
-fn kind_of_job(task: &JobTask) -> OperationKind {
+fn kind_of_job(task: &JobKind) -> OperationKind {
     match task {
-        JobTask::Snapshot(_) => OperationKind::Snapshot,
-        JobTask::Backup(_) | JobTask::ScheduledBackup(_) => OperationKind::Backup,
-        JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..) => OperationKind::Deletion,
-        JobTask::VerifyBackups(_) => OperationKind::Verification,
-        JobTask::Restore(_) => OperationKind::Restore,
+        JobKind::Snapshot(_) => OperationKind::Snapshot,
+        JobKind::Backup(_) | JobKind::ScheduledBackup(_) => OperationKind::Backup,
+        JobKind::DeleteSnapshot(_) | JobKind::DeleteBackup(..) => OperationKind::Deletion,
+        JobKind::VerifyBackups(_) => OperationKind::Verification,
+        JobKind::Restore(_) => OperationKind::Restore,
         _ => OperationKind::Unknown,
     }
 }
 
 fn step_of(operation: &Operation) -> String {
     let step = match &operation.task {
-        OperationTask::Job(task, _) => match kind_of_job(task) {
+        OperationSteps::Job(task, _) => match kind_of_job(task) {
             OperationKind::Restore => "writing the disks",
             OperationKind::Deletion => "freeing the space",
             OperationKind::Verification => "reading the backups",
             _ => "reading the disks",
         },
-        OperationTask::Restore(restore) => match restore.step {
+        OperationSteps::Restore(restore) => match restore.step {
             RestoreStep::Importing(..) => "importing the image",
             RestoreStep::Stopping(..) => "the guest shuts down",
             RestoreStep::Restoring => "writing the disks",
         },
-        OperationTask::Migration(_) => "moving",
-        OperationTask::Download(_) => "downloading",
-        OperationTask::Drain(_) => "emptying the node",
-        OperationTask::Rebalance(rebalance) => {
+        OperationSteps::Migration(_) => "moving",
+        OperationSteps::Download(_) => "downloading",
+        OperationSteps::Drain(_) => "emptying the node",
+        OperationSteps::Rebalance(rebalance) => {
             let begun = rebalance.total.saturating_sub(rebalance.remaining.len());
             return format!("{begun} of {} moves have begun", rebalance.total);
         }
-        OperationTask::Detach(detach) if detach.is_forced => "taking it from the guest",
-        OperationTask::Detach(_) => "waiting until the guest has released it",
+        OperationSteps::Detach(detach) if detach.is_forced => "taking it from the guest",
+        OperationSteps::Detach(_) => "waiting until the guest has released it",
     };
     step.to_owned()
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use blixard_api::{Fault, FaultKind};
 use blixard_core::{
-    Answer, DefineVm, Difference, FeatureLevel, JobTask, Operation, OperationTask, RestoreSource,
+    Answer, DefineVm, Difference, FeatureLevel, JobKind, Operation, OperationSteps, RestoreSource,
     State, Vm, VmId,
 };
 
@@ -27,7 +27,7 @@ fn is_update(operation: &Operation, vm: VmId) -> bool {
     operation.vm_id() == Some(vm)
         && matches!(
             operation.task,
-            OperationTask::Job(JobTask::Restore(RestoreSource::Update), _)
+            OperationSteps::Job(JobKind::Restore(RestoreSource::Update), _)
         )
 }
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::bail;
 use blixard_api::{
-    BeginDetach, BeginOperation, Client, ClientError, ErrorCode, JobView, Migrate, MovePlan,
+    BeginDetach, BeginOperation, Client, ClientError, ErrorCode, JobView, Migrate, MigrationPlan,
     OperationKind, OperationProgress, OperationView, RestoreBackup, VolumeState, VolumeView,
 };
-use blixard_core::{NodeId, OperationId, PlannedMove, VmName, VolumeName};
+use blixard_core::{NodeId, OperationId, PlannedMigration, VmName, VolumeName};
 
 use super::follow::{Followed, Follower};
 use crate::failure::{Exit, Failure};
@@ -24,7 +24,7 @@ const UNKNOWN_RESULT: (ErrorCode, &str) = (
 pub(in crate::commands) enum ReleasedWork {
     /// A job, with its description.
     Job(JobView, String),
-    Move(VmName, MovePlan),
+    Move(VmName, MigrationPlan),
     /// The drain of a node. True allows cold moves.
     Drain(NodeId, bool),
     Detach(VolumeName),
@@ -96,7 +96,7 @@ async fn read_job(
 async fn read_move(
     client: &Client,
     vm: &VmName,
-    plan: &MovePlan,
+    plan: &MigrationPlan,
     view: &mut OperationView,
 ) -> Result<(), ClientError> {
     let moves = client.vm_move(vm).await?;
@@ -172,7 +172,7 @@ pub(in crate::commands) async fn begin_detach(
 /// Makes the moves of a rebalancing, one after the other.
 pub(in crate::commands) async fn rebalance(
     follower: &mut Follower,
-    plan: &[PlannedMove],
+    plan: &[PlannedMigration],
     pace: Duration,
 ) -> anyhow::Result<()> {
     let moves = plan.iter().filter(|line| line.to.is_some());

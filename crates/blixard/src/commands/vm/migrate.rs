@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use blixard_api::{Client, Migrate, MovePlan, VmView};
-use blixard_core::{MoveMode, NodeId, Power, VmName, VmPhase};
+use blixard_api::{Client, Migrate, MigrationPlan, VmView};
+use blixard_core::{MigrationMode, NodeId, Power, VmName, VmPhase};
 use clap::Args;
 use serde::Serialize;
 
@@ -54,7 +54,7 @@ pub(in crate::commands) struct MigrateArgs {
 struct Moved {
     vm: VmName,
     #[serde(flatten)]
-    plan: MovePlan,
+    plan: MigrationPlan,
     is_complete: bool,
     pause_ms: Option<u64>,
     duration_ms: Option<u64>,
@@ -90,7 +90,7 @@ impl MigrateArgs {
 }
 
 impl Moved {
-    fn begun(vm: &VmName, plan: MovePlan) -> Self {
+    fn begun(vm: &VmName, plan: MigrationPlan) -> Self {
         Self {
             vm: vm.clone(),
             plan,
@@ -102,7 +102,7 @@ impl Moved {
 
     fn text(&self) -> String {
         let vm = &self.vm;
-        let MovePlan {
+        let MigrationPlan {
             id,
             from,
             to,
@@ -125,8 +125,8 @@ impl Moved {
 
         let verb = if id.is_some() { "moves" } else { "would move" };
         let way = match (mode, expected_pause_ms) {
-            (MoveMode::Live, Some(ms)) => format!(" live, with a pause of about {ms} ms"),
-            (MoveMode::Cold, _) => " with a reboot".to_owned(),
+            (MigrationMode::Live, Some(ms)) => format!(" live, with a pause of about {ms} ms"),
+            (MigrationMode::Cold, _) => " with a reboot".to_owned(),
             _ => String::new(),
         };
         let disks = (*disk_mib > 0).then(|| {
@@ -164,7 +164,7 @@ async fn move_and_wait(client: &Client, name: &VmName, request: &Migrate) -> any
     }
 
     let client = follower.client();
-    if plan.mode == MoveMode::Cold {
+    if plan.mode == MigrationMode::Cold {
         let view = client.vm(name).await?;
         let boot = Wait {
             name: name.clone(),
@@ -187,7 +187,7 @@ async fn move_and_wait(client: &Client, name: &VmName, request: &Migrate) -> any
 
 /// Waits until the old node has given the VM's folder up, and returns the measured pause. A node that is away gives the
 /// folder up later.
-async fn pause_after_vacating(client: &Client, name: &VmName, plan: &MovePlan) -> Option<u64> {
+async fn pause_after_vacating(client: &Client, name: &VmName, plan: &MigrationPlan) -> Option<u64> {
     let mut pause_ms = None;
     let vacated = async {
         while let Ok(view) = client.vm_move(name).await {

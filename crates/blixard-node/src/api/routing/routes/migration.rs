@@ -1,8 +1,8 @@
 //! Requests about migrations, drains and rebalancing.
 
-use blixard_api::{CordonView, DrainView, MovePlan, MoveView};
+use blixard_api::{CordonView, DrainView, MigrationPlan, MigrationView};
 use blixard_core::ClientRole::{Admin, Operator, Viewer};
-use blixard_core::PlannedMove;
+use blixard_core::PlannedMigration;
 use http::Method;
 
 use crate::api::handlers::moves;
@@ -18,7 +18,7 @@ pub(super) fn routes() -> Vec<Route> {
             "/v1/vms/{name}/move",
             moves::begin,
             "Move a VM to another node.",
-            json::<MovePlan>,
+            json::<MigrationPlan>,
         )
         .scoped(Named),
         route(
@@ -27,7 +27,7 @@ pub(super) fn routes() -> Vec<Route> {
             "/v1/vms/{name}/move",
             moves::show,
             "Show the move of a VM.",
-            json::<MoveView>,
+            json::<MigrationView>,
         )
         .scoped(Named),
         route(
@@ -78,7 +78,7 @@ pub(super) fn routes() -> Vec<Route> {
             "/v1/cluster/rebalance",
             moves::rebalancing,
             "Plan moves that restore placement rules and even out the load.",
-            json::<Vec<PlannedMove>>,
+            json::<Vec<PlannedMigration>>,
         ),
     ]
 }
