@@ -163,6 +163,20 @@ impl Fault {
         }
     }
 
+    /// Adds the next step, and ends the message with that step.
+    #[must_use]
+    pub fn then(mut self, next_step: impl fmt::Display) -> Self {
+        self.message = format!("{}: {next_step}", self.message);
+        self.with_hint(next_step)
+    }
+
+    /// Adds a next step that is no part of the message.
+    #[must_use]
+    pub fn with_hint(mut self, next_step: impl fmt::Display) -> Self {
+        self.next_step = Some(next_step.to_string());
+        self
+    }
+
     /// Creates a fault about one field or parameter of a request.
     pub fn invalid_field(field: impl fmt::Display, message: impl fmt::Display) -> Self {
         let mut fault = Self::with_code(FaultKind::BadRequest, ErrorCode::InvalidField, message);
