@@ -1,12 +1,14 @@
 //! Errors of the control API: a kind and a code for programs, a message and a next step for people.
 
-mod message;
+mod released;
 
 use std::fmt;
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use blixard_core::{ConsensusError, ErrorCode, RecoveryRefusal, Rejection};
+use blixard_core::{
+    ConsensusError, ErrorCode, RecoveryRefusal, RefusalClass, Rejection, Text, text,
+};
 use http::StatusCode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -112,6 +114,19 @@ pub struct Fault {
     /// Path of the field or name of the parameter that is wrong, such as `definition.vcpus`.
     #[serde(default)]
     pub field: Option<String>,
+    /// The message and the next step in parts, if they mention a host. Nodes before release 0.5.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parts: Option<Box<FaultParts>>,
+}
+
+/// Texts of a fault, in parts that let a client show the names of hosts.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FaultParts {
+    /// Parts of the message.
+    pub message: Text,
+    /// Parts of the next step.
+    pub next_step: Option<Text>,
 }
 
 /// Returns the next step that fits all errors with a code.
@@ -146,42 +161,80 @@ impl Fault {
         Self::with_code(kind, kind.general_code(), message)
     }
 
-    /// Creates a fault with a code of its own.
+    /// Creates a fault with a code of its own, and with the next step that fits all errors with that code.
     pub fn with_code(kind: FaultKind, code: ErrorCode, message: impl fmt::Display) -> Self {
-        let message = message.to_string();
-        let next_step = match code {
-            // The released advice of this rejection is older than the drain.
-            ErrorCode::NodeHasVms => next_step_for(code),
-            _ => message::advice_in(&message).or(next_step_for(code)),
-        };
-        Self {
+        Self::from_text(kind, code, message.to_string())
+    }
+
+    /// Creates a fault as [`Self::with_code`] does, from a message that may mention hosts.
+    #[doc(hidden)]
+    pub fn from_text(kind: FaultKind, code: ErrorCode, message: impl Into<Text>) -> Self {
+        let fault = Self {
             kind,
             code,
-            next_step: next_step.map(str::to_owned),
+            message: String::new(),
+            next_step: None,
             field: None,
-            message,
-        }
+            parts: None,
+        };
+        fault.with_texts(message.into(), next_step_for(code).map(Text::from))
     }
 
     /// Adds the next step, and ends the message with that step.
+    #[doc(hidden)]
     #[must_use]
-    pub fn then(mut self, next_step: impl fmt::Display) -> Self {
-        self.message = format!("{}: {next_step}", self.message);
-        self.with_hint(next_step)
+    pub fn then(self, next_step: impl Into<Text>) -> Self {
+        let problem = self.message_text();
+        let next_step = next_step.into();
+        let message = text!("{problem}: {next_step}", problem, next_step);
+        self.with_texts(message, Some(next_step))
     }
 
     /// Adds a next step that is no part of the message.
+    #[doc(hidden)]
     #[must_use]
-    pub fn with_hint(mut self, next_step: impl fmt::Display) -> Self {
-        self.next_step = Some(next_step.to_string());
+    pub fn with_hint(self, next_step: impl Into<Text>) -> Self {
+        let message = self.message_text();
+        self.with_texts(message, Some(next_step.into()))
+    }
+
+    fn with_texts(mut self, message: Text, next_step: Option<Text>) -> Self {
+        self.message = message.to_string();
+        self.next_step = next_step.as_ref().map(Text::to_string);
+
+        self.parts = None;
+        if message.mentions_host() || next_step.as_ref().is_some_and(Text::mentions_host) {
+            self.parts = Some(Box::new(FaultParts { message, next_step }));
+        }
         self
+    }
+
+    /// Returns the message, with its mentions of hosts.
+    pub fn message_text(&self) -> Text {
+        match &self.parts {
+            // The field `message` is public, so a program may have replaced that text alone.
+            Some(parts) if parts.message.to_string() == self.message => parts.message.clone(),
+            _ => Text::from(self.message.as_str()),
+        }
+    }
+
+    /// Returns the next step, with its mentions of hosts.
+    pub fn next_step_text(&self) -> Option<Text> {
+        let next_step = self.next_step.as_deref()?;
+        match self
+            .parts
+            .as_ref()
+            .and_then(|parts| parts.next_step.as_ref())
+        {
+            Some(parts) if parts.to_string() == next_step => Some(parts.clone()),
+            _ => Some(Text::from(next_step)),
+        }
     }
 
     /// Creates a fault about one field or parameter of a request.
     pub fn invalid_field(field: impl fmt::Display, message: impl fmt::Display) -> Self {
-        let mut fault = Self::with_code(FaultKind::BadRequest, ErrorCode::InvalidField, message);
-        let correction = || format!("correct `{field}`");
-        fault.next_step.get_or_insert_with(correction);
+        let mut fault = Self::with_code(FaultKind::BadRequest, ErrorCode::InvalidField, message)
+            .with_hint(format!("correct `{field}`"));
         fault.field = Some(field.to_string());
         fault
     }
@@ -192,12 +245,11 @@ impl Fault {
         if fault.code != ErrorCode::Unknown || fault.next_step.is_some() {
             return Some(fault);
         }
-        Some(Self::from_released_text(fault.kind, fault.message))
-    }
-
-    fn from_released_text(kind: FaultKind, message: String) -> Self {
-        let code = message::released_code(kind, &message);
-        Self::with_code(kind, code.unwrap_or(kind.general_code()), message)
+        Some(released::fault_of(
+            fault.kind,
+            fault.kind.general_code(),
+            &fault.message,
+        ))
     }
 
     /// Creates a fault about an object that does not exist.
@@ -229,53 +281,28 @@ impl std::error::Error for Fault {}
 
 impl From<Rejection> for Fault {
     fn from(rejection: Rejection) -> Self {
-        use FaultKind::{BadRequest, Conflict, Forbidden, NotFound};
-
-        let (kind, code) = match &rejection {
-            Rejection::Refused(refusal) => {
-                let mut fault = Self::with_code(Conflict, refusal.code(), refusal);
-                fault.next_step = refusal.next_step().or(fault.next_step);
-                return fault;
-            }
-            // These two have one variant for many causes.
-            Rejection::NotAllowed(text) => {
-                return Self::from_released_text(Forbidden, text.clone());
-            }
-            Rejection::Impossible(text) => return Self::from_released_text(Conflict, text.clone()),
-            Rejection::Invalid(_) => (BadRequest, ErrorCode::InvalidRequest),
-            Rejection::UnknownVm => (NotFound, ErrorCode::VmNotFound),
-            Rejection::UnknownImage => (NotFound, ErrorCode::ImageNotFound),
-            Rejection::UnknownToken(_)
-            | Rejection::UnknownNode(_)
-            | Rejection::UnknownClient
-            | Rejection::UnknownRecipient(_)
-            | Rejection::UnknownTarget(_)
-            | Rejection::UnknownVolume(_)
-            | Rejection::UnknownProject(_)
-            | Rejection::UnknownRule(_)
-            | Rejection::UnknownPolicy(_)
-            | Rejection::UnknownPool(..)
-            | Rejection::UnknownDevice(..)
-            | Rejection::NotAttached { .. }
-            | Rejection::UnknownSnapshot { .. } => (NotFound, ErrorCode::NotFound),
-            Rejection::VmNameTaken(_)
-            | Rejection::ImageNameTaken(_)
-            | Rejection::ProjectNameTaken(_)
-            | Rejection::PolicyNameTaken(_)
-            | Rejection::RecipientNameTaken(_) => (Conflict, ErrorCode::NameTaken),
-            Rejection::RequestIdTaken => (Conflict, ErrorCode::RequestIdTaken),
-            Rejection::StaleRevision { .. } | Rejection::StalePolicy(_) => {
-                (Conflict, ErrorCode::StaleRevision)
-            }
-            Rejection::LimitReached { .. } => (Conflict, ErrorCode::LimitReached),
-            Rejection::OverQuota(_) => (Conflict, ErrorCode::OverQuota),
-            Rejection::DoesNotFit { .. } => (Conflict, ErrorCode::DoesNotFit),
-            Rejection::ImageInUse { .. } => (Conflict, ErrorCode::InUse),
-            Rejection::NodeHasVms { .. } => (Conflict, ErrorCode::NodeHasVms),
-            Rejection::VmProtected(_) => (Conflict, ErrorCode::Protected),
-            _ => (Conflict, ErrorCode::Conflict),
+        let explanation = rejection.explain();
+        let kind = match explanation.class {
+            RefusalClass::Invalid => FaultKind::BadRequest,
+            RefusalClass::NotAllowed => FaultKind::Forbidden,
+            RefusalClass::NotFound => FaultKind::NotFound,
+            RefusalClass::OverQuota | RefusalClass::Conflict => FaultKind::Conflict,
         };
-        Self::with_code(kind, code, rejection)
+
+        // Below feature level 5, the state answers with a sentence.
+        if let Rejection::Invalid(sentence)
+        | Rejection::NotAllowed(sentence)
+        | Rejection::OverQuota(sentence)
+        | Rejection::Impossible(sentence) = &rejection
+        {
+            return released::fault_of(kind, explanation.code, sentence);
+        }
+
+        let fault = Self::from_text(kind, explanation.code, explanation.message);
+        match explanation.next_step {
+            Some(next_step) => fault.with_hint(next_step),
+            None => fault,
+        }
     }
 }
 
@@ -352,6 +379,37 @@ mod tests {
             assert_eq!(fault.code, code);
             assert!(fault.next_step.unwrap().starts_with(next_step), "{code:?}");
         }
+    }
+
+    #[test]
+    fn no_next_step_is_guessed_from_the_words_of_a_message() {
+        let fault = Fault::bad_request("target nas: read repository.json: Is a directory");
+        assert_eq!(fault.next_step, None);
+    }
+
+    #[test]
+    fn a_client_gets_the_hosts_that_a_fault_mentions() {
+        let has_vms = Rejection::NodeHasVms {
+            node: NodeId(2),
+            vms: "web".to_owned(),
+        };
+        let body = serde_json::to_vec(&Fault::from(has_vms)).unwrap();
+        let mut fault = Fault::decode(&body).unwrap();
+        assert!(fault.message.starts_with("node 2 has vms placed on it"));
+
+        let message = fault.message_text().with_names(|_| Some("rack"));
+        let next_step = fault.next_step_text().unwrap().with_names(|_| Some("rack"));
+        assert!(
+            message.starts_with("rack has vms placed on it"),
+            "{message}"
+        );
+        assert!(
+            next_step.starts_with("`blixard host drain rack`"),
+            "{next_step}"
+        );
+
+        fault.message = "replaced".to_owned();
+        assert_eq!(fault.message_text(), Text::from("replaced"));
     }
 
     #[test]

@@ -31,7 +31,7 @@ mod views;
 pub use blixard_core::{ErrorCode, Role};
 pub use blixard_transport::PathKind;
 pub use client::{Client, ClientError, Console, LocalApi, LogStart, Tunnel, VmLog};
-pub use fault::{Fault, FaultKind, next_step_for};
+pub use fault::{Fault, FaultKind, FaultParts, next_step_for};
 pub use file_offer::{FileOffer, FileProgress};
 pub use proxy::Proxy;
 pub use target::Target;

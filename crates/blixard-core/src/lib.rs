@@ -47,6 +47,7 @@ pub mod project;
 pub mod reconcile;
 mod refusal;
 mod rejection;
+mod rejection_text;
 pub mod replica;
 pub mod snapshot;
 #[doc(hidden)]
@@ -55,7 +56,9 @@ mod state;
 #[doc(hidden)]
 pub mod steps;
 pub mod team;
+mod text;
 pub mod trash;
+mod value_refusal;
 pub mod vm;
 pub mod volume;
 
@@ -148,6 +151,7 @@ pub use rejection::Rejection;
 pub use stamp::{PointStamp, Stamp};
 pub use state::{DecodeError, State};
 pub use team::{DeviceClient, IdentityProvider, SignIn, SignOnRule, TeamChange, Teams};
+pub use text::Text;
 pub use trash::{Restoration, TrashChange};
 pub use vm::{
     Allow, Applies, BackupPolicy, BootDevice, BootMode, CardDefinition, CardModel, CdDrive,
@@ -162,10 +166,12 @@ pub use vm::{
 
 #[doc(hidden)]
 pub use {
+    explanation::{Explanation, RefusalClass},
     ids::{BootId, BranchId},
     pool::{CopyKind, POOL_FOLDER_PREFIX, Relocation},
     reconcile::reconcile_vms,
     state::VmIndex,
+    text::{Mention, TextWriter},
 };
 
 // Forms of a VM in releases 0.1.0 and 0.2.0.

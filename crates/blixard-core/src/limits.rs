@@ -5,9 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use crate::cluster::ClusterRefusal;
 use crate::cluster::{COPIES_MAX, Client, Node, Settings, Token, VOTERS_ALLOWED};
 use crate::event::OBJECT_CHARS_MAX;
+use crate::image::ImageRefusal;
 use crate::image::{INDEX_BYTES_MAX, Image, Manifest, Part, PrefetchReason};
+use crate::value_refusal::ValueRefusal;
 use crate::{AuditOperation, Rejection, UnixMs};
 
 pub use crate::document::{DOCUMENT_KEY_BYTES_MAX, GUEST_PATH_BYTES_MAX};
@@ -192,10 +195,6 @@ const NAMES_LISTED_MAX: usize = 5;
 
 pub(crate) type Checked = Result<(), Rejection>;
 
-pub(crate) fn invalid<T>(text: String) -> Result<T, Rejection> {
-    Err(Rejection::Invalid(text))
-}
-
 /// Rejects one more of `what` when `count` has reached the limit.
 pub(crate) fn check_limit(count: usize, limit: usize, what: &str) -> Checked {
     if count < limit {
@@ -242,15 +241,25 @@ pub(crate) fn word(what: &str, value: &str, chars_max: usize) -> Checked {
 
 fn plain(what: &str, value: &str, (length, unit, max): (usize, &str, usize)) -> Checked {
     if value.is_empty() {
-        return invalid(format!("{what} is empty"));
+        return Err(ValueRefusal::Empty {
+            what: what.to_string(),
+        }
+        .into());
     }
     if length > max {
-        return invalid(format!(
-            "{what} is {length} {unit} long; at most {max} are allowed"
-        ));
+        return Err(ValueRefusal::TooLong {
+            what: what.to_string(),
+            length,
+            unit: unit.to_string(),
+            max,
+        }
+        .into());
     }
     if value.chars().any(char::is_control) {
-        return invalid(format!("{what} contains a control character"));
+        return Err(ValueRefusal::HasControlCharacter {
+            what: what.to_string(),
+        }
+        .into());
     }
     Ok(())
 }
@@ -259,9 +268,12 @@ pub(crate) fn at_most(what: &str, count: usize, max: usize) -> Checked {
     if count <= max {
         Ok(())
     } else {
-        invalid(format!(
-            "{count} {what} are too many; at most {max} are allowed"
-        ))
+        Err(ValueRefusal::TooMany {
+            count,
+            what: what.to_string(),
+            max,
+        }
+        .into())
     }
 }
 
@@ -270,7 +282,10 @@ pub(crate) fn labels(labels: &BTreeMap<String, String>) -> Checked {
     for (key, value) in labels {
         word("a label's key", key, LABEL_KEY_CHARS_MAX)?;
         if key.contains('=') {
-            return invalid(format!("the label key {key:?} contains '='"));
+            return Err(ValueRefusal::LabelKeyHasEqualsSign {
+                key: key.to_string(),
+            }
+            .into());
         }
         if !value.is_empty() {
             word(
@@ -295,30 +310,32 @@ pub fn labels_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
 
 pub(crate) fn settings(settings: &Settings) -> Checked {
     if !VOTERS_ALLOWED.contains(&settings.voters) {
-        return invalid(format!(
-            "{} voters are not possible: choose 1, 3, 5 or 7",
-            settings.voters
-        ));
+        return Err(ClusterRefusal::VotersOutOfRange {
+            voters: settings.voters,
+        }
+        .into());
     }
     if !(1..=COPIES_MAX).contains(&settings.copies) {
-        return invalid(format!(
-            "{} copies of an image are not possible: choose 1 to {COPIES_MAX}",
-            settings.copies
-        ));
+        return Err(ClusterRefusal::CopiesOutOfRange {
+            copies: settings.copies,
+            max: COPIES_MAX,
+        }
+        .into());
     }
     Ok(())
 }
 
 pub(crate) fn node(node: &Node) -> Checked {
     if node.id.0 == 0 {
-        return invalid("a node's id must not be 0: choose --id 1 or higher".into());
+        return Err(ClusterRefusal::NodeIdIsZero.into());
     }
     at_most("addresses of a node", node.addresses.len(), ADDRESSES_MAX)?;
     for address in &node.addresses {
         if address.ip().is_unspecified() || address.port() == 0 {
-            return invalid(format!(
-                "{address} is not an address that another host could reach"
-            ));
+            return Err(ClusterRefusal::AddressIsUnreachable {
+                address: address.to_string(),
+            }
+            .into());
         }
     }
     if let Some(url) = &node.relay_url {
@@ -333,9 +350,12 @@ pub(crate) fn node(node: &Node) -> Checked {
         ("disk", capacity.overcommit_disk_percent),
     ] {
         if percent > OVERCOMMIT_PERCENT_MAX {
-            return invalid(format!(
-                "{percent} % overcommit of {what} is more than {OVERCOMMIT_PERCENT_MAX} %"
-            ));
+            return Err(ClusterRefusal::OvercommitIsTooHigh {
+                percent,
+                what: what.to_string(),
+                max: OVERCOMMIT_PERCENT_MAX,
+            }
+            .into());
         }
     }
     Ok(())
@@ -347,20 +367,17 @@ pub(crate) fn client(client: &Client) -> Checked {
 
 pub(crate) fn token(token: &Token, at: UnixMs) -> Checked {
     if token.uses_left == Some(0) {
-        return invalid("a token for 0 nodes lets nobody in".into());
+        return Err(ClusterRefusal::TokenHasNoUses.into());
     }
     if token.expires_at.is_some_and(|expires_at| expires_at <= at) {
-        return invalid("the token would have expired already".into());
+        return Err(ClusterRefusal::TokenHasExpired.into());
     }
     Ok(())
 }
 
 pub(crate) fn image(image: &Image) -> Checked {
     if image.id != image.manifest.id() {
-        return invalid(format!(
-            "{} is not the hash of the image's manifest",
-            image.id
-        ));
+        return Err(ImageRefusal::IdIsNotHash { id: image.id }.into());
     }
     manifest(&image.manifest)
 }
@@ -370,13 +387,6 @@ pub(crate) fn image(image: &Image) -> Checked {
 /// # Errors
 /// When a part is empty, the command line or the chunk index is too long, or the size of the disk is out of range.
 pub fn manifest(manifest: &Manifest) -> Result<(), Rejection> {
-    let part = |what: &str, part: &Part| {
-        if part.bytes == 0 {
-            invalid(format!("the image's {what} is empty"))
-        } else {
-            Ok(())
-        }
-    };
     match manifest {
         Manifest::Disk(disk) => part("disk", &disk.part)?,
         Manifest::Kernel {
@@ -386,11 +396,12 @@ pub fn manifest(manifest: &Manifest) -> Result<(), Rejection> {
             cmdline,
         } => {
             part("kernel", kernel)?;
-            initrd
-                .iter()
-                .try_for_each(|initrd| part("initrd", initrd))?;
-            root.iter()
-                .try_for_each(|root| part("root disk", &root.part))?;
+            if let Some(initrd) = initrd {
+                part("initrd", initrd)?;
+            }
+            if let Some(root) = root {
+                part("root disk", &root.part)?;
+            }
             if !cmdline.is_empty() {
                 text(
                     "the kernel's command line",
@@ -403,19 +414,31 @@ pub fn manifest(manifest: &Manifest) -> Result<(), Rejection> {
     if let Some(disk) = manifest.disk() {
         let mib = disk.virtual_bytes.div_ceil(1 << 20);
         if mib == 0 || mib > DISK_MIB_MAX {
-            return invalid(format!(
-                "a disk of {mib} MiB is not possible; 1 to {DISK_MIB_MAX} MiB are allowed"
-            ));
+            return Err(ImageRefusal::DiskOutOfRange {
+                mib,
+                max: DISK_MIB_MAX,
+            }
+            .into());
         }
         if let Some(chunks) = disk.chunks {
             part("chunk index", &chunks)?;
             if chunks.bytes > INDEX_BYTES_MAX {
                 let bytes = chunks.bytes;
-                return invalid(format!(
-                    "a chunk index of {bytes} bytes is too long; at most {INDEX_BYTES_MAX} are allowed"
-                ));
+                return Err(ImageRefusal::IndexIsTooLong {
+                    bytes,
+                    max: INDEX_BYTES_MAX,
+                }
+                .into());
             }
         }
+    }
+    Ok(())
+}
+
+fn part(what: &str, part: &Part) -> Checked {
+    if part.bytes == 0 {
+        let what = what.to_owned();
+        return Err(ImageRefusal::PartIsEmpty { what }.into());
     }
     Ok(())
 }
@@ -424,9 +447,11 @@ pub(crate) fn stop_timeout(timeout_ms: u64) -> Checked {
     if timeout_ms <= STOP_TIMEOUT_MS_MAX {
         return Ok(());
     }
-    invalid(format!(
-        "a timeout of {timeout_ms} ms is too long; at most {STOP_TIMEOUT_MS_MAX} ms are allowed"
-    ))
+    Err(ValueRefusal::TimeoutIsTooLong {
+        timeout_ms,
+        max: STOP_TIMEOUT_MS_MAX,
+    }
+    .into())
 }
 
 /// Checks the reason for a prefetch.
@@ -440,7 +465,10 @@ pub(crate) fn prefetch_reason(reason: &PrefetchReason) -> Checked {
 /// Checks a node's report of an operation that it performed for a client.
 pub(crate) fn recorded_operation(operation: AuditOperation, object: &str) -> Checked {
     if !operation.is_of_one_node() {
-        return invalid(format!("to {operation} is not a matter of one node"));
+        return Err(ClusterRefusal::NotOfOneNode {
+            operation: operation.to_string(),
+        }
+        .into());
     }
     word("what a deed is about", object, OBJECT_CHARS_MAX)
 }
@@ -449,8 +477,9 @@ pub(crate) fn reason(reason: &str) -> Checked {
     if reason.len() <= REASON_BYTES_MAX {
         return Ok(());
     }
-    invalid(format!(
-        "a reason of {} bytes is too long; at most {REASON_BYTES_MAX} are allowed",
-        reason.len()
-    ))
+    Err(ValueRefusal::ReasonIsTooLong {
+        bytes: reason.len(),
+        max: REASON_BYTES_MAX,
+    }
+    .into())
 }

@@ -8,8 +8,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::access::AccessRefusal;
 use crate::attachment::AttachmentRefusal;
 use crate::backup::BackupRefusal;
+use crate::cluster::ClusterRefusal;
 use crate::container::ContainerRefusal;
 use crate::copies::CopiesRefusal;
 use crate::definition::DefinitionRefusal;
@@ -24,16 +26,20 @@ use crate::login::LoginRefusal;
 use crate::member::MemberRefusal;
 use crate::migration::MigrationRefusal;
 use crate::network::NetworkRefusal;
+use crate::notification::NotificationRefusal;
 use crate::operation::OperationRefusal;
 use crate::point::PointRefusal;
 use crate::pool::PoolRefusal;
 use crate::project::ProjectRefusal;
 use crate::replica::ReplicaRefusal;
+use crate::team::TeamRefusal;
+use crate::trash::TrashRefusal;
+use crate::value_refusal::ValueRefusal;
 use crate::vm::VmRefusal;
 use crate::volume::VolumeRefusal;
 use crate::{ErrorCode, Rejection};
 
-/// Reason why the objects that a command names do not allow that command. It is shown as its message.
+/// Reason why a topic refuses a command. It is shown as its message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Refusal(pub(crate) Box<TopicRefusal>);
@@ -64,6 +70,12 @@ pub(crate) enum TopicRefusal {
     Replica(ReplicaRefusal),
     Vm(VmRefusal),
     Volume(VolumeRefusal),
+    Access(AccessRefusal),
+    Cluster(ClusterRefusal),
+    Value(ValueRefusal),
+    Notification(NotificationRefusal),
+    Team(TeamRefusal),
+    Trash(TrashRefusal),
 }
 
 impl Refusal {
@@ -74,10 +86,10 @@ impl Refusal {
 
     /// Returns the action that resolves the refusal, for people.
     pub fn next_step(&self) -> Option<String> {
-        self.explain().next_step
+        Some(self.explain().next_step?.to_string())
     }
 
-    fn explain(&self) -> Explanation {
+    pub(crate) fn explain(&self) -> Explanation {
         match &*self.0 {
             TopicRefusal::Attachment(refusal) => refusal.explain(),
             TopicRefusal::Backup(refusal) => refusal.explain(),
@@ -101,13 +113,19 @@ impl Refusal {
             TopicRefusal::Replica(refusal) => refusal.explain(),
             TopicRefusal::Vm(refusal) => refusal.explain(),
             TopicRefusal::Volume(refusal) => refusal.explain(),
+            TopicRefusal::Access(refusal) => refusal.explain(),
+            TopicRefusal::Cluster(refusal) => refusal.explain(),
+            TopicRefusal::Value(refusal) => refusal.explain(),
+            TopicRefusal::Notification(refusal) => refusal.explain(),
+            TopicRefusal::Team(refusal) => refusal.explain(),
+            TopicRefusal::Trash(refusal) => refusal.explain(),
         }
     }
 }
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.explain().message)
+        self.explain().message.fmt(f)
     }
 }
 
@@ -144,4 +162,10 @@ rejections_from! {
     Replica: ReplicaRefusal,
     Vm: VmRefusal,
     Volume: VolumeRefusal,
+    Access: AccessRefusal,
+    Cluster: ClusterRefusal,
+    Value: ValueRefusal,
+    Notification: NotificationRefusal,
+    Team: TeamRefusal,
+    Trash: TrashRefusal,
 }

@@ -1,7 +1,7 @@
 //! Events of the cluster.
 
 use blixard_core::{
-    AvailabilityEventKind, EventKind, ImageName, NodeId, StorageEventKind, UnixMs, VmName,
+    AvailabilityEventKind, EventKind, ImageName, NodeId, StorageEventKind, Text, UnixMs, VmName,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -25,6 +25,9 @@ pub struct EventView {
     pub by: String,
     /// Description of the event in a sentence.
     pub text: String,
+    /// That sentence in parts, if it mentions a host. Nodes before release 0.5.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parts: Option<Text>,
     /// Details of an event of the kind `failed over`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<FailoverEventView>,

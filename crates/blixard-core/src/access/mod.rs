@@ -6,8 +6,10 @@
 
 mod change;
 mod record;
+mod refusal;
 mod roles;
 
 pub use record::{Identity, KeyGrants, Rights, RoleGrant};
 
 pub(crate) use change::{grant_client, revoke_client};
+pub(crate) use refusal::AccessRefusal;

@@ -1,6 +1,7 @@
 //! Finds the grants, the rights and the name of a key.
 
 use super::record::{Rights, RoleGrant};
+use super::refusal::AccessRefusal;
 use crate::cluster::{Actor, Client, ClientRole};
 use crate::{EndpointId, Rejection, State, UnixMs};
 
@@ -56,24 +57,26 @@ impl State {
     /// Checks that a key has a role for the whole cluster.
     ///
     /// # Errors
-    /// [`Rejection::NotAllowed`], with the role that it needs.
+    /// A refusal that names the missing role.
     pub fn check_cluster_role(
         &self,
         key: EndpointId,
         required: ClientRole,
         now: UnixMs,
     ) -> Result<(), Rejection> {
-        // The state stores the released texts of these rejections.
+        // A key with only a permanent role gets the refusal that names this role.
         if !self.teams.keys.contains_key(&key) {
-            return self.client_may(key, required).map(drop);
+            return self.client_with_role(key, required).map(drop);
         }
         if self.rights_of(key, now).in_cluster() >= Some(required) {
             return Ok(());
         }
         let name = self.name_of_client(key).unwrap_or_default();
-        Err(Rejection::NotAllowed(format!(
-            "this needs the role {required} for the whole cluster, which client {name} does not have: ask an admin"
-        )))
+        Err(AccessRefusal::NoRoleInCluster {
+            required,
+            client: name.to_string(),
+        }
+        .into())
     }
 
     pub(crate) fn is_admin(&self, by: Actor, at: UnixMs) -> bool {
@@ -81,23 +84,25 @@ impl State {
     }
 
     /// Returns the client with this key, if its permanent role for the whole cluster is `required` or higher.
-    ///
-    /// # Errors
-    /// [`Rejection::NotAllowed`], with the role that the client has and the one that it needs.
-    pub fn client_may(&self, key: EndpointId, required: ClientRole) -> Result<&Client, Rejection> {
+    pub(crate) fn client_with_role(
+        &self,
+        key: EndpointId,
+        required: ClientRole,
+    ) -> Result<&Client, Rejection> {
         let Some(client) = self.clients.get(&key) else {
-            return Err(Rejection::NotAllowed(format!(
-                "the client key {key} is not known to the cluster"
-            )));
+            return Err(AccessRefusal::UnknownKey { key }.into());
         };
         if client.role >= required {
             return Ok(client);
         }
         let name = &client.name;
         let role = client.role;
-        Err(Rejection::NotAllowed(format!(
-            "this needs the role {required}, and client {name} has the role {role}: an admin can give it with `blixard \
-             cluster grant {key} --role {required}`"
-        )))
+        Err(AccessRefusal::RoleIsTooLow {
+            required,
+            client: name.to_string(),
+            role,
+            key,
+        }
+        .into())
     }
 }

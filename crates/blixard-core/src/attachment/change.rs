@@ -2,7 +2,7 @@
 
 use super::refusal::AttachmentRefusal;
 use crate::cluster::FeatureLevel;
-use crate::limits::{self, ATTACHMENTS_PER_VM_MAX, Checked, VOLUMES_PER_VM_MAX, check_limit};
+use crate::limits::{ATTACHMENTS_PER_VM_MAX, Checked, VOLUMES_PER_VM_MAX, check_limit};
 use crate::point::{
     Attachment, AttachmentChange, AttachmentSource, GuestAttachments, GuestStart, JobKind,
 };
@@ -99,7 +99,10 @@ fn check_takes_disks(state: &State, vm: &Vm) -> Checked {
 fn check_readable(state: &State, vm: &Vm, attachment: &Attachment) -> Checked {
     vm.name.check_same_project(&attachment.vm)?;
     if attachment.volumes.len() > VOLUMES_PER_VM_MAX {
-        return limits::invalid(format!("{attachment} has too many volumes"));
+        return Err(AttachmentRefusal::TooManyVolumes {
+            attachment: attachment.to_string(),
+        }
+        .into());
     }
     match &attachment.source {
         AttachmentSource::Snapshot(of) => {

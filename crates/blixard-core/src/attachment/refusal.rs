@@ -15,6 +15,7 @@ pub(crate) enum AttachmentRefusal {
     NotRunning { vm: VmName },
     NoHotPlug { vm: VmName },
     SuspendsWithHost { vm: VmName },
+    TooManyVolumes { attachment: String },
 }
 
 impl AttachmentRefusal {
@@ -46,6 +47,9 @@ impl AttachmentRefusal {
                 ),
             )
             .then("choose another VM"),
+            Self::TooManyVolumes { attachment } => {
+                Explanation::malformed(format!("{attachment} has too many volumes"))
+            }
         }
     }
 }

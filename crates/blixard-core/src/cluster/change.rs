@@ -2,6 +2,7 @@
 
 use super::clients::{Client, ClientRole};
 use super::node::{Node, Settings};
+use super::refusal::ClusterRefusal;
 use crate::document::DocumentsSecret;
 use crate::{Answer, ClusterId, Outcome, Rejection, State, UnixMs, limits};
 
@@ -20,7 +21,7 @@ pub(crate) fn init_cluster(
     limits::client(client)?;
     limits::settings(settings)?;
     if client.role != ClientRole::Admin {
-        return limits::invalid("the first client of a cluster is its admin".into());
+        return Err(ClusterRefusal::FirstClientIsNoAdmin.into());
     }
     state.cluster = Some(cluster);
     state.settings = *settings;

@@ -16,6 +16,7 @@ mod log;
 mod membership;
 mod naming;
 mod node;
+mod refusal;
 mod tokens;
 mod zones;
 
@@ -33,4 +34,5 @@ pub use node::{Capacity, Node, Resources, SITE_LABEL, Settings, ZONE_LABEL};
 
 pub(crate) use change::{change_settings, init_cluster, set_documents_secret};
 pub(crate) use node::{COPIES_MAX, VOTERS_ALLOWED};
+pub(crate) use refusal::ClusterRefusal;
 pub(crate) use tokens::{check_token, create_token, revoke_token};

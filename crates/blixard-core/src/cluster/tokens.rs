@@ -1,6 +1,7 @@
 //! Join tokens: creation, checks and revocation.
 
 use super::clients::Token;
+use super::refusal::ClusterRefusal;
 use crate::limits::{self, TOKENS_MAX, check_limit};
 use crate::{Answer, Outcome, Rejection, SecretHash, State, TokenId, UnixMs};
 
@@ -21,7 +22,7 @@ impl Token {
 pub(crate) fn create_token(state: &mut State, token: &Token, at: UnixMs) -> Outcome {
     limits::token(token, at)?;
     if state.tokens.contains_key(&token.id) {
-        return limits::invalid(format!("a token {} exists already", token.id));
+        return Err(ClusterRefusal::TokenIdTaken { token: token.id }.into());
     }
     let kept = state
         .tokens

@@ -4,6 +4,7 @@
 //! definitions needs no change here.
 #![allow(deprecated, reason = "this module converts the deprecated forms")]
 
+use crate::definition::DefinitionRefusal;
 use crate::document::ConfigFile;
 use crate::image::{Image, Manifest};
 use crate::limits::{self, PUBLISH_MAX};
@@ -114,10 +115,11 @@ impl VmChange {
                 .iter()
                 .all(|own| own.port.host_port != **port)
         }) {
-            return limits::invalid(format!(
-                "vm {} does not publish port {port} of its host",
-                definition.name
-            ));
+            return Err(DefinitionRefusal::PortIsNotPublished {
+                vm: definition.name.clone(),
+                port: port.to_string(),
+            }
+            .into());
         }
         definition
             .card_mut()

@@ -3,28 +3,55 @@
 //! Below feature level 5, the state stores a refusal as such a sentence, which must be equal on the nodes of all
 //! releases. `tests/decisions/refusals.txt` has each sentence.
 
+use crate::access::AccessRefusal;
 use crate::job::JobRefusal;
 use crate::member::MemberRefusal;
 use crate::point::PointRefusal;
 use crate::refusal::TopicRefusal;
 use crate::volume::VolumeRefusal;
-use crate::{Refusal, Rejection};
+use crate::{Client, ClientRole, EndpointId, Refusal, RefusalClass, Rejection, State};
 
 impl Rejection {
     /// Returns the form that the earlier releases give to this rejection.
     #[doc(hidden)]
     #[must_use]
     pub fn into_released(self) -> Self {
-        match self {
-            Self::Refused(refusal) => Self::Impossible(released_sentence(&refusal)),
-            other => other,
+        let Self::Refused(refusal) = self else {
+            return self;
+        };
+        let sentence = released_sentence(&refusal);
+        match refusal.explain().class {
+            RefusalClass::Invalid => Self::Invalid(sentence),
+            RefusalClass::NotAllowed => Self::NotAllowed(sentence),
+            RefusalClass::OverQuota => Self::OverQuota(sentence),
+            RefusalClass::NotFound | RefusalClass::Conflict => Self::Impossible(sentence),
         }
+    }
+}
+
+impl State {
+    /// Returns the client with this key, if its permanent role for the whole cluster is `required` or higher.
+    ///
+    /// # Errors
+    /// [`Rejection::NotAllowed`], with the role that the client has and the one that it needs.
+    pub fn client_may(&self, key: EndpointId, required: ClientRole) -> Result<&Client, Rejection> {
+        self.client_with_role(key, required)
+            .map_err(Rejection::into_released)
     }
 }
 
 /// Only the refusals whose message has changed since need an arm here.
 fn released_sentence(refusal: &Refusal) -> String {
     match &*refusal.0 {
+        TopicRefusal::Access(AccessRefusal::RoleIsTooLow {
+            required,
+            client,
+            role,
+            key,
+        }) => format!(
+            "this needs the role {required}, and client {client} has the role {role}: an admin \
+             can give it with `blixard cluster grant {key} --role {required}`"
+        ),
         TopicRefusal::Job(JobRefusal::AwaitsFailover { vm }) => {
             format!("VM {vm} waits for a failover: see `blixard vm status {vm}`")
         }

@@ -5,9 +5,7 @@
 use super::refusal::ContainerRefusal;
 use crate::point::{JobKind, JobResult, RestoreSource};
 use crate::vm::{Record, Vm};
-use crate::{
-    Answer, DiskId, EventKind, ImageId, NodeId, Outcome, PointId, Rejection, State, VmId, limits,
-};
+use crate::{Answer, DiskId, EventKind, ImageId, NodeId, Outcome, PointId, Rejection, State, VmId};
 
 #[doc(hidden)]
 impl State {
@@ -117,7 +115,7 @@ pub(crate) fn report_image_of_copy(
     }
     match state.job(id, work).map(|job| &job.task) {
         Some(JobKind::Restore(_)) => state.set_image_of_job(id, work, image),
-        _ => return limits::invalid(format!("no restore or promotion has the id {work}")),
+        _ => return Err(ContainerRefusal::NoRestoreOrPromotion { work }.into()),
     }
     Ok(Answer::Done)
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::disk::GroupName;
 use crate::explanation::Explanation;
 use crate::vm::VmName;
-use crate::{DiskId, ErrorCode, NodeId};
+use crate::{DiskId, ErrorCode, NodeId, text};
 
 /// The state stores a variant by its position, so a new variant comes last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,7 +71,7 @@ impl CopiesRefusal {
         match self {
             Self::DiskIsElsewhere { disk, node } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("disk {disk} is not at hand on node {node}"),
+                text!("disk {disk} is not at hand on {node}", node),
             ),
             Self::OutdatedStamp { disk } => Explanation::new(
                 ErrorCode::Conflict,
@@ -84,29 +84,30 @@ impl CopiesRefusal {
                 command,
             } => Explanation::new(
                 ErrorCode::InUse,
-                format!("node {node} has {kind} of {owners}"),
+                text!("{node} has {kind} of {owners}", node),
             )
             .then(format!("run {command} first, or add --force")),
             Self::OriginalIsUnread { node, group } => Explanation::new(
                 ErrorCode::InUse,
-                format!(
-                    "node {node} has a copy of {group}, whose own node has yet to check the \
-                     disk"
+                text!(
+                    "{node} has a copy of {group}, whose own node has yet to check the \
+                     disk",
+                    node
                 ),
             )
             .then("try again in a moment, or add --force"),
             Self::UncollectedSnapshots { node, vms } => Explanation::new(
                 ErrorCode::InUse,
-                format!("node {node} has snapshots or last writes of the VMs {vms}"),
+                text!("{node} has snapshots or last writes of the VMs {vms}", node),
             )
             .then("wait until they are collected, or add --force"),
             Self::PoolIsUnusable { node, obstacle } => {
-                Explanation::new(ErrorCode::Conflict, format!("on node {node}, {obstacle}"))
+                Explanation::new(ErrorCode::Conflict, text!("on {node}, {obstacle}", node))
                     .with_hint("`blixard pool list` shows the condition of each pool")
             }
             Self::DiskIsMissing { node, vm } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("node {node} does not have the disk of VM {vm}"),
+                text!("{node} does not have the disk of VM {vm}", node),
             )
             .with_hint(format!(
                 "`blixard vm recover {vm} --dry-run` lists the copies"
@@ -132,25 +133,27 @@ impl CopiesRefusal {
             .with_hint("repeat the command"),
             Self::CopyIsMissing { node, vm } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("node {node} does not have that copy of VM {vm}"),
+                text!("{node} does not have that copy of VM {vm}", node),
             )
             .with_hint(format!(
                 "`blixard vm recover {vm} --dry-run` lists the copies"
             )),
             Self::FilesAreMoving { node } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("node {node} is still moving files of this disk"),
+                text!("{node} is still moving files of this disk", node),
             )
             .then("try again in a moment"),
             Self::ReplicaHasSnapshots { node, vm } => Explanation::new(
                 ErrorCode::Conflict,
-                format!(
-                    "the replica on node {node} has snapshots that VM {vm} has yet to get \
-                     back"
+                text!(
+                    "the replica on {node} has snapshots that VM {vm} has yet to get \
+                     back",
+                    node
                 ),
             )
-            .then(format!(
-                "wait, or run `blixard vm failover {vm} --to {node}` first"
+            .then(text!(
+                "wait, or run `blixard vm failover {vm} --to {node:#}` first",
+                node
             )),
         }
     }

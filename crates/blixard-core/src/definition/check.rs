@@ -1,12 +1,13 @@
-//! Checks a definition against its limits. The texts must stay as they were released, because the state stores them.
+//! Checks a definition against its limits.
 
+use super::refusal::DefinitionRefusal;
 use crate::Rejection;
 use crate::document::ConfigFile;
 use crate::image::{Image, ImageKind};
 use crate::limits::{
     CONFIG_FILES_MAX, Checked, DESCRIPTION_CHARS_MAX, DISK_MIB_MAX, DISKS_MAX, MEMORY_MIB_MAX,
     MEMORY_MIB_MIN, NETWORK_CARDS_MAX, PUBLISH_MAX, REPLICAS_MAX, RULES_MAX, VCPUS_MAX,
-    VOLUMES_PER_VM_MAX, WORD_CHARS_MAX, at_most, invalid, labels, text, word,
+    VOLUMES_PER_VM_MAX, WORD_CHARS_MAX, at_most, labels, text, word,
 };
 use crate::vm::{
     Allow, CardDefinition, ContainerSettings, FirstBoot, OnHostShutdown, Publication,
@@ -91,20 +92,21 @@ pub(crate) fn definition(
 
 fn container(definition: &VmDefinition, image: &Image) -> Checked {
     if definition.container != ContainerSettings::default() && !image.manifest.is_container() {
-        return invalid(format!(
-            "image {} is not a container, so it takes no variables, command, user or folder for a volume: use --user-data",
-            image.name
-        ));
+        return Err(DefinitionRefusal::SettingsNeedContainer {
+            image: image.name.clone(),
+        }
+        .into());
     }
     definition.container.check()
 }
 
 fn vcpus(definition: &VmDefinition) -> Checked {
     if !(1..=VCPUS_MAX).contains(&definition.vcpus) {
-        return invalid(format!(
-            "{} vcpus are not possible: choose 1 to {VCPUS_MAX}",
-            definition.vcpus
-        ));
+        return Err(DefinitionRefusal::VcpusOutOfRange {
+            vcpus: definition.vcpus,
+            max: VCPUS_MAX,
+        }
+        .into());
     }
     Ok(())
 }
@@ -112,9 +114,12 @@ fn vcpus(definition: &VmDefinition) -> Checked {
 fn memory(definition: &VmDefinition) -> Checked {
     let mib = definition.memory.0;
     if !(MEMORY_MIB_MIN..=MEMORY_MIB_MAX).contains(&mib) {
-        return invalid(format!(
-            "{mib} MiB of memory are not possible: choose {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX}"
-        ));
+        return Err(DefinitionRefusal::MemoryOutOfRange {
+            mib,
+            min: MEMORY_MIB_MIN,
+            max: MEMORY_MIB_MAX,
+        }
+        .into());
     }
     Ok(())
 }
@@ -124,9 +129,12 @@ fn disks(definition: &VmDefinition, base_mib: u64) -> Checked {
     at_most("disks", definition.disks.len(), DISKS_MAX)?;
     let mib = definition.disk_mib();
     if !(base_mib..=DISK_MIB_MAX).contains(&mib) {
-        return invalid(format!(
-            "a disk of {mib} MiB is not possible: choose {base_mib} to {DISK_MIB_MAX} MiB"
-        ));
+        return Err(DefinitionRefusal::DiskOutOfRange {
+            mib,
+            min: base_mib,
+            max: DISK_MIB_MAX,
+        }
+        .into());
     }
     Ok(())
 }
@@ -134,16 +142,17 @@ fn disks(definition: &VmDefinition, base_mib: u64) -> Checked {
 fn firmware(definition: &VmDefinition, image: &Image) -> Checked {
     let needs_firmware = definition.chooses_firmware();
     if (needs_firmware || definition.cdrom) && image.manifest.kind() != ImageKind::Disk {
-        return invalid(kernel_has_no_firmware(image));
+        return Err(DefinitionRefusal::KernelHasNoFirmware {
+            image: image.name.clone(),
+        }
+        .into());
     }
     Ok(())
 }
 
 fn host_shutdown(definition: &VmDefinition) -> Checked {
     if definition.ha && definition.on_host_shutdown == OnHostShutdown::Suspend {
-        return invalid(
-            "a VM with --ha leaves a host that shuts down, so it cannot be suspended there: choose one".into(),
-        );
+        return Err(DefinitionRefusal::HaCannotSuspend.into());
     }
     Ok(())
 }
@@ -160,16 +169,9 @@ fn seed_disk(definition: &VmDefinition) -> Checked {
         .iter()
         .any(|card| card.ip.is_some());
     if !definition.first_boot.enabled && (definition.first_boot != without_seed || has_address) {
-        return invalid("without cloud-init, a VM has no user data, keys, files, login or static address: remove them, or add --cloud-init".into());
+        return Err(DefinitionRefusal::NeedsCloudInit.into());
     }
     Ok(())
-}
-
-pub(super) fn kernel_has_no_firmware(image: &Image) -> String {
-    format!(
-        "image {} is a kernel, which boots without firmware or CD",
-        image.name
-    )
 }
 
 pub(super) fn description(text: &str) -> Checked {
@@ -183,9 +185,7 @@ pub(super) fn description(text: &str) -> Checked {
 fn cards(cards: &[CardDefinition]) -> Checked {
     at_most("network cards", cards.len(), NETWORK_CARDS_MAX)?;
     if cards.is_empty() {
-        return invalid(
-            "a VM needs a network card: leave out `network_cards` for the default one".into(),
-        );
+        return Err(DefinitionRefusal::NoNetworkCard.into());
     }
 
     for (index, card) in cards.iter().enumerate() {
@@ -197,12 +197,13 @@ fn cards(cards: &[CardDefinition]) -> Checked {
                 .any(|other| other.lan() == card.lan()),
         ) {
             (Some(name), true) => {
-                return invalid(format!("two cards are in network {name}: remove one"));
+                return Err(DefinitionRefusal::TwoCardsInLan {
+                    network: name.to_string(),
+                }
+                .into());
             }
             (None, true) => {
-                return invalid(
-                    "only one card can be in the network private or user: remove one".into(),
-                );
+                return Err(DefinitionRefusal::TwoMainCards.into());
             }
             (Some(_), false) => lan_card(card)?,
             (None, false) => main_card(card)?,
@@ -213,39 +214,31 @@ fn cards(cards: &[CardDefinition]) -> Checked {
 
 fn lan_card(card: &CardDefinition) -> Checked {
     if card.has_rules() || !card.allow.is_empty() || !card.publish.is_empty() {
-        return invalid(
-            "a card in a LAN has no ports and rules: give them to the card in the private network"
-                .into(),
-        );
+        return Err(DefinitionRefusal::LanCardHasRules.into());
     }
     match (card.ip, card.gateway) {
-        (None, Some(_)) => invalid("a gateway needs a static address: add --ip".into()),
-        (Some(ip), Some(gateway)) if ip.address == gateway => invalid(format!(
-            "{gateway} is both address and gateway: give the address of the LAN's router"
-        )),
+        (None, Some(_)) => Err(DefinitionRefusal::GatewayNeedsAddress.into()),
+        (Some(ip), Some(gateway)) if ip.address == gateway => {
+            Err(DefinitionRefusal::GatewayIsAddress {
+                gateway: gateway.to_string(),
+            }
+            .into())
+        }
         _ => Ok(()),
     }
 }
 
 fn main_card(card: &CardDefinition) -> Checked {
     if card.ip.is_some() || card.gateway.is_some() {
-        return invalid(
-            "only a card in a LAN has addresses of your choice: add --net with the name of a LAN"
-                .into(),
-        );
+        return Err(DefinitionRefusal::AddressNeedsLan.into());
     }
     publish(&card.publish)?;
     at_most("rules", card.allow.len(), RULES_MAX)?;
     if !card.isolate && !card.allow.iter().all(Allow::names_project) {
-        return invalid(
-            "rules have no effect on a VM that all others reach: add --isolate, or remove them"
-                .into(),
-        );
+        return Err(DefinitionRefusal::RulesNeedIsolation.into());
     }
     if card.needs_router() && !card.is_private() {
-        return invalid(
-            "rules, and ports on other nodes, need the private network: add --net private".into(),
-        );
+        return Err(DefinitionRefusal::NeedsPrivateNetwork.into());
     }
     Ok(())
 }
@@ -254,18 +247,21 @@ fn publish(ports: &[Publication]) -> Checked {
     at_most("published ports", ports.len(), PUBLISH_MAX)?;
     for (index, port) in ports.iter().enumerate() {
         if port.port.host_port == 0 || port.port.guest_port == 0 {
-            return invalid(format!(
-                "{port} is not a published port: ports are 1 to 65535"
-            ));
+            return Err(DefinitionRefusal::PortIsZero {
+                port: port.to_string(),
+            }
+            .into());
         }
         if let Some(other) = ports
             .iter()
             .take(index)
             .find(|other| other.collides_with(port))
         {
-            return invalid(format!(
-                "the published ports {other} and {port} cannot both listen on the host"
-            ));
+            return Err(DefinitionRefusal::PortsCollide {
+                other: other.to_string(),
+                port: port.to_string(),
+            }
+            .into());
         }
     }
     Ok(())
@@ -280,9 +276,10 @@ fn config_files(files: &[ConfigFile]) -> Checked {
             .take(index)
             .any(|other| other.source.path == *path)
         {
-            return invalid(format!(
-                "{path} is named twice among the files from documents"
-            ));
+            return Err(DefinitionRefusal::FileNamedTwice {
+                path: path.to_string(),
+            }
+            .into());
         }
     }
     Ok(())
@@ -304,9 +301,12 @@ fn first_boot(seed: &FirstBoot, files: &[ConfigFile]) -> Checked {
         } else {
             "user data, ssh keys and files from documents"
         };
-        return invalid(format!(
-            "{given} are {bytes} bytes; at most {SEED_BYTES_MAX} are allowed"
-        ));
+        return Err(DefinitionRefusal::SeedIsTooLarge {
+            given: given.to_string(),
+            bytes,
+            max: SEED_BYTES_MAX,
+        }
+        .into());
     }
     Ok(())
 }

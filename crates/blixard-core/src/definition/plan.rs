@@ -118,7 +118,7 @@ pub(super) fn new_record(
     check_pin(state, &definition)?;
     state.check_policy(&definition)?;
     if state.vms.contains_key(&id) || state.storage.volumes.contains_key(&DiskId::of_vm(id)) {
-        return limits::invalid(format!("a vm with the id {id} exists already"));
+        return Err(DefinitionRefusal::VmIdTaken { id }.into());
     }
     if state.vm_named(&definition.name).is_some() {
         return Err(Rejection::VmNameTaken(definition.name));

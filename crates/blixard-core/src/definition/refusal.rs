@@ -6,7 +6,7 @@ use crate::cluster::Architecture;
 use crate::document::GuestPath;
 use crate::explanation::Explanation;
 use crate::vm::VmName;
-use crate::{ErrorCode, ImageName};
+use crate::{ErrorCode, ImageName, VmId};
 
 /// The state stores a variant by its position, so a new variant comes last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +58,70 @@ pub(crate) enum DefinitionRefusal {
     CannotBeUpdated {
         vm: VmName,
         advice: String,
+    },
+    PortIsNotPublished {
+        vm: VmName,
+        port: String,
+    },
+    SettingsNeedContainer {
+        image: ImageName,
+    },
+    VcpusOutOfRange {
+        vcpus: u32,
+        max: u32,
+    },
+    MemoryOutOfRange {
+        mib: u64,
+        min: u64,
+        max: u64,
+    },
+    DiskOutOfRange {
+        mib: u64,
+        min: u64,
+        max: u64,
+    },
+    KernelHasNoFirmware {
+        image: ImageName,
+    },
+    HaCannotSuspend,
+    NeedsCloudInit,
+    NoNetworkCard,
+    TwoCardsInLan {
+        network: String,
+    },
+    TwoMainCards,
+    LanCardHasRules,
+    GatewayNeedsAddress,
+    GatewayIsAddress {
+        gateway: String,
+    },
+    AddressNeedsLan,
+    RulesNeedIsolation,
+    NeedsPrivateNetwork,
+    PortIsZero {
+        port: String,
+    },
+    PortsCollide {
+        other: String,
+        port: String,
+    },
+    FileNamedTwice {
+        path: String,
+    },
+    SeedIsTooLarge {
+        given: String,
+        bytes: usize,
+        max: usize,
+    },
+    VmIdTaken {
+        id: VmId,
+    },
+    DiskCannotShrinkInMib {
+        vm: VmName,
+        mib: u64,
+    },
+    WasStarted {
+        vm: VmName,
     },
 }
 
@@ -144,6 +208,97 @@ impl DefinitionRefusal {
                 ErrorCode::Conflict,
                 format!("VM {vm} cannot be updated: {advice}"),
             ),
+            Self::PortIsNotPublished { vm, port } => {
+                Explanation::invalid(format!("vm {vm} does not publish port {port} of its host"))
+                    .with_hint(format!("`blixard vm show {vm}` shows the published ports"))
+            }
+            Self::SettingsNeedContainer { image } => Explanation::invalid(format!(
+                "image {image} is not a container, so it takes no variables, command, user or \
+                     folder for a volume"
+            ))
+            .then("use --user-data"),
+            Self::VcpusOutOfRange { vcpus, max } => {
+                Explanation::invalid(format!("{vcpus} vcpus are not possible"))
+                    .then(format!("choose 1 to {max}"))
+            }
+            Self::MemoryOutOfRange { mib, min, max } => {
+                Explanation::invalid(format!("{mib} MiB of memory are not possible"))
+                    .then(format!("choose {min} to {max}"))
+            }
+            Self::DiskOutOfRange { mib, min, max } => {
+                Explanation::invalid(format!("a disk of {mib} MiB is not possible"))
+                    .then(format!("choose {min} to {max} MiB"))
+            }
+            Self::KernelHasNoFirmware { image } => Explanation::invalid(format!(
+                "image {image} is a kernel, which boots without firmware or CD"
+            ))
+            .with_hint("leave out the firmware and the CD, or choose the image of a disk"),
+            Self::HaCannotSuspend => Explanation::invalid(
+                "a VM with --ha leaves a host that shuts down, so it cannot be suspended there",
+            )
+            .then("choose one"),
+            Self::NeedsCloudInit => Explanation::invalid(
+                "without cloud-init, a VM has no user data, keys, files, login or static address",
+            )
+            .then("remove them, or add --cloud-init"),
+            Self::NoNetworkCard => Explanation::invalid("a VM needs a network card")
+                .then("leave out `network_cards` for the default one"),
+            Self::TwoCardsInLan { network } => {
+                Explanation::invalid(format!("two cards are in network {network}"))
+                    .then("remove one")
+            }
+            Self::TwoMainCards => {
+                Explanation::invalid("only one card can be in the network private or user")
+                    .then("remove one")
+            }
+            Self::LanCardHasRules => Explanation::invalid("a card in a LAN has no ports and rules")
+                .then("give them to the card in the private network"),
+            Self::GatewayNeedsAddress => {
+                Explanation::invalid("a gateway needs a static address").then("add --ip")
+            }
+            Self::GatewayIsAddress { gateway } => {
+                Explanation::invalid(format!("{gateway} is both address and gateway"))
+                    .then("give the address of the LAN's router")
+            }
+            Self::AddressNeedsLan => {
+                Explanation::invalid("only a card in a LAN has addresses of your choice")
+                    .then("add --net with the name of a LAN")
+            }
+            Self::RulesNeedIsolation => {
+                Explanation::invalid("rules have no effect on a VM that all others reach")
+                    .then("add --isolate, or remove them")
+            }
+            Self::NeedsPrivateNetwork => {
+                Explanation::invalid("rules, and ports on other nodes, need the private network")
+                    .then("add --net private")
+            }
+            Self::PortIsZero { port } => Explanation::invalid(format!(
+                "{port} is not a published port: ports are 1 to 65535"
+            ))
+            .with_hint("choose a port from 1 to 65535"),
+            Self::PortsCollide { other, port } => Explanation::invalid(format!(
+                "the published ports {other} and {port} cannot both listen on the host"
+            ))
+            .with_hint("choose another port of the host for one of them"),
+            Self::FileNamedTwice { path } => Explanation::invalid(format!(
+                "{path} is named twice among the files from documents"
+            ))
+            .with_hint("give each file a path of its own"),
+            Self::SeedIsTooLarge { given, bytes, max } => Explanation::invalid(format!(
+                "{given} are {bytes} bytes; at most {max} are allowed"
+            ))
+            .with_hint("shorten the user data, or let the guest download the large parts"),
+            Self::VmIdTaken { id } => {
+                Explanation::malformed(format!("a vm with the id {id} exists already"))
+            }
+            Self::DiskCannotShrinkInMib { vm, mib } => Explanation::invalid(format!(
+                "the disk of vm {vm} has {mib} MiB, and cannot shrink"
+            ))
+            .with_hint("keep the size, or create a new VM"),
+            Self::WasStarted { vm } => Explanation::invalid(format!(
+                "vm {vm} has been started: its CD and its login cannot change"
+            ))
+            .with_hint("create a new VM"),
         }
     }
 }

@@ -3,8 +3,9 @@
 //! Their checks keep the order and the texts of those releases, because the state stores rejections.
 #![allow(deprecated, reason = "this module reads the deprecated forms")]
 
-use super::check::{description, kernel_has_no_firmware};
+use super::check::description;
 use super::plan::{changed_record, new_record, normalize};
+use super::refusal::DefinitionRefusal;
 use crate::image::ImageKind;
 use crate::vm::{Record, Vm, VmChange, VmDefinition, VmName, VmOptions, VmSpec};
 use crate::{Outcome, Rejection, State, UnixMs, VmId, lifecycle, limits, project};
@@ -35,21 +36,24 @@ impl State {
         if (change.firmware.is_some() || change.cdrom.is_some())
             && image.manifest.kind() != ImageKind::Disk
         {
-            return limits::invalid(kernel_has_no_firmware(&image));
+            return Err(DefinitionRefusal::KernelHasNoFirmware {
+                image: image.name.clone(),
+            }
+            .into());
         }
 
         let mut definition = self.definition(before).into_owned();
         let disk_mib = definition.disk_mib();
         if change.disk_mib.is_some_and(|mib| mib < disk_mib) && before.placement.is_some() {
-            return limits::invalid(format!(
-                "the disk of vm {name} has {disk_mib} MiB, and cannot shrink"
-            ));
+            return Err(DefinitionRefusal::DiskCannotShrinkInMib {
+                vm: name.clone(),
+                mib: disk_mib,
+            }
+            .into());
         }
         change.edit(&mut definition)?;
         if (change.cdrom.is_some() || change.login.is_some()) && before.has_been_started() {
-            return limits::invalid(format!(
-                "vm {name} has been started: its CD and its login cannot change"
-            ));
+            return Err(DefinitionRefusal::WasStarted { vm: name.clone() }.into());
         }
         limits::labels(&definition.labels)?;
         description(&definition.description)?;

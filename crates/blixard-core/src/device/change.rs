@@ -28,10 +28,7 @@ impl DeviceDefinition {
     pub fn check(&self) -> Checked {
         let is_usb = self.usb.is_some() || self.serial.is_some() || self.port.is_some();
         if is_usb == self.pci.is_some() {
-            return limits::invalid(
-                "a device is either on PCI or on USB: give pci, or some of usb, serial and port"
-                    .to_owned(),
-            );
+            return Err(DeviceRefusal::NeitherPciNorUsb.into());
         }
         match &self.serial {
             Some(serial) => limits::word("the serial number", serial, SERIAL_CHARS_MAX),

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::refusal::DeviceRefusal;
 use crate::names::name_struct;
 use crate::{DeviceName, NodeId, limits};
 
@@ -97,9 +98,10 @@ impl UsbPort {
         {
             return Ok(());
         }
-        limits::invalid(format!(
-            "no USB port is named {self}, because their numbers never begin with 0: copy it from `blixard device list --host HOST`"
-        ))
+        Err(DeviceRefusal::PortBeginsWithZero {
+            port: self.to_string(),
+        }
+        .into())
     }
 }
 

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::explanation::Explanation;
 use crate::vm::VmName;
-use crate::{DeviceName, ErrorCode, NodeId};
+use crate::{DeviceName, ErrorCode, NodeId, text};
 
 /// The state stores a variant by its position, so a new variant comes last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +25,10 @@ pub(crate) enum DeviceRefusal {
         vm: VmName,
         device: DeviceName,
     },
+    NeitherPciNorUsb,
+    PortBeginsWithZero {
+        port: String,
+    },
 }
 
 impl DeviceRefusal {
@@ -36,7 +40,7 @@ impl DeviceRefusal {
                 node,
             } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("{device} is {other} on node {node}"),
+                text!("{device} is {other} on {node}", node),
             )
             .then("choose another name"),
             Self::HasAnotherName { device } => Explanation::new(
@@ -53,6 +57,12 @@ impl DeviceRefusal {
                 Explanation::new(ErrorCode::InUse, format!("VM {vm} has device {device}"))
                     .then(format!("first `blixard vm set {vm} --unset device`"))
             }
+            Self::NeitherPciNorUsb => Explanation::invalid("a device is either on PCI or on USB")
+                .then("give pci, or some of usb, serial and port"),
+            Self::PortBeginsWithZero { port } => Explanation::invalid(format!(
+                "no USB port is named {port}, because their numbers never begin with 0"
+            ))
+            .then("copy it from `blixard device list --host HOST`"),
         }
     }
 }

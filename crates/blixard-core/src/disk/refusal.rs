@@ -16,6 +16,7 @@ pub(crate) enum DiskRefusal {
     IsBeingChanged { group: GroupName },
     IsMissing { group: GroupName },
     NotFound { disk: DiskId },
+    IdTaken { disk: DiskId },
 }
 
 impl DiskRefusal {
@@ -44,6 +45,9 @@ impl DiskRefusal {
                 format!("no VM or detached volume has the id {disk}"),
             )
             .with_hint("`blixard volume list` shows the volumes"),
+            Self::IdTaken { disk } => {
+                Explanation::malformed(format!("a disk with the id {disk} exists already"))
+            }
         }
     }
 }

@@ -3,60 +3,57 @@
 use std::fmt;
 
 use super::record::{EventKind, VmRequest};
+use crate::disk::{StorageEvent, StorageEventKind};
+use crate::lease::{AvailabilityEvent, AvailabilityEventKind};
 use crate::limits::listed;
-use crate::{NodeId, cluster};
+use crate::migration::{MigrationEvent, MigrationEventKind};
+use crate::vm::VmName;
+use crate::{Text, cluster, text};
 
-impl fmt::Display for EventKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl EventKind {
+    /// Returns the sentence that describes the event.
+    #[doc(hidden)]
+    pub fn text(&self) -> Text {
         match self {
-            Self::Founded { node } => write!(f, "node {node} founded the cluster"),
-            Self::NodeJoined { node } => write!(f, "node {node} was let in"),
+            Self::Founded { node } => text!("{node} founded the cluster", node),
+            Self::NodeJoined { node } => text!("{node} was let in", node),
             Self::NodeRemoved { node, force: false } => {
-                write!(f, "node {node} left, or was removed")
+                text!("{node} left, or was removed", node)
             }
             Self::NodeRemoved { node, force: true } => {
-                write!(f, "node {node} was removed by force")
+                text!("{node} was removed by force", node)
             }
-            Self::NodeStarted { node } => write!(f, "node {node} started and has caught up"),
-            Self::NodeLost { node } => write!(f, "node {node} does not answer the leader"),
-            Self::NodeBack { node } => write!(f, "node {node} answers the leader again"),
+            Self::NodeStarted { node } => text!("{node} started and has caught up", node),
+            Self::NodeLost { node } => text!("{node} does not answer the leader", node),
+            Self::NodeBack { node } => text!("{node} answers the leader again", node),
             Self::LeaderChanged { node, term } => {
-                write!(
-                    f,
-                    "node {node} leads since term {}",
-                    cluster::elections(*term)
-                )
+                let term = cluster::elections(*term);
+                text!("{node} leads since term {term}", node)
             }
             Self::VotersChanged { voters } => {
-                let nodes: Vec<String> = voters.iter().map(NodeId::to_string).collect();
-                let (noun, verb) = if voters.len() == 1 {
-                    ("node", "votes")
-                } else {
-                    ("nodes", "vote")
-                };
-                write!(f, "{noun} {} {verb}", nodes.join(", "))
+                let verb = if voters.len() == 1 { "votes" } else { "vote" };
+                let voters = Text::of_nodes(voters.iter().copied(), ", ");
+                text!("{voters} {verb}", voters)
             }
             Self::SettingsChanged { settings } => {
-                write!(
-                    f,
-                    "voters: {}, copies of each image: {}",
-                    settings.voters, settings.copies
-                )
+                let voters = settings.voters;
+                let copies = settings.copies;
+                text!("voters: {voters}, copies of each image: {copies}")
             }
-            Self::TokenMade { token } => write!(f, "join token {token} was made"),
-            Self::TokenRevoked { token } => write!(f, "join token {token} was revoked"),
-            Self::ClientGranted { name, role } => write!(f, "client {name} has the role {role}"),
+            Self::TokenMade { token } => text!("join token {token} was made"),
+            Self::TokenRevoked { token } => text!("join token {token} was revoked"),
+            Self::ClientGranted { name, role } => text!("client {name} has the role {role}"),
             Self::ClientRevoked { name } => {
-                write!(f, "client {name} may not use the cluster any more")
+                text!("client {name} may not use the cluster any more")
             }
-            Self::ImageAdded { image, node } => write!(f, "image {image} was added on node {node}"),
-            Self::ImageWanted { image, node } => write!(f, "node {node} is to fetch image {image}"),
-            Self::ImageFetched { image, node } => write!(f, "node {node} has all of image {image}"),
+            Self::ImageAdded { image, node } => text!("image {image} was added on {node}", node),
+            Self::ImageWanted { image, node } => text!("{node} is to fetch image {image}", node),
+            Self::ImageFetched { image, node } => text!("{node} has all of image {image}", node),
             Self::ImageDropped { image, node } => {
-                write!(f, "node {node} has image {image} no more")
+                text!("{node} has image {image} no more", node)
             }
-            Self::ImageRemoved { image } => write!(f, "image {image} is gone from the catalog"),
-            Self::VmCreated { vm } => write!(f, "vm {vm} was created"),
+            Self::ImageRemoved { image } => text!("image {image} is gone from the catalog"),
+            Self::VmCreated { vm } => text!("vm {vm} was created"),
             Self::VmOrdered { vm, order } => {
                 let order = match order {
                     VmRequest::Start => "start",
@@ -64,25 +61,25 @@ impl fmt::Display for EventKind {
                     VmRequest::Restart => "restart",
                     VmRequest::Delete => "be deleted",
                 };
-                write!(f, "vm {vm} is to {order}")
+                text!("vm {vm} is to {order}")
             }
-            Self::VmPlaced { vm, node } => write!(f, "vm {vm} was given to node {node}"),
+            Self::VmPlaced { vm, node } => text!("vm {vm} was given to {node}", node),
             Self::VmStarted {
                 vm,
                 node,
                 restarts: 0,
-            } => write!(f, "vm {vm} runs on node {node}"),
+            } => text!("vm {vm} runs on {node}", node),
             Self::VmStarted { vm, node, restarts } => {
-                write!(
-                    f,
-                    "vm {vm} runs again on node {node}: restart {restarts} of this run"
+                text!(
+                    "vm {vm} runs again on {node}: restart {restarts} of this run",
+                    node
                 )
             }
             Self::VmStopped { vm, node, reason } if reason.is_empty() => {
-                write!(f, "vm {vm} is off on node {node}")
+                text!("vm {vm} is off on {node}", node)
             }
             Self::VmStopped { vm, node, reason } => {
-                write!(f, "vm {vm} has stopped on node {node}: {reason}")
+                text!("vm {vm} has stopped on {node}: {reason}", node)
             }
             Self::VmFailed {
                 vm,
@@ -95,13 +92,13 @@ impl fmt::Display for EventKind {
                 } else {
                     ""
                 };
-                write!(f, "vm {vm} has failed on node {node}: {reason}{next}")
+                text!("vm {vm} has failed on {node}: {reason}{next}", node)
             }
             Self::VmAdopted { vm, node } => {
-                write!(f, "vm {vm} ran on while node {node} was restarted")
+                text!("vm {vm} ran on while {node} was restarted", node)
             }
-            Self::VmLost { vm, node } => write!(f, "vm {vm} lost its disk with node {node}"),
-            Self::VmDeleted { vm } => write!(f, "vm {vm} and its files are gone"),
+            Self::VmLost { vm, node } => text!("vm {vm} lost its disk with {node}", node),
+            Self::VmDeleted { vm } => text!("vm {vm} and its files are gone"),
             Self::ImageFailing {
                 image,
                 node,
@@ -113,67 +110,58 @@ impl fmt::Display for EventKind {
                 } else {
                     " (it is not tried again by itself)"
                 };
-                write!(
-                    f,
-                    "node {node} could not fetch image {image}: {reason}{next}"
-                )
+                text!("{node} could not fetch image {image}: {reason}{next}", node)
             }
             Self::Recovered { node, lost } => {
-                write!(
-                    f,
-                    "the cluster had lost its majority, and went on with node {node} and without {}",
-                    listed(lost.iter())
+                // The lost nodes are no members any more, so they have no names.
+                let lost = listed(lost.iter());
+                text!(
+                    "the cluster had lost its majority, and went on with {node} and without {lost}",
+                    node
                 )
             }
             Self::PathChanged {
                 node,
                 to,
-                is_direct: true,
+                is_direct,
             } => {
-                write!(f, "nodes {node} and {to} reach each other directly")
-            }
-            Self::PathChanged {
-                node,
-                to,
-                is_direct: false,
-            } => {
-                write!(
-                    f,
-                    "nodes {node} and {to} reach each other through a relay or other nodes alone"
-                )
+                let both = Text::of_nodes([*node, *to], " and ");
+                let path = if *is_direct {
+                    "directly"
+                } else {
+                    "through a relay or other nodes alone"
+                };
+                text!("{both} reach each other {path}", both)
             }
             Self::LevelRaised { level } => {
-                write!(
-                    f,
-                    "the feature level rose to {level}: nodes need Blixard {} or newer",
-                    level.first_release()
-                )
+                let release = level.first_release();
+                text!("the feature level rose to {level}: nodes need Blixard {release} or newer")
             }
-            Self::VmChanged { vm, properties } => write!(f, "vm {vm} was changed: {properties}"),
-            Self::VmRenamed { vm, from } => write!(f, "vm {from} was renamed to {vm}"),
-            Self::RecipientAdded { name } => write!(f, "recipient {name} gets notifications"),
+            Self::VmChanged { vm, properties } => text!("vm {vm} was changed: {properties}"),
+            Self::VmRenamed { vm, from } => text!("vm {from} was renamed to {vm}"),
+            Self::RecipientAdded { name } => text!("recipient {name} gets notifications"),
             Self::RecipientRemoved { name } => {
-                write!(f, "recipient {name} no longer gets notifications")
+                text!("recipient {name} no longer gets notifications")
             }
-            Self::LoginsRotated => write!(f, "the secret for logins to guests was replaced"),
-            Self::Storage(event) => event.fmt(f),
-            Self::Availability(event) => event.fmt(f),
-            Self::Move(event) => event.fmt(f),
-            Self::TargetAdded { name } => write!(f, "target {name} takes backups"),
-            Self::TargetRemoved { name } => write!(f, "target {name} no longer takes backups"),
+            Self::LoginsRotated => text!("the secret for logins to guests was replaced"),
+            Self::Storage(event) => storage_text(event),
+            Self::Availability(event) => availability_text(event),
+            Self::Move(event) => migration_text(event),
+            Self::TargetAdded { name } => text!("target {name} takes backups"),
+            Self::TargetRemoved { name } => text!("target {name} no longer takes backups"),
             Self::JobEnded {
                 vm,
                 task,
                 failure: None,
                 ..
-            } => write!(f, "vm {vm}: the {task} is complete"),
+            } => text!("vm {vm}: the {task} is complete"),
             Self::JobEnded {
                 vm,
                 task,
                 failure: Some(reason),
                 ..
             } => {
-                write!(f, "vm {vm}: the {task} has failed: {reason}")
+                text!("vm {vm}: the {task} has failed: {reason}")
             }
             Self::BackupsPruned {
                 vm,
@@ -183,13 +171,11 @@ impl fmt::Display for EventKind {
                 ..
             } => {
                 let noun = if *deleted == 1 { "backup" } else { "backups" };
-                write!(
-                    f,
-                    "vm {vm}: its retention has deleted {deleted} {noun} on {target}"
-                )?;
+                let pruned =
+                    format!("vm {vm}: its retention has deleted {deleted} {noun} on {target}");
                 match failure {
-                    Some(reason) => write!(f, ", and has failed: {reason}"),
-                    None => Ok(()),
+                    Some(reason) => text!("{pruned}, and has failed: {reason}"),
+                    None => pruned.into(),
                 }
             }
             Self::ImageAhead {
@@ -197,11 +183,157 @@ impl fmt::Display for EventKind {
                 node,
                 reason,
             } => {
-                write!(
-                    f,
-                    "node {node} is to fetch image {image} ahead of need: {reason}"
+                text!(
+                    "{node} is to fetch image {image} ahead of need: {reason}",
+                    node
                 )
             }
         }
+    }
+}
+
+fn storage_text(event: &StorageEvent) -> Text {
+    let of = &event.of;
+    // Only the events of a volume as a whole have no node, and their sentences mention none.
+    let node = Text::of_nodes(event.node, "");
+    match event.what {
+        StorageEventKind::VolumeCreated => text!("{of} was created"),
+        StorageEventKind::VolumeChanged => text!("{of} was changed"),
+        StorageEventKind::VolumeDeleted => text!("{of} was deleted"),
+        StorageEventKind::VolumeMoved => text!("{of} has moved to {node}", node),
+        StorageEventKind::ReplicaWhole => text!("{node} has a whole replica of {of}", node),
+        StorageEventKind::ReplicaBehind => {
+            text!("the replica of {of} on {node} has fallen behind", node)
+        }
+        StorageEventKind::ReplicaCaughtUp => {
+            text!("the replica of {of} on {node} has caught up", node)
+        }
+        StorageEventKind::LeftTrash(at) => {
+            let time = at.time_of_day();
+            text!(
+                "{of} is back from the trash of {node}, with its content of {time}",
+                node
+            )
+        }
+        StorageEventKind::PoolFailed => {
+            text!("the pool of {of} on {node} is unavailable", node)
+        }
+        StorageEventKind::PoolReturned => {
+            text!("the pool of {of} on {node} works again", node)
+        }
+        StorageEventKind::FailedOver(at) => {
+            let time = at.time_of_day();
+            text!("{of} continues on {node}, from its point of {time}", node)
+        }
+    }
+}
+
+fn availability_text(event: &AvailabilityEvent) -> Text {
+    use AvailabilityEventKind::*;
+
+    let node = event.node;
+    let vm = event.vm.as_ref().map_or("", VmName::as_str);
+    match &event.what {
+        Fenced => text!("{node} is fenced: its lease has ended", node),
+        Unfenced => text!("{node} has its lease again", node),
+        Protected => text!("HA of VM {vm} is active on {node}", node),
+        Unprotected => text!("HA of VM {vm} is no longer active"),
+        Restarted {
+            from,
+            point_at: None,
+        } => {
+            text!(
+                "VM {vm} restarts on {node}, after the loss of {from}",
+                node,
+                from
+            )
+        }
+        Restarted {
+            from,
+            point_at: Some(at),
+        } => {
+            let time = at.time_of_day();
+            text!(
+                "VM {vm} restarts on {node} from its point of {time}, after the loss of {from}",
+                node,
+                from
+            )
+        }
+        LeftPool { from, point_at } => {
+            let point = match point_at {
+                Some(at) => format!(" from its point of {}", at.time_of_day()),
+                None => String::new(),
+            };
+            text!(
+                "VM {vm} restarts on {node}{point}, after the failure of its pool on {from}",
+                node,
+                from
+            )
+        }
+        Stranded(reason) => text!("VM {vm} cannot fail over from {node}: {reason}", node),
+        Salvaged(name) => text!(
+            "snapshot {name} of VM {vm} has its last writes on {node}",
+            node
+        ),
+        NotSalvaged(reason) => {
+            text!(
+                "{node} has made no snapshot of the last writes of VM {vm}: {reason}",
+                node
+            )
+        }
+    }
+}
+
+fn migration_text(event: &MigrationEvent) -> Text {
+    let node = event.node;
+    let vm = event.vm.as_ref().map_or("", VmName::as_str);
+    match &event.what {
+        MigrationEventKind::Began(to, true) => {
+            text!("VM {vm} moves live from {node} to {to}", node, to)
+        }
+        MigrationEventKind::Began(to, false) => {
+            text!("VM {vm} moves from {node} to {to}", node, to)
+        }
+        MigrationEventKind::Moved(from, pause_ms) => {
+            let pause = match pause_ms {
+                Some(ms) => format!(", with a pause of {ms} ms"),
+                None => String::new(),
+            };
+            text!("VM {vm} has moved from {from} to {node}{pause}", from, node)
+        }
+        MigrationEventKind::Cancelled(reason) => {
+            text!("VM {vm} stays on {node}: {reason}", node)
+        }
+        MigrationEventKind::Suspending => text!("VM {vm} is to be suspended"),
+        MigrationEventKind::NotSuspended(reason) => {
+            text!("VM {vm} could not be suspended: {reason}")
+        }
+        MigrationEventKind::Cordoned => text!("{node} gets no more VMs", node),
+        MigrationEventKind::Draining => text!("{node} is being drained", node),
+        MigrationEventKind::Uncordoned => text!("{node} gets VMs again", node),
+    }
+}
+
+impl fmt::Display for EventKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.text().fmt(f)
+    }
+}
+
+impl fmt::Display for StorageEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        storage_text(self).fmt(f)
+    }
+}
+
+impl fmt::Display for AvailabilityEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        availability_text(self).fmt(f)
+    }
+}
+
+impl fmt::Display for MigrationEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        migration_text(self).fmt(f)
     }
 }

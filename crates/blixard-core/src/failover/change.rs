@@ -18,7 +18,7 @@ fn check_length(length_ms: u64) -> Checked {
     if length_ms <= LEASE_MS_MAX {
         Ok(())
     } else {
-        limits::invalid(format!("a lease of {length_ms} ms is too long"))
+        Err(FailoverRefusal::LeaseIsTooLong { length_ms }.into())
     }
 }
 

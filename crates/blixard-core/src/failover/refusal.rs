@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::disk::GroupName;
 use crate::explanation::Explanation;
 use crate::vm::VmName;
-use crate::{ErrorCode, NodeId};
+use crate::{ErrorCode, NodeId, text};
 
 /// The state stores a variant by its position, so a new variant comes last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,6 +15,7 @@ pub(crate) enum FailoverRefusal {
     VmHasLease { vm: VmName },
     NodeHasLease { node: NodeId, vms: String },
     NodeChanged { group: GroupName },
+    LeaseIsTooLong { length_ms: u64 },
 }
 
 impl FailoverRefusal {
@@ -32,7 +33,7 @@ impl FailoverRefusal {
             .then("wait"),
             Self::NodeHasLease { node, vms } => Explanation::new(
                 ErrorCode::InUse,
-                format!("node {node} still has a lease for the protected VMs {vms}"),
+                text!("{node} still has a lease for the protected VMs {vms}", node),
             )
             .then("turn its host off and wait for their failover, or stop them"),
             Self::NodeChanged { group } => Explanation::new(
@@ -40,6 +41,9 @@ impl FailoverRefusal {
                 format!("{group} has changed its node meanwhile"),
             )
             .with_hint("repeat the command"),
+            Self::LeaseIsTooLong { length_ms } => {
+                Explanation::malformed(format!("a lease of {length_ms} ms is too long"))
+            }
         }
     }
 }

@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::record::Image;
+use super::refusal::ImageRefusal;
 use crate::Rejection;
 use crate::limits::{self, BOOT_BYTES_MAX, BOOT_RANGES_MAX};
 
@@ -62,13 +63,13 @@ impl BootRecord {
 /// Rejects a record that cannot belong to this image.
 pub(crate) fn check(record: &BootRecord, image: &Image) -> Result<(), Rejection> {
     let Some(disk) = image.manifest.disk() else {
-        return limits::invalid(format!(
-            "image {} has no disk that a boot could have read",
-            image.name
-        ));
+        return Err(ImageRefusal::BootWithoutDisk {
+            image: image.name.clone(),
+        }
+        .into());
     };
     if record.ranges.is_empty() {
-        return limits::invalid("a boot that read nothing is no record".into());
+        return Err(ImageRefusal::EmptyBoot.into());
     }
     limits::at_most(
         "ranges that a boot read",
@@ -80,18 +81,21 @@ pub(crate) fn check(record: &BootRecord, image: &Image) -> Result<(), Rejection>
     let mut last_end = 0;
     for ByteRange { start, end } in sorted {
         if start < last_end || start >= end || end > disk.part.bytes {
-            return limits::invalid(format!(
-                "a boot cannot have read bytes {start} to {end} of a disk of {} bytes, or was said to twice",
-                disk.part.bytes
-            ));
+            return Err(ImageRefusal::BootRangeIsWrong {
+                start,
+                end,
+                disk_bytes: disk.part.bytes,
+            }
+            .into());
         }
         last_end = end;
     }
     if record.bytes() > BOOT_BYTES_MAX {
-        return limits::invalid(format!(
-            "a boot that read {} bytes is not recorded; at most {BOOT_BYTES_MAX} are",
-            record.bytes()
-        ));
+        return Err(ImageRefusal::BootIsTooLarge {
+            bytes: record.bytes(),
+            max: BOOT_BYTES_MAX,
+        }
+        .into());
     }
     Ok(())
 }

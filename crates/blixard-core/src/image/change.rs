@@ -153,7 +153,10 @@ pub(crate) fn add_image(state: &mut State, image: &Image, at: UnixMs) -> Outcome
 fn check_new_image(state: &State, image: &Image) -> Checked {
     limits::image(image)?;
     if image.holders.is_empty() {
-        return limits::invalid(format!("no node holds image {}", image.name));
+        return Err(ImageRefusal::NoHolder {
+            image: image.name.clone(),
+        }
+        .into());
     }
     if let Some(node) = image
         .holders
@@ -217,7 +220,7 @@ pub(crate) fn prefetch(
         return Ok(Answer::Done);
     }
     if !member.shares_images {
-        return limits::invalid(format!("node {node} shares no images"));
+        return Err(ImageRefusal::NodeSharesNoImages { node }.into());
     }
     limits::prefetch_reason(reason)?;
     let in_progress = prefetches_in_progress(state);
@@ -275,7 +278,7 @@ pub(crate) fn want_copy(state: &mut State, id: ImageId, node: NodeId) -> Outcome
         return Ok(Answer::Done);
     }
     if !member.shares_images {
-        return limits::invalid(format!("node {node} shares no images"));
+        return Err(ImageRefusal::NodeSharesNoImages { node }.into());
     }
     image.wanted.insert(node);
     state.forget_prefetch(id, node);

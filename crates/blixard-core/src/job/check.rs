@@ -1,9 +1,7 @@
 //! Checks that a VM can take a job.
 
 use super::refusal::JobRefusal;
-use crate::limits::{
-    self, Checked, JOBS_PER_VM_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VM_MAX, check_limit,
-};
+use crate::limits::{Checked, JOBS_PER_VM_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VM_MAX, check_limit};
 use crate::point::{Job, JobKind, RestoreSource, VmPoints};
 use crate::vm::{Vm, VmRefusal};
 use crate::{DiskId, Rejection, State};
@@ -35,13 +33,14 @@ impl State {
         let points = self.points_of(vm.id);
         self.check_takes_job(vm)?;
         if job.image.is_some() {
-            return limits::invalid("only its node names the image of a job".to_owned());
+            return Err(JobRefusal::NamesImage.into());
         }
         if points.jobs.iter().any(|known| known.id == job.id) || points.has_snapshot(job.id) {
-            return limits::invalid(format!(
-                "VM {name} has a job or snapshot with the id {} already",
-                job.id
-            ));
+            return Err(JobRefusal::IdTaken {
+                vm: name.clone(),
+                id: job.id,
+            }
+            .into());
         }
         if let Some(target) = job.task.target() {
             // Only an admin deletes a backup, also on a target that the project has lost.
@@ -104,7 +103,7 @@ impl State {
                     RestoreSource::Snapshot(of, point) if *of == vm.id => {
                         self.check_volumes_of_point(vm, &self.snapshot(vm, *point)?.point.volumes)
                     }
-                    _ => limits::invalid("only a new VM can get the disk of another VM".to_owned()),
+                    _ => Err(JobRefusal::CloneIntoExistingVm.into()),
                 }
             }
         }

@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ErrorCode;
 use crate::explanation::Explanation;
 use crate::point::SnapshotName;
 use crate::vm::VmName;
+use crate::{ErrorCode, PointId};
 
 /// The state stores a variant by its position, so a new variant comes last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +18,9 @@ pub(crate) enum JobRefusal {
     InUse,
     BackupInProgress { vm: VmName },
     SnapshotLimitReached { vm: VmName, limit: usize },
+    NamesImage,
+    IdTaken { vm: VmName, id: PointId },
+    CloneIntoExistingVm,
 }
 
 impl JobRefusal {
@@ -58,6 +61,14 @@ impl JobRefusal {
                 format!("VM {vm} has {limit} snapshots, the limit"),
             )
             .then("delete one"),
+            Self::NamesImage => Explanation::malformed("only its node names the image of a job"),
+            Self::IdTaken { vm, id } => Explanation::malformed(format!(
+                "VM {vm} has a job or snapshot with the id {id} already"
+            )),
+            Self::CloneIntoExistingVm => {
+                Explanation::invalid("only a new VM can get the disk of another VM")
+                    .with_hint("`blixard vm clone` creates a VM from another one")
+            }
         }
     }
 }

@@ -13,7 +13,6 @@
 //! the node never launches. Once the node has reported that run, the earlier guest has ended, and the VM moves.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -252,58 +251,6 @@ impl AvailabilityEvent {
             AvailabilityEventKind::Stranded(_) => "failover blocked",
             AvailabilityEventKind::Salvaged(_) => "last writes saved",
             AvailabilityEventKind::NotSalvaged(_) => "last writes left",
-        }
-    }
-}
-
-impl fmt::Display for AvailabilityEvent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        use AvailabilityEventKind::*;
-
-        let node = self.node;
-        let vm = self.vm.as_ref().map_or("", VmName::as_str);
-        match &self.what {
-            Fenced => write!(f, "node {node} is fenced: its lease has ended"),
-            Unfenced => write!(f, "node {node} has its lease again"),
-            Protected => write!(f, "HA of VM {vm} is active on node {node}"),
-            Unprotected => write!(f, "HA of VM {vm} is no longer active"),
-            Restarted {
-                from,
-                point_at: None,
-            } => {
-                write!(
-                    f,
-                    "VM {vm} restarts on node {node}, after the loss of node {from}"
-                )
-            }
-            Restarted {
-                from,
-                point_at: Some(at),
-            } => {
-                let time = at.time_of_day();
-                write!(
-                    f,
-                    "VM {vm} restarts on node {node} from its point of {time}, after the loss of node {from}"
-                )
-            }
-            LeftPool { from, point_at } => {
-                write!(f, "VM {vm} restarts on node {node}")?;
-                if let Some(at) = point_at {
-                    write!(f, " from its point of {}", at.time_of_day())?;
-                }
-                write!(f, ", after the failure of its pool on node {from}")
-            }
-            Stranded(reason) => write!(f, "VM {vm} cannot fail over from node {node}: {reason}"),
-            Salvaged(name) => write!(
-                f,
-                "snapshot {name} of VM {vm} has its last writes on node {node}"
-            ),
-            NotSalvaged(reason) => {
-                write!(
-                    f,
-                    "node {node} has made no snapshot of the last writes of VM {vm}: {reason}"
-                )
-            }
         }
     }
 }

@@ -154,10 +154,12 @@ pub(crate) fn report_vm(
     if observed.run > vm.desired.run {
         let reported = observed.run;
         let desired = vm.desired.run;
-        return limits::invalid(format!(
-            "run {reported} of vm {} was reported, and run {desired} is the last",
-            vm.name
-        ));
+        return Err(VmRefusal::UnknownRun {
+            reported,
+            vm: vm.name.clone(),
+            desired,
+        }
+        .into());
     }
     if vm
         .observed

@@ -1,7 +1,8 @@
 //! Deletes a VM. Its record stays until its node has moved the files to the trash.
 
+use crate::vm::VmRefusal;
 use crate::vm::{self, Power};
-use crate::{Answer, DiskId, NodeId, Outcome, Rejection, Revision, State, VmId, limits};
+use crate::{Answer, DiskId, NodeId, Outcome, Rejection, Revision, State, VmId};
 
 impl State {
     /// Checks that a VM may be deleted, and that it has the expected revision.
@@ -73,7 +74,10 @@ pub(crate) fn delete_vm(state: &mut State, id: VmId, expected: Option<Revision>)
 pub(crate) fn forget_vm(state: &mut State, id: VmId, node: NodeId, epoch: u64) -> Outcome {
     let vm = vm::vm_placed(state, id, node, epoch)?;
     if !vm.desired.deleting {
-        return limits::invalid(format!("vm {} is not being deleted", vm.name));
+        return Err(VmRefusal::NotBeingDeleted {
+            vm: vm.name.clone(),
+        }
+        .into());
     }
     remove_deleted_vm(state, id);
     Ok(Answer::Done)

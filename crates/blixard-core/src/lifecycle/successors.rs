@@ -3,8 +3,9 @@
 //! Such an update deletes the VM. The command that removes the VM from the state also creates its successor, which has
 //! another id and the same name, address, node and volumes. Until then, the old VM holds all that its successor needs.
 
+use crate::disk::DiskRefusal;
 use crate::disk::Update;
-use crate::limits::{self, Checked};
+use crate::limits::Checked;
 use crate::vm::Record;
 use crate::{DiskId, NodeId, State, VmId};
 
@@ -43,7 +44,7 @@ impl State {
 pub(crate) fn check_successor(state: &State, successor: VmId) -> Checked {
     let disk = DiskId::of_vm(successor);
     if state.owner_of(disk).is_some() || state.storage.replicas.contains_key(&disk) {
-        return limits::invalid(format!("a disk with the id {disk} exists already"));
+        return Err(DiskRefusal::IdTaken { disk }.into());
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Rises of the feature level, and the commands and nodes that a level allows.
 
+use super::refusal::MemberRefusal;
 use crate::cluster::{FeatureLevel, Node};
 use crate::{Answer, Change, Outcome, Rejection, State, disk};
 
@@ -24,9 +25,7 @@ impl State {
         if needed <= level || is_rise && self.plan_level() == Some(needed) {
             return Ok(());
         }
-        Err(Rejection::NotAllowed(format!(
-            "this needs feature level {needed}, and the cluster has level {level}: see `blixard cluster upgrade`"
-        )))
+        Err(MemberRefusal::NeedsLevel { needed, level }.into())
     }
 }
 
@@ -35,13 +34,13 @@ pub(super) fn check_version(state: &State, node: &Node) -> Result<(), Rejection>
     if state.level.is_readable_by(&node.version) {
         return Ok(());
     }
-    Err(Rejection::NotAllowed(format!(
-        "node {} runs Blixard {}, and the cluster has feature level {}: install Blixard {} or newer",
-        node.id,
-        node.version,
-        state.level,
-        state.level.first_release()
-    )))
+    Err(MemberRefusal::ReleaseIsTooOld {
+        node: node.id,
+        version: node.version.to_string(),
+        level: state.level,
+        release: state.level.first_release().to_string(),
+    }
+    .into())
 }
 
 pub(crate) fn raise_level(state: &mut State, level: FeatureLevel) -> Outcome {

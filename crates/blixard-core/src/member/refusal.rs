@@ -2,15 +2,35 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::FeatureLevel;
 use crate::explanation::Explanation;
-use crate::{ErrorCode, NodeId};
+use crate::{ErrorCode, NodeId, text};
 
 /// The state stores a variant by its position, so a new variant comes last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum MemberRefusal {
-    LabelIsConfigured { key: String, node: NodeId },
-    InUse { node: NodeId, volumes: String },
+    LabelIsConfigured {
+        key: String,
+        node: NodeId,
+    },
+    InUse {
+        node: NodeId,
+        volumes: String,
+    },
+    NeedsLevel {
+        needed: FeatureLevel,
+        level: FeatureLevel,
+    },
+    ReleaseIsTooOld {
+        node: NodeId,
+        version: String,
+        level: FeatureLevel,
+        release: String,
+    },
+    SurvivorIsLost {
+        node: NodeId,
+    },
 }
 
 impl MemberRefusal {
@@ -18,16 +38,37 @@ impl MemberRefusal {
         match self {
             Self::LabelIsConfigured { key, node } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("the label {key} is in the configuration of node {node}"),
+                text!("the label {key} is in the configuration of {node}", node),
             )
             .then("remove it there, and restart the node"),
             Self::InUse { node, volumes } => Explanation::new(
                 ErrorCode::InUse,
-                format!("node {node} has the volumes {volumes}"),
+                text!("{node} has the volumes {volumes}", node),
             )
-            .then(format!(
-                "run `blixard host drain {node}`, delete them, or add --force"
+            .then(text!(
+                "run `blixard host drain {node:#}`, delete them, or add --force",
+                node
             )),
+            Self::NeedsLevel { needed, level } => Explanation::not_allowed(format!(
+                "this needs feature level {needed}, and the cluster has level {level}"
+            ))
+            .with_code(ErrorCode::NeedsUpgrade)
+            .then("see `blixard cluster upgrade`"),
+            Self::ReleaseIsTooOld {
+                node,
+                version,
+                level,
+                release,
+            } => Explanation::not_allowed(text!(
+                "{node} runs Blixard {version}, and the cluster has feature level {level}",
+                node
+            ))
+            .with_code(ErrorCode::NeedsUpgrade)
+            .then(format!("install Blixard {release} or newer")),
+            Self::SurvivorIsLost { node } => {
+                Explanation::invalid(text!("{node} goes on, and cannot be lost", node))
+                    .with_hint("name only the hosts that are gone for good")
+            }
         }
     }
 }

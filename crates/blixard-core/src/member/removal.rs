@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::refusal::MemberRefusal;
 use crate::cluster::{FeatureLevel, LogPosition};
-use crate::limits::{self, RECOVERIES_MAX, REMOVED_MAX, listed};
+use crate::limits::{RECOVERIES_MAX, REMOVED_MAX, listed};
 use crate::vm::Power;
 use crate::{Answer, DiskId, ImageId, NodeId, Outcome, Rejection, State, migration, replica};
 
@@ -53,7 +53,7 @@ pub(crate) fn recover(
     after: LogPosition,
 ) -> Outcome {
     if lost.contains(&node) {
-        return limits::invalid(format!("node {node} goes on, and cannot be lost"));
+        return Err(MemberRefusal::SurvivorIsLost { node }.into());
     }
     if let Some(unknown) = lost.iter().find(|node| !state.nodes.contains_key(node)) {
         return Err(Rejection::UnknownNode(*unknown));

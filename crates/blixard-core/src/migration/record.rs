@@ -11,7 +11,6 @@
 //! been paused for a move continues only when its node has applied one of them.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -249,35 +248,6 @@ impl MigrationEvent {
             MigrationEventKind::Cordoned => "node cordoned",
             MigrationEventKind::Draining => "drain begun",
             MigrationEventKind::Uncordoned => "node uncordoned",
-        }
-    }
-}
-
-impl fmt::Display for MigrationEvent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let node = self.node;
-        let vm = self.vm.as_ref().map_or("", VmName::as_str);
-        match &self.what {
-            MigrationEventKind::Began(to, true) => {
-                write!(f, "VM {vm} moves live from node {node} to node {to}")
-            }
-            MigrationEventKind::Began(to, false) => {
-                write!(f, "VM {vm} moves from node {node} to node {to}")
-            }
-            MigrationEventKind::Moved(from, pause_ms) => {
-                write!(f, "VM {vm} has moved from node {from} to node {node}")?;
-                pause_ms.map_or(Ok(()), |ms| write!(f, ", with a pause of {ms} ms"))
-            }
-            MigrationEventKind::Cancelled(reason) => {
-                write!(f, "VM {vm} stays on node {node}: {reason}")
-            }
-            MigrationEventKind::Suspending => write!(f, "VM {vm} is to be suspended"),
-            MigrationEventKind::NotSuspended(reason) => {
-                write!(f, "VM {vm} could not be suspended: {reason}")
-            }
-            MigrationEventKind::Cordoned => write!(f, "node {node} gets no more VMs"),
-            MigrationEventKind::Draining => write!(f, "node {node} is being drained"),
-            MigrationEventKind::Uncordoned => write!(f, "node {node} gets VMs again"),
         }
     }
 }

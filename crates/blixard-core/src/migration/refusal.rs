@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::explanation::Explanation;
 use crate::vm::VmName;
-use crate::{ErrorCode, NodeId, VolumeName};
+use crate::{ErrorCode, NodeId, VolumeName, text};
 
 /// The state stores a variant by its position, so a new variant comes last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ impl MigrationRefusal {
             ),
             Self::DiskIsMissing { node, vm } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("node {node} lacks a disk of VM {vm}"),
+                text!("{node} lacks a disk of VM {vm}", node),
             ),
             Self::CannotBeSuspended { vm, reason } => Explanation::new(
                 ErrorCode::Conflict,

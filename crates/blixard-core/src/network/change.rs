@@ -7,7 +7,7 @@ use super::guests::choose_subnet;
 use super::lan::LanDefinition;
 use super::refusal::NetworkRefusal;
 use crate::cluster::Actor;
-use crate::limits::{self, Checked, LANS_MAX, check_limit, listed};
+use crate::limits::{Checked, LANS_MAX, check_limit, listed};
 use crate::vm::{Network, Vm};
 use crate::{Answer, LanName, NodeId, Outcome, Rejection, State};
 
@@ -22,20 +22,21 @@ impl State {
     pub fn check_lan(&self, lan: &LanDefinition) -> Result<(), Rejection> {
         let LanDefinition { name, bridge, vlan } = lan;
         if !matches!(name.as_str().parse(), Ok(Network::Lan(_))) {
-            return limits::invalid(format!(
-                "the network {name} is built in: choose another name"
-            ));
+            return Err(NetworkRefusal::NameIsBuiltIn {
+                network: name.to_string(),
+            }
+            .into());
         }
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
         let begins_well = bridge.starts_with(|c: char| c.is_ascii_alphanumeric());
         if !begins_well || bridge.len() > BRIDGE_CHARS_MAX || !bridge.chars().all(is_allowed) {
-            return limits::invalid(format!(
-                "the name of a bridge has 1 to {BRIDGE_CHARS_MAX} of letters, digits, `.`, `_` and `-`: see `ip link show \
-                 type bridge` on a host"
-            ));
+            return Err(NetworkRefusal::InvalidBridgeName {
+                max: BRIDGE_CHARS_MAX,
+            }
+            .into());
         }
         if let Some(vlan) = vlan.filter(|vlan| !(1..=4094).contains(vlan)) {
-            return limits::invalid(format!("VLAN {vlan} is not possible: choose 1 to 4094"));
+            return Err(NetworkRefusal::VlanOutOfRange { vlan }.into());
         }
 
         match self.lans.defined.get(name) {
@@ -85,7 +86,7 @@ pub(crate) fn report_networks(
 
 pub(crate) fn connect_client(state: &mut State, by: Actor, node: NodeId, session: u32) -> Outcome {
     let Actor::Client(key) = by else {
-        return Err(Rejection::NotAllowed("only a client connects".into()));
+        return Err(NetworkRefusal::OnlyClientsConnect.into());
     };
     if !state.nodes.contains_key(&node) {
         return Err(Rejection::UnknownNode(node));
@@ -95,7 +96,7 @@ pub(crate) fn connect_client(state: &mut State, by: Actor, node: NodeId, session
         .connect(key, node, session, choose_subnet(state))
     {
         Some(()) => Ok(Answer::Done),
-        None => limits::invalid("the private network has no free address: delete VMs".into()),
+        None => Err(NetworkRefusal::ClientLimitReached.into()),
     }
 }
 

@@ -14,7 +14,7 @@ mod subnet;
 
 use super::lan::LanDefinition;
 use super::refusal::NetworkRefusal;
-use crate::limits::{self, Checked};
+use crate::limits::Checked;
 use crate::state::VmSet;
 use crate::vm::{CardDefinition, Listeners, Publication, Vm, VmDefinition};
 use crate::{LanName, Rejection, State, VmId};
@@ -84,9 +84,12 @@ fn check_lan_card(
                 same_ip.or((theirs.lan_mac(other.id) == mac).then(|| mac.to_string()))
             {
                 let other = as_seen_from(project, other);
-                return limits::invalid(format!(
-                    "{other} has {taken} in network {name}: choose another address"
-                ));
+                return Err(NetworkRefusal::AddressTaken {
+                    other: other.to_string(),
+                    address: taken.to_string(),
+                    network: name.to_string(),
+                }
+                .into());
             }
         }
     }
@@ -113,10 +116,12 @@ fn check_main_card(state: &State, id: VmId, project: &str, card: &CardDefinition
             };
             if let Some(taken) = state.definition(other).card().publish.iter().find(collides) {
                 let other = as_seen_from(project, other);
-                return limits::invalid(format!(
-                    "the published port {port} may meet {taken} of {other} on one host: choose another port, \
-                     or name different nodes for both"
-                ));
+                return Err(NetworkRefusal::PortTaken {
+                    port: port.to_string(),
+                    taken: taken.to_string(),
+                    other: other.to_string(),
+                }
+                .into());
             }
         }
     }
@@ -125,9 +130,7 @@ fn check_main_card(state: &State, id: VmId, project: &str, card: &CardDefinition
         && state.network.address(id).is_none()
         && state.network.next_free().is_none()
     {
-        return limits::invalid(
-            "the private network has no free address: delete VMs, or use --net user".into(),
-        );
+        return Err(NetworkRefusal::GuestLimitReached.into());
     }
     Ok(())
 }

@@ -1,12 +1,13 @@
 //! Commands about notifications, and the notifications that follow from other commands.
 
 use super::record::{Notification, Notifications, Recipient, RecipientName, Topic, awaits};
+use super::refusal::NotificationRefusal;
 use crate::AvailabilityEventKind::{LeftPool, Restarted, Stranded};
 use crate::StorageEventKind::{PoolFailed, PoolReturned, ReplicaBehind, ReplicaCaughtUp};
 use crate::disk::StorageEvent;
 use crate::lease::AvailabilityEvent;
 use crate::limits::{
-    self, NOTIFICATIONS_MAX, RECIPIENT_URL_BYTES_MAX, RECIPIENTS_MAX, at_most, check_limit,
+    NOTIFICATIONS_MAX, RECIPIENT_URL_BYTES_MAX, RECIPIENTS_MAX, at_most, check_limit,
 };
 use crate::vm::VmName;
 use crate::{Answer, EventKind, NodeId, Outcome, Rejection, State, UnixMs};
@@ -56,7 +57,7 @@ pub(crate) fn add_recipient(
         RECIPIENT_URL_BYTES_MAX,
     )?;
     if recipient.topics.is_empty() {
-        return limits::invalid("a recipient needs at least one topic".to_owned());
+        return Err(NotificationRefusal::NoTopic.into());
     }
     if notifications.recipients.contains_key(name) {
         return Err(Rejection::RecipientNameTaken(name.clone()));

@@ -121,7 +121,7 @@ fn running_operation(state: &State, id: OperationId) -> Result<&Operation, Rejec
 
 pub(super) fn check_new_operation(state: &State, id: OperationId) -> Checked {
     if state.operations.running.contains_key(&id) {
-        return limits::invalid(format!("an operation with the id {id} runs already"));
+        return Err(OperationRefusal::IdTaken { id }.into());
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Records the end of a job, with the snapshot, backup or restore that the job has made.
 
+use super::refusal::OperationRefusal;
 use crate::notification::Topic;
 use crate::point::{
     BackupFailure, JobKind, JobResult, LastBackup, RestoreSource, Snapshot, Verification,
@@ -72,7 +73,12 @@ pub(crate) fn end_job(
                 state.set_own_copy(disk, OwnCopy::Unread);
             }
         }
-        _ => return limits::invalid(format!("this result does not belong to the {task}")),
+        _ => {
+            return Err(OperationRefusal::WrongResult {
+                job: task.to_string(),
+            }
+            .into());
+        }
     }
 
     let points = state.points.vms.entry(id).or_default();

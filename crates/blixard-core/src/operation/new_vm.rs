@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use super::refusal::OperationRefusal;
 use super::restore::check_import_goes_on;
 use crate::disk::Disk;
 use crate::point::{Job, JobKind, PointVolume, RestoreSource};
 use crate::vm::{DefineVm, Vm};
-use crate::{
-    Answer, DiskId, NodeId, Outcome, PointId, Rejection, State, UnixMs, VmId, limits, volume,
-};
+use crate::{Answer, DiskId, NodeId, Outcome, PointId, Rejection, State, UnixMs, VmId, volume};
 
 /// Creates a VM that is off, and whose disk only a restore may make.
 pub(crate) fn define_vm_from(
@@ -20,9 +19,7 @@ pub(crate) fn define_vm_from(
     at: UnixMs,
 ) -> Outcome {
     if !command.is_new || command.start || !command.definition.volumes.is_empty() {
-        return limits::invalid(
-            "a VM that is created from a point must be new, off and without volumes".to_owned(),
-        );
+        return Err(OperationRefusal::NewVmIsNotPlain.into());
     }
     check_import_goes_on(state, job.into(), at)?;
     let mut command = command.clone();
@@ -50,7 +47,7 @@ fn add_vm_from(
             Some(node_of_original(state, *of, Some(*point), plan.vm())?)
         }
         RestoreSource::Empty | RestoreSource::CopyOn(_) | RestoreSource::Update => {
-            return limits::invalid("only an existing VM has this source".to_owned());
+            return Err(OperationRefusal::SourceNeedsExistingVm.into());
         }
     };
 
@@ -92,7 +89,10 @@ fn node_of_original(
         None => state.check_not_restoring(id)?,
     }
     if vm.image() != clone.image() {
-        return limits::invalid(format!("a clone needs the image of VM {}", vm.name));
+        return Err(OperationRefusal::CloneHasOtherImage {
+            vm: vm.name.clone(),
+        }
+        .into());
     }
     vm.placement
         .map(|placement| placement.node)

@@ -13,9 +13,7 @@ pub(super) fn check_rebalance(state: &State, id: OperationId, rebalance: &Rebala
     limits::at_most("moves", rebalance.remaining.len(), REBALANCE_MOVES_MAX)?;
     limits::reason(rebalance.staying.as_deref().unwrap_or_default())?;
     if rebalance.pace_ms > PACE_MS_MAX || rebalance.current.is_some() {
-        return limits::invalid(
-            "a rebalancing waits at most a day between two moves: choose a shorter --pace".into(),
-        );
+        return Err(OperationRefusal::PaceIsTooSlow.into());
     }
 
     let mut running = state.operations.running();

@@ -21,6 +21,19 @@ pub(crate) enum OperationRefusal {
     RestoreRuns {
         vm: VmName,
     },
+    IdTaken {
+        id: OperationId,
+    },
+    WrongResult {
+        job: String,
+    },
+    NewVmIsNotPlain,
+    SourceNeedsExistingVm,
+    CloneHasOtherImage {
+        vm: VmName,
+    },
+    PaceIsTooSlow,
+    TakeoverNeedsBackup,
 }
 
 impl OperationRefusal {
@@ -46,6 +59,29 @@ impl OperationRefusal {
                 format!("VM {vm} shuts down for another restore"),
             )
             .then(format!("see `blixard operation list --vm {vm}`")),
+            Self::IdTaken { id } => {
+                Explanation::malformed(format!("an operation with the id {id} runs already"))
+            }
+            Self::WrongResult { job } => {
+                Explanation::malformed(format!("this result does not belong to the {job}"))
+            }
+            Self::NewVmIsNotPlain => Explanation::malformed(
+                "a VM that is created from a point must be new, off and without volumes",
+            ),
+            Self::SourceNeedsExistingVm => {
+                Explanation::malformed("only an existing VM has this source")
+            }
+            Self::CloneHasOtherImage { vm } => {
+                Explanation::invalid(format!("a clone needs the image of VM {vm}"))
+                    .with_hint("leave out the image")
+            }
+            Self::PaceIsTooSlow => {
+                Explanation::invalid("a rebalancing waits at most a day between two moves")
+                    .then("choose a shorter --pace")
+            }
+            Self::TakeoverNeedsBackup => {
+                Explanation::malformed("only the restore of a backup can take over")
+            }
         }
     }
 }

@@ -8,7 +8,7 @@ use super::new_vm::define_vm_from;
 use super::progress::{Progress, failed, name_of_source, progress_of_job};
 use super::record::{BackupRestore, Operation, OperationSteps, Restore, RestoreStep, Takeover};
 use super::refusal::OperationRefusal;
-use crate::limits::{self, Checked, IMPORTS_MAX, STOP_TIMEOUT_MS_DEFAULT, check_limit};
+use crate::limits::{Checked, IMPORTS_MAX, STOP_TIMEOUT_MS_DEFAULT, check_limit};
 use crate::point::{Job, JobKind, RestoreSource};
 use crate::vm::{Power, Vm};
 use crate::{
@@ -142,7 +142,7 @@ pub(super) fn begin_takeover(
     at: UnixMs,
 ) -> Checked {
     if !matches!(takeover.source, RestoreSource::Backup(..)) {
-        return limits::invalid("only the restore of a backup can take over".to_owned());
+        return Err(OperationRefusal::TakeoverNeedsBackup.into());
     }
     if let Some(original) = state.vms.get(&takeover.original) {
         original

@@ -26,15 +26,14 @@ impl State {
     pub fn check_pool(&self, definition: &PoolDefinition) -> Result<Option<&Pool>, Rejection> {
         let PoolDefinition { name, node, path } = definition;
         if name.is_default() {
-            return limits::invalid(
-                "pool default is the data directory: choose another name".to_owned(),
-            );
+            return Err(PoolRefusal::NameIsDefault.into());
         }
         limits::text("the path of a pool", path, POOL_PATH_BYTES_MAX)?;
         if !path.starts_with('/') || path.split('/').any(|part| part == "..") {
-            return limits::invalid(format!(
-                "{path} is no absolute path on the host: give one such as /mnt/disk/blixard"
-            ));
+            return Err(PoolRefusal::PathIsRelative {
+                path: path.to_string(),
+            }
+            .into());
         }
         let member = self.nodes.get(node).ok_or(Rejection::UnknownNode(*node))?;
         if member.is_witness() {

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::explanation::Explanation;
-use crate::{ErrorCode, NodeId, PoolName};
+use crate::{ErrorCode, NodeId, PoolName, text};
 
 /// The state stores a variant by its position, so a new variant comes last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +36,10 @@ pub(crate) enum PoolRefusal {
         node: NodeId,
         disks: String,
     },
+    NameIsDefault,
+    PathIsRelative {
+        path: String,
+    },
 }
 
 impl PoolRefusal {
@@ -43,17 +47,17 @@ impl PoolRefusal {
         match self {
             Self::OnWitness { node } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("node {node} is a witness, and keeps no disks"),
+                text!("{node} is a witness, and keeps no disks", node),
             )
             .then("choose another host"),
             Self::NameTaken { node, pool, path } => Explanation::new(
                 ErrorCode::NameTaken,
-                format!("node {node} has pool {pool} at {path}"),
+                text!("{node} has pool {pool} at {path}", node),
             )
             .then("choose another name, or remove that pool first"),
             Self::HasAnotherName { node, pool, path } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("node {node} has pool {pool} at {path} already"),
+                text!("{node} has pool {pool} at {path} already", node),
             )
             .then("use that pool"),
             Self::NotFound { pool } => Explanation::new(
@@ -80,12 +84,18 @@ impl PoolRefusal {
             .with_hint("`blixard pool list` shows the other pools"),
             Self::InUse { pool, node, disks } => Explanation::new(
                 ErrorCode::InUse,
-                format!("pool {pool} of node {node} has {disks}"),
+                text!("pool {pool} of {node} has {disks}", node),
             )
             .then(
                 "first move them to another pool or host, or add --force if its disk is \
                      gone for good",
             ),
+            Self::NameIsDefault => Explanation::invalid("pool default is the data directory")
+                .then("choose another name"),
+            Self::PathIsRelative { path } => {
+                Explanation::invalid(format!("{path} is no absolute path on the host"))
+                    .then("give one such as /mnt/disk/blixard")
+            }
         }
     }
 }

@@ -18,9 +18,10 @@ impl State {
     pub fn check_project_definition(&self, project: &Project, is_new: bool) -> Checked {
         let name = &project.name;
         if RESERVED_NAMES.contains(&name.as_str()) {
-            return limits::invalid(format!(
-                "{name} is the domain of all guests: choose another name"
-            ));
+            return Err(ProjectRefusal::NameIsReserved {
+                project: name.to_string(),
+            }
+            .into());
         }
         match self.check_project(name) {
             Ok(()) if is_new => return Err(Rejection::ProjectNameTaken(name.clone())),
@@ -35,10 +36,7 @@ impl State {
                 || !project.devices.is_empty()
                 || !project.pools.is_empty();
             if has_allowances || project.outbound != Outbound::All {
-                return limits::invalid(
-                    "project default may use all networks, ports, devices and targets: give it only limits, and outbound all"
-                        .to_owned(),
-                );
+                return Err(ProjectRefusal::DefaultHasAllowances.into());
             }
             return Ok(());
         }
@@ -91,9 +89,7 @@ fn check_granted_pools(state: &State, project: &Project) -> Checked {
     let present = state.teams.projects.get(&project.name);
     for pool in &project.pools {
         if pool.is_default() {
-            return limits::invalid(
-                "each project may use pool default: limit its use with --disk".to_owned(),
-            );
+            return Err(ProjectRefusal::DefaultPoolIsOpen.into());
         }
         let is_kept = present.is_some_and(|present| present.pools.contains(pool));
         if !is_kept
@@ -195,9 +191,10 @@ pub(crate) fn remove_project_image(
     let image = state.images.get(&id).ok_or(Rejection::UnknownImage)?;
     let name = state.name_of_image_in(project.as_str(), image);
     let Some(projects) = state.teams.image_projects.get(&id) else {
-        return Err(Rejection::NotAllowed(format!(
-            "all projects share image {name}: an operator of the whole cluster can delete it, without --project"
-        )));
+        return Err(ProjectRefusal::ImageIsShared {
+            image: name.to_string(),
+        }
+        .into());
     };
     if !projects.contains(project) {
         return Err(Rejection::UnknownImage);

@@ -11,9 +11,12 @@ use crate::{DiskId, PoolName, ProjectName, Rejection, State, TargetName};
 /// Rejects the use of a shared resource. The text is the same whether or not the resource exists.
 fn refuse(project: &Project, what: String, flags: String) -> Checked {
     let name = &project.name;
-    Err(Rejection::NotAllowed(format!(
-        "project {name} may not use {what}: an admin allows it with `blixard project set {name} {flags}`"
-    )))
+    Err(ProjectRefusal::MayNotUse {
+        project: name.to_string(),
+        what: what.to_string(),
+        flags: flags.to_string(),
+    }
+    .into())
 }
 
 impl Project {

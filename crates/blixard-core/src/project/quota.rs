@@ -5,9 +5,10 @@
 use std::collections::BTreeMap;
 
 use super::record::{Project, ProjectUse};
+use super::refusal::ProjectRefusal;
 use crate::limits::Checked;
 use crate::vm::{self, Mebibytes, Policies, VmDefinition, VolumeDefinition};
-use crate::{Rejection, State, VmId, VolumeName};
+use crate::{State, VmId, VolumeName};
 
 /// Definition that counts in place of the recorded one, or in addition.
 #[derive(Clone, Copy)]
@@ -141,12 +142,14 @@ fn check_quota(state: &State, name: &str, planned: Planned<'_>) -> Checked {
             && after.sum > limit.max(before.sum)
         {
             let LimitedSum { unit, flag, .. } = after;
-            return Err(Rejection::OverQuota(format!(
-                "project {name} would have {} {unit}, and its limit is {}: delete something, or ask an admin for \
-                 `blixard project set {name} {flag} {0}`",
-                (after.text)(after.sum),
-                (after.text)(limit),
-            )));
+            return Err(ProjectRefusal::OverQuota {
+                project: name.to_string(),
+                sum: (after.text)(after.sum),
+                unit: unit.to_string(),
+                limit: (after.text)(limit),
+                flag: flag.to_string(),
+            }
+            .into());
         }
     }
     Ok(())

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::explanation::Explanation;
 use crate::vm::VmName;
-use crate::{ErrorCode, PolicyName, ProjectName, TargetName};
+use crate::{ErrorCode, PolicyName, ProjectName, RefusalClass, TargetName};
 
 /// The state stores a variant by its position, so a new variant comes last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +29,26 @@ pub(crate) enum ProjectRefusal {
         vm: VmName,
         project: String,
         new_name: VmName,
+    },
+    NameIsReserved {
+        project: String,
+    },
+    DefaultHasAllowances,
+    DefaultPoolIsOpen,
+    ImageIsShared {
+        image: String,
+    },
+    MayNotUse {
+        project: String,
+        what: String,
+        flags: String,
+    },
+    OverQuota {
+        project: String,
+        sum: String,
+        unit: String,
+        limit: String,
+        flag: String,
     },
 }
 
@@ -80,6 +100,42 @@ impl ProjectRefusal {
                 ),
             )
             .then("choose a name without a dot"),
+            Self::NameIsReserved { project } => {
+                Explanation::invalid(format!("{project} is the domain of all guests"))
+                    .then("choose another name")
+            }
+            Self::DefaultHasAllowances => Explanation::invalid(
+                "project default may use all networks, ports, devices and targets",
+            )
+            .then("give it only limits, and outbound all"),
+            Self::DefaultPoolIsOpen => Explanation::invalid("each project may use pool default")
+                .then("limit its use with --disk"),
+            Self::ImageIsShared { image } => {
+                Explanation::not_allowed(format!("all projects share image {image}"))
+                    .then("an operator of the whole cluster can delete it, without --project")
+            }
+            Self::MayNotUse {
+                project,
+                what,
+                flags,
+            } => Explanation::not_allowed(format!("project {project} may not use {what}")).then(
+                format!("an admin allows it with `blixard project set {project} {flags}`"),
+            ),
+            Self::OverQuota {
+                project,
+                sum,
+                unit,
+                limit,
+                flag,
+            } => Explanation::new(
+                ErrorCode::OverQuota,
+                format!("project {project} would have {sum} {unit}, and its limit is {limit}"),
+            )
+            .in_class(RefusalClass::OverQuota)
+            .then(format!(
+                "delete something, or ask an admin for `blixard project set {project} {flag} \
+                     {sum}`"
+            )),
         }
     }
 }

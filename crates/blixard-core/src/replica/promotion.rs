@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::refusal::ReplicaRefusal;
 use crate::disk::{self, DiskGroup, Promotion, Replica};
-use crate::limits::{self, Checked};
+use crate::limits::Checked;
 use crate::point::PointLogin;
 use crate::vm::{Vm, VmDefinition};
 use crate::{DiskId, NodeId, PointId, Rejection, State, placement};
@@ -81,7 +81,7 @@ impl State {
             .any(|promotion| promotion.id == id)
             || self.storage.salvages.contains_key(&id)
         {
-            return limits::invalid(format!("a promotion with the id {id} exists already"));
+            return Err(ReplicaRefusal::PromotionIdTaken { id }.into());
         }
         Ok(())
     }

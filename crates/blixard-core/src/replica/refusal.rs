@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::disk::GroupName;
 use crate::explanation::Explanation;
 use crate::vm::VmName;
-use crate::{DiskId, ErrorCode, NodeId, PointId};
+use crate::{DiskId, ErrorCode, NodeId, PointId, text};
 
 /// The state stores a variant by its position, so a new variant comes last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +23,7 @@ pub(crate) enum ReplicaRefusal {
     NoSuchPromotion { promotion: PointId },
     NoSuchSalvage { failover: PointId },
     SnapshotLimitReached { vm: VmName, node: NodeId },
+    PromotionIdTaken { id: PointId },
 }
 
 impl ReplicaRefusal {
@@ -30,12 +31,12 @@ impl ReplicaRefusal {
         match self {
             Self::NoReplica { node, group } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("node {node} has no replica of {group}"),
+                text!("{node} has no replica of {group}", node),
             )
             .with_hint("choose another copy"),
             Self::ReplicaIsUnusable { node, obstacle } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("node {node} cannot use its replica: {obstacle}"),
+                text!("{node} cannot use its replica: {obstacle}", node),
             )
             .with_hint("`blixard pool list` shows the condition of each pool"),
             Self::NodeChanged { group } => {
@@ -47,23 +48,25 @@ impl ReplicaRefusal {
             ),
             Self::NoSuchOrder { node, disk } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("node {node} has no such order for disk {disk}"),
+                text!("{node} has no such order for disk {disk}", node),
             ),
             Self::NoLongerOfUse { node, disk } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("node {node} has no replica of disk {disk} that is still of use"),
+                text!(
+                    "{node} has no replica of disk {disk} that is still of use",
+                    node
+                ),
             ),
-            Self::DiskIsElsewhere { group, node } => Explanation::new(
-                ErrorCode::Conflict,
-                format!("{group} is not on node {node}"),
-            ),
+            Self::DiskIsElsewhere { group, node } => {
+                Explanation::new(ErrorCode::Conflict, text!("{group} is not on {node}", node))
+            }
             Self::NodeIsFenced { node } => {
-                Explanation::new(ErrorCode::Conflict, format!("node {node} is fenced"))
+                Explanation::new(ErrorCode::Conflict, text!("{node} is fenced", node))
                     .with_hint("choose a host that answers")
             }
             Self::NoWholeReplica { node, group } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("node {node} has no whole replica of {group}"),
+                text!("{node} has no whole replica of {group}", node),
             )
             .with_hint("choose a host with a whole replica"),
             Self::NoSuchPromotion { promotion } => Explanation::new(
@@ -76,9 +79,15 @@ impl ReplicaRefusal {
             ),
             Self::SnapshotLimitReached { vm, node } => Explanation::new(
                 ErrorCode::LimitReached,
-                format!("VM {vm} has too many snapshots for its last writes on node {node}"),
+                text!(
+                    "VM {vm} has too many snapshots for its last writes on {node}",
+                    node
+                ),
             )
             .then("delete one"),
+            Self::PromotionIdTaken { id } => {
+                Explanation::malformed(format!("a promotion with the id {id} exists already"))
+            }
         }
     }
 }

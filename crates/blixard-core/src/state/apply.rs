@@ -8,6 +8,7 @@
 //! released, or replicas of different releases would differ. The messages in a topic's `refusal.rs` are no such values.
 
 use super::State;
+use crate::access::AccessRefusal;
 use crate::cluster::{self, Actor, FeatureLevel};
 use crate::lease::AvailabilityChange;
 use crate::limits::{self, ANSWERED_MAX};
@@ -323,16 +324,12 @@ impl State {
         let key = match by {
             Actor::Node(id) if self.nodes.contains_key(&id) => return Ok(()),
             Actor::Node(id) => {
-                return Err(Rejection::NotAllowed(format!(
-                    "node {id} is not a member of the cluster"
-                )));
+                return Err(AccessRefusal::NotAMember { node: id }.into());
             }
             Actor::Client(key) => key,
         };
         let Some(required) = change.least_role() else {
-            return Err(Rejection::NotAllowed(
-                "only the nodes of the cluster decide and report this".into(),
-            ));
+            return Err(AccessRefusal::OnlyForNodes.into());
         };
         team::check_role_for(self, key, required, change, at)
     }
@@ -343,7 +340,5 @@ pub(crate) fn check_reporter(by: Actor, node: NodeId) -> Result<(), Rejection> {
     if by == Actor::Node(node) {
         return Ok(());
     }
-    Err(Rejection::NotAllowed(format!(
-        "only node {node} itself may report this"
-    )))
+    Err(AccessRefusal::OnlyForThatNode { node }.into())
 }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use crate::limits::{self, Checked};
+use super::refusal::TeamRefusal;
+use crate::limits::Checked;
 
 type Claims = Map<String, Value>;
 
@@ -148,14 +149,17 @@ pub(super) fn check_pattern(name: &str, value: &str) -> Checked {
     let domain = value.strip_prefix("*@");
     let literal = domain.or(value.strip_suffix('*')).unwrap_or(value);
     if literal.contains('*') {
-        return limits::invalid(format!(
-            "{name}={value} can never match: write * at the end of a value, or *@ before a domain"
-        ));
+        return Err(TeamRefusal::ClaimCannotMatch {
+            claim: name.to_string(),
+            value: value.to_string(),
+        }
+        .into());
     }
     if domain.is_some_and(|domain| PUBLIC_DOMAINS.contains(&domain.to_ascii_lowercase().as_str())) {
-        return limits::invalid(format!(
-            "anyone can get an address that matches {value}: name each address, or a domain of your own"
-        ));
+        return Err(TeamRefusal::PublicDomain {
+            value: value.to_string(),
+        }
+        .into());
     }
     Ok(())
 }
@@ -181,10 +185,12 @@ pub(super) fn check_names_owner(conditions: &BTreeMap<String, String>, issuer: &
     {
         return Ok(());
     }
-    limits::invalid(format!(
-        "anyone can get a token from {issuer} that matches the rule: add the claim {} or {} with your whole name",
-        owner_claims[0], owner_claims[1]
-    ))
+    Err(TeamRefusal::PublicIssuer {
+        issuer: issuer.to_string(),
+        first_claim: owner_claims[0].to_string(),
+        second_claim: owner_claims[1].to_string(),
+    }
+    .into())
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Gives and takes the grants that end or hold for one project, also by the rules of single sign-on.
 
 use super::record::TeamChange;
+use super::refusal::TeamRefusal;
 use super::sign_on::{IdentityProvider, SignIn, SignOnRule};
 use crate::access::{self, Identity, KeyGrants, RoleGrant};
 use crate::cluster::{Client, ClientRole, FeatureLevel};
@@ -25,7 +26,7 @@ impl State {
         limits::word("the client's name", name, WORD_CHARS_MAX)?;
         check_role_in(self, grant.role, grant.project.as_ref())?;
         if !grant.holds_at(at) || grant.rule.is_some() {
-            return limits::invalid("the grant would have ended already".to_owned());
+            return Err(TeamRefusal::GrantHasEnded.into());
         }
 
         let is_permanent = grant.project.is_none() && grant.expires_at.is_none();
@@ -73,10 +74,7 @@ fn check_role_in(state: &State, role: ClientRole, project: Option<&ProjectName>)
         return Ok(());
     };
     if role == ClientRole::Admin {
-        return limits::invalid(
-            "an admin changes the whole cluster: choose the role viewer or operator for a project"
-                .to_owned(),
-        );
+        return Err(TeamRefusal::AdminOfProject.into());
     }
     state.check_project(project)
 }
@@ -218,9 +216,10 @@ pub(super) fn sign_in(state: &mut State, sign_in: &SignIn, at: UnixMs) -> Outcom
         return Ok(Answer::Done);
     }
     if grants.is_empty() {
-        return Err(Rejection::NotAllowed(format!(
-            "no rule gives {name} a role: an admin adds one with `blixard sso allow`"
-        )));
+        return Err(TeamRefusal::NoRuleMatches {
+            user: name.to_string(),
+        }
+        .into());
     }
 
     let known = state.teams.keys.get(key);

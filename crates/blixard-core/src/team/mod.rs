@@ -10,6 +10,7 @@ mod change;
 mod claims;
 mod grants;
 mod record;
+mod refusal;
 mod sign_on;
 
 pub use record::{TeamChange, Teams};
@@ -17,3 +18,4 @@ pub use sign_on::{DeviceClient, IdentityProvider, SignIn, SignOnRule};
 
 pub(crate) use authorize::check_role_for;
 pub(crate) use change::{change_teams, team_events, team_operation};
+pub(crate) use refusal::TeamRefusal;

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::claims;
+use super::refusal::TeamRefusal;
 use crate::access::Identity;
 use crate::cluster::ClientRole;
 use crate::limits::{self, Checked, LABELS_MAX, SIGN_ON_TEXT_BYTES_MAX, SIGN_ON_TTL_S_MAX};
@@ -127,10 +128,7 @@ fn check_ttl(ttl_s: Option<u64>) -> Checked {
     if ttl_s.is_none_or(|ttl_s| (1..=SIGN_ON_TTL_S_MAX).contains(&ttl_s)) {
         return Ok(());
     }
-    limits::invalid(
-        "a login holds for 1 second to 30 days: `blixard client create` makes keys that hold longer"
-            .to_owned(),
-    )
+    Err(TeamRefusal::LoginTimeOutOfRange.into())
 }
 
 /// Rule that gives a role to each user or CI job whose token has some claims.
@@ -242,10 +240,7 @@ impl SignOnRule {
             !GENERAL_CLAIMS.contains(&name.as_str()) && value != "*"
         };
         if !self.claims.iter().any(is_specific) {
-            return limits::invalid(
-                "the rule would admit each user of the issuer: name a claim, such as groups=shop"
-                    .to_owned(),
-            );
+            return Err(TeamRefusal::RuleAdmitsAll.into());
         }
         check_ttl(self.ttl_s)
     }

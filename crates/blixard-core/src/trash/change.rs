@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::record::{Restoration, TrashChange};
+use super::refusal::TrashRefusal;
 use crate::cluster::FeatureLevel;
+use crate::disk::DiskRefusal;
 use crate::disk::{
     Deletion, Disk, DiskOwner, Failover, GroupName, OwningVm, Promotion, Replica, StorageEvent,
     StorageEventKind,
@@ -98,13 +100,13 @@ fn add_restored_vm(
     let names: BTreeSet<_> = owner.snapshots.iter().map(|it| &it.name).collect();
     at_most("snapshots", names.len(), limits::SNAPSHOTS_PER_VM_MAX)?;
     if names.len() != owner.snapshots.len() {
-        return limits::invalid("two snapshots have one name".to_owned());
+        return Err(TrashRefusal::SnapshotNamedTwice.into());
     }
     let mut command = DefineVm::create(id, owner.definition.clone());
     command.files.clone_from(&owner.files);
     let plan = state.plan_definition(&command)?;
     if plan.vm().image() != owner.image || plan.definition().disks.is_empty() {
-        return limits::invalid("the VM needs its disk and the image below it".to_owned());
+        return Err(TrashRefusal::NeedsDiskAndImage.into());
     }
     state.check_room(plan.vm(), plan.definition(), node)?;
 
@@ -136,7 +138,7 @@ fn add_restored_volume(
         .into());
     }
     if state.storage.volumes.contains_key(&id) || state.vm_with_disk(id).is_some() {
-        return limits::invalid(format!("a disk with the id {id} exists already"));
+        return Err(DiskRefusal::IdTaken { disk: id }.into());
     }
     check_limit(state.storage.volumes.len(), VOLUMES_MAX, "volumes")?;
     state.check_project(&name.project_name())?;

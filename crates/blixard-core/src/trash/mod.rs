@@ -8,7 +8,9 @@
 mod change;
 mod newest;
 mod record;
+mod refusal;
 
 pub use record::{Restoration, TrashChange};
 
 pub(crate) use change::{change_trash, trash_events, trash_operation};
+pub(crate) use refusal::TrashRefusal;

@@ -4,18 +4,69 @@ use serde::{Deserialize, Serialize};
 
 use super::record::VmName;
 use crate::explanation::Explanation;
-use crate::{ErrorCode, NodeId};
+use crate::{ErrorCode, NodeId, text};
 
 /// The state stores a variant by its position, so a new variant comes last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum VmRefusal {
-    NodeChanged { vm: VmName },
-    Diskless { vm: VmName },
-    AwaitsFailover { vm: VmName },
-    NotStopped { vm: VmName },
-    IsMoving { vm: VmName, node: NodeId },
-    IsSuspended { vm: VmName },
+    NodeChanged {
+        vm: VmName,
+    },
+    Diskless {
+        vm: VmName,
+    },
+    AwaitsFailover {
+        vm: VmName,
+    },
+    NotStopped {
+        vm: VmName,
+    },
+    IsMoving {
+        vm: VmName,
+        node: NodeId,
+    },
+    IsSuspended {
+        vm: VmName,
+    },
+    UnknownRun {
+        reported: u64,
+        vm: VmName,
+        desired: u64,
+    },
+    NotBeingDeleted {
+        vm: VmName,
+    },
+    VariableNameHasEqualsSign,
+    ZeroByte,
+    EntrypointNeedsCommand,
+    InvalidUser {
+        user: String,
+    },
+    MountIsReserved {
+        volume: String,
+        path: String,
+    },
+    MountedTwice {
+        path: String,
+    },
+    FolderIsRelative {
+        path: String,
+    },
+    PolicyGivesNothing {
+        policy: String,
+    },
+    KeepsTooManySnapshots {
+        max: usize,
+        schedule: String,
+    },
+    SecureBootNeedsUefi,
+    TpmNeedsDisk,
+    HugePagesNeedEvenMemory,
+    NvmeCannotSuspend,
+    DeviceCannotSuspend,
+    IopsAreZero,
+    BandwidthOutOfRange,
 }
 
 impl VmRefusal {
@@ -43,7 +94,7 @@ impl VmRefusal {
             }
             Self::IsMoving { vm, node } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("VM {vm} is moving to node {node}"),
+                text!("VM {vm} is moving to {node}", node),
             )
             .then(format!("wait, or run `blixard vm migrate {vm} --cancel`")),
             Self::IsSuspended { vm } => {
@@ -53,6 +104,76 @@ impl VmRefusal {
                      memory"
                     ),
                 )
+            }
+            Self::UnknownRun {
+                reported,
+                vm,
+                desired,
+            } => Explanation::malformed(format!(
+                "run {reported} of vm {vm} was reported, and run {desired} is the last"
+            )),
+            Self::NotBeingDeleted { vm } => {
+                Explanation::malformed(format!("vm {vm} is not being deleted"))
+            }
+            Self::VariableNameHasEqualsSign => {
+                Explanation::invalid("the name of a variable cannot have `=`")
+                    .with_hint("write a variable as NAME=VALUE")
+            }
+            Self::ZeroByte => {
+                Explanation::invalid("a variable or an argument cannot have a zero byte")
+                    .with_hint("remove that byte")
+            }
+            Self::EntrypointNeedsCommand => {
+                Explanation::invalid("an empty entry point needs a command")
+                    .then("add one after `--`")
+            }
+            Self::InvalidUser { user } => {
+                Explanation::invalid(format!("{user:.40?} is not a user"))
+                    .then("give its number, as in 1000 or 1000:1000")
+            }
+            Self::MountIsReserved { volume, path } => {
+                Explanation::invalid(format!("volume {volume} cannot be mounted at {path}"))
+                    .then("choose a folder such as /data")
+            }
+            Self::MountedTwice { path } => {
+                Explanation::invalid(format!("two volumes are mounted at {path}"))
+                    .then("choose another folder")
+            }
+            Self::FolderIsRelative { path } => {
+                Explanation::invalid(format!("the folder {path} must begin with /"))
+                    .with_hint("give an absolute path, such as /data")
+            }
+            Self::PolicyGivesNothing { policy } => {
+                Explanation::invalid(format!("policy {policy} gives nothing"))
+                    .then("add --ha, --replicas, --backup or --snapshots")
+            }
+            Self::KeepsTooManySnapshots { max, schedule } => Explanation::invalid(format!(
+                "a schedule keeps at most {max} snapshots, and {schedule} keeps more"
+            ))
+            .then("choose one like hourly:24h,7d"),
+            Self::SecureBootNeedsUefi => Explanation::invalid("Secure Boot needs UEFI")
+                .then("add --firmware uefi, or --secure-boot=off"),
+            Self::TpmNeedsDisk => {
+                Explanation::invalid("the state of a TPM is kept with the VM's disk")
+                    .then("add --disk")
+            }
+            Self::HugePagesNeedEvenMemory => Explanation::invalid("huge pages have 2 MiB")
+                .then("choose an even number of MiB of memory"),
+            Self::NvmeCannotSuspend => {
+                Explanation::invalid("QEMU cannot suspend a guest with NVMe")
+                    .then("choose another --disk-bus, or --on-host-shutdown shutdown")
+            }
+            Self::DeviceCannotSuspend => {
+                Explanation::invalid("a guest with a device of its host cannot be suspended")
+                    .then("choose --on-host-shutdown shutdown")
+            }
+            Self::IopsAreZero => {
+                Explanation::invalid("a limit of 0 operations would stop the guest")
+                    .then("choose at least 1")
+            }
+            Self::BandwidthOutOfRange => {
+                Explanation::invalid("this limit of the disks' bandwidth is not possible")
+                    .then("choose 1M to 1T")
             }
         }
     }

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use super::refusal::VolumeRefusal;
 use crate::cluster::FeatureLevel;
+use crate::disk::DiskRefusal;
 use crate::disk::{Promotion, Replica, Volume};
 use crate::limits::{
-    self, Checked, DISK_MIB_MAX, REPLICAS_MAX, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most,
-    check_limit,
+    Checked, DISK_MIB_MAX, REPLICAS_MAX, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most, check_limit,
 };
 use crate::point::PointVolume;
 use crate::pool::Space;
@@ -18,10 +18,11 @@ use crate::{
 
 pub(crate) fn check_definition(definition: &VolumeDefinition) -> Checked {
     if !(1..=DISK_MIB_MAX).contains(&definition.size.0) {
-        return limits::invalid(format!(
-            "a volume of {} is not possible: choose 1 to {DISK_MIB_MAX} MiB",
-            definition.size
-        ));
+        return Err(VolumeRefusal::SizeOutOfRange {
+            size: definition.size.to_string(),
+            max: DISK_MIB_MAX,
+        }
+        .into());
     }
     at_most("replicas", definition.replicas.into(), REPLICAS_MAX)
 }
@@ -41,7 +42,7 @@ impl State {
             let is_taken =
                 self.storage.volumes.contains_key(&id) || self.storage.replicas.contains_key(&id);
             if is_taken || self.vm_with_disk(id).is_some() {
-                return limits::invalid(format!("a disk with the id {id} exists already"));
+                return Err(DiskRefusal::IdTaken { disk: id }.into());
             }
             source_of(self, definition)?;
             self.check_volume_quota(definition)?;
@@ -284,7 +285,10 @@ pub(crate) fn check_volumes(
     let mut more = Space::default();
     for name in &definition.volumes {
         if !listed.insert(name) {
-            return limits::invalid(format!("volume {name} is named twice"));
+            return Err(VolumeRefusal::NamedTwice {
+                volume: name.to_string(),
+            }
+            .into());
         }
         let (_, volume) = state.volume_named(name)?;
         if volume.vm == Some(vm) {
@@ -411,7 +415,10 @@ pub(crate) fn add_volumes_for(
         let checked = if is_new {
             state.check_volume(id, &definition)
         } else {
-            limits::invalid(format!("{serial} is named twice"))
+            Err(VolumeRefusal::SerialNamedTwice {
+                serial: serial.to_string(),
+            }
+            .into())
         };
         if let Err(rejection) = checked {
             state.remove_new_volumes(&names);

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::explanation::Explanation;
 use crate::vm::{Mebibytes, VmName};
-use crate::{DiskId, ErrorCode, ImageName, NodeId, VolumeName};
+use crate::{DiskId, ErrorCode, ImageName, NodeId, VolumeName, text};
 
 /// The state stores a variant by its position, so a new variant comes last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +60,16 @@ pub(crate) enum VolumeRefusal {
         disk: DiskId,
         node: NodeId,
     },
+    SizeOutOfRange {
+        size: String,
+        max: u64,
+    },
+    NamedTwice {
+        volume: String,
+    },
+    SerialNamedTwice {
+        serial: String,
+    },
 }
 
 impl VolumeRefusal {
@@ -88,11 +98,15 @@ impl VolumeRefusal {
             .with_hint("keep the size, or create a new volume"),
             Self::InUseByDeletedVm { vm, volume, node } => Explanation::new(
                 ErrorCode::InUse,
-                format!("VM {vm} has volume {volume} until node {node} has deleted the VM"),
+                text!(
+                    "VM {vm} has volume {volume} until {node} has deleted the VM",
+                    node
+                ),
             )
-            .then(format!(
-                "wait, start that node, or run `blixard host remove {node} --force` if \
-                     it is gone for good"
+            .then(text!(
+                "wait, start that node, or run `blixard host remove {node:#} --force` if \
+                     it is gone for good",
+                node
             )),
             Self::InUse { vm, volume } => {
                 Explanation::new(ErrorCode::InUse, format!("VM {vm} has volume {volume}"))
@@ -126,7 +140,7 @@ impl VolumeRefusal {
             .then(format!("detach {other} first")),
             Self::IsElsewhere { disk, node } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("volume {disk} is not on node {node}"),
+                text!("volume {disk} is not on {node}", node),
             ),
             Self::NotBeingDetached { disk } => Explanation::new(
                 ErrorCode::Conflict,
@@ -134,8 +148,23 @@ impl VolumeRefusal {
             ),
             Self::NotMoving { disk, node } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("volume {disk} does not move to node {node} with this content"),
+                text!(
+                    "volume {disk} does not move to {node} with this content",
+                    node
+                ),
             ),
+            Self::SizeOutOfRange { size, max } => {
+                Explanation::invalid(format!("a volume of {size} is not possible"))
+                    .then(format!("choose 1 to {max} MiB"))
+            }
+            Self::NamedTwice { volume } => {
+                Explanation::invalid(format!("volume {volume} is named twice"))
+                    .with_hint("name each volume once")
+            }
+            Self::SerialNamedTwice { serial } => {
+                Explanation::invalid(format!("{serial} is named twice"))
+                    .with_hint("name each volume once")
+            }
         }
     }
 }

@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::{
     Actor, Answer, Change, Client, ClientRole, ClusterId, Command, ContentHash, DeviceChange,
-    EndpointId, NodeId, Observed, Outcome, Phase, PoolChange, Power, Rejection, RequestId,
-    RequestKey, SecretHash, Seed, Settings, State, Token, TokenId, UnixMs, VmId, VmSpec, limits,
+    EndpointId, NodeId, Observed, Outcome, Phase, PoolChange, Power, RefusalClass, Rejection,
+    RequestId, RequestKey, SecretHash, Seed, Settings, State, Token, TokenId, UnixMs, VmId, VmSpec,
+    limits,
 };
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
@@ -989,10 +990,11 @@ fn each_change_requires_its_role() {
                 ..by_user(6_000, change.clone())
             };
             let outcome = state.apply(&command);
-            let is_refused = matches!(
-                outcome,
-                Err(Rejection::NotAllowed(_) | Rejection::ClusterExists(_))
-            );
+            let is_refused = match &outcome {
+                Err(Rejection::ClusterExists(_)) => true,
+                Err(rejection) => rejection.explain().class == RefusalClass::NotAllowed,
+                Ok(_) => false,
+            };
             assert_eq!(!is_refused, may, "{role} and {word}: {outcome:?}");
             // The audit trail may differ, because it records the attempt.
             state.audit = before.audit.clone();

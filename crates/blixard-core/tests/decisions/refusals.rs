@@ -1,7 +1,7 @@
 //! Walks all refusals of all topics.
 //!
-//! Each line of `refusals.txt` has a refusal with values, its code, and the sentence that the state stores for it below
-//! feature level 5. No sentence of that file may ever change.
+//! Each line of `refusals.txt` has a refusal with values, its code, and the variant and the sentence that the state
+//! stores for it below feature level 5. No such variant or sentence may ever change.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,8 @@ use crate::generator::{by_user, cluster};
 use crate::storage::{define, disk};
 
 /// Codes that the name of a refusal decides, whatever its topic.
-const CODES_BY_NAME: [(&str, ErrorCode); 5] = [
+const CODES_BY_NAME: [(&str, ErrorCode); 6] = [
+    ("port_taken", ErrorCode::PortTaken),
     ("name_taken", ErrorCode::NameTaken),
     ("not_found", ErrorCode::NotFound),
     ("in_use", ErrorCode::InUse),
@@ -26,7 +27,7 @@ struct Example {
     name: String,
     refusal: Refusal,
     code: ErrorCode,
-    released: &'static str,
+    released: Rejection,
 }
 
 fn examples() -> Vec<Example> {
@@ -35,7 +36,8 @@ fn examples() -> Vec<Example> {
 
 fn example(line: &'static str) -> Example {
     let (values, rest) = line.split_once(" | ").unwrap();
-    let (code, released) = rest.split_once(" | ").unwrap();
+    let (code, rest) = rest.split_once(" | ").unwrap();
+    let (variant, sentence) = rest.split_once(" | ").unwrap();
     let values: Value = serde_json::from_str(values).unwrap();
     let topic = variant_of(&values);
 
@@ -44,7 +46,7 @@ fn example(line: &'static str) -> Example {
         topic,
         refusal: serde_json::from_value(values).unwrap_or_else(|error| panic!("{line}: {error}")),
         code: serde_json::from_value(json!(code)).unwrap(),
-        released,
+        released: serde_json::from_value(json!({ variant: sentence })).unwrap(),
     }
 }
 
@@ -113,7 +115,25 @@ fn the_same_mistake_has_the_same_code_and_a_next_step_in_each_topic() {
 fn each_refusal_keeps_its_released_sentence() {
     for example in examples() {
         let released = Rejection::Refused(example.refusal).into_released();
-        assert_eq!(released, Rejection::Impossible(example.released.to_owned()));
+        assert_eq!(released, example.released);
+    }
+}
+
+#[test]
+fn each_refusal_can_show_the_names_of_its_hosts() {
+    for example in examples() {
+        let explanation = Rejection::Refused(example.refusal).explain();
+        for text in [Some(explanation.message), explanation.next_step]
+            .into_iter()
+            .flatten()
+        {
+            let named = text.with_names(|_| Some("rack"));
+            let has_number = named
+                .split("node ")
+                .skip(1)
+                .any(|rest| rest.starts_with(char::is_numeric));
+            assert!(!has_number && !named.contains("node rack"), "{named}");
+        }
     }
 }
 

@@ -9,8 +9,9 @@ use super::is_default;
 use super::property::{Applies, Property};
 use crate::document::GUEST_PATH_BYTES_MAX;
 use crate::limits::{
-    self, Checked, VARIABLES_MAX, VOLUMES_PER_VM_MAX, WORKLOAD_BYTES_MAX, at_most, invalid,
+    self, Checked, VARIABLES_MAX, VOLUMES_PER_VM_MAX, WORKLOAD_BYTES_MAX, at_most,
 };
+use crate::vm::VmRefusal;
 use crate::{BlobHash, VolumeName};
 
 /// Settings of a container's workload that replace those of its image. Each change applies at the next start.
@@ -84,7 +85,7 @@ impl ContainerSettings {
         for name in self.env.keys() {
             limits::text("the name of a variable", name, WORKLOAD_BYTES_MAX)?;
             if name.contains('=') {
-                return invalid("the name of a variable cannot have `=`".to_owned());
+                return Err(VmRefusal::VariableNameHasEqualsSign.into());
             }
         }
 
@@ -92,7 +93,7 @@ impl ContainerSettings {
         let mut bytes = 0;
         for text in self.variables().chain(arguments.cloned()) {
             if text.contains('\0') {
-                return invalid("a variable or an argument cannot have a zero byte".to_owned());
+                return Err(VmRefusal::ZeroByte.into());
             }
             bytes += text.len() + 1;
         }
@@ -104,14 +105,15 @@ impl ContainerSettings {
 
         let has_command = self.command.as_ref().is_some_and(|it| !it.is_empty());
         if self.entrypoint.as_ref().is_some_and(Vec::is_empty) && !has_command {
-            return invalid("an empty entry point needs a command: add one after `--`".to_owned());
+            return Err(VmRefusal::EntrypointNeedsCommand.into());
         }
         if let Some(user) = &self.user
             && self.user_ids().is_none()
         {
-            return invalid(format!(
-                "{user:.40?} is not a user: give its number, as in 1000 or 1000:1000"
-            ));
+            return Err(VmRefusal::InvalidUser {
+                user: user.to_string(),
+            }
+            .into());
         }
         if let Some(folder) = &self.workdir {
             check_folder(folder)?;
@@ -127,14 +129,17 @@ impl ContainerSettings {
             let parts = Vec::from_iter(path.split('/').filter(|it| !matches!(*it, "" | ".")));
             let is_of_system = |part: &&str| matches!(*part, "proc" | "sys" | "dev" | ".blixard");
             if parts.contains(&"..") || parts.first().is_none_or(is_of_system) {
-                return invalid(format!(
-                    "volume {volume} cannot be mounted at {path}: choose a folder such as /data"
-                ));
+                return Err(VmRefusal::MountIsReserved {
+                    volume: volume.to_string(),
+                    path: path.to_string(),
+                }
+                .into());
             }
             if !taken.insert(parts) {
-                return invalid(format!(
-                    "two volumes are mounted at {path}: choose another folder"
-                ));
+                return Err(VmRefusal::MountedTwice {
+                    path: path.to_string(),
+                }
+                .into());
             }
         }
         Ok(())
@@ -177,7 +182,10 @@ impl ContainerSettings {
 fn check_folder(path: &str) -> Checked {
     limits::text("a folder of the workload", path, GUEST_PATH_BYTES_MAX)?;
     if !path.starts_with('/') {
-        return invalid(format!("the folder {path} must begin with /"));
+        return Err(VmRefusal::FolderIsRelative {
+            path: path.to_string(),
+        }
+        .into());
     }
     Ok(())
 }

@@ -14,7 +14,8 @@ use super::size::Mebibytes;
 use super::text::{self, Text, shortened, traits_from_text};
 use super::{VmDefinition, is_default};
 use crate::cluster::FeatureLevel;
-use crate::limits::{self, Checked, at_most, invalid};
+use crate::limits::{self, Checked, at_most};
+use crate::vm::VmRefusal;
 use crate::vm::options::Firmware;
 use crate::{DeviceName, ImageName};
 
@@ -256,43 +257,32 @@ impl VmDefinition {
             hardware.devices.len(),
             limits::DEVICES_PER_VM_MAX,
         )?;
-        let problems = [
-            (
-                hardware.needs_secure_firmware() && self.firmware == Some(Firmware::Bios),
-                "Secure Boot needs UEFI: add --firmware uefi, or --secure-boot=off",
-            ),
-            (
-                hardware.tpm && self.disks.is_empty(),
-                "the state of a TPM is kept with the VM's disk: add --disk",
-            ),
-            (
-                hardware.huge_pages && !self.memory.0.is_multiple_of(2),
-                "huge pages have 2 MiB: choose an even number of MiB of memory",
-            ),
-            (
-                hardware.disk_bus == DiskBus::Nvme
-                    && self.on_host_shutdown == OnHostShutdown::Suspend,
-                "QEMU cannot suspend a guest with NVMe: choose another --disk-bus, or --on-host-shutdown shutdown",
-            ),
-            (
-                !hardware.devices.is_empty() && self.on_host_shutdown == OnHostShutdown::Suspend,
-                "a guest with a device of its host cannot be suspended: choose --on-host-shutdown shutdown",
-            ),
-            (
-                hardware.disk_iops == Some(0),
-                "a limit of 0 operations would stop the guest: choose at least 1",
-            ),
-            (
-                hardware
-                    .disk_bandwidth
-                    .is_some_and(|mib| !(1..=BANDWIDTH_MIB_MAX).contains(&mib.0)),
-                "this limit of the disks' bandwidth is not possible: choose 1M to 1T",
-            ),
-        ];
-        problems
-            .into_iter()
-            .find(|(holds, _)| *holds)
-            .map_or(Ok(()), |(_, problem)| invalid(problem.into()))
+        let suspends = self.on_host_shutdown == OnHostShutdown::Suspend;
+
+        if hardware.needs_secure_firmware() && self.firmware == Some(Firmware::Bios) {
+            return Err(VmRefusal::SecureBootNeedsUefi.into());
+        }
+        if hardware.tpm && self.disks.is_empty() {
+            return Err(VmRefusal::TpmNeedsDisk.into());
+        }
+        if hardware.huge_pages && !self.memory.0.is_multiple_of(2) {
+            return Err(VmRefusal::HugePagesNeedEvenMemory.into());
+        }
+        if suspends && hardware.disk_bus == DiskBus::Nvme {
+            return Err(VmRefusal::NvmeCannotSuspend.into());
+        }
+        if suspends && !hardware.devices.is_empty() {
+            return Err(VmRefusal::DeviceCannotSuspend.into());
+        }
+        if hardware.disk_iops == Some(0) {
+            return Err(VmRefusal::IopsAreZero.into());
+        }
+        if let Some(bandwidth) = hardware.disk_bandwidth
+            && !(1..=BANDWIDTH_MIB_MAX).contains(&bandwidth.0)
+        {
+            return Err(VmRefusal::BandwidthOutOfRange.into());
+        }
+        Ok(())
     }
 
     /// Returns true if a property has a value that only a VM with firmware can have.

@@ -14,6 +14,7 @@ use super::snapshots::SnapshotPolicy;
 use super::text::{self, Text, traits_from_text};
 use super::{VmDefinition, is_default, revision_of};
 use crate::limits::{self, Checked};
+use crate::vm::VmRefusal;
 use crate::{PolicyName, Revision};
 
 /// Settings for all VMs of one project that have certain labels. A VM's own setting wins.
@@ -136,10 +137,10 @@ impl Policy {
         limits::labels(&self.labels)?;
         limits::at_most("replicas", self.replicas.into(), limits::REPLICAS_MAX)?;
         if !PolicySetting::ALL.into_iter().any(|it| self.gives(it)) {
-            return limits::invalid(format!(
-                "policy {} gives nothing: add --ha, --replicas, --backup or --snapshots",
-                self.name
-            ));
+            return Err(VmRefusal::PolicyGivesNothing {
+                policy: self.name.to_string(),
+            }
+            .into());
         }
         self.snapshots.map_or(Ok(()), SnapshotPolicy::check)
     }

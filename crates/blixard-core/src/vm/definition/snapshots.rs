@@ -10,7 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::backup::{RETENTION_PATTERN, Retention};
 use super::schedule::{SCHEDULE_PATTERN, Schedule};
 use super::text::{self, Text, shortened};
-use crate::limits::{Checked, SCHEDULED_SNAPSHOTS_MAX, invalid};
+use crate::limits::{Checked, SCHEDULED_SNAPSHOTS_MAX};
+use crate::vm::VmRefusal;
 
 /// Schedule and retention of snapshots, as in `hourly:24` or `hourly:24h,7d`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,9 +36,11 @@ impl SnapshotPolicy {
     pub(crate) fn check(self) -> Checked {
         match self.keep.most_kept() {
             Some(..=SCHEDULED_SNAPSHOTS_MAX) => Ok(()),
-            _ => invalid(format!(
-                "a schedule keeps at most {SCHEDULED_SNAPSHOTS_MAX} snapshots, and {self} keeps more: choose one like hourly:24h,7d"
-            )),
+            _ => Err(VmRefusal::KeepsTooManySnapshots {
+                max: SCHEDULED_SNAPSHOTS_MAX,
+                schedule: self.to_string(),
+            }
+            .into()),
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Reads codes and next steps from messages whose text cannot change: those of earlier releases, and those that the
-//! replicated state stores. No other code looks at the text of a fault.
+//! Reads codes and next steps from sentences that cannot change: the faults of nodes before release 0.4.0, and the
+//! answers of a state below feature level 5. No other code looks at the text of a fault.
 
 use blixard_core::{ConsensusError, ErrorCode};
 
-use super::FaultKind;
+use super::{Fault, FaultKind};
 
 /// First words of a clause that tells the user what to do.
 const ADVICE_WORDS: &str = "add ask attach check choose correct create delete detach first give import install keep \
@@ -51,8 +51,19 @@ const RELEASED: &[(FaultKind, &str, ErrorCode)] = &[
     (FaultKind::Conflict, "keep its size", ErrorCode::NeedsNewVm),
 ];
 
+/// Returns the fault for a released sentence. The fault has `general_code`, unless the sentence has a code of its own.
+pub(super) fn fault_of(kind: FaultKind, general_code: ErrorCode, sentence: &str) -> Fault {
+    let code = released_code(kind, sentence).unwrap_or(general_code);
+    let fault = Fault::with_code(kind, code, sentence);
+    match advice_in(sentence) {
+        // The advice in that sentence is older than the drain.
+        Some(advice) if code != ErrorCode::NodeHasVms => fault.with_hint(advice),
+        _ => fault,
+    }
+}
+
 /// Returns the code of a released message, if it has one of its own.
-pub(super) fn released_code(kind: FaultKind, message: &str) -> Option<ErrorCode> {
+fn released_code(kind: FaultKind, message: &str) -> Option<ErrorCode> {
     let is_about_consensus = matches!(
         kind,
         FaultKind::Unknown | FaultKind::NoLeader | FaultKind::Internal
@@ -67,7 +78,7 @@ pub(super) fn released_code(kind: FaultKind, message: &str) -> Option<ErrorCode>
 }
 
 /// Returns the advice in a message of the form "problem: advice".
-pub(super) fn advice_in(message: &str) -> Option<&str> {
+fn advice_in(message: &str) -> Option<&str> {
     let mut clauses = message
         .match_indices(": ")
         .map(|(at, colon)| &message[at + colon.len()..]);
