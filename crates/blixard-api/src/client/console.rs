@@ -1,5 +1,5 @@
 //! Client side of a vm's serial console. It continues after the loss of a connection. The server side is
-//! `api/handlers/console.rs`, which counts the same bytes.
+//! `api/handlers/vm/console.rs`, which counts the same bytes.
 
 use std::collections::VecDeque;
 use std::io;

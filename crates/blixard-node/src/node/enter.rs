@@ -24,7 +24,7 @@ use super::data_dir::{DataDir, Membership, read_json};
 use super::guests;
 use super::join_targets::{self, JoinTarget, KnownPeer};
 use super::signals::Signals;
-use crate::api::handlers::tokens;
+use crate::api::handlers::member::token;
 use crate::api::join::{self, JoinAnswer, JoinRefusal, JoinRequest, Member};
 use crate::config::NodeConfig;
 use blixard_api::user::UserState;
@@ -213,7 +213,7 @@ impl JoinContext<'_> {
         }
         // Creates a token that never expires, in a file that only this user can read. Other nodes of the same user find
         // it by the cluster's id.
-        let (token, secret) = tokens::new_token(None, None)?;
+        let (token, secret) = token::new_token(None, None)?;
         self.write(Change::CreateToken(token)).await?;
         self.user.save_local_ticket(&Ticket {
             cluster,

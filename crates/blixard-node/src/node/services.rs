@@ -24,7 +24,7 @@ use super::upkeep::{
     ThisNode, end_for_recovery, end_when_documents_fail, end_when_endpoint_fails, keep_access,
     keep_contact, keep_document_peers,
 };
-use crate::api::handlers::sign_in;
+use crate::api::handlers::team::sign_in;
 use crate::api::join;
 use crate::api::state::downloads::Downloads;
 use crate::api::state::{ApiServices, HostChecks, Server};

@@ -8,14 +8,15 @@ use blixard_core::steps::NodeStep;
 use blixard_storage::{Runner, Storage};
 use futures::FutureExt;
 
-use crate::api::handlers::{downloads, imports};
+use crate::api::handlers::image::download;
+use crate::api::handlers::operation::import;
 use crate::api::state::Server;
 
 /// Runs the tasks that the state gives to this node. Never returns.
 pub(super) async fn run(runner: Runner, storage: Storage, server: Server) {
     storage.recover().await;
     runner.catch_up().await;
-    downloads::remove_ended(&server);
+    download::remove_ended(&server);
 
     let worker = storage.clone();
     let start = move |task, failures| -> Attempt {
@@ -45,6 +46,6 @@ async fn attempt(
         NodeStep::Attachments(vm) => storage.attachments.update(vm).boxed().await,
         NodeStep::Relocate(disk) => storage.pools.relocate(disk).boxed().await,
         NodeStep::Stamp(disk) => storage.update_stamp(disk).boxed().await,
-        NodeStep::Import(id) => imports::attempt(&server, id).boxed().await,
+        NodeStep::Import(id) => import::attempt(&server, id).boxed().await,
     }
 }

@@ -15,12 +15,12 @@ use blixard_core::{
 };
 use futures::StreamExt;
 
-use super::{replicas, volumes};
+use crate::api::handlers::{replica, volume};
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
 use crate::api::messages::response::Json;
-use crate::api::services::{vm_commands, vm_lookup};
+use crate::api::services::{definition_command, vm_lookup};
 use crate::api::state::Server;
 
 /// Nodes that are asked at once.
@@ -192,7 +192,7 @@ pub(crate) async fn purge_volume(
     if let Some(answer) = server.earlier_answer(context) {
         return answer.map(|_| Json(()));
     }
-    let id = volumes::find(&server, &name)?.id;
+    let id = volume::find(&server, &name)?.id;
     purge(&server, context, id, TrashChange::PurgeVolume(id)).await
 }
 
@@ -295,7 +295,7 @@ pub(super) async fn restore_from(
         })?;
         if exists(disk) {
             raft.read(|state| make_copy(state, &mut owner, entry))?;
-            restoration.disk = DiskId::of_vm(vm_commands::random_id()?);
+            restoration.disk = DiskId::of_vm(definition_command::random_id()?);
         } else if raft.read(|state| state.node_of_disk(disk)).is_some() {
             return Err(conflict(format!(
                 "{} is still being deleted: try again in a moment",
@@ -394,7 +394,7 @@ async fn check_replicas(
         return Ok(());
     };
     let nodes = raft.read(|state| state.replicas_of(&group).into_keys().collect());
-    let answers = replicas::ask_for_points(server, &group, nodes).await;
+    let answers = replica::ask_for_points(server, &group, nodes).await;
     raft.read(|state| state.check_stamped_entry_is_newest(&group, restoration, stamps, &answers))
         .map_err(conflict)
 }

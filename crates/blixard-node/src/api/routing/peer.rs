@@ -17,7 +17,12 @@ use serde::Deserialize;
 
 use super::route::{MemberRoute, Scope};
 use super::{authorize, from_routes};
-use crate::api::handlers::{cache, changes, monitoring, operations, queue, recovery, shares};
+use crate::api::handlers::cluster::recovery;
+use crate::api::handlers::image::cache;
+use crate::api::handlers::monitoring::{self, changes};
+use crate::api::handlers::operation;
+use crate::api::handlers::sharing::share;
+use crate::api::handlers::transfer::queue;
 use crate::api::messages::extract::{Inputs, reader};
 use crate::api::messages::handler::BoxedHandler;
 use crate::api::messages::request::{Path, Query};
@@ -80,7 +85,7 @@ fn table() -> impl Iterator<Item = MemberRoute> {
             Some(Viewer),
             GET,
             "/shares",
-            async |State(server): State<Server>| Json(shares::local_view(&server).await),
+            async |State(server): State<Server>| Json(share::local_view(&server).await),
         ),
         route(
             Some(Viewer),
@@ -93,7 +98,7 @@ fn table() -> impl Iterator<Item = MemberRoute> {
             Some(Viewer),
             GET,
             "/operations/{id}/progress",
-            operations::progress_here,
+            operation::progress_here,
         )
         .for_projects(),
         route(Some(Viewer), GET, "/changes", changes::watch_here).for_projects(),

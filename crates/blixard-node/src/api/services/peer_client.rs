@@ -17,7 +17,7 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::api::services::relay::relay;
+use crate::api::services::console_relay::relay;
 use crate::api::state::Server;
 use crate::api::state::tunnels::is_tunnel;
 use blixard_api::headers::CLIENT_HEADER;

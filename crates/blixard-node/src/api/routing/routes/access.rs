@@ -4,7 +4,7 @@ use blixard_api::{ClientView, RotationView};
 use blixard_core::ClientRole::{Admin, Viewer};
 use http::Method;
 
-use crate::api::handlers::{clients, logins};
+use crate::api::handlers::{access, login};
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::Scope::Open;
 use crate::api::routing::route::{Route, route};
@@ -15,7 +15,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/caller",
-            clients::caller,
+            access::caller,
             "Show the client that asks.",
             json::<ClientView>,
         )
@@ -24,7 +24,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::GET,
             "/v1/clients",
-            clients::list,
+            access::list,
             "List the clients.",
             json::<Vec<ClientView>>,
         ),
@@ -32,7 +32,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::PUT,
             "/v1/clients/{client}",
-            clients::grant,
+            access::grant,
             "Grant a role to a client.",
             json::<ClientView>,
         ),
@@ -40,7 +40,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::DELETE,
             "/v1/clients/{client}",
-            clients::revoke,
+            access::revoke,
             "Revoke a client.",
             json::<()>,
         ),
@@ -48,7 +48,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::PUT,
             "/v1/clients/{client}/grants",
-            clients::put_grant,
+            access::put_grant,
             "Grant a role that may end, or hold for one project.",
             json::<ClientView>,
         ),
@@ -56,7 +56,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::DELETE,
             "/v1/clients/{client}/grants",
-            clients::delete_grant,
+            access::delete_grant,
             "Revoke the roles of a client in one project, or those for the whole cluster.",
             json::<()>,
         ),
@@ -64,7 +64,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::GET,
             "/v1/logins",
-            logins::show,
+            login::show,
             "List guests with an old secret.",
             json::<RotationView>,
         ),
@@ -72,7 +72,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::POST,
             "/v1/logins/rotate",
-            logins::rotate,
+            login::rotate,
             "Replace the login secret.",
             json::<RotationView>,
         ),
@@ -80,7 +80,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::POST,
             "/v1/logins/report",
-            logins::report,
+            login::report,
             "Report a guest's new secret.",
             json::<()>,
         ),

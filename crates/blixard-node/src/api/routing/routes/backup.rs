@@ -4,7 +4,7 @@ use blixard_api::{BackupLine, JobView, ProbeView, TargetKeyView, TargetView};
 use blixard_core::ClientRole::{Admin, Operator, Viewer};
 use http::Method;
 
-use crate::api::handlers::{backups, restores};
+use crate::api::handlers::backup::{self, restore};
 use crate::api::messages::openapi::{json, lines};
 use crate::api::routing::route::Scope::{Listed, Named};
 use crate::api::routing::route::{Route, route};
@@ -15,7 +15,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms/{name}/backups",
-            backups::create,
+            backup::create,
             "Begin a backup.",
             json::<JobView>,
         )
@@ -24,7 +24,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/targets",
-            backups::targets,
+            backup::targets,
             "List the targets for backups.",
             json::<Vec<TargetView>>,
         )
@@ -33,7 +33,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::PUT,
             "/v1/targets/{target}",
-            backups::add_target,
+            backup::add_target,
             "Add a target for backups, or replace its credentials.",
             json::<()>,
         ),
@@ -41,7 +41,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::DELETE,
             "/v1/targets/{target}",
-            backups::remove_target,
+            backup::remove_target,
             "Remove a target. Its backups stay.",
             json::<()>,
         ),
@@ -49,7 +49,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::POST,
             "/v1/targets/{target}/probe",
-            backups::probe_target,
+            backup::probe_target,
             "Write and delete an object on a target, and report why retention would free no space.",
             json::<ProbeView>,
         ),
@@ -57,7 +57,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::GET,
             "/v1/targets/{target}/key",
-            backups::export_key,
+            backup::export_key,
             "Read the key that encrypts the backups on a target.",
             json::<TargetKeyView>,
         ),
@@ -65,7 +65,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/targets/{target}/backups",
-            backups::list,
+            backup::list,
             "List the backups on a target.",
             lines::<BackupLine>,
         )
@@ -74,7 +74,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/targets/{target}/verify",
-            backups::verify,
+            backup::verify,
             "Read all content of backups, and report their damage.",
             lines::<BackupLine>,
         )
@@ -83,7 +83,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::DELETE,
             "/v1/targets/{target}/backups/{backup}",
-            backups::delete,
+            backup::delete,
             "Delete a backup. The answer is a job if the node of the backup's VM does that.",
             json::<Option<JobView>>,
         ),
@@ -91,7 +91,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/targets/{target}/backups/{backup}/image",
-            restores::import_image,
+            restore::import_image,
             "Import the image of a backup, unless the cluster has it.",
             lines::<BackupLine>,
         )
@@ -100,7 +100,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/targets/{target}/backups/{backup}/restore",
-            restores::restore,
+            restore::restore,
             "Begin to restore a backup whose image the cluster has.",
             json::<JobView>,
         )

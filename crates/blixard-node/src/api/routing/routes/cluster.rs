@@ -5,7 +5,8 @@ use blixard_core::ClientRole::{Admin, Viewer};
 use blixard_core::NodeId;
 use http::Method;
 
-use crate::api::handlers::{cluster, labels, leadership, recovery, tokens};
+use crate::api::handlers::cluster::{self, leadership, recovery};
+use crate::api::handlers::member::{label, token};
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::Scope::Open;
 use crate::api::routing::route::{Route, route};
@@ -84,7 +85,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::POST,
             "/v1/nodes/{node}/labels",
-            labels::change,
+            label::change,
             "Assign labels to a node, or remove some.",
             json::<()>,
         ),
@@ -92,7 +93,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/cluster/names",
-            labels::names,
+            label::names,
             "List the names of the nodes, as the queried node knows them.",
             json::<Vec<NodeNameView>>,
         )
@@ -101,7 +102,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::GET,
             "/v1/tokens",
-            tokens::list,
+            token::list,
             "List the join tokens.",
             json::<Vec<TokenView>>,
         ),
@@ -109,7 +110,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::POST,
             "/v1/tokens",
-            tokens::create,
+            token::create,
             "Create a join token.",
             json::<CreatedToken>,
         ),
@@ -117,7 +118,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::DELETE,
             "/v1/tokens/{token}",
-            tokens::revoke,
+            token::revoke,
             "Revoke a join token.",
             json::<()>,
         ),

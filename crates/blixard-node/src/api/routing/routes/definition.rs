@@ -5,7 +5,7 @@ use blixard_core::ClientRole::{Operator, Viewer};
 use blixard_core::VmDefinition;
 use http::Method;
 
-use crate::api::handlers::{batches, defaults, definitions};
+use crate::api::handlers::definition::{self, batch, defaults};
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::Scope::{Listed, Named};
 use crate::api::routing::route::{Route, route};
@@ -16,7 +16,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/definitions",
-            definitions::list,
+            definition::list,
             "List the definitions of the VMs.",
             json::<Vec<DefinitionView>>,
         )
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/definitions/{name}",
-            definitions::show,
+            definition::show,
             "Show the definition of a VM.",
             json::<DefinitionView>,
         )
@@ -52,7 +52,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::PUT,
             "/v1/definitions/{name}",
-            definitions::put,
+            definition::put,
             "Create a VM, or replace its definition.",
             json::<DefinedView>,
         )
@@ -61,7 +61,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::DELETE,
             "/v1/definitions/{name}",
-            definitions::delete,
+            definition::delete,
             "Delete a VM with its disk, if it has the expected id and revision.",
             json::<()>,
         )
@@ -70,7 +70,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vm-batches",
-            batches::run,
+            batch::run,
             "Create, change, start, stop or delete many VMs.",
             json::<Vec<VmStepView>>,
         )

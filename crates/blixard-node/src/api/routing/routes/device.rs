@@ -4,7 +4,7 @@ use blixard_api::{DeviceView, HostDevicesView};
 use blixard_core::ClientRole::{Admin, Viewer};
 use http::Method;
 
-use crate::api::handlers::devices;
+use crate::api::handlers::device;
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::Scope::Listed;
 use crate::api::routing::route::{Route, route};
@@ -16,7 +16,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/devices",
-            devices::list,
+            device::list,
             "List the named devices of all hosts.",
             json::<Vec<DeviceView>>,
         )
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::GET,
             "/v1/host-devices",
-            devices::find,
+            device::find,
             "List the USB and PCI devices that a host has now.",
             json::<HostDevicesView>,
         )
@@ -34,7 +34,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::PUT,
             "/v1/devices/{device}",
-            devices::put,
+            device::put,
             "Name a device of a host, so that VMs can get it.",
             json::<DeviceView>,
         )
@@ -43,7 +43,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::DELETE,
             "/v1/devices/{device}",
-            devices::delete,
+            device::delete,
             "Remove the name of a device from a host.",
             json::<()>,
         ),

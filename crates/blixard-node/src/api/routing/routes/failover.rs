@@ -4,7 +4,8 @@ use blixard_api::{FailoverView, ReplicaView, VmRecoveryView, WhatIfView};
 use blixard_core::ClientRole::{Operator, Viewer};
 use http::Method;
 
-use crate::api::handlers::{copies, protections, replicas, what_if};
+use crate::api::handlers::failover::{protection, what_if};
+use crate::api::handlers::{copies, replica};
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::Scope::{Listed, Named};
 use crate::api::routing::route::{Route, route};
@@ -15,7 +16,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::POST,
             "/v1/ended-protections",
-            protections::ended,
+            protection::ended,
             "Say which protections some changes would end. Changes nothing.",
             json::<Vec<String>>,
         )
@@ -24,7 +25,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/vms/{name}/replicas",
-            replicas::of_vm,
+            replica::of_vm,
             "Show the ages of a VM's replicas.",
             json::<Vec<ReplicaView>>,
         )
@@ -33,7 +34,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/volumes/{volume}/replicas",
-            replicas::of_volume,
+            replica::of_volume,
             "Show the ages of a volume's replicas.",
             json::<Vec<ReplicaView>>,
         )
@@ -42,7 +43,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms/{name}/failover",
-            replicas::fail_over_vm,
+            replica::fail_over_vm,
             "Continue a VM from one of its replicas.",
             json::<FailoverView>,
         )
@@ -60,7 +61,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/volumes/{volume}/failover",
-            replicas::fail_over_volume,
+            replica::fail_over_volume,
             "Continue a detached volume from one of its replicas.",
             json::<FailoverView>,
         )

@@ -4,7 +4,7 @@ use blixard_api::{AuditView, EventView};
 use blixard_core::ClientRole::Viewer;
 use http::Method;
 
-use crate::api::handlers::{audit, events};
+use crate::api::handlers::history::{audit, events};
 use crate::api::messages::openapi::{json, lines};
 use crate::api::routing::route::Scope::Listed;
 use crate::api::routing::route::{Route, route};

@@ -8,7 +8,7 @@ use blixard_core::ClientRole::{Operator, Viewer};
 use blixard_core::NodeId;
 use http::Method;
 
-use crate::api::handlers::{cache, catalogs, compare, images};
+use crate::api::handlers::image::{self, cache, catalog, compare};
 use crate::api::messages::openapi::{bytes, json};
 use crate::api::routing::route::Scope::{Listed, Open};
 use crate::api::routing::route::{Route, route};
@@ -20,7 +20,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/blobs",
-            images::upload,
+            image::upload,
             "Upload a blob for an image.",
             json::<BlobView>,
         )
@@ -29,7 +29,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/blobs/local",
-            images::upload_file,
+            image::upload_file,
             "Read a blob from an open file on the node's host.",
             json::<BlobView>,
         )
@@ -38,7 +38,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/images",
-            images::list,
+            image::list,
             "List the images.",
             json::<Vec<ImageView>>,
         )
@@ -47,7 +47,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/images",
-            images::add,
+            image::add,
             "Create an image from uploaded blobs.",
             json::<ImageView>,
         )
@@ -56,7 +56,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/images/{name}",
-            images::show,
+            image::show,
             "Show an image.",
             json::<ImageView>,
         )
@@ -65,7 +65,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::DELETE,
             "/v1/images/{name}",
-            images::delete,
+            image::delete,
             "Remove an image from the catalog.",
             json::<()>,
         )
@@ -82,7 +82,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::GET,
             "/v1/images/{name}/parts/{part}",
-            images::export,
+            image::export,
             "Read a part of an image.",
             bytes,
         )
@@ -144,7 +144,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/catalogs",
-            catalogs::list,
+            catalog::list,
             "List the published images of this cluster and of followed clusters.",
             json::<Vec<CatalogView>>,
         ),
@@ -152,7 +152,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::PUT,
             "/v1/catalogs/catalog/images/{name}",
-            catalogs::publish,
+            catalog::publish,
             "Publish an image for clusters with the catalog's ticket.",
             json::<()>,
         ),
@@ -160,7 +160,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::DELETE,
             "/v1/catalogs/catalog/images/{name}",
-            catalogs::withdraw,
+            catalog::withdraw,
             "Withdraw a published image. Clusters that have pulled it keep it.",
             json::<()>,
         ),
@@ -168,7 +168,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/catalogs/{document}/images/{name}/pull",
-            catalogs::pull,
+            catalog::pull,
             "Pull an image of a followed cluster, or show the progress of the pull.",
             json::<PullView>,
         ),

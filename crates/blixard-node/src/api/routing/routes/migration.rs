@@ -5,7 +5,7 @@ use blixard_core::ClientRole::{Admin, Operator, Viewer};
 use blixard_core::PlannedMigration;
 use http::Method;
 
-use crate::api::handlers::moves;
+use crate::api::handlers::migration;
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::Scope::{Named, Open};
 use crate::api::routing::route::{Route, route};
@@ -16,7 +16,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms/{name}/move",
-            moves::begin,
+            migration::begin,
             "Move a VM to another node.",
             json::<MigrationPlan>,
         )
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/vms/{name}/move",
-            moves::show,
+            migration::show,
             "Show the move of a VM.",
             json::<MigrationView>,
         )
@@ -34,7 +34,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::DELETE,
             "/v1/vms/{name}/move",
-            moves::cancel,
+            migration::cancel,
             "Cancel the move of a VM.",
             json::<()>,
         )
@@ -43,7 +43,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/cluster/cordons",
-            moves::cordons,
+            migration::cordons,
             "List the cordoned nodes, as the queried node knows them.",
             json::<Vec<CordonView>>,
         )
@@ -52,7 +52,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::PUT,
             "/v1/nodes/{node}/cordon",
-            moves::cordon,
+            migration::cordon,
             "Cordon or drain a node.",
             json::<()>,
         ),
@@ -60,7 +60,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::DELETE,
             "/v1/nodes/{node}/cordon",
-            moves::uncordon,
+            migration::uncordon,
             "End the cordon of a node.",
             json::<()>,
         ),
@@ -68,7 +68,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/nodes/{node}/drain",
-            moves::drain_plan,
+            migration::drain_plan,
             "Show what a drain of a node has to move.",
             json::<DrainView>,
         ),
@@ -76,7 +76,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/cluster/rebalance",
-            moves::rebalancing,
+            migration::rebalancing,
             "Plan moves that restore placement rules and even out the load.",
             json::<Vec<PlannedMigration>>,
         ),

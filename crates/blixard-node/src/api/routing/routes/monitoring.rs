@@ -7,7 +7,8 @@ use blixard_api::{
 use blixard_core::ClientRole::{Operator, Viewer};
 use http::Method;
 
-use crate::api::handlers::{changes, doctor, logs, monitoring, peers, reach, relays};
+use crate::api::handlers::monitoring::{self, changes, doctor, peers, reach, relays};
+use crate::api::handlers::vm::log;
 use crate::api::messages::openapi::{bytes, json, lines};
 use crate::api::routing::route::Scope::{Listed, Named, Open};
 use crate::api::routing::route::{Route, route};
@@ -27,7 +28,7 @@ route(Operator, Method::GET, "/v1/logs", monitoring::log, "Search a node's log."
 route(Viewer, Method::GET, "/v1/changes", changes::watch, "Follow notices of changes.", lines::<ChangeView>) .scoped(Open),
 route( Viewer, Method::POST, "/v1/dashboard/links", monitoring::dashboard_link, "Create a link that logs in to a node's dashboard.", json::<DashboardLinkView>, ) .about(Node, "/dashboard/links") .scoped(Open),
 route( Viewer, Method::GET, "/v1/relayed", relays::relayed, "Show the keys that relays of the cluster accept.", json::<RelayedView>, ),
-route( Viewer, Method::GET, "/v1/vms/{name}/logs", logs::show, "Read the output of the guest's serial console. `x-blixard-log-position` is where it begins.", bytes, ) .about(Vm, "/vms/{id}/logs") .scoped(Named),
+route( Viewer, Method::GET, "/v1/vms/{name}/logs", log::show, "Read the output of the guest's serial console. `x-blixard-log-position` is where it begins.", bytes, ) .about(Vm, "/vms/{id}/logs") .scoped(Named),
 route( Viewer, Method::GET, "/v1/vms/{name}/history", monitoring::vm_history, "Show a vm's figures over time.", json::<HistoryView>, ) .about(Vm, "/vms/{id}/history") .scoped(Named),
 ]
 }

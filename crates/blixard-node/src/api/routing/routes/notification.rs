@@ -4,7 +4,7 @@ use blixard_api::RecipientView;
 use blixard_core::ClientRole::Admin;
 use http::Method;
 
-use crate::api::handlers::notifications;
+use crate::api::handlers::notification;
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::{Route, route};
 use crate::api::services::forward::Subject::Leader;
@@ -15,7 +15,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::GET,
             "/v1/recipients",
-            notifications::list,
+            notification::list,
             "List the recipients of notifications.",
             json::<Vec<RecipientView>>,
         )
@@ -24,7 +24,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::PUT,
             "/v1/recipients/{name}",
-            notifications::add,
+            notification::add,
             "Add a recipient.",
             json::<()>,
         ),
@@ -32,7 +32,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::DELETE,
             "/v1/recipients/{name}",
-            notifications::remove,
+            notification::remove,
             "Remove a recipient.",
             json::<()>,
         ),
@@ -40,7 +40,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::POST,
             "/v1/recipients/{name}/test",
-            notifications::test,
+            notification::test,
             "Test a recipient.",
             json::<()>,
         )

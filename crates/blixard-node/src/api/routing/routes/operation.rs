@@ -4,16 +4,16 @@ use blixard_api::OperationView;
 use blixard_core::ClientRole::{Operator, Viewer};
 use http::Method;
 
-use crate::api::handlers::operations;
+use crate::api::handlers::operation;
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::Scope::Listed;
 use crate::api::routing::route::{Route, route};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-route(Viewer, Method::GET, "/v1/operations", operations::list, "List operations.", json::<Vec<OperationView>>) .scoped(Listed),
-route( Operator, Method::POST, "/v1/operations", operations::begin, "Begin a restore, a rebalancing, the detachment of a volume, or the download of an image.", json::<OperationView>, ) .scoped(Listed),
-route( Viewer, Method::GET, "/v1/operations/{operation}", operations::show, "Show an operation with its progress.", json::<OperationView>, ) .scoped(Listed),
-route( Operator, Method::POST, "/v1/operations/{operation}/cancel", operations::cancel, "Cancel an operation. That of a drain needs the role admin.", json::<OperationView>, ) .scoped(Listed),
+route(Viewer, Method::GET, "/v1/operations", operation::list, "List operations.", json::<Vec<OperationView>>) .scoped(Listed),
+route( Operator, Method::POST, "/v1/operations", operation::begin, "Begin a restore, a rebalancing, the detachment of a volume, or the download of an image.", json::<OperationView>, ) .scoped(Listed),
+route( Viewer, Method::GET, "/v1/operations/{operation}", operation::show, "Show an operation with its progress.", json::<OperationView>, ) .scoped(Listed),
+route( Operator, Method::POST, "/v1/operations/{operation}/cancel", operation::cancel, "Cancel an operation. That of a drain needs the role admin.", json::<OperationView>, ) .scoped(Listed),
 ]
 }

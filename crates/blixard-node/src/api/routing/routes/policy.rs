@@ -4,7 +4,7 @@ use blixard_api::PolicyView;
 use blixard_core::ClientRole::{Operator, Viewer};
 use http::Method;
 
-use crate::api::handlers::policies;
+use crate::api::handlers::policy;
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::Scope::{Listed, Named};
 use crate::api::routing::route::{Route, route};
@@ -15,7 +15,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/policies",
-            policies::list,
+            policy::list,
             "List the policies.",
             json::<Vec<PolicyView>>,
         )
@@ -24,7 +24,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/policies/{policy}",
-            policies::show,
+            policy::show,
             "Show a policy.",
             json::<PolicyView>,
         )
@@ -33,7 +33,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::PUT,
             "/v1/policies/{policy}",
-            policies::put,
+            policy::put,
             "Create a policy, or replace it.",
             json::<PolicyView>,
         )
@@ -42,7 +42,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::DELETE,
             "/v1/policies/{policy}",
-            policies::delete,
+            policy::delete,
             "Delete a policy. Its VMs keep their replicas, backups and snapshots.",
             json::<()>,
         )

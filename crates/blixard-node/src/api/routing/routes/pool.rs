@@ -4,7 +4,7 @@ use blixard_api::PoolView;
 use blixard_core::ClientRole::{Admin, Viewer};
 use http::Method;
 
-use crate::api::handlers::pools;
+use crate::api::handlers::pool;
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::Scope::Open;
 use crate::api::routing::route::{Route, route};
@@ -16,7 +16,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/pools",
-            pools::list,
+            pool::list,
             "List the pools of all hosts.",
             json::<Vec<PoolView>>,
         )
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::PUT,
             "/v1/pools/{pool}",
-            pools::put,
+            pool::put,
             "Add a pool to a host. The dry run of a new pool answers with `null`.",
             json::<Option<PoolView>>,
         )
@@ -34,7 +34,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::DELETE,
             "/v1/pools/{pool}",
-            pools::delete,
+            pool::delete,
             "Remove a pool from a host. Its files stay.",
             json::<()>,
         ),

@@ -4,7 +4,7 @@ use blixard_api::ProjectView;
 use blixard_core::ClientRole::{Admin, Viewer};
 use http::Method;
 
-use crate::api::handlers::projects;
+use crate::api::handlers::project;
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::Scope::Open;
 use crate::api::routing::route::{Route, route};
@@ -15,7 +15,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/projects",
-            projects::list,
+            project::list,
             "List the projects.",
             json::<Vec<ProjectView>>,
         )
@@ -24,7 +24,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/projects/{project}",
-            projects::show,
+            project::show,
             "Show a project.",
             json::<ProjectView>,
         )
@@ -33,7 +33,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::PUT,
             "/v1/projects/{project}",
-            projects::put,
+            project::put,
             "Create a project, or replace its definition.",
             json::<ProjectView>,
         ),
@@ -41,7 +41,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::DELETE,
             "/v1/projects/{project}",
-            projects::delete,
+            project::delete,
             "Delete an empty project.",
             json::<()>,
         ),

@@ -4,7 +4,7 @@ use blixard_api::{JobView, PointsView, ProgressView};
 use blixard_core::ClientRole::{Operator, Viewer};
 use http::Method;
 
-use crate::api::handlers::points;
+use crate::api::handlers::snapshot;
 use crate::api::messages::openapi::{bytes, json};
 use crate::api::routing::route::Scope::Named;
 use crate::api::routing::route::{Route, route};
@@ -16,7 +16,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/vms/{name}/points",
-            points::show,
+            snapshot::show,
             "List the snapshots and jobs of a VM.",
             json::<PointsView>,
         )
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::DELETE,
             "/v1/vms/{name}/jobs",
-            points::cancel,
+            snapshot::cancel,
             "Cancel the snapshots and backups of a VM that are in progress.",
             json::<()>,
         )
@@ -34,7 +34,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/vms/{name}/progress",
-            points::progress,
+            snapshot::progress,
             "Show the progress of a VM's job.",
             json::<ProgressView>,
         )
@@ -44,7 +44,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::PUT,
             "/v1/vms/{name}/snapshots/{snapshot}",
-            points::create,
+            snapshot::create,
             "Begin a snapshot.",
             json::<JobView>,
         )
@@ -53,7 +53,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::DELETE,
             "/v1/vms/{name}/snapshots/{snapshot}",
-            points::delete,
+            snapshot::delete,
             "Delete a snapshot. The job frees its space.",
             json::<JobView>,
         )
@@ -62,7 +62,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms/{name}/snapshots/{snapshot}/restore",
-            points::restore,
+            snapshot::restore,
             "Begin to replace the disk of a stopped VM by a snapshot.",
             json::<JobView>,
         )
@@ -71,7 +71,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms/{name}/clone",
-            points::clone,
+            snapshot::clone,
             "Create a stopped copy of a VM.",
             json::<JobView>,
         )
@@ -80,7 +80,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::GET,
             "/v1/vms/{name}/disk",
-            points::export,
+            snapshot::export,
             "Read the parts of a VM's disk or volume that differ from its image, as frames.",
             bytes,
         )

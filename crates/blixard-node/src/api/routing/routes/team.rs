@@ -4,7 +4,7 @@ use blixard_api::{RuleView, SignOnView};
 use blixard_core::ClientRole::Admin;
 use http::Method;
 
-use crate::api::handlers::sign_on;
+use crate::api::handlers::team::sign_on;
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::{Route, route};
 

@@ -5,7 +5,7 @@ use blixard_core::ClientRole::{Operator, Viewer};
 use blixard_core::NodeId;
 use http::Method;
 
-use crate::api::handlers::{queue, rate_limits};
+use crate::api::handlers::transfer::{queue, rate_limit};
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::{Route, route};
 use crate::api::services::forward::Subject::{Node, Transfer};
@@ -60,7 +60,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/transfers/limits",
-            rate_limits::limits,
+            rate_limit::limits,
             "Show a node's bandwidth limits for image content.",
             json::<LimitsView>,
         )
@@ -69,7 +69,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::PUT,
             "/v1/transfers/limits",
-            rate_limits::set_limits,
+            rate_limit::set_limits,
             "Set a node's bandwidth limits for image content.",
             json::<LimitsView>,
         )

@@ -4,7 +4,7 @@ use blixard_api::{AdjustedView, ExplainView, LoginView, VmChangesView, VmView};
 use blixard_core::ClientRole::{Operator, Viewer};
 use http::Method;
 
-use crate::api::handlers::{console, guests, vms};
+use crate::api::handlers::vm::{self, console, guest};
 use crate::api::messages::openapi::{json, lines, stream};
 use crate::api::routing::route::Scope::{Listed, Named};
 use crate::api::routing::route::{Route, route};
@@ -16,7 +16,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/vms",
-            vms::list,
+            vm::list,
             "List the vms.",
             json::<Vec<VmView>>,
         )
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/vm-changes",
-            vms::changes,
+            vm::changes,
             "List the VMs that have changed, as the queried node knows them.",
             json::<VmChangesView>,
         )
@@ -34,7 +34,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms",
-            vms::create,
+            vm::create,
             "Create a vm.",
             json::<VmView>,
         )
@@ -43,7 +43,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/vms/{name}",
-            vms::show,
+            vm::show,
             "Show a vm.",
             json::<VmView>,
         )
@@ -52,7 +52,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::DELETE,
             "/v1/vms/{name}",
-            vms::delete,
+            vm::delete,
             "Delete a vm with its disk.",
             json::<()>,
         )
@@ -61,7 +61,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms/{name}/start",
-            vms::start,
+            vm::start,
             "Start a vm.",
             json::<VmView>,
         )
@@ -70,7 +70,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms/{name}/stop",
-            vms::stop,
+            vm::stop,
             "Stop a vm.",
             json::<VmView>,
         )
@@ -79,7 +79,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms/{name}/restart",
-            vms::restart,
+            vm::restart,
             "Restart a vm.",
             json::<VmView>,
         )
@@ -88,7 +88,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/vms/{name}/explain",
-            vms::explain,
+            vm::explain,
             "Explain for each node why the vm can run there or not.",
             json::<ExplainView>,
         )
@@ -97,7 +97,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/vms/{name}/watch",
-            vms::watch,
+            vm::watch,
             "Follow a vm until it is deleted.",
             lines::<VmView>,
         )
@@ -116,7 +116,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms/{name}/change",
-            vms::alter,
+            vm::alter,
             "Change a vm.",
             json::<VmView>,
         )
@@ -125,7 +125,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms/{name}/adjust",
-            guests::adjust,
+            guest::adjust,
             "Apply changes to the guest.",
             json::<AdjustedView>,
         )
@@ -135,7 +135,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms/{name}/login",
-            guests::log_in,
+            guest::log_in,
             "Sign an ssh login.",
             json::<LoginView>,
         )
@@ -144,7 +144,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::GET,
             "/v1/vms/{name}/tunnel",
-            guests::port,
+            guest::port,
             "Connect to a port of the guest.",
             stream,
         )
@@ -154,7 +154,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::GET,
             "/v1/vms/{name}/screen",
-            guests::screen,
+            guest::screen,
             "Connect to the screen by VNC.",
             stream,
         )
@@ -164,7 +164,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms/{name}/suspend",
-            vms::suspend,
+            vm::suspend,
             "Save the memory of a guest, and end it. The next start continues it.",
             json::<VmView>,
         )

@@ -4,7 +4,7 @@ use blixard_api::{MountsView, VolumeView};
 use blixard_core::ClientRole::{Operator, Viewer};
 use http::Method;
 
-use crate::api::handlers::volumes;
+use crate::api::handlers::volume;
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::Scope::{Listed, Named};
 use crate::api::routing::route::{Route, route};
@@ -16,7 +16,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/volumes",
-            volumes::list,
+            volume::list,
             "List the volumes.",
             json::<Vec<VolumeView>>,
         )
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/volumes/{volume}",
-            volumes::show,
+            volume::show,
             "Show a volume.",
             json::<VolumeView>,
         )
@@ -34,7 +34,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::PUT,
             "/v1/volumes/{volume}",
-            volumes::put,
+            volume::put,
             "Create or change a volume.",
             json::<VolumeView>,
         )
@@ -43,7 +43,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::DELETE,
             "/v1/volumes/{volume}",
-            volumes::delete,
+            volume::delete,
             "Delete a volume that no VM has.",
             json::<()>,
         )
@@ -52,7 +52,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/vms/{name}/mounts",
-            volumes::mounts,
+            volume::mounts,
             "Ask a guest where it has mounted a volume.",
             json::<MountsView>,
         )
@@ -62,7 +62,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms/{name}/unplug",
-            volumes::unplug,
+            volume::unplug,
             "Take a volume that the VM no longer lists from its guest, even while it is mounted.",
             json::<()>,
         )

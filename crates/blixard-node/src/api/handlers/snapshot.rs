@@ -12,7 +12,7 @@ use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext, new_id};
 use crate::api::messages::response::{BYTES, Json, streamed};
 use crate::api::services::forward::ById;
-use crate::api::services::jobs::VmFromPoint;
+use crate::api::services::job::VmFromPoint;
 use crate::api::services::outage::Source;
 use crate::api::services::vm_lookup::{deleted, look_up};
 use crate::api::state::Server;

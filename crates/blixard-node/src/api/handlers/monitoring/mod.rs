@@ -1,5 +1,11 @@
 //! Requests for this node's figures, log lines and dashboard.
 
+pub(crate) mod changes;
+pub(crate) mod doctor;
+pub(crate) mod peers;
+pub(crate) mod reach;
+pub(crate) mod relays;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -17,7 +17,8 @@ use blixard_storage::Activity;
 use blixard_transport::http::Caller;
 use tokio_util::sync::CancellationToken;
 
-use super::{downloads, restores};
+use crate::api::handlers::backup::restore;
+use crate::api::handlers::image::download;
 use crate::api::messages::request::RequestContext;
 use crate::api::state::Server;
 
@@ -31,7 +32,7 @@ pub(crate) async fn attempt(server: &Server, id: OperationId) -> io::Result<Repe
         return Ok(Repeat::Later);
     };
     let is_download = matches!(operation.task, OperationSteps::Download(_));
-    let _clean_up = downloads::CleanUpOnDrop(server.clone());
+    let _clean_up = download::CleanUpOnDrop(server.clone());
 
     let failure = match import(server, &operation).await {
         Ok(()) if is_download => None,
@@ -67,7 +68,7 @@ async fn import(server: &Server, operation: &Operation) -> Result<(), Fault> {
     };
 
     if let OperationSteps::Download(download) = &operation.task {
-        return downloads::carry_out(server, context, operation.id, download).await;
+        return download::carry_out(server, context, operation.id, download).await;
     }
 
     // A thread that reads would not notice otherwise that the runner has dropped this future.
@@ -87,7 +88,7 @@ async fn import(server: &Server, operation: &Operation) -> Result<(), Fault> {
 
     match operation.restore_step() {
         Some(RestoreStep::Importing(_, request)) => {
-            restores::import_and_restore(server, context, operation.id, request, progress).await
+            restore::import_and_restore(server, context, operation.id, request, progress).await
         }
         // The state has gone on, and the runner drops this task in a moment.
         _ => Ok(()),

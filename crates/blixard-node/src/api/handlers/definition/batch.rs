@@ -6,8 +6,8 @@ use axum::extract::State;
 use blixard_api::{Fault, VmBatch, VmStep, VmStepView};
 use blixard_core::{Answer, Change, Command, ConsensusError, Outcome, limits};
 
-use super::definitions::{self, Put, Remarks};
-use super::vms;
+use crate::api::handlers::definition::{self, Put, Remarks};
+use crate::api::handlers::vm;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, RequestContext};
@@ -36,7 +36,7 @@ impl Reply {
         let mut view = VmStepView::default();
         match self {
             Self::Defined(remarks) => view.defined = Some(remarks.complete(server, answer)?),
-            Self::Vm => view.vm = Some(vms::changed(server, answer?)?.0),
+            Self::Vm => view.vm = Some(vm::changed(server, answer?)?.0),
             Self::Nothing => drop(answer?),
         }
         Ok(view)
@@ -173,7 +173,7 @@ async fn check(
 
     let (change, reply) = match step {
         VmStep::Put(request) => {
-            match definitions::prepare_put(server, context, access, &name, *request).await? {
+            match definition::prepare_put(server, context, access, &name, *request).await? {
                 Put::Write(change, remarks) => (*change, Reply::Defined(remarks)),
                 Put::Answered(defined) => {
                     let mut view = VmStepView::default();
@@ -193,7 +193,7 @@ async fn check(
             (Change::StopVm { id, timeout_ms }, Reply::Vm)
         }
         VmStep::Delete { id, revision, .. } => {
-            let (_, change) = definitions::deletion(server, &name, id, revision)?;
+            let (_, change) = definition::deletion(server, &name, id, revision)?;
             (change, Reply::Nothing)
         }
         _ => return Err(Fault::bad_request("this node does not know the step")),

@@ -1,5 +1,7 @@
 //! The request that lists all copies of a VM, and brings the VM back from one of them.
 
+mod found;
+
 use axum::extract::State;
 use blixard_api::{DiskCopyKind, DiskCopyView, Fault, FaultKind, RecoverVm, VmRecoveryView};
 use blixard_core::copies::{
@@ -7,7 +9,7 @@ use blixard_core::copies::{
 };
 use blixard_core::{BackupRestore, FeatureLevel, OperationId, RestoreSource, Vm, VmName};
 
-use super::{found, restores};
+use crate::api::handlers::backup::restore;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, new_id};
@@ -76,7 +78,7 @@ pub(crate) async fn recover(
         let mut restore = BackupRestore::new(target, backup);
         restore.restart = recovery.starts;
         restore.recovers = true;
-        restores::begin(&server, context, &access, id, restore).await?;
+        restore::begin(&server, context, &access, id, restore).await?;
     } else {
         if let RecoverySource::Trash(entry) = recovery.source {
             let kept = server.inner.storage.queries.choose_at(recovery.node, entry);

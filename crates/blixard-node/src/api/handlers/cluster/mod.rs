@@ -1,5 +1,8 @@
 //! Requests about the cluster and its nodes.
 
+pub(crate) mod leadership;
+pub(crate) mod recovery;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -9,7 +9,7 @@ use blixard_core::{
 use blixard_runtime::clock;
 use http::Method;
 
-use super::guests::fault;
+use crate::api::handlers::vm::guest::fault;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext, new_id};

@@ -10,7 +10,7 @@ use futures::StreamExt;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::replicas::replicas;
+use crate::api::handlers::replica::replicas;
 use crate::api::messages::access::Access;
 use crate::api::messages::request::{Freshness, Query};
 use crate::api::messages::response::Json;

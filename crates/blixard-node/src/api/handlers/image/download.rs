@@ -23,7 +23,7 @@ use blixard_storage::{Activity, Runner};
 use futures::TryFutureExt;
 use tokio_util::sync::CancellationToken;
 
-use super::images;
+use crate::api::handlers::image;
 use crate::api::messages::request::RequestContext;
 use crate::api::state::Server;
 
@@ -50,7 +50,7 @@ fn invalid(field: &str, error: &ImageError) -> Fault {
 }
 
 /// Begins the operation that downloads an image.
-pub(super) async fn begin(
+pub(crate) async fn begin(
     server: &Server,
     context: RequestContext,
     id: OperationId,
@@ -187,7 +187,7 @@ pub(crate) fn remove_ended(server: &Server) {
 }
 
 /// Cleans up when the runner drops an attempt, as it does after a cancellation.
-pub(super) struct CleanUpOnDrop(pub(super) Server);
+pub(crate) struct CleanUpOnDrop(pub(crate) Server);
 
 impl Drop for CleanUpOnDrop {
     fn drop(&mut self) {
@@ -196,7 +196,7 @@ impl Drop for CleanUpOnDrop {
 }
 
 /// Downloads a disk or a container, and adds it as an image.
-pub(super) async fn carry_out(
+pub(crate) async fn carry_out(
     server: &Server,
     context: RequestContext,
     id: OperationId,
@@ -219,11 +219,11 @@ pub(super) async fn carry_out(
         name: download.image.clone(),
         source,
     };
-    let purpose = images::Purpose {
+    let purpose = image::Purpose {
         data: download.is_data,
         architecture: download.architecture.or(listed),
     };
-    let added = images::add_for(
+    let added = image::add_for(
         server.clone(),
         context,
         download.project.clone(),
@@ -305,7 +305,7 @@ async fn fetch(
 async fn store(server: &Server, id: OperationId, content: Content) -> Result<ImageSource, Fault> {
     let store = |file| {
         show(&server.inner.runner, id, "storing the image", 0, None);
-        images::store_file(server, file).map_ok(|blob| blob.hash)
+        image::store_file(server, file).map_ok(|blob| blob.hash)
     };
     Ok(match content {
         Content::Disk(file) => ImageSource::Disk {

@@ -18,7 +18,7 @@ use serde::Deserialize;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep;
 
-use super::peers;
+use crate::api::handlers::monitoring::peers;
 use crate::api::messages::request::{Query, RequestContext};
 use crate::api::messages::response::streamed;
 use crate::api::services::peer_client;

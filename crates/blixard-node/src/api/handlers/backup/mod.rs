@@ -1,4 +1,6 @@
-//! Requests about targets, and about the backups on them. `restores.rs` has those that restore one.
+//! Requests about targets, and about the backups on them. `restore.rs` has those that restore one.
+
+pub(crate) mod restore;
 
 use std::collections::BTreeSet;
 
@@ -17,7 +19,7 @@ use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::Json;
-use crate::api::services::targets::{check_target, respond_with};
+use crate::api::services::backup_target::{check_target, respond_with};
 use crate::api::state::Server;
 
 pub(crate) async fn targets(

@@ -1,5 +1,10 @@
 //! Requests about images: upload blobs, create images from them, list, export and delete images.
 
+pub(crate) mod cache;
+pub(crate) mod catalog;
+pub(crate) mod compare;
+pub(crate) mod download;
+
 use std::sync::Arc;
 use std::time::Duration;
 

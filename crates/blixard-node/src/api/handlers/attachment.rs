@@ -11,9 +11,9 @@ use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
 use crate::api::messages::response::Json;
+use crate::api::services::backup_target::{check_target, no_backup};
 use crate::api::services::forward::ById;
 use crate::api::services::outage::Source;
-use crate::api::services::targets::{check_target, no_backup};
 use crate::api::services::vm_lookup::look_up;
 use crate::api::state::Server;
 

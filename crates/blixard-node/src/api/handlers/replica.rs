@@ -12,7 +12,7 @@ use blixard_core::{
 use blixard_runtime::clock;
 use futures::future::join_all;
 
-use super::volumes;
+use crate::api::handlers::volume;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext, new_id};
 use crate::api::messages::response::Json;
@@ -46,7 +46,7 @@ pub(crate) async fn of_volume(
     Path(name): Path<VolumeName>,
 ) -> Result<Json<Vec<ReplicaView>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let volume = volumes::find(&server, &name)?.id;
+    let volume = volume::find(&server, &name)?.id;
     Ok(Json(
         replicas(
             &server,
@@ -135,7 +135,7 @@ pub(crate) async fn fail_over_volume(
     Body(context, request): Body<FailOver>,
 ) -> Result<Json<FailoverView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let volume = volumes::find(&server, &name)?;
+    let volume = volume::find(&server, &name)?;
     let group = server
         .inner
         .raft

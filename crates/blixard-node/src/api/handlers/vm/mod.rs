@@ -1,5 +1,9 @@
 //! Requests about vms.
 
+pub(crate) mod console;
+pub(crate) mod guest;
+pub(crate) mod log;
+
 use std::time::Duration;
 
 use axum::extract::State;

@@ -73,7 +73,7 @@ impl Server {
             return Err(Fault::new(FaultKind::Unavailable, text));
         }
         if self.inner.raft.read(|state| state.level) < FeatureLevel::FIFTH {
-            command.successor = Some(super::vm_commands::random_id()?);
+            command.successor = Some(super::definition_command::random_id()?);
         }
         Ok(())
     }

@@ -8,7 +8,8 @@ use blixard_core::steps::NodeStep;
 use blixard_core::{EndpointId, EventKind, Network, NodeId, Role};
 use futures::StreamExt;
 
-use super::{queue, reach};
+use crate::api::handlers::monitoring::reach;
+use crate::api::handlers::transfer::queue;
 use crate::api::join::last_key_conflict;
 use crate::api::messages::response::Json;
 use crate::api::services::view::margin;

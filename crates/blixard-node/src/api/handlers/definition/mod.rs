@@ -1,5 +1,8 @@
 //! Requests about the definitions of VMs. One request creates or changes a VM with one command.
 
+pub(crate) mod batch;
+pub(crate) mod defaults;
+
 use axum::extract::State;
 use blixard_core::{Answer, Change, ClientRole, Revision, Vm, VmDefinition, VmId, VmName};
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncRead;
 use tokio_util::io::StreamReader;
 
-use super::{definitions, images};
+use crate::api::handlers::{definition, image};
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::decode;
@@ -50,7 +50,7 @@ pub(crate) async fn create(
     put.only_new = true;
     put.start = request.start;
     put.dry_run = request.dry_run;
-    definitions::put(State(server), access, Path(name), Body(context, put)).await
+    definition::put(State(server), access, Path(name), Body(context, put)).await
 }
 
 /// Decodes a definition so that an error names its field as the caller has sent it.
@@ -147,7 +147,7 @@ async fn open_disk(
     context: RequestContext,
     image: blixard_core::Image,
 ) -> Option<impl AsyncRead> {
-    let response = images::read_part(server, context, image, "disk").await;
+    let response = image::read_part(server, context, image, "disk").await;
     let content = response.ok()?.into_body().into_data_stream();
     Some(StreamReader::new(content.map_err(std::io::Error::other)))
 }

@@ -8,7 +8,7 @@ use blixard_api::{
 };
 use blixard_core::{Change, DiskOwner, Stamp, VmName, VolumeName};
 
-use super::trash;
+use crate::api::handlers::trash;
 use crate::api::messages::access::Access;
 use crate::api::messages::faults::no_vm;
 use crate::api::messages::request::RequestContext;

@@ -13,13 +13,13 @@ use blixard_repository::{ImageFile, PointManifest, Progress, Subject, VmStore};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::images;
+use crate::api::handlers::image;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext, new_id};
 use crate::api::messages::response::Json;
-use crate::api::services::jobs::VmFromPoint;
-use crate::api::services::targets::{check_target, no_backup, respond_with};
+use crate::api::services::backup_target::{check_target, no_backup, respond_with};
+use crate::api::services::job::VmFromPoint;
 use crate::api::state::Server;
 
 /// Chunks of an image that wait for the blob store.
@@ -222,11 +222,11 @@ async fn import(
         source: source_of(&backup.manifest.vm.image),
     };
     // The image has served the VM before, so it need not prove that it boots.
-    let purpose = images::Purpose {
+    let purpose = image::Purpose {
         data: true,
         architecture: Some(backup.manifest.vm.architecture),
     };
-    let added = images::add_for(server.clone(), context, owner, purpose, request);
+    let added = image::add_for(server.clone(), context, owner, purpose, request);
     added.await.map(drop)
 }
 
@@ -283,7 +283,7 @@ async fn import_file(
         Some((Ok(chunks.recv().await?), chunks))
     });
 
-    let (read, blob) = tokio::join!(read, images::store_upload(server, chunks));
+    let (read, blob) = tokio::join!(read, image::store_upload(server, chunks));
     let is_whole = blob.as_ref().is_ok_and(|blob| blob.hash == file.part.hash);
     if !is_whole {
         server

@@ -17,7 +17,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
-use super::replicas;
+use crate::api::handlers::replica;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext, new_id};
 use crate::api::messages::response::Json;
@@ -235,7 +235,7 @@ pub(crate) async fn progress(server: &Server, vm: VmId, to: NodeId) -> Option<Mi
         .move_progress(vm, to, PROGRESS_TIMEOUT);
     let mut progress = answer.await.ok()?;
     if progress.activity == MigrationActivity::Disks {
-        let copies = replicas::replicas(server, DiskId::of_vm(vm)).await;
+        let copies = replica::replicas(server, DiskId::of_vm(vm)).await;
         if let Some(copy) = copies.iter().find(|copy| copy.node == to) {
             progress.bytes_done = copy.bytes_done;
             progress.bytes_total = copy.bytes_total;

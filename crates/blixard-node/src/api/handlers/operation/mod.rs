@@ -1,5 +1,7 @@
 //! Requests that begin, list, show and cancel operations.
 
+pub(crate) mod import;
+
 use std::time::Duration;
 
 use axum::extract::State;
@@ -14,7 +16,9 @@ use blixard_core::{
 use blixard_runtime::clock;
 use http::Method;
 
-use super::{downloads, moves, points, restores, volumes};
+use crate::api::handlers::backup::restore;
+use crate::api::handlers::image::download;
+use crate::api::handlers::{migration, snapshot, volume};
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext, new_id};
@@ -74,10 +78,10 @@ pub(crate) async fn begin(
         (Some(answer), _) => drop(answer?),
         (None, BeginOperation::RestoreSnapshot(mut request)) => {
             request.vm = access.vm(&request.vm)?;
-            points::begin_restore(&server, context, id, &request).await?;
+            snapshot::begin_restore(&server, context, id, &request).await?;
         }
         (None, BeginOperation::RestoreBackup(request)) => {
-            notes = restores::begin(&server, context, &access, id, request).await?;
+            notes = restore::begin(&server, context, &access, id, request).await?;
         }
         (None, BeginOperation::Rebalance(request)) => {
             let client = context.caller.0;
@@ -85,15 +89,15 @@ pub(crate) async fn begin(
                 state.check_cluster_role(client, ClientRole::Operator, clock::now())
             };
             server.inner.raft.read(check)?;
-            moves::begin_rebalance(&server, context, id, &request).await?;
+            migration::begin_rebalance(&server, context, id, &request).await?;
         }
         (None, BeginOperation::Detach(mut request)) => {
             request.volume = access.volume(&request.volume)?;
-            volumes::begin_detach(&server, context, id, &request).await?;
+            volume::begin_detach(&server, context, id, &request).await?;
         }
         (None, BeginOperation::Download(request)) => {
             let owner = access.image_owner(access.home())?;
-            downloads::begin(&server, context, id, owner, request).await?;
+            download::begin(&server, context, id, owner, request).await?;
         }
         (None, _) => return Err(Fault::bad_request("this node cannot begin the operation")),
     }
@@ -167,7 +171,7 @@ async fn progress(
     let raft = &server.inner.raft;
     match (&operation.task, operation.vm_id()) {
         (OperationSteps::Migration(migration), Some(vm)) => {
-            let answer = moves::progress(server, vm, migration.to).await;
+            let answer = migration::progress(server, vm, migration.to).await;
             return OperationProgress::of_move(migration.to, answer);
         }
         (OperationSteps::Drain(node), _) => {

@@ -1,0 +1,4 @@
+//! Requests about failovers.
+
+pub(crate) mod protection;
+pub(crate) mod what_if;

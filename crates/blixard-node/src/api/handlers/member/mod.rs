@@ -1,0 +1,4 @@
+//! Requests about the members of the cluster: their join tokens, their names and labels, and their removal.
+
+pub(crate) mod label;
+pub(crate) mod token;

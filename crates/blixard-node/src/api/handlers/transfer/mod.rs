@@ -1,0 +1,4 @@
+//! Requests about the transfers of images between nodes.
+
+pub(crate) mod queue;
+pub(crate) mod rate_limit;
