@@ -27,6 +27,7 @@ const FOLDERS: (&str, &[&str]) = (
     "crates/blixard-node/src/",
     &[
         "api",
+        "api/faults",
         "api/handlers",
         "api/messages",
         "api/routing",

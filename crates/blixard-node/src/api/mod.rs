@@ -3,9 +3,10 @@
 //! The server turns requests into commands and reads. It generates ids and reads the clock, because commands carry both
 //! into the log. It makes no decisions about vms and images. The types and the client are those of [`blixard_api`].
 //!
-//! The folders are layers, in this order: `routing`, `handlers`, `services`, `state`, `messages`. A module uses only its
-//! own layer and later ones. The tidy rule `cycles` checks that there are no import cycles.
+//! The folders are layers, in this order: `routing`, `handlers`, `services`, `state`, `messages`, `faults`. A module
+//! uses only its own layer and later ones. The tidy rule `cycles` checks that there are no import cycles.
 
+mod faults;
 pub(crate) mod handlers;
 pub(crate) mod join;
 mod messages;

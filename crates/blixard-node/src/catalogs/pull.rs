@@ -65,29 +65,25 @@ pub(crate) enum PullError {
     #[error(transparent)]
     Catalog(#[from] DocumentError),
     /// The document is not a catalog that this cluster follows.
-    #[error("this cluster follows no catalog named {0}: see `blixard catalog list`")]
+    #[error("this cluster follows no catalog named {0}")]
     NotFollowed(DocumentName),
     /// The catalog does not contain the image.
-    #[error("catalog {0} has no image {1}: see `blixard catalog list`")]
+    #[error("catalog {0} has no image {1}")]
     NotPublished(DocumentName, ImageName),
     /// Another image has the name.
-    #[error("this cluster already has another image named {0}: choose another name with --name")]
+    #[error("this cluster already has another image named {0}")]
     NameTaken(ImageName),
     /// The image is in this cluster under another name.
     #[error("this cluster already has this image, named {0}")]
     KnownAs(ImageName),
     /// The node has as many running pulls as allowed.
-    #[error(
-        "this node is already pulling {PULLS_MAX} images, which is the limit: wait until one is complete"
-    )]
+    #[error("this node is already pulling {PULLS_MAX} images, which is the limit")]
     TooMany,
     /// The last pull of the image failed.
     #[error("failed to pull the image: {0}")]
     Failed(String),
     /// The node shares no images.
-    #[error(
-        "this node shares no images (p2p_enabled is false, or it is a witness): use another node"
-    )]
+    #[error("this node shares no images (p2p_enabled is false, or it is a witness)")]
     NotSharing,
     /// The node failed.
     #[error("{0:#}")]

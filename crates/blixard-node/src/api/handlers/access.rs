@@ -5,6 +5,7 @@ use blixard_api::{ClientView, Fault, GrantClient, PutGrant};
 use blixard_core::{Change, Client, EndpointId, ProjectName, RoleGrant, TeamChange};
 use blixard_runtime::clock;
 
+use crate::api::faults::AccessFault;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
@@ -38,9 +39,7 @@ pub(crate) async fn caller(
         .inner
         .raft
         .read(|state| client_view(state, context.caller.0));
-    found
-        .map(Json)
-        .ok_or_else(|| Fault::not_found("the caller is no client of this cluster"))
+    Ok(Json(found.ok_or(AccessFault::ClientNotFound)?))
 }
 
 pub(crate) async fn grant(
@@ -83,9 +82,8 @@ pub(crate) async fn put_grant(
         )),
     };
     server.change(context, change).await?;
-    raft.read(|state| client_view(state, key))
-        .map(Json)
-        .ok_or_else(|| Fault::not_found("the client has lost its role right after it got it"))
+    let granted = raft.read(|state| client_view(state, key));
+    Ok(Json(granted.ok_or(AccessFault::GrantHasEnded)?))
 }
 
 pub(crate) async fn revoke(

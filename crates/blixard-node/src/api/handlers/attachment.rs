@@ -7,11 +7,12 @@ use blixard_core::{
     TargetName, VmId, VmName,
 };
 
+use crate::api::faults::BackupFault;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
 use crate::api::messages::response::Json;
-use crate::api::services::backup_target::{check_target, no_backup};
+use crate::api::services::backup_target::check_target;
 use crate::api::services::forward::ById;
 use crate::api::services::outage::Source;
 use crate::api::services::vm_lookup::look_up;
@@ -93,7 +94,7 @@ async fn of_backup(
         .call_target(&target, move || store.manifest(id))
         .await?;
     if !access.may_use(manifest.vm.name.project()) {
-        return Err(no_backup(&target, id));
+        return Err(BackupFault::NotFound { target, backup: id }.into());
     }
     let source = AttachmentSource::Backup(target);
     Ok(manifest.point.attachment(source, manifest.vm.name))

@@ -1,13 +1,14 @@
 //! Requests about the USB and PCI devices of hosts.
 
 use axum::extract::State;
-use blixard_api::{DeviceView, Fault, FaultKind, FoundDeviceView, HostDevicesView, PutDevice};
+use blixard_api::{DeviceView, Fault, FoundDeviceView, HostDevicesView, PutDevice};
 use blixard_core::{Change, Device, DeviceChange, DeviceDefinition, DeviceName, NodeId, PciGroup};
 use blixard_hypervisor::passthrough::{FoundDevice, HostDevices};
 use blixard_runtime::tasks;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use crate::api::faults::DeviceFault;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
@@ -100,12 +101,14 @@ pub(crate) async fn put(
         device.problem = host.problem_of(&device);
         Ok(device)
     };
-    let device = tasks::blocking(examine).await.flatten().map_err(|error| {
-        Fault::new(
-            FaultKind::Conflict,
-            format!("node {me} cannot give this device to guests: {error}"),
-        )
-    })?;
+    let device =
+        tasks::blocking(examine)
+            .await
+            .flatten()
+            .map_err(|error| DeviceFault::Unusable {
+                node: me,
+                reason: error.to_string(),
+            })?;
 
     raft.read(|state| state.check_device(&device))?;
     if !request.dry_run {

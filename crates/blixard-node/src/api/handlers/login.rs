@@ -1,7 +1,7 @@
 //! Requests that rotate the secret for logins to guests.
 
 use axum::extract::State;
-use blixard_api::{Fault, FaultKind, ReportLogin, RotationView, UnfinishedLoginView};
+use blixard_api::{Fault, ReportLogin, RotationView, UnfinishedLoginView};
 use blixard_core::{Change, LoginSecret};
 
 use crate::api::messages::access::Access;
@@ -50,7 +50,7 @@ pub(crate) async fn rotate(
     context: RequestContext,
 ) -> Result<Json<RotationView>, Fault> {
     let mut secret = [0; 32];
-    getrandom::fill(&mut secret).map_err(|error| Fault::new(FaultKind::Internal, error))?;
+    getrandom::fill(&mut secret).map_err(anyhow::Error::from)?;
     server
         .change(context, Change::RotateLogins(LoginSecret(secret)))
         .await?;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use axum::extract::State;
 use blixard_api::{
-    BeginRebalance, CordonView, DrainView, ErrorCode, Fault, FaultKind, Migrate, MigrationActivity,
-    MigrationPlan, MigrationProgress, MigrationView, PutCordon,
+    BeginRebalance, CordonView, DrainView, Fault, Migrate, MigrationActivity, MigrationPlan,
+    MigrationProgress, MigrationView, PutCordon,
 };
 use blixard_core::{
     Change, DiskId, Migration, MigrationChange, MigrationMode, MigrationStep, Network, NodeId,
@@ -17,6 +17,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
+use crate::api::faults::MigrationFault;
 use crate::api::handlers::replica;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext, new_id};
@@ -64,39 +65,37 @@ pub(crate) async fn begin(
     }
 
     let open = server.group_status().await.reachable;
-    let refusal = |reason: String| {
-        Fault::new(
-            FaultKind::Conflict,
-            format!("VM {name} cannot move: {reason}"),
-        )
+    let Some(at) = vm.placement else {
+        return Err(MigrationFault::Unplaced(name).into());
     };
-    let at = vm
-        .placement
-        .ok_or_else(|| refusal("it has no node".to_owned()))?;
+
+    // Only a live migration depends on the hardware of the present run.
     let is_live = !request.is_cold && vm.should_run() && open.contains(&at.node);
     let asked = if is_live {
-        Some(
-            server
-                .inner
-                .storage
-                .queries
-                .hardware_at(at.node, vm.id)
-                .await,
-        )
+        let queries = &server.inner.storage.queries;
+        Some(queries.hardware_at(at.node, vm.id).await)
     } else {
         None
     };
-    let hardware = asked
-        .as_ref()
-        .and_then(|asked| Some(&asked.as_ref().ok()?.0));
-    let (to, mode) = target(&server, &vm, request, &open, hardware)
-        .await
-        .map_err(|it| refusal(it.reason))?;
+    let hardware = match &asked {
+        Some(Ok((hardware, _))) => Some(hardware),
+        Some(Err(_)) | None => None,
+    };
+    let (to, mode) = match target(&server, &vm, request, &open, hardware).await {
+        Ok(chosen) => chosen,
+        Err(Obstacle { reason, .. }) => {
+            return Err(MigrationFault::CannotMove { vm: name, reason }.into());
+        }
+    };
 
     let mut plan = MigrationPlan::new(at.node, to, mode);
-    if let Some(asked) = asked.filter(|_| mode == MigrationMode::Live) {
-        let (_, round_trips) =
-            asked.map_err(|error| refusal(format!("{error}; --cold moves it with a reboot")))?;
+    if mode == MigrationMode::Live
+        && let Some(asked) = asked
+    {
+        let (_, round_trips) = asked.map_err(|error| MigrationFault::CannotMoveLive {
+            vm: name,
+            reason: error.to_string(),
+        })?;
         let round_trip = round_trips
             .into_iter()
             .find(|(node, _)| *node == to)
@@ -253,17 +252,14 @@ pub(crate) async fn cancel(
     if let Some(answer) = server.earlier_answer(context) {
         return answer.map(|_| Json(()));
     }
-    let migration = server
+    let active = server
         .inner
         .raft
-        .read(|state| state.moves.active.get(&vm).copied())
-        .filter(|it| !it.is_committed());
-    let migration = migration.ok_or_else(|| {
-        Fault::new(
-            FaultKind::Conflict,
-            format!("VM {name} has no move that can be cancelled"),
-        )
-    })?;
+        .read(|state| state.moves.active.get(&vm).copied());
+    let migration = match active {
+        Some(migration) if !migration.is_committed() => migration,
+        _ => return Err(MigrationFault::NothingToCancel(name).into()),
+    };
     let step = MigrationStep::Cancel("a user has cancelled it".to_owned());
     server
         .change(
@@ -357,12 +353,8 @@ pub(crate) async fn begin_rebalance(
             let agreed = BTreeSet::from_iter(agreed.iter().map(VmName::as_str));
             let mut moves = plan.iter().filter(|line| line.to.is_some());
             if let Some(other) = moves.find(|line| !agreed.contains(line.name.as_str())) {
-                let text = format!(
-                    "the plan has changed, and now moves VM {}: read it again",
-                    other.name
-                );
-                let code = ErrorCode::StaleRevision;
-                return Err(Fault::with_code(FaultKind::Conflict, code, text));
+                let vm = other.name.to_string();
+                return Err(MigrationFault::PlanHasChanged { vm });
             }
         }
         Ok(state.rebalance_for(&plan, request.pace_ms.unwrap_or(PACE_MS_DEFAULT)))

@@ -13,12 +13,12 @@ use blixard_router::control::StartError;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use crate::api::faults::{NetworkFault, VmFault};
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::Json;
 
-use crate::api::messages::faults::no_vm;
 use crate::api::state::Server;
 use crate::api::state::tunnels::{accepted, require_tunnel};
 
@@ -44,8 +44,9 @@ pub(crate) async fn reach(
     server.read_barrier(Freshness::default()).await?;
     let to = access.vm(&to)?;
     server.inner.raft.read(|state| {
-        let find = |name| state.vm_named(name).ok_or_else(|| no_vm(name));
-        Ok(Json(state.reachability(find(&from)?, find(&to)?, ports)))
+        let source = state.vm_named(&from).ok_or(VmFault::VmNotFound(from))?;
+        let destination = state.vm_named(&to).ok_or(VmFault::VmNotFound(to))?;
+        Ok(Json(state.reachability(source, destination, ports)))
     })
 }
 
@@ -79,11 +80,8 @@ pub(crate) async fn router(
 
 pub(crate) async fn restart(State(server): State<Server>) -> Result<Json<NodeId>, Fault> {
     let restarted = server.inner.network.restart().await;
-    restarted.map_err(|error| {
-        Fault::new(
-            FaultKind::Conflict,
-            format!("the router does not run: {error:#}"),
-        )
+    restarted.map_err(|error| NetworkFault::RouterDoesNotStart {
+        reason: format!("{error:#}"),
     })?;
     Ok(Json(server.inner.me))
 }
@@ -159,7 +157,11 @@ pub(crate) async fn delete_lan(
     server.read_barrier(Freshness::default()).await?;
     if server.earlier_answer(context).is_none() {
         let found = server.inner.raft.read(|state| state.lan(&name).map(drop));
-        found.map_err(|unknown| Fault::new(FaultKind::NotFound, unknown))?;
+        // The refusals of the core are conflicts, while this route was released with the status 404.
+        found.map_err(|unknown| Fault {
+            kind: FaultKind::NotFound,
+            ..unknown.into()
+        })?;
     }
     server
         .change(context, Change::DeleteLan(name))
@@ -213,10 +215,7 @@ pub(crate) async fn join(
     if place().is_none_or(|(place, _)| (place.node, place.session) != (node, session)) {
         server.read_barrier(Freshness::default()).await?;
         if resume && place().is_some_and(|(place, _)| place.session != session) {
-            return Err(Fault::new(
-                FaultKind::Conflict,
-                "this client has connected elsewhere, which ends this session",
-            ));
+            return Err(NetworkFault::SessionReplaced.into());
         }
         server
             .change(
@@ -259,26 +258,20 @@ pub(crate) async fn tunnel(
         .raft
         .read(|state| state.recorded_rights_of(key));
     if !access.rights().include(&recorded) {
-        let text = "a role of this key has ended, and no leader has recorded that yet";
-        return Err(Fault::new(FaultKind::NoLeader, text));
+        return Err(NetworkFault::UnrecordedEndOfRole.into());
     }
-    let place = place.filter(|place| (place.node, place.session) == (node, session));
-    let place = place.ok_or_else(|| {
-        Fault::new(
-            FaultKind::Conflict,
-            "the session has not joined through this node",
-        )
-    })?;
+    let place = match place {
+        Some(place) if place.node == node && place.session == session => place,
+        _ => return Err(NetworkFault::SessionIsElsewhere.into()),
+    };
     let served = server
         .inner
         .network
         .serve_client(key, place, hyper::upgrade::on(request))
         .await;
-    served.map_err(|error| {
-        Fault::new(
-            FaultKind::Conflict,
-            format!("node {node} has no router: {error:#}"),
-        )
+    served.map_err(|error| NetworkFault::NoRouter {
+        node,
+        reason: format!("{error:#}"),
     })?;
     Ok(accepted())
 }

@@ -1,9 +1,10 @@
 //! Requests about the recipients of notifications.
 
 use axum::extract::State;
-use blixard_api::{Fault, FaultKind, RecipientView};
+use blixard_api::{Fault, RecipientView};
 use blixard_core::{Change, Recipient, RecipientName, Rejection};
 
+use crate::api::faults::NotificationFault;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
 use crate::api::messages::response::Json;
@@ -70,17 +71,18 @@ pub(crate) async fn test(
         .read(|state| state.notifications.recipients.get(&name).cloned());
     let (recipient, _) = recipient.ok_or_else(|| Rejection::UnknownRecipient(name.clone()))?;
 
-    let me = server.inner.me;
+    let node = server.inner.me;
     let outcome = server.inner.notifier.test(&name, &recipient).await;
     match outcome.unwrap_or_else(|error| TestOutcome::Failed(format!("{error:#}"))) {
         TestOutcome::Accepted => Ok(Json(())),
-        TestOutcome::Failed(reason) => Err(Fault::new(
-            FaultKind::Conflict,
-            format!("node {me} failed to send to {name}: {reason}"),
-        )),
-        TestOutcome::Running => Err(Fault::new(
-            FaultKind::Unknown,
-            format!("node {me} is still waiting for the server of {name}"),
-        )),
+        TestOutcome::Failed(reason) => Err(Fault::from(NotificationFault::TestFailed {
+            node,
+            recipient: name,
+            reason,
+        })),
+        TestOutcome::Running => Err(Fault::from(NotificationFault::TestContinues {
+            node,
+            recipient: name,
+        })),
     }
 }

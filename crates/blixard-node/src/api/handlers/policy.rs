@@ -4,6 +4,7 @@ use axum::extract::State;
 use blixard_api::{Fault, PolicyView, PutPolicy};
 use blixard_core::{Change, Policy, PolicyChange, PolicyName, Rejection, Vm};
 
+use crate::api::faults::PolicyFault;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
@@ -49,11 +50,10 @@ pub(crate) async fn put(
     let mut policy = request.definition;
     policy.name = policy.name.in_project(&name.project_name());
     if policy.name != name {
-        let text = format!(
-            "the path names {name} and the definition {}: a policy keeps its name",
-            policy.name
-        );
-        return Err(Fault::invalid_field("definition.name", text));
+        return Err(Fault::from(PolicyFault::Renamed {
+            in_path: name,
+            in_definition: policy.name,
+        }));
     }
     let invalid = |error| Fault::invalid_field("definition", error);
     policy.check_zones().map_err(invalid)?;
@@ -63,10 +63,7 @@ pub(crate) async fn put(
         (true, None) => PolicyChange::Create(written),
         (false, None) => PolicyChange::Define(written),
         (false, Some(revision)) => PolicyChange::Replace(written, revision),
-        (true, Some(_)) => {
-            let text = "a new policy has no revision: leave out this field, or only_new";
-            return Err(Fault::invalid_field("revision", text));
-        }
+        (true, Some(_)) => return Err(PolicyFault::NewWithRevision.into()),
     };
     let raft = &server.inner.raft;
     if request.dry_run {

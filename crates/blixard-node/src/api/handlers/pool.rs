@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use axum::extract::State;
-use blixard_api::{Fault, FaultKind, FoundDisks, PoolView, PutPool};
+use blixard_api::{Fault, FoundDisks, PoolView, PutPool};
 use blixard_core::{Change, NodeId, Pool, PoolChange, PoolDefinition, PoolId, PoolName, Rejection};
 use blixard_hypervisor::pools::{self, FileSystemSpace};
 use blixard_runtime::tasks;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use crate::api::faults::PoolFault;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext, new_id};
 use crate::api::messages::response::{EncodedJson, Json};
@@ -145,15 +146,15 @@ async fn in_folder<T: Send + 'static>(
     definition: &PoolDefinition,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Fault> {
-    let failure = match tokio::time::timeout(CREATE_TIMEOUT, tasks::blocking(work)).await {
-        Ok(done) => match done.flatten() {
-            Ok(result) => return Ok(result),
-            Err(error) => error.to_string(),
-        },
-        Err(_) => format!("{} does not answer: check its mount", definition.path),
+    let node = server.inner.me;
+    let Ok(done) = tokio::time::timeout(CREATE_TIMEOUT, tasks::blocking(work)).await else {
+        let path = definition.path.clone();
+        return Err(PoolFault::FolderHangs { node, path }.into());
     };
-    let text = format!("node {} cannot add the pool: {failure}", server.inner.me);
-    Err(Fault::new(FaultKind::Conflict, text))
+    done.flatten().map_err(|error| {
+        let reason = error.to_string();
+        PoolFault::UnusableFolder { node, reason }.into()
+    })
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -4,6 +4,7 @@ use axum::extract::State;
 use blixard_api::{Fault, ProjectView, PutProject};
 use blixard_core::{Change, Outbound, Project, ProjectName, Rejection, TeamChange};
 
+use crate::api::faults::ProjectFault;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
@@ -64,11 +65,10 @@ pub(crate) async fn put(
 ) -> Result<Json<ProjectView>, Fault> {
     let project = request.definition;
     if project.name != name {
-        let text = format!(
-            "the path names {name} and the definition {}: a project keeps its name",
-            project.name
-        );
-        return Err(Fault::invalid_field("definition.name", text));
+        return Err(Fault::from(ProjectFault::Renamed {
+            in_path: name,
+            in_definition: project.name,
+        }));
     }
     let change = Change::Team(match request.only_new {
         true => TeamChange::CreateProject(project.clone()),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::State;
-use blixard_api::{FailOver, FailoverView, Fault, FaultKind, ReplicaView};
+use blixard_api::{FailOver, FailoverView, Fault, ReplicaView};
 use blixard_core::{
     Change, DiskGroup, DiskId, EventKind, Failover, NodeId, PointId, Promotion, ReplicaAnswer,
     StorageEventKind, VmName, VolumeName,
@@ -12,6 +12,7 @@ use blixard_core::{
 use blixard_runtime::clock;
 use futures::future::join_all;
 
+use crate::api::faults::FailoverFault;
 use crate::api::handlers::volume;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext, new_id};
@@ -23,10 +24,6 @@ use crate::api::state::Server;
 /// Time in which a node has to answer for a status, and for a failover.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
-
-fn conflict(text: String) -> Fault {
-    Fault::new(FaultKind::Conflict, text)
-}
 
 pub(crate) async fn of_vm(
     State(server): State<Server>,
@@ -119,11 +116,7 @@ pub(crate) async fn fail_over_vm(
     server.read_barrier(Freshness::default()).await?;
     let id = DiskId::of_vm(vm_lookup::look_up(&server, &name, Source::AsRequested)?.id);
     let group = server.inner.raft.read(|state| state.group_for_failover(id));
-    let group = group.ok_or_else(|| {
-        conflict(format!(
-            "VM {name} has no disk of which a node could have a replica"
-        ))
-    })?;
+    let group = group.ok_or_else(|| FailoverFault::Diskless(name.clone()))?;
     fail_over(&server, context, &group, &request)
         .await
         .map(Json)
@@ -139,13 +132,13 @@ pub(crate) async fn fail_over_volume(
     let group = server
         .inner
         .raft
-        .read(|state| state.group_for_failover(volume.id))
-        .ok_or_else(|| match &volume.vm {
-            Some(vm) => conflict(format!(
-                "volume {name} fails over with its VM: run `blixard vm failover {vm}`"
-            )),
-            None => conflict(format!("no VM has used volume {name} yet")),
-        })?;
+        .read(|state| state.group_for_failover(volume.id));
+    let Some(group) = group else {
+        return Err(Fault::from(match volume.vm {
+            Some(vm) => FailoverFault::VolumeIsAttached { volume: name, vm },
+            None => FailoverFault::VolumeIsUnused(name),
+        }));
+    };
     fail_over(&server, context, &group, &request)
         .await
         .map(Json)
@@ -228,7 +221,7 @@ async fn choose(
     let from_answers = own.values().any(|answer| *answer != ReplicaAnswer::Silent);
     let plan = raft
         .read(|state| state.plan_failover(group, from_answers, &answers))
-        .map_err(conflict)?;
+        .map_err(|reason| FailoverFault::Impossible { reason })?;
 
     let mut view = FailoverView::new(group.node, plan.to, plan.point_at);
     view.from_answers = from_answers;

@@ -2,19 +2,20 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use blixard_api::{CloneVm, Fault, FaultKind, JobView, PointsView, ProgressView, SnapshotRestore};
+use blixard_api::{CloneVm, Fault, JobView, PointsView, ProgressView, SnapshotRestore};
 use blixard_core::{
     DataAccess, FeatureLevel, ImageName, JobKind, OperationId, Point, PointVolume, Rejection,
     RestoreSource, SnapshotName, Vm, VmId, VmName, VolumeName,
 };
 
+use crate::api::faults::{SnapshotFault, VmFault};
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext, new_id};
 use crate::api::messages::response::{BYTES, Json, streamed};
 use crate::api::services::forward::ById;
 use crate::api::services::job::VmFromPoint;
 use crate::api::services::outage::Source;
-use crate::api::services::vm_lookup::{deleted, look_up};
+use crate::api::services::vm_lookup::look_up;
 use crate::api::state::Server;
 
 pub(crate) async fn show(
@@ -24,7 +25,7 @@ pub(crate) async fn show(
     server.read_barrier(Freshness::default()).await?;
     let id = look_up(&server, &name, Source::AsRequested)?.id;
     server.inner.raft.read(|state| {
-        let vm = state.vms.get(&id).ok_or_else(deleted)?;
+        let vm = state.vms.get(&id).ok_or(VmFault::Deleted)?;
         let mut view = PointsView::new(id, state.points_of(id));
         view.snapshots = state.snapshots_with_images(vm);
         Ok(Json(view))
@@ -69,14 +70,12 @@ pub(crate) async fn cancel(
     context: RequestContext,
     Path(vm): Path<VmName>,
 ) -> Result<Json<()>, Fault> {
-    server
-        .read_barrier(crate::api::messages::request::Freshness::default())
-        .await?;
+    server.read_barrier(Freshness::default()).await?;
     let found = server
         .inner
         .raft
         .read(|state| state.vm_named(&vm).map(|vm| vm.id));
-    let id = found.ok_or_else(|| crate::api::messages::faults::no_vm(&vm))?;
+    let id = found.ok_or_else(|| VmFault::VmNotFound(vm.clone()))?;
     server
         .change(context, blixard_core::Change::CancelJobs(id))
         .await?;
@@ -90,7 +89,8 @@ pub(crate) async fn delete(
 ) -> Result<Json<JobView>, Fault> {
     server
         .add_job_by_name(context, &vm, |state, vm| {
-            snapshot_of(state, vm, &name).map(|point| JobKind::DeleteSnapshot(point.id))
+            let point = snapshot_of(state, vm, &name)?;
+            Ok(JobKind::DeleteSnapshot(point.id))
         })
         .await
         .map(Json)
@@ -197,11 +197,7 @@ fn check_image(
     if is_expected {
         return Ok(());
     }
-    let text = format!(
-        "this disk of VM {} lies on another image: export it with release 0.5.0 or later",
-        vm.name
-    );
-    Err(Fault::new(FaultKind::Conflict, text))
+    Err(SnapshotFault::OnAnotherImage(vm.name.clone()).into())
 }
 
 pub(crate) async fn export(
@@ -212,7 +208,7 @@ pub(crate) async fn export(
 ) -> Result<Response, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let (snapshot, volume) = server.inner.raft.read(|state| {
-        let vm = state.vms.get(&id).ok_or_else(deleted)?;
+        let vm = state.vms.get(&id).ok_or(VmFault::Deleted)?;
         // Below feature level 3 the state has no records of disks, and the driver finds a missing one.
         if state.level >= FeatureLevel::THIRD && query.volume.is_none() {
             state.check_has_disk(vm)?;
@@ -221,32 +217,44 @@ pub(crate) async fn export(
             .snapshot
             .map(|name| snapshot_of(state, vm, &name))
             .transpose()?;
-        if query.volume.is_none() {
-            check_image(state, vm, point, query.image.as_ref())?;
-        }
-        let serial = |name: VolumeName| {
-            let attached = state.volumes_of(id).find(|(_, volume)| {
-                volume.definition.name == name.in_project(&vm.name.project_name())
-            });
-            let serial = attached.map_or(&name, |(_, volume)| &volume.serial);
-            let volumes =
-                point.map_or_else(|| volumes_of(state, id), |point| point.volumes.clone());
-            let lacking =
-                || Fault::not_found(format!("VM {} has no volume {name} in this point", vm.name));
-            volumes
-                .iter()
-                .any(|volume| volume.serial == *serial)
-                .then(|| serial.to_string())
-                .ok_or_else(lacking)
+        let serial = match query.volume {
+            Some(volume) => Some(serial_in_point(state, vm, point, volume)?),
+            None => {
+                check_image(state, vm, point, query.image.as_ref())?;
+                None
+            }
         };
-        Ok::<_, Fault>((
-            point.map(|point| point.id),
-            query.volume.map(serial).transpose()?,
-        ))
+        Ok::<_, Fault>((point.map(|point| point.id), serial))
     })?;
     server.record_access_to(context.caller.0, id, DataAccess::ExportDisk);
     Ok(streamed(
         server.inner.storage.points.export(id, snapshot, volume),
         BYTES,
     ))
+}
+
+/// Returns the serial number of a volume in a point or, without one, in the VM as it is now.
+fn serial_in_point(
+    state: &blixard_core::State,
+    vm: &Vm,
+    point: Option<&Point>,
+    volume: VolumeName,
+) -> Result<String, SnapshotFault> {
+    // A name that no attached volume has counts as a serial number.
+    let full_name = volume.in_project(&vm.name.project_name());
+    let mut attached = state.volumes_of(vm.id);
+    let serial = match attached.find(|(_, attached)| attached.definition.name == full_name) {
+        Some((_, attached)) => &attached.serial,
+        None => &volume,
+    };
+
+    let in_point = match point {
+        Some(point) => point.volumes.clone(),
+        None => volumes_of(state, vm.id),
+    };
+    if !in_point.iter().any(|part| part.serial == *serial) {
+        let vm = vm.name.clone();
+        return Err(SnapshotFault::VolumeNotFound { vm, volume });
+    }
+    Ok(serial.to_string())
 }

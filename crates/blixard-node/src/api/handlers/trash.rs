@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use axum::extract::State;
 use blixard_api::{
-    EmptyTrash, Fault, FaultKind, RestoreFromTrash, RestoredView, TrashEntry, TrashReason,
-    TrashView, TrashedDisk,
+    EmptyTrash, Fault, RestoreFromTrash, RestoredView, TrashEntry, TrashReason, TrashView,
+    TrashedDisk,
 };
 use blixard_core::{
     Change, DiskId, DiskOwner, EntryId, EventKind, FeatureLevel, NodeId, Original, OwningVm,
@@ -15,6 +15,7 @@ use blixard_core::{
 };
 use futures::StreamExt;
 
+use crate::api::faults::TrashFault;
 use crate::api::handlers::{replica, volume};
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
@@ -28,10 +29,8 @@ const NODES_AT_ONCE: usize = 128;
 /// Time for which a restore waits for a node to move the files, and the interval at which it looks.
 const RESTORE_WAIT_MAX: Duration = Duration::from_secs(10);
 const RESTORE_POLL: Duration = Duration::from_millis(50);
-
-fn conflict(text: String) -> Fault {
-    Fault::new(FaultKind::Conflict, text)
-}
+/// Longest name that a fault repeats from a request.
+const QUOTED_BYTES_MAX: usize = 80;
 
 pub(crate) async fn list(
     State(server): State<Server>,
@@ -95,14 +94,11 @@ fn meant<'a>(entry: &'a TrashEntry, text: &str) -> Option<&'a TrashedDisk> {
 }
 
 fn no_entry(text: &str, view: &TrashView) -> Fault {
-    let text = &text[..text.floor_char_boundary(80)];
-    let silent = match view.silent_nodes.first() {
-        Some(node) => format!(", but node {node} does not answer"),
-        None => String::new(),
-    };
-    Fault::not_found(format!(
-        "the trash has nothing named {text:?}{silent}: see `blixard trash list`"
-    ))
+    let name = text[..text.floor_char_boundary(QUOTED_BYTES_MAX)].to_owned();
+    Fault::from(match view.silent_nodes.first() {
+        Some(&silent) => TrashFault::NotFoundOnAnsweringNodes { name, silent },
+        None => TrashFault::NotFound { name },
+    })
 }
 
 pub(crate) async fn empty(
@@ -155,10 +151,9 @@ async fn delete(
         })
         .buffered(NODES_AT_ONCE);
     for (node, result) in results.collect::<Vec<_>>().await {
-        result.map_err(|error| {
-            conflict(format!(
-                "node {node} has not emptied its trash: {error}; see `blixard trash list`"
-            ))
+        result.map_err(|error| TrashFault::NotEmptied {
+            node,
+            reason: error.to_string(),
         })?;
     }
     Ok(())
@@ -260,8 +255,10 @@ pub(super) async fn restore_from(
         .queries
         .choose_at(entry.node, entry.id)
         .await;
-    let items = items
-        .map_err(|error| conflict(format!("read the trash of node {}: {error}", entry.node)))?;
+    let items = items.map_err(|error| TrashFault::Unreadable {
+        node: entry.node,
+        reason: error.to_string(),
+    })?;
     let item = items.iter().find(|item| item.disk == disk);
     let item = item.ok_or_else(|| no_entry(&request.entry, view))?;
 
@@ -287,20 +284,16 @@ pub(super) async fn restore_from(
             check_replicas(server, &restoration, &stamps).await?;
         }
     } else {
-        let mut owner = item.owner.clone().ok_or_else(|| {
-            conflict(format!(
-                "the cluster has no record of this disk: import vms/trash/{}/{disk}/disk.qcow2 of node {} by hand",
-                entry.id, entry.node
-            ))
+        let mut owner = item.owner.clone().ok_or(TrashFault::DiskWithoutRecord {
+            node: entry.node,
+            entry: entry.id,
+            disk,
         })?;
         if exists(disk) {
             raft.read(|state| make_copy(state, &mut owner, entry))?;
             restoration.disk = DiskId::of_vm(definition_command::random_id()?);
         } else if raft.read(|state| state.node_of_disk(disk)).is_some() {
-            return Err(conflict(format!(
-                "{} is still being deleted: try again in a moment",
-                owner.name()
-            )));
+            return Err(TrashFault::StillBeingDeleted(owner.name()).into());
         }
         let name = request.name.as_deref();
         let mut owner = raft.read(|state| new_owner(state, owner, name, entry, disk))?;
@@ -375,11 +368,14 @@ async fn check_present_node(
     if !server.answers_for(node, restoration.disk).await {
         return Ok(Some(node));
     }
-    let check = |state: &blixard_core::State| match state.disk_group(restoration.disk) {
-        Some(group) => state.check_at_rest(&group),
-        None => Ok(()),
-    };
-    server.inner.raft.read(check).map_err(conflict)?;
+    let checked = server
+        .inner
+        .raft
+        .read(|state| match state.disk_group(restoration.disk) {
+            Some(group) => state.check_at_rest(&group),
+            None => Ok(()),
+        });
+    checked.map_err(|reason| TrashFault::CannotBeRestored { reason })?;
     Ok(None)
 }
 
@@ -396,7 +392,7 @@ async fn check_replicas(
     let nodes = raft.read(|state| state.replicas_of(&group).into_keys().collect());
     let answers = replica::ask_for_points(server, &group, nodes).await;
     raft.read(|state| state.check_stamped_entry_is_newest(&group, restoration, stamps, &answers))
-        .map_err(conflict)
+        .map_err(|reason| TrashFault::CannotBeRestored { reason }.into())
 }
 
 /// Turns the owner of a disk that a restore or an update has replaced into another VM, because its own still exists.
@@ -410,9 +406,7 @@ fn make_copy(
             vm.forget_other_copies();
             Ok(())
         }
-        _ => Err(conflict(
-            "only a deleted VM or volume, or the replaced disk of a VM, can get another name; clone this one before its restore".to_owned(),
-        )),
+        _ => Err(TrashFault::CannotBeRenamed.into()),
     }
 }
 
@@ -442,19 +436,14 @@ fn new_owner(
                 let new = name.parse::<VolumeName>().map_err(Fault::bad_request)?;
                 definition.name = new.in_project(&project);
                 if definition.name.project() != project.as_str() {
-                    return Err(conflict(format!(
-                        "the volume stays in project {project}: choose a name without a dot"
-                    )));
+                    return Err(TrashFault::OtherProject(project).into());
                 }
             }
             state.volume_named(&definition.name).is_ok()
         }
     };
     if is_taken {
-        return Err(conflict(format!(
-            "another {} exists: choose a free name with --name",
-            owner.name()
-        )));
+        return Err(TrashFault::NameTaken(owner.name()).into());
     }
     Ok(owner)
 }
@@ -467,12 +456,15 @@ fn adapt(
     disk: DiskId,
 ) -> Result<(), Fault> {
     let definition = &mut vm.definition;
-    let image = state.images.get(&vm.image).ok_or_else(|| {
-        conflict(format!(
-            "image {} was deleted: import it again; node {} may have its disk as vms/trash/{}/{disk}.image",
-            definition.image, entry.node, entry.id
-        ))
-    })?;
+    let image = state
+        .images
+        .get(&vm.image)
+        .ok_or_else(|| TrashFault::ImageNotFound {
+            image: definition.image.clone(),
+            node: entry.node,
+            entry: entry.id,
+            disk,
+        })?;
     definition.image = state
         .name_of_image_in(definition.name.project(), image)
         .clone();

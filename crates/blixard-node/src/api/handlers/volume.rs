@@ -1,7 +1,7 @@
 //! Requests about volumes. The definition of a VM attaches them.
 
 use axum::extract::State;
-use blixard_api::{BeginDetach, Fault, FaultKind, MountsView, PutVolume, VolumeState, VolumeView};
+use blixard_api::{BeginDetach, Fault, MountsView, PutVolume, VolumeState, VolumeView};
 use blixard_core::{
     Change, DiskId, EndpointId, OperationChange, OperationId, Rejection, VmId, VolumeDefinition,
     VolumeName,
@@ -9,6 +9,7 @@ use blixard_core::{
 use blixard_runtime::clock;
 use http::Method;
 
+use crate::api::faults::VolumeFault;
 use crate::api::handlers::vm::guest::fault;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
@@ -78,7 +79,7 @@ pub(crate) async fn put(
             (DiskId(id), definition)
         }
         (Err(unknown), None) if !request.only_new => return Err(unknown.clone()),
-        (_, None) => return Err(Fault::invalid_field("size", "a new volume needs a `size`")),
+        (_, None) => return Err(VolumeFault::NoSize.into()),
     };
     definition.size = request.size.unwrap_or(definition.size);
     definition.replicas = request.replicas.unwrap_or(definition.replicas);
@@ -225,11 +226,5 @@ pub(crate) async fn unplug(
     {
         return Ok(Json(()));
     }
-    Err(Fault::new(
-        FaultKind::Conflict,
-        format!(
-            "the VM still lists volume {}, or is being started",
-            query.volume
-        ),
-    ))
+    Err(VolumeFault::InUse(query.volume).into())
 }

@@ -1,8 +1,9 @@
 //! What the caller of a request may see: its roles, and the project that the request has chosen.
 
+use crate::api::faults::{AccessFault, VmFault};
 use axum::extract::FromRequestParts;
+use blixard_api::Fault;
 use blixard_api::headers::{ALL_PROJECTS, PROJECT_HEADER};
-use blixard_api::{Fault, FaultKind};
 use blixard_core::{
     ClientRole, Image, ImageId, ImageName, ProjectName, Rights, State, VmName, VolumeName,
 };
@@ -121,16 +122,16 @@ impl Access {
         if self.may_use(project) {
             return Ok(());
         }
-        let text = match self.rights.in_project(project) {
-            Some(role) => format!(
-                "this needs the role {} in project {project}, and your key has the role {role} there: ask an admin",
-                self.least
-            ),
-            None => format!(
-                "your key has no role in project {project}: choose one of `blixard project list` with --project"
-            ),
+        let project = project.to_owned();
+        let fault = match self.rights.in_project(&project) {
+            Some(role) => AccessFault::RoleTooLow {
+                project,
+                role,
+                needed: self.least,
+            },
+            None => AccessFault::NoRoleInProject { project },
         };
-        Err(Fault::new(FaultKind::Forbidden, text))
+        Err(fault.into())
     }
 
     /// Checks the role for an object that a request names. One of a project without any role is `missing`.
@@ -189,7 +190,7 @@ impl Access {
     /// Returns the full name of a VM that the caller may use.
     pub(crate) fn vm(&self, name: &VmName) -> Result<VmName, Fault> {
         let name = name.in_project(&self.home);
-        self.check_named(name.project(), || super::faults::no_vm(&name))?;
+        self.check_named(name.project(), || VmFault::VmNotFound(name.clone()).into())?;
         Ok(name)
     }
 
@@ -213,6 +214,6 @@ impl<S: Send + Sync> FromRequestParts<S> for Access {
     type Rejection = Fault;
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Fault> {
         let access = parts.extensions.get::<Self>().cloned();
-        access.ok_or_else(|| Fault::new(FaultKind::Forbidden, "the caller is unknown"))
+        Ok(access.ok_or(AccessFault::UnknownCaller)?)
     }
 }

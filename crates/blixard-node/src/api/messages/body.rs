@@ -42,7 +42,7 @@ fn unread(rejection: &BytesRejection) -> Fault {
     let mut io_errors = causes.filter_map(|error| error.downcast_ref::<io::Error>());
     match io_errors.find(|error| error.kind() == io::ErrorKind::TimedOut) {
         Some(too_slow) => Fault::bad_request(too_slow),
-        None => Fault::bad_request("the body is incomplete: send the request again"),
+        None => Fault::bad_request("the body is incomplete").then("send the request again"),
     }
 }
 
@@ -72,8 +72,8 @@ impl SentJson {
         let (parts, mut bytes) = read_whole(request).await?;
         let context = RequestContext::of(&parts, &bytes)?;
         if !is_json(&parts) {
-            let text = "the body is not declared as JSON: send `content-type: application/json`";
-            return Err(Fault::bad_request(text));
+            let fault = Fault::bad_request("the body is not declared as JSON");
+            return Err(fault.then("send `content-type: application/json`"));
         }
 
         // The decoder reports invalid JSON.

@@ -95,11 +95,8 @@ pub(crate) fn path_fault(rejection: &PathRejection, parameters: &[(&str, &str)])
 }
 
 fn no_json(error: &serde_json::Error) -> Fault {
-    Fault::bad_request(format!(
-        "the body is not JSON: check line {}, column {}",
-        error.line(),
-        error.column()
-    ))
+    let position = format!("line {}, column {}", error.line(), error.column());
+    Fault::bad_request("the body is not JSON").then(format!("check {position}"))
 }
 
 /// Returns the path of the value that is wrong. It is empty for the whole input.
@@ -122,26 +119,34 @@ fn our_type(expected: &str) -> &str {
 /// Returns the fault for the reason that a decoder gives about the value at a path. `noun` is "field" or "parameter".
 fn explain(noun: &str, path: &str, reason: &str) -> Fault {
     // The path of these two ends at the object that has the field.
-    for (words, problem) in [
-        ("missing field `", "is missing: add it"),
-        ("duplicate field `", "is given twice: remove one"),
+    for (words, problem, next_step) in [
+        ("missing field `", "is missing", "add it"),
+        ("duplicate field `", "is given twice", "remove one"),
     ] {
         if let Some(name) = reason.strip_prefix(words) {
             let field = format!("{path}.{}", name.trim_end_matches('`'));
             let field = field.trim_start_matches('.');
-            return Fault::invalid_field(field, format!("the {noun} `{field}` {problem}"));
+            return wrong_value(noun, field, problem).then(next_step);
         }
     }
 
-    let expected = reason.rsplit_once(", expected ").map(|(_, it)| it);
-    let problem = if reason.starts_with("unknown field") {
-        match expected {
-            Some(known) => format!("is unknown: remove it, or use {known}"),
-            None => "is unknown: remove it".to_owned(),
-        }
-    } else if let Some(expected) = expected {
+    let expected = reason
+        .rsplit_once(", expected ")
+        .map(|(_, expected)| expected);
+    if reason.starts_with("unknown field") {
+        let fault = wrong_value(noun, path, "is unknown");
+        return match expected {
+            Some(known) => fault.then(format!("remove it, or use {known}")),
+            None => fault.then("remove it"),
+        };
+    }
+
+    let problem = if let Some(expected) = expected {
         format!("must be {}", our_type(expected))
-    } else if let Some((_, ours)) = QUERY_ERRORS.iter().find(|(it, _)| reason.starts_with(it)) {
+    } else if let Some((_, ours)) = QUERY_ERRORS
+        .iter()
+        .find(|(words, _)| reason.starts_with(words))
+    {
         format!("must be {ours}")
     } else if reason == "expected value" {
         "must be one of its documented values".to_owned()
@@ -149,7 +154,11 @@ fn explain(noun: &str, path: &str, reason: &str) -> Fault {
         // Our own types give these reasons.
         format!("is wrong: {}", shortened(reason))
     };
+    wrong_value(noun, path, &problem)
+}
 
+/// Returns the fault for a problem of the value at a path. An empty path means the whole request.
+fn wrong_value(noun: &str, path: &str, problem: &str) -> Fault {
     if path.is_empty() {
         return Fault::bad_request(format!("the request {problem}"));
     }

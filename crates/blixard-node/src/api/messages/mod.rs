@@ -4,7 +4,6 @@ pub(super) mod access;
 pub(super) mod body;
 pub(super) mod decode;
 pub(super) mod extract;
-pub(super) mod faults;
 pub(super) mod handler;
 pub(super) mod openapi;
 pub(super) mod request;

@@ -1,13 +1,14 @@
 //! Parts of a request that handlers take as arguments: caller, request id, path and query. `body.rs` has the body.
 
+use crate::api::faults::AccessFault;
 use axum::extract::FromRequestParts;
 use blixard_core::{Actor, Change, Command, ContentHash, NodeId, RequestId, RequestKey};
 use blixard_runtime::clock;
 use http::request::Parts;
 
 use super::decode;
+use blixard_api::Fault;
 use blixard_api::headers::REQUEST_HEADER;
-use blixard_api::{Fault, FaultKind};
 use blixard_transport::http::Caller;
 
 /// Caller of a request, and the keys that identify the request. For requests with a body, `Body` contains it.
@@ -21,8 +22,7 @@ pub(crate) struct RequestContext {
 impl RequestContext {
     pub(crate) fn of(parts: &Parts, body: &[u8]) -> Result<Self, Fault> {
         let caller = parts.extensions.get::<Caller>().copied();
-        let caller =
-            caller.ok_or_else(|| Fault::new(FaultKind::Forbidden, "the caller is unknown"))?;
+        let caller = caller.ok_or(AccessFault::UnknownCaller)?;
         let id = match parts.headers.get(REQUEST_HEADER) {
             None => None,
             Some(text) => {
@@ -54,8 +54,7 @@ impl RequestContext {
             Some(id) => id,
             None => {
                 let mut id = RequestId([0; 16]);
-                getrandom::fill(&mut id.0)
-                    .map_err(|error| Fault::new(FaultKind::Internal, error))?;
+                getrandom::fill(&mut id.0).map_err(anyhow::Error::from)?;
                 id
             }
         };
@@ -89,7 +88,7 @@ impl RequestContext {
 /// Returns the id of a new share or job. A retry gets the same id, so that it does not create a second one.
 pub(crate) fn new_id(context: RequestContext) -> Result<[u8; 8], Fault> {
     let mut random = [0; 16];
-    getrandom::fill(&mut random).map_err(|error| Fault::new(FaultKind::Internal, error))?;
+    getrandom::fill(&mut random).map_err(anyhow::Error::from)?;
     let mut id = [0; 8];
     let of = context.id.map_or(random, |id| id.0);
     blake3::Hasher::new()

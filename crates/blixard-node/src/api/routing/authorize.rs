@@ -4,16 +4,16 @@
 use axum::extract::{FromRequestParts, RawPathParams, Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
+use blixard_api::Fault;
 use blixard_api::headers::CLIENT_HEADER;
-use blixard_api::{Fault, FaultKind};
 use blixard_core::{ClientRole, EndpointId, PolicyName, ProjectName, Rejection, VmId};
 use blixard_runtime::clock;
 use blixard_transport::http::Caller;
 use http::request::Parts;
 
 use super::route::Scope;
+use crate::api::faults::{AccessFault, VmFault};
 use crate::api::messages::access::Access;
-use crate::api::services::vm_lookup;
 use crate::api::state::Server;
 
 /// Beginnings of the paths that continue with the name of a VM, volume or policy.
@@ -29,7 +29,7 @@ pub(super) type Requirement = (Server, ClientRole, Scope);
 
 fn caller_of(request: &Request) -> Result<EndpointId, Fault> {
     let caller = request.extensions().get::<Caller>();
-    let caller = caller.ok_or_else(|| Fault::new(FaultKind::Forbidden, "the caller is unknown"))?;
+    let caller = caller.ok_or(AccessFault::UnknownCaller)?;
     Ok(caller.0)
 }
 
@@ -153,10 +153,9 @@ fn check(
             }
             (Scope::Named, Some(("id", id))) => {
                 let vm = id.parse().ok().and_then(|id: VmId| state.vms.get(&id));
-                let name = vm
-                    .map(|vm| vm.name.as_str())
-                    .ok_or_else(vm_lookup::deleted)?;
-                access.check_named(ProjectName::of_name(name), vm_lookup::deleted)?;
+                let vm = vm.ok_or(VmFault::Deleted)?;
+                let project = ProjectName::of_name(vm.name.as_str());
+                access.check_named(project, || VmFault::Deleted.into())?;
             }
             _ => return Err(refusal.into()),
         }

@@ -4,13 +4,14 @@ use std::io;
 use std::time::Duration;
 
 use axum::response::Response;
-use blixard_api::{BackupLine, Fault, FaultKind, ProgressView};
+use blixard_api::{BackupLine, Fault, ProgressView};
 use blixard_core::{Backup, BackupTarget, PointId, ProjectName, Rejection, State, TargetName};
 use blixard_repository::{Entry, Pacing, Progress, Repository};
 use blixard_runtime::tasks;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use crate::api::faults::BackupFault;
 use crate::api::messages::access::Access;
 use crate::api::messages::request::Freshness;
 use crate::api::messages::response::{CHUNKS_WAITING_MAX, streamed};
@@ -20,12 +21,6 @@ use crate::api::state::Server;
 const CALL_TIMEOUT: Duration = Duration::from_secs(25);
 /// Interval of the lines with the progress of long work.
 const PROGRESS_EVERY: Duration = Duration::from_millis(250);
-
-pub(crate) fn no_backup(target: &TargetName, id: PointId) -> Fault {
-    Fault::not_found(format!(
-        "target {target} has no backup {id}: see `blixard backup list`"
-    ))
-}
 
 /// Checks that the caller has a project that may use a target. To other callers, the target does not exist.
 pub(crate) fn check_target(
@@ -58,18 +53,26 @@ impl Server {
         name: &TargetName,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, Fault> {
-        let me = self.inner.me;
-        let fault = |reason: &dyn std::fmt::Display| {
-            Fault::new(
-                FaultKind::Conflict,
-                format!("target {name} on node {me}: {reason}"),
-            )
+        let node = self.inner.me;
+        let target = name.clone();
+        let Ok(permit) = self.inner.target_requests.clone().try_acquire_owned() else {
+            return Err(BackupFault::RequestLimitReached { target, node }.into());
         };
-        let permit = self.inner.target_requests.clone().try_acquire_owned();
-        let permit =
-            permit.map_err(|_| fault(&"too many requests wait for targets: try again later"))?;
-        let result = tasks::blocking(move || (work(), permit).0).await;
-        result.flatten().map_err(|error| fault(&error))
+
+        // The thread holds the permit, because it stays blocked even if the request has ended.
+        let result = tasks::blocking(move || {
+            let _permit = permit;
+            work()
+        });
+        result.await.flatten().map_err(|error| {
+            let reason = error.to_string();
+            BackupFault::TargetFailed {
+                target,
+                node,
+                reason,
+            }
+            .into()
+        })
     }
 
     /// Runs blocking work like [`Self::on_target`], and gives up after a time limit. The work may still take effect.
@@ -78,17 +81,14 @@ impl Server {
         name: &TargetName,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, Fault> {
-        let me = self.inner.me;
-        let seconds = CALL_TIMEOUT.as_secs();
-        let late = |_| {
-            Fault::new(
-                FaultKind::Unknown,
-                format!("target {name} has not answered node {me} within {seconds} s"),
-            )
-        };
-        tokio::time::timeout(CALL_TIMEOUT, self.on_target(name, work))
-            .await
-            .map_err(late)?
+        match tokio::time::timeout(CALL_TIMEOUT, self.on_target(name, work)).await {
+            Ok(result) => result,
+            Err(_) => Err(Fault::from(BackupFault::TargetIsSlow {
+                target: name.clone(),
+                node: self.inner.me,
+                seconds: CALL_TIMEOUT.as_secs(),
+            })),
+        }
     }
 
     pub(crate) async fn find_backup(&self, name: &TargetName, id: PointId) -> Result<Entry, Fault> {
@@ -96,7 +96,8 @@ impl Server {
         let entry = self
             .call_target(name, move || Repository::open(&target)?.find(id))
             .await?;
-        entry.ok_or_else(|| no_backup(name, id))
+        let target = name.clone();
+        Ok(entry.ok_or(BackupFault::NotFound { target, backup: id })?)
     }
 }
 

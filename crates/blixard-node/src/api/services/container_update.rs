@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
-use blixard_api::{Fault, FaultKind};
+use blixard_api::Fault;
 use blixard_core::{
     Answer, DefineVm, Difference, FeatureLevel, JobKind, Operation, OperationSteps, RestoreSource,
     State, Vm, VmId,
 };
 
+use crate::api::faults::{DefinitionFault, ImageFault};
 use crate::api::state::Server;
 
 /// Longest wait for the node of the VM, which moves the old root disk to its trash.
@@ -60,17 +61,14 @@ impl Server {
         };
         if !has_image {
             let image = &command.definition.image;
-            return Err(crate::api::messages::faults::no_image(image));
+            return Err(ImageFault::ImageNotFound(image.clone()).into());
         }
         // The update would keep the VM off until that node is back.
         if let Some(node) = node
             && !self.group_status().await.reachable.contains(&node)
         {
-            let name = &command.definition.name;
-            let text = format!(
-                "node {node} has the root disk of VM {name}, and does not answer: start that node, or fail the VM over"
-            );
-            return Err(Fault::new(FaultKind::Unavailable, text));
+            let vm = command.definition.name.clone();
+            return Err(DefinitionFault::UpdateNodeIsSilent { node, vm }.into());
         }
         if self.inner.raft.read(|state| state.level) < FeatureLevel::FIFTH {
             command.successor = Some(super::definition_command::random_id()?);
@@ -111,10 +109,7 @@ impl Server {
         };
         self.inner.raft.read(|state| {
             if let Some(Vm { name, .. }) = awaiting_update(state, id) {
-                let text = format!(
-                    "the update of VM {name} continues, and ends when its node has removed the old root disk: see `blixard vm show {name}`"
-                );
-                return Err(Fault::new(FaultKind::Unavailable, text));
+                return Err(DefinitionFault::UpdateContinues(name.clone()).into());
             }
             let Some(vm) = state.vms.get(&id) else {
                 return Ok(());
@@ -123,14 +118,20 @@ impl Server {
                 return Ok(());
             }
 
-            let updates = state.operations.ended().filter(|operation| is_update(operation, id));
+            let updates = state
+                .operations
+                .ended()
+                .filter(|operation| is_update(operation, id));
             let last = updates.max_by_key(|operation| operation.number);
             let Some(failure) = last.and_then(|last| last.end.as_ref()?.failure.as_ref()) else {
                 // Another command has changed the image again.
                 return Ok(());
             };
-            let text = format!("VM {} keeps image {}: {}", vm.name, image.from, failure.reason);
-            Err(Fault::new(FaultKind::Conflict, text))
+            Err(Fault::from(DefinitionFault::UpdateFailed {
+                vm: vm.name.clone(),
+                image: image.from.clone(),
+                reason: failure.reason.clone(),
+            }))
         })
     }
 }

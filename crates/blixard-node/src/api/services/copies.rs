@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use blixard_api::{Fault, FaultKind};
+use blixard_api::Fault;
 use blixard_core::copies::{CopyPlace, FoundCopy, Recovery, RecoveryOptions};
 use blixard_core::{
     Backup, Change, DiskId, NodeId, OperationChange, OperationId, Rejection, State, TargetName, Vm,
@@ -14,6 +14,7 @@ use blixard_runtime::clock;
 use futures::StreamExt;
 use futures::future::join_all;
 
+use crate::api::faults::CopiesFault;
 use crate::api::messages::request::RequestContext;
 use crate::api::state::Server;
 
@@ -170,10 +171,7 @@ impl Server {
             runner.propose(Change::StopVm { id: vm, timeout_ms }).await;
             let stopped = runner.until(|state| !may_run(state));
             if tokio::time::timeout(STOP_WAIT_MAX, stopped).await.is_err() {
-                return Err(Fault::new(
-                    FaultKind::Conflict,
-                    "the guest has not ended yet, and no disk was replaced: run the command again, or turn its host off",
-                ));
+                return Err(CopiesFault::GuestStillRuns.into());
             }
         }
 

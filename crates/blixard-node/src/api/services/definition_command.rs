@@ -6,16 +6,17 @@ use blixard_core::{
     VmDefinition, VmId,
 };
 
+use crate::api::faults::{DefinitionFault, ImageFault};
 use crate::api::messages::request::RequestContext;
 use crate::api::state::Server;
 use blixard_agent::agent;
-use blixard_api::{Fault, FaultKind};
+use blixard_api::Fault;
 use blixard_runtime::clock;
 
 /// Returns an id for a new VM.
 pub(crate) fn random_id() -> Result<VmId, Fault> {
     let mut id = VmId([0; 16]);
-    getrandom::fill(&mut id.0).map_err(|error| Fault::new(FaultKind::Internal, error))?;
+    getrandom::fill(&mut id.0).map_err(anyhow::Error::from)?;
     Ok(id)
 }
 
@@ -43,7 +44,7 @@ impl Server {
                     .is_none()
             })
         {
-            return Err(crate::api::messages::faults::no_image(&definition.image));
+            return Err(ImageFault::ImageNotFound(definition.image).into());
         }
         let added = definition
             .first_boot
@@ -53,8 +54,7 @@ impl Server {
         let added = Vec::from_iter(added.cloned());
         let role = |state: &State| state.rights_of(context.caller.0, clock::now()).in_cluster();
         if !added.is_empty() && self.inner.raft.read(role) < Some(ClientRole::Operator) {
-            let text = "documents belong to the whole cluster, so a project cannot use them: put the files into the user data";
-            return Err(Fault::new(FaultKind::Forbidden, text));
+            return Err(DefinitionFault::DocumentsInProject.into());
         }
         let files = self.config_files(added).await?;
 

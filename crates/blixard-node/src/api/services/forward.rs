@@ -8,7 +8,9 @@ use axum::extract::{FromRequestParts, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::MethodRouter;
-use blixard_core::{EndpointId, ImageId, ImageName, NodeId, Rejection, Vm, VmId, VmName};
+use blixard_core::{
+    EndpointId, ImageId, ImageName, NodeId, Placement, Rejection, Vm, VmId, VmName,
+};
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{Method, Uri};
@@ -18,6 +20,7 @@ use serde::de::DeserializeOwned;
 
 use super::outage::Source;
 use super::{peer_client, vm_lookup};
+use crate::api::faults::{ClusterFault, MemberFault, VmFault};
 use crate::api::messages::access::Access;
 use crate::api::messages::body;
 use crate::api::messages::extract::{Input, Operation};
@@ -272,10 +275,11 @@ async fn forward_to_vm_host(
         .await
         .map_err(|fault| match fault.kind {
             // Names the node, because the client did reach this one.
-            FaultKind::Unavailable => Fault::new(
-                fault.kind,
-                format!("node {node}, which has vm {name}, is unreachable: {fault}"),
-            ),
+            FaultKind::Unavailable => Fault::from(VmFault::OwnNodeIsSilent {
+                node,
+                vm: name,
+                reason: fault.message,
+            }),
             _ => fault,
         })?;
     Ok((source, answer))
@@ -283,7 +287,12 @@ async fn forward_to_vm_host(
 
 /// Returns the leader, or `None` if it is this node.
 fn remote_leader(server: &Server) -> Result<Option<(NodeId, EndpointId)>, Fault> {
-    let leader = server.inner.raft.view().leader.ok_or_else(no_leader)?;
+    let leader = server
+        .inner
+        .raft
+        .view()
+        .leader
+        .ok_or(ClusterFault::NoLeader)?;
     if leader == server.inner.me {
         return Ok(None);
     }
@@ -291,38 +300,19 @@ fn remote_leader(server: &Server) -> Result<Option<(NodeId, EndpointId)>, Fault>
         .inner
         .raft
         .read(|state| state.nodes.get(&leader).map(|node| node.endpoint));
-    Ok(Some((leader, endpoint.ok_or_else(no_leader)?)))
-}
-
-fn no_leader() -> Fault {
-    Fault::new(
-        FaultKind::Unavailable,
-        "there is no leader: see `blixard cluster status --stale`",
-    )
+    Ok(Some((leader, endpoint.ok_or(ClusterFault::NoLeader)?)))
 }
 
 /// Returns the node that a vm is placed on, or `None` if it is this one.
 fn host(server: &Server, vm: &Vm) -> Result<Option<(NodeId, EndpointId)>, Fault> {
-    let placement = vm.placement.ok_or_else(|| {
-        Fault::new(
-            FaultKind::Conflict,
-            format!(
-                "vm {} is not placed on a node yet: see `blixard vm explain {}`",
-                vm.name, vm.name
-            ),
-        )
-    })?;
-    if placement.node == server.inner.me {
+    let Some(Placement { node, .. }) = vm.placement else {
+        return Err(VmFault::Unplaced(vm.name.clone()).into());
+    };
+    if node == server.inner.me {
         return Ok(None);
     }
-    let endpoint = server
-        .inner
-        .raft
-        .read(|state| state.nodes.get(&placement.node).map(|node| node.endpoint));
-    let remote = endpoint.map(|endpoint| (placement.node, endpoint));
-    remote
-        .map(Some)
-        .ok_or_else(|| Fault::not_found(format!("node {} was removed", placement.node)))
+    let endpoint = endpoint_of(server, node).map_err(|_| MemberFault::RemovedNodeNotFound(node))?;
+    Ok(Some((node, endpoint)))
 }
 
 #[cfg(test)]

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use blixard_api::{Fault, FaultKind, JobView};
+use blixard_api::{Fault, JobView};
 use blixard_core::{
     Answer, Change, ConfigFile, DefineVm, DiskId, FeatureLevel, Job, JobKind, OperationChange,
-    OperationId, PointId, PointVolume, PoolName, Rejection, RestoreSource, State, Takeover, Vm,
-    VmDefinition, VmId, VmName, VolumeName,
+    OperationId, PointId, PointVolume, PoolName, RestoreSource, State, Takeover, Vm, VmDefinition,
+    VmId, VmName, VolumeName,
 };
 
-use super::vm_lookup::deleted;
-use crate::api::messages::faults::no_vm;
+use crate::api::faults::{SnapshotFault, VmFault};
 use crate::api::messages::request::{Freshness, RequestContext, new_id};
 use crate::api::state::Server;
 
@@ -34,14 +33,14 @@ impl Server {
         &self,
         context: RequestContext,
         name: &VmName,
-        task: impl FnOnce(&State, &Vm) -> Result<JobKind, Rejection>,
+        task: impl FnOnce(&State, &Vm) -> Result<JobKind, Fault>,
     ) -> Result<JobView, Fault> {
         self.read_barrier(Freshness::default()).await?;
         let found = self
             .inner
             .raft
             .read(|state| state.vm_named(name).map(|vm| (vm.id, task(state, vm))));
-        let (id, task) = found.ok_or_else(|| no_vm(name))?;
+        let (id, task) = found.ok_or_else(|| VmFault::VmNotFound(name.clone()))?;
         // The first try of a deletion has already removed the snapshot.
         if let Some(answer) = self.earlier_answer(context) {
             return answer.and_then(|_| self.job_view(PointId(new_id(context)?), id));
@@ -98,13 +97,7 @@ impl Server {
         });
         match found {
             Some((name, node)) if !self.answers_for(node, DiskId::of_vm(id)).await => {
-                Err(Fault::new(
-                    FaultKind::Conflict,
-                    format!(
-                        "node {node} does not answer, and has the disk of VM {name}: start that node, run `blixard vm \
-                         recover {name}`, or restore a backup as a new VM, with --name"
-                    ),
-                ))
+                Err(SnapshotFault::OwnNodeIsSilent { node, vm: name }.into())
             }
             _ => Ok(()),
         }
@@ -180,14 +173,9 @@ impl Server {
     }
 
     pub(crate) fn job_view(&self, job: PointId, id: VmId) -> Result<JobView, Fault> {
-        self.inner
-            .raft
-            .read(|state| {
-                state
-                    .vms
-                    .get(&id)
-                    .map(|vm| JobView::new(job, vm.name.clone(), id))
-            })
-            .ok_or_else(deleted)
+        self.inner.raft.read(|state| {
+            let vm = state.vms.get(&id).ok_or(VmFault::Deleted)?;
+            Ok(JobView::new(job, vm.name.clone(), id))
+        })
     }
 }

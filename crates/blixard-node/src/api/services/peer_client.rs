@@ -17,6 +17,7 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::api::faults::MemberFault;
 use crate::api::services::console_relay::relay;
 use crate::api::state::Server;
 use crate::api::state::tunnels::is_tunnel;
@@ -133,11 +134,9 @@ async fn read(answer: http::Response<Incoming>) -> Result<Bytes, Fault> {
         .to_bytes())
 }
 
-fn no_answer(node: NodeId, why: impl Display) -> Fault {
-    Fault::new(
-        FaultKind::Unavailable,
-        format!("node {node} does not answer: {why}"),
-    )
+fn no_answer(node: NodeId, reason: impl Display) -> Fault {
+    let reason = reason.to_string();
+    MemberFault::IsSilent { node, reason }.into()
 }
 
 /// Sends a request to a node for a client.

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use blixard_api::{ClientView, Fault, FaultKind};
+use blixard_api::{ClientView, Fault};
 use blixard_core::limits::WORD_CHARS_MAX;
 use blixard_core::{
     Actor, Change, Command, EndpointId, FeatureLevel, Identity, IdentityProvider, Rights, RuleId,
     SignIn, State, TeamChange,
 };
-use blixard_oidc::{Claims, Issuer, LoginError, Proof, RelyingParty, Token, quoted};
+use blixard_oidc::{Claims, Issuer, Proof, RelyingParty, Token};
 use blixard_runtime::clock;
 
+use crate::api::faults::{self, TeamFault};
 use crate::api::state::{Server, copies};
 
 /// Claims that name a user for people, the best first.
@@ -36,32 +37,6 @@ pub(crate) fn client_view(state: &State, key: EndpointId) -> Option<ClientView> 
     })
 }
 
-pub(crate) fn fault_of(error: LoginError) -> Fault {
-    match error {
-        LoginError::Unreachable(_) => {
-            let mut fault = Fault::new(FaultKind::Unavailable, error);
-            fault.next_step = Some("try again later; keys that have a role still work".to_owned());
-            fault
-        }
-        LoginError::Unusable(_) => Fault::new(FaultKind::Conflict, error),
-        LoginError::Refused { .. } | LoginError::BadToken(_) => {
-            Fault::new(FaultKind::Forbidden, error)
-        }
-    }
-}
-
-/// Describes a failure to begin a device flow. No user has taken part yet, so a refusal is about the client.
-pub(crate) fn fault_of_device_client(error: LoginError) -> Fault {
-    let is_refused = matches!(error, LoginError::Refused { .. });
-    let mut fault = fault_of(error);
-    if is_refused {
-        let next_step = "an admin checks the client's secret, allows it the device flow, or names a second client \
-                         with `blixard sso set --device-client-id`";
-        fault.next_step = Some(next_step.to_owned());
-    }
-    fault
-}
-
 /// Reads the description of the cluster's provider, for the client of the device flow.
 pub(crate) async fn device_party(provider: &IdentityProvider) -> Result<RelyingParty<'_>, Fault> {
     let mut party = relying_party(provider).await?;
@@ -76,7 +51,7 @@ pub(crate) async fn device_party(provider: &IdentityProvider) -> Result<RelyingP
 pub(crate) async fn relying_party(provider: &IdentityProvider) -> Result<RelyingParty<'_>, Fault> {
     let issuer = Issuer::discover(&provider.issuer, provider.certificates.as_deref()).await;
     Ok(RelyingParty {
-        issuer: issuer.map_err(fault_of)?,
+        issuer: issuer.map_err(faults::team::of_login)?,
         client_id: &provider.client_id,
         client_secret: provider.client_secret.as_deref(),
         scopes: &provider.scopes,
@@ -101,11 +76,7 @@ impl Server {
     pub(crate) async fn identity_provider(&self) -> Result<IdentityProvider, Fault> {
         self.read_or_fall_back().await?;
         let provider = self.inner.raft.read(|state| state.teams.provider.clone());
-        provider.ok_or_else(|| {
-            let text =
-                "the cluster has no single sign-on: an admin turns it on with `blixard sso set`";
-            Fault::new(FaultKind::Conflict, text)
-        })
+        Ok(provider.ok_or(TeamFault::NoProvider)?)
     }
 
     /// Gives a key the roles of a CI job.
@@ -114,7 +85,7 @@ impl Server {
         key: EndpointId,
         token: &str,
     ) -> Result<ClientView, Fault> {
-        let token = Token::decode(token).map_err(fault_of)?;
+        let token = Token::decode(token).map_err(faults::team::of_login)?;
         let claimed = token.claimed_issuer().to_owned();
         self.read_or_fall_back().await?;
         // Any key can send a token, so the node asks only those issuers that an admin has named.
@@ -133,17 +104,13 @@ impl Server {
         });
         let Some((cluster, certificates)) = known else {
             // A rule needs the exact text, down to a slash at its end.
-            let text = format!(
-                "no rule names the issuer {}: an admin adds one with `blixard sso allow --issuer`",
-                quoted(&claimed)
-            );
-            return Err(Fault::new(FaultKind::Forbidden, text));
+            return Err(TeamFault::UnknownIssuer { issuer: claimed }.into());
         };
 
         let issuer = Issuer::discover(&claimed, certificates.as_deref()).await;
-        let issuer = issuer.map_err(fault_of)?;
+        let issuer = issuer.map_err(faults::team::of_login)?;
         let claims = issuer.verify(token, &cluster.to_string(), None).await;
-        let proof = Proof::from(claims.map_err(fault_of)?);
+        let proof = Proof::from(claims.map_err(faults::team::of_login)?);
         self.grant_by_rules(key, &proof, Some(&claimed)).await
     }
 
@@ -169,8 +136,7 @@ impl Server {
             }
             self.record_sign_in(sign_in).await?;
             let view = raft.read(|state| client_view(state, key));
-            return view
-                .ok_or_else(|| Fault::not_found("the login has ended right after it began"));
+            return Ok(view.ok_or(TeamFault::LoginHasEnded)?);
         }
 
         let known = Vec::from_iter(claims.keys().map(String::as_str)).join(" ");
@@ -183,13 +149,11 @@ impl Server {
         if job_issuer.is_none() && raft.read(|state| has_roles_to_end(state, &sign_in.identity)) {
             self.record_sign_in(sign_in).await?;
         }
-        let text = match obstacle {
-            Some(obstacle) => format!("{name} gets no role, because {obstacle}"),
-            None => {
-                format!("no rule gives {name} a role: an admin adds one with `blixard sso allow`")
-            }
+        let fault = match obstacle {
+            Some(reason) => TeamFault::RuleDoesNotCount { user: name, reason },
+            None => TeamFault::NoMatchingRule { user: name },
         };
-        Err(Fault::new(FaultKind::Forbidden, text))
+        Err(fault.into())
     }
 
     /// Records a login, and lets its result hold on this node. It may end roles of the user's other keys.

@@ -7,16 +7,11 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Deserialize;
 
 use super::outage::Source;
+use crate::api::faults::VmFault;
 use crate::api::messages::access::Access;
-use crate::api::messages::faults::no_vm;
 use crate::api::messages::request::Freshness;
 use crate::api::state::Server;
-use blixard_api::{ErrorCode, Fault, FaultKind, LabelFilter};
-
-pub(crate) fn deleted() -> Fault {
-    let text = "the vm was deleted";
-    Fault::with_code(FaultKind::NotFound, ErrorCode::VmNotFound, text)
-}
+use blixard_api::{Fault, LabelFilter};
 
 /// Selects how current a read of VMs has to be.
 #[derive(Debug, Clone, Copy, schemars::JsonSchema, serde::Deserialize)]
@@ -50,20 +45,20 @@ pub(crate) async fn find(server: &Server, name: &VmName) -> Result<(Source, Vm),
 }
 
 pub(crate) fn look_up(server: &Server, name: &VmName, source: Source) -> Result<Vm, Fault> {
-    server
+    if let Some(vm) = server
         .inner
         .raft
         .read(|state| state.vm_named(name).cloned())
-        .ok_or_else(|| match source {
-            Source::AsRequested => no_vm(name),
-            // The VM may exist, so this is not "not found".
-            Source::LastKnown(node) => Fault::new(
-                FaultKind::NoLeader,
-                format!(
-                    "node {node} reaches no leader, and its last known state has no VM named {name}"
-                ),
-            ),
-        })
+    {
+        return Ok(vm);
+    }
+    let vm = name.clone();
+    let fault = match source {
+        Source::AsRequested => VmFault::VmNotFound(vm),
+        // The VM may exist, so this is not "not found".
+        Source::LastKnown(node) => VmFault::UnknownWithoutLeader { node, vm },
+    };
+    Err(fault.into())
 }
 
 /// Part of a list of VMs, which is in the order of their names.

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
+use blixard_api::Fault;
 use blixard_api::headers::TUNNEL_UPGRADE;
-use blixard_api::{Fault, FaultKind};
 use blixard_core::VmId;
 use blixard_hypervisor::{GuestError, TunnelEnd};
 use blixard_transport::tunnel::{Broken, Cut, Progress, Socket, Stream, carry};
@@ -20,6 +20,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::api::faults::VmFault;
 use crate::api::state::peer_socket;
 use blixard_agent::agent::Agent;
 
@@ -37,12 +38,12 @@ pub(crate) fn is_tunnel(request: &Request) -> bool {
 }
 
 pub(crate) fn require_tunnel(request: &Request) -> Result<(), Fault> {
-    let refusal = || {
-        Fault::bad_request(format!(
-            "a request for a tunnel needs the header `Upgrade: {TUNNEL_UPGRADE}`"
-        ))
-    };
-    is_tunnel(request).then_some(()).ok_or_else(refusal)
+    if !is_tunnel(request) {
+        let problem =
+            format!("a request for a tunnel needs the header `Upgrade: {TUNNEL_UPGRADE}`");
+        return Err(Fault::bad_request(problem));
+    }
+    Ok(())
 }
 
 /// Returns the response after which a tunnel begins.
@@ -84,22 +85,14 @@ impl Default for Tunnels {
 impl Tunnels {
     /// Counts one more tunnel, or names the limit.
     pub(crate) fn slot(&self) -> Result<TunnelSlot, Fault> {
-        self.slots
-            .clone()
-            .try_acquire_owned()
-            .map(|permit| TunnelSlot { _permit: permit })
-            .map_err(|_| {
-                let advice = if self.slots_max < TUNNELS_MAX {
-                    ", or raise the node's limit of open files"
-                } else {
-                    ""
-                };
-                let text = format!(
-                    "a node has reached its limit of {} tunnels: close some{advice}",
-                    self.slots_max
-                );
-                Fault::new(FaultKind::Conflict, text)
-            })
+        match self.slots.clone().try_acquire_owned() {
+            Ok(permit) => Ok(TunnelSlot { _permit: permit }),
+            Err(_) if self.slots_max < TUNNELS_MAX => Err(VmFault::OpenFileLimitReached {
+                tunnels: self.slots_max,
+            }
+            .into()),
+            Err(_) => Err(VmFault::TunnelLimitReached { limit: TUNNELS_MAX }.into()),
+        }
     }
 
     /// Returns a socket into a guest. A hypervisor opens one at a time, so the others wait here, without a thread and

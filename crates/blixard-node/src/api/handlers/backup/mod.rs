@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use axum::extract::State;
 use axum::response::Response;
 use blixard_api::{
-    BackupFilter, CreateBackup, Fault, FaultKind, JobView, ProbeView, TargetKeyView, TargetView,
+    BackupFilter, CreateBackup, Fault, JobView, ProbeView, TargetKeyView, TargetView,
 };
 use blixard_core::{
     BackupTarget, Change, DataAccess, JobKind, PointId, Rejection, TargetName, Vm, VmName,
@@ -15,6 +15,7 @@ use blixard_core::{
 use blixard_repository::{Progress, Repository, Selection};
 use blixard_runtime::tasks;
 
+use crate::api::faults::BackupFault;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
@@ -90,8 +91,7 @@ pub(crate) async fn export_key(
     Path(name): Path<TargetName>,
 ) -> Result<Json<TargetKeyView>, Fault> {
     let Some(key) = server.current_target(&name).await?.key else {
-        let text = format!("target {name} is not encrypted, so it has no key");
-        return Err(Fault::new(FaultKind::Conflict, text));
+        return Err(BackupFault::NotEncrypted(name).into());
     };
     server.record_access(context.caller.0, DataAccess::ExportKey(name));
     Ok(Json(TargetKeyView::new(key)))
@@ -111,26 +111,29 @@ pub(crate) async fn create(
     Path(name): Path<VmName>,
     Body(context, request): Body<CreateBackup>,
 ) -> Result<Json<JobView>, Fault> {
-    let task = |state: &blixard_core::State, vm: &Vm| {
-        let is_allowed = |it: &&TargetName| state.check_target_in(vm.name.project(), it).is_ok();
-        let targets = Vec::from_iter(state.points.targets.keys().filter(is_allowed));
-        let of_policy = || state.backup_policy(vm).map(|policy| policy.target);
-        let only = || (targets.len() == 1).then(|| targets[0].clone());
-        let problem = match targets.is_empty() {
-            true if vm.name.is_qualified() => {
-                "its project has no target for backups: an admin allows one with `blixard project set --target`"
-            }
-            true => {
-                "the cluster has no target for backups: add one with `blixard backup target add`"
-            }
-            false => "the cluster has several targets: choose one with --target",
+    let job = server.add_job_by_name(context, &name, |state, vm| {
+        let target = match request.target {
+            Some(target) => target,
+            None => default_target(state, vm)?,
         };
-        let target = request.target.or_else(of_policy).or_else(only);
-        target
-            .map(JobKind::Backup)
-            .ok_or_else(|| Rejection::Impossible(problem.to_owned()))
-    };
-    server.add_job_by_name(context, &name, task).await.map(Json)
+        Ok(JobKind::Backup(target))
+    });
+    job.await.map(Json)
+}
+
+/// Returns the target of a VM's schedule or, without one, the only target that its project may use.
+fn default_target(state: &blixard_core::State, vm: &Vm) -> Result<TargetName, BackupFault> {
+    if let Some(policy) = state.backup_policy(vm) {
+        return Ok(policy.target);
+    }
+    let mut allowed = Vec::from_iter(state.points.targets.keys());
+    allowed.retain(|target| state.check_target_in(vm.name.project(), target).is_ok());
+    match allowed[..] {
+        [only] => Ok(only.clone()),
+        [] if vm.name.is_qualified() => Err(BackupFault::NoTargetInProject),
+        [] => Err(BackupFault::NoTarget),
+        _ => Err(BackupFault::SeveralTargets),
+    }
 }
 
 pub(crate) async fn list(
@@ -229,10 +232,7 @@ pub(crate) async fn delete(
             .map(|job| Json(Some(job)));
     }
     if !is_own && !query.force {
-        let text = format!(
-            "another cluster has made backup {id}: delete it there, or add --force if that cluster is gone"
-        );
-        return Err(Fault::new(FaultKind::Conflict, text));
+        return Err(BackupFault::OfAnotherCluster(id).into());
     }
 
     let store = entry.store.clone();

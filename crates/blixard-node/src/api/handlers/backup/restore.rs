@@ -3,22 +3,23 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use blixard_api::{AddImage, Fault, FaultKind, ImageSource, JobView, RestoreBackup};
+use blixard_api::{AddImage, Fault, ImageSource, JobView, RestoreBackup};
 use blixard_core::copies::CopyPlace;
 use blixard_core::{
-    BackupRestore, Change, ErrorCode, ImageName, Manifest, OperationChange, OperationId, Point,
-    PointId, ProjectName, TargetName, Vm, VmDefinition, VmName,
+    BackupRestore, Change, ImageName, Manifest, OperationChange, OperationId, Point, PointId,
+    ProjectName, TargetName, Vm, VmDefinition, VmName,
 };
 use blixard_repository::{ImageFile, PointManifest, Progress, Subject, VmStore};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use crate::api::faults::{BackupFault, CopiesFault};
 use crate::api::handlers::image;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext, new_id};
 use crate::api::messages::response::Json;
-use crate::api::services::backup_target::{check_target, no_backup, respond_with};
+use crate::api::services::backup_target::{check_target, respond_with};
 use crate::api::services::job::VmFromPoint;
 use crate::api::state::Server;
 
@@ -27,8 +28,9 @@ const CHUNKS_WAITING_MAX: usize = 4;
 /// Length of the part of an image's name that stays when a suffix is added.
 const NAME_STEM_CHARS_MAX: usize = 50;
 
-fn conflict(text: impl std::fmt::Display) -> Fault {
-    Fault::new(FaultKind::Conflict, text)
+fn unrestorable(reason: impl ToString) -> BackupFault {
+    let reason = reason.to_string();
+    BackupFault::CannotBeRestored { reason }
 }
 
 /// Backup whose manifest was read.
@@ -66,7 +68,8 @@ async fn open_for(
 
     let project = backup.manifest.vm.name.project_name();
     if access.rights().in_project(project.as_str()).is_none() {
-        return Err(no_backup(target, id));
+        let target = target.clone();
+        return Err(BackupFault::NotFound { target, backup: id }.into());
     }
     let owner = access.image_owner(&project)?;
     raft.read(|state| {
@@ -94,9 +97,7 @@ pub(crate) async fn begin(
     mut request: BackupRestore,
 ) -> Result<Vec<String>, Fault> {
     if request.take_over && request.name.is_none() {
-        return Err(Fault::bad_request(
-            "a restore that takes over creates a new VM: choose its name with --name",
-        ));
+        return Err(BackupFault::TakeoverNeedsName.into());
     }
     let (backup, owner) = open_for(server, access, &request.target, request.backup).await?;
     request.name = new_name(&backup, request.name)?;
@@ -170,7 +171,7 @@ pub(crate) async fn import_and_restore(
 /// Returns the name under which the image of a backup has to be imported, unless the cluster has a copy.
 fn missing_image(server: &Server, backup: &OpenBackup) -> Result<Option<ImageName>, Fault> {
     let subject = &backup.manifest.vm;
-    let wanted = subject.definition().map_err(conflict)?.image;
+    let wanted = subject.definition().map_err(unrestorable)?.image;
     let project = subject.name.project();
     // Below feature level 5, the names of all projects are in one catalog.
     let is_free = |state: &blixard_core::State| {
@@ -293,14 +294,11 @@ async fn import_file(
     }
     read?;
     blob?;
-    if is_whole {
-        Ok(())
-    } else {
-        Err(conflict(format!(
-            "the file {} of the backup has another hash",
-            file.name
-        )))
+    if !is_whole {
+        let file = file.name.to_string();
+        return Err(BackupFault::FileIsDamaged { file }.into());
     }
+    Ok(())
 }
 
 pub(crate) async fn restore(
@@ -389,21 +387,17 @@ async fn recover_from(
 
     // The import of an image may have taken hours.
     if options.problem.is_none() {
-        return Err(conflict(format!(
-            "VM {name} has its disks again, and none was replaced"
-        )));
+        return Err(CopiesFault::DisksAreBack(name.clone()).into());
     }
     let own = vm.placement.map(|at| at.node);
     if !request.recovers && own.is_some_and(|node| !survey.reachable.contains(&node)) {
-        return Err(conflict(format!(
-            "the node of VM {name} does not answer: start that node, or run `blixard vm recover {name}`"
-        )));
+        return Err(CopiesFault::OwnNodeIsSilent(name.clone()).into());
     }
 
     let mut candidates = options.candidates.into_iter();
     let candidate = candidates.find(|candidate| candidate.place == place);
-    let candidate = candidate.ok_or_else(|| conflict(format!("VM {name} has no disk")))?;
-    let mut recovery = candidate.recovery.map_err(conflict)?;
+    let candidate = candidate.ok_or_else(|| CopiesFault::Diskless(name.clone()))?;
+    let mut recovery = candidate.recovery.map_err(unrestorable)?;
     recovery.starts = request.restart && (request.recovers || vm.should_run());
     server
         .recover(context, id, recovery, &survey.reachable)
@@ -412,15 +406,10 @@ async fn recover_from(
 }
 
 fn check_name(state: &blixard_core::State, name: &VmName) -> Result<(), Fault> {
-    if state.vm_named(name).is_none() {
-        return Ok(());
+    match state.vm_named(name) {
+        Some(_) => Err(BackupFault::NameTaken(name.clone()).into()),
+        None => Ok(()),
     }
-    let text = format!("another VM has the name {name}: choose a free one with --name");
-    Err(Fault::with_code(
-        FaultKind::Conflict,
-        ErrorCode::NameTaken,
-        text,
-    ))
 }
 
 fn check_image(state: &blixard_core::State, vm: &Vm, subject: &Subject) -> Result<(), Fault> {
@@ -436,12 +425,12 @@ fn check_image(state: &blixard_core::State, vm: &Vm, subject: &Subject) -> Resul
         && state.is_container(vm)
         && let Some(image) = subject.image_in(state)
     {
-        return state.check_can_use_image(vm, image.id).map_err(conflict);
+        state
+            .check_can_use_image(vm, image.id)
+            .map_err(unrestorable)?;
+        return Ok(());
     }
-    Err(conflict(format!(
-        "VM {} has another image than its backup: restore that as a new VM, with --name",
-        vm.name
-    )))
+    Err(BackupFault::VmHasAnotherImage(vm.name.clone()).into())
 }
 
 /// Returns the definition of a backup's VM under a name, or that of a copy if the VM still exists.
@@ -451,7 +440,7 @@ fn original_or_copy(
     name: VmName,
     request: &BackupRestore,
 ) -> Result<VmDefinition, Fault> {
-    let mut definition = subject.definition().map_err(conflict)?;
+    let mut definition = subject.definition().map_err(unrestorable)?;
     if state.vms.contains_key(&subject.id) {
         let policy = definition.backup.take();
         let snapshots = definition.snapshots;
@@ -474,9 +463,7 @@ fn definition_for(
     request: &BackupRestore,
 ) -> Result<VmDefinition, Fault> {
     check_name(state, &name)?;
-    let image = subject
-        .image_in(state)
-        .ok_or_else(|| conflict("the cluster lacks the image of the backup: import it first"))?;
+    let image = subject.image_in(state).ok_or(BackupFault::ImageNotFound)?;
     let mut definition = original_or_copy(state, subject, name, request)?;
     state.leave_out_missing(&mut definition, None);
     definition.image = state
@@ -485,18 +472,16 @@ fn definition_for(
 
     let named = state.image_in(definition.name.project(), &definition.image);
     if named.is_some_and(|named| named.id != image.id) {
-        return Err(conflict(format!(
-            "the project's image {} is not that of the backup: import the image of the backup under another name",
-            definition.image
-        )));
+        return Err(BackupFault::ProjectHasAnotherImage(definition.image).into());
     }
 
     let known = state.architecture_of_image(image.id);
     if known != subject.architecture {
-        return Err(conflict(format!(
-            "the backup is of a VM for {}, and the cluster has its image {} for {known}: delete that image first",
-            subject.architecture, definition.image
-        )));
+        return Err(Fault::from(BackupFault::OtherArchitecture {
+            image: definition.image,
+            of_backup: subject.architecture,
+            of_image: known,
+        }));
     }
 
     // The image may boot in another way in this cluster.

@@ -6,10 +6,11 @@ use std::time::Duration;
 use axum::extract::State;
 use blixard_core::{AuditOperation, HEALTHY_WITHIN_MS, NodeId};
 
+use crate::api::faults::ClusterFault;
 use crate::api::messages::body::Body;
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
-use blixard_api::{Fault, FaultKind, TransferLeader};
+use blixard_api::{Fault, TransferLeader};
 use blixard_consensus::GroupView;
 
 /// Longest time for another node to be elected. The chosen node starts an election at once. If it does not win, other
@@ -26,12 +27,9 @@ pub(crate) async fn transfer(
     let raft = &server.inner.raft;
     let before = raft.view();
     if !before.is_leader() {
-        return Err(Fault::new(
-            FaultKind::Unavailable,
-            "the leader has just changed: try again",
-        ));
+        return Err(ClusterFault::LeaderHasChanged.into());
     }
-    let to = successor(&before, request.to).map_err(|why| Fault::new(FaultKind::Conflict, why))?;
+    let to = successor(&before, request.to)?;
     if to == before.node {
         return Ok(Json(to));
     }
@@ -46,12 +44,8 @@ pub(crate) async fn transfer(
     };
     let leader = tokio::time::timeout(ELECTION_TIMEOUT, elected)
         .await
-        .map_err(|_| {
-            let seconds = ELECTION_TIMEOUT.as_secs();
-            let text = format!(
-                "no other node was elected within {seconds} s: see `blixard cluster status`"
-            );
-            Fault::new(FaultKind::Unavailable, text)
+        .map_err(|_| ClusterFault::NoneElected {
+            seconds: ELECTION_TIMEOUT.as_secs(),
         })?;
     server.record(
         context.caller.0,
@@ -59,29 +53,22 @@ pub(crate) async fn transfer(
         format!("from={} to={leader}", before.node),
     );
     if leader != to {
-        return Err(Fault::new(
-            FaultKind::Unavailable,
-            format!("node {leader} was elected in place of node {to}"),
-        ));
+        return Err(ClusterFault::OtherElected { leader, wanted: to }.into());
     }
     Ok(Json(leader))
 }
 
 /// Returns the voter that is to lead next. It must respond to the current leader.
-fn successor(group: &GroupView, wanted: Option<NodeId>) -> Result<NodeId, String> {
+fn successor(group: &GroupView, wanted: Option<NodeId>) -> Result<NodeId, ClusterFault> {
     let answering: BTreeSet<NodeId> = group.heard_from(&group.voters, u64::MAX, HEALTHY_WITHIN_MS);
     match wanted {
-        Some(node) if !group.voters.contains(&node) => Err(format!(
-            "node {node} is not a voter, and cannot lead: see `blixard cluster status`"
-        )),
-        Some(node) if !answering.contains(&node) => {
-            Err(format!("node {node} does not answer the leader"))
-        }
+        Some(node) if !group.voters.contains(&node) => Err(ClusterFault::NotAVoter(node)),
+        Some(node) if !answering.contains(&node) => Err(ClusterFault::SuccessorIsSilent(node)),
         Some(node) => Ok(node),
         None => {
             let others = answering.into_iter().filter(|node| *node != group.node);
             let most_current = others.max_by_key(|node| group.matched.get(node));
-            most_current.ok_or_else(|| "no other voter answers the leader".to_owned())
+            most_current.ok_or(ClusterFault::VotersAreSilent)
         }
     }
 }
@@ -121,8 +108,8 @@ mod tests {
         let to = |node: u64| successor(&group(), Some(NodeId(node)));
         assert_eq!(to(2), Ok(NodeId(2)));
         assert_eq!(to(1), Ok(NodeId(1)), "it leads already");
-        assert!(to(3).is_err_and(|why| why.contains("does not answer")));
-        assert!(to(4).is_err_and(|why| why.contains("not a voter")));
+        assert_eq!(to(3), Err(ClusterFault::SuccessorIsSilent(NodeId(3))));
+        assert_eq!(to(4), Err(ClusterFault::NotAVoter(NodeId(4))));
         assert_eq!(successor(&group(), None), Ok(NodeId(5)));
         let alone = GroupView {
             voters: [NodeId(1)].into(),

@@ -9,15 +9,14 @@ use std::time::Duration;
 use axum::extract::State;
 use blixard_core::{BlobHash, Change, DiskId, NodeId, Settings, elections};
 
+use crate::api::faults::{ClusterFault, MemberFault};
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::{EncodedJson, Json};
 use crate::api::services::peer_client::{STATUS_TIMEOUT, answering};
 use crate::api::services::view::{GroupStatus, margin};
 use crate::api::state::Server;
-use blixard_api::{
-    ClusterView, Fault, FaultKind, LevelView, NodeState, NodeView, RemoveNode, ZoneView,
-};
+use blixard_api::{ClusterView, Fault, LevelView, NodeState, NodeView, RemoveNode, ZoneView};
 use blixard_runtime::clock;
 
 /// Time for which a node waits for the leader's answer to its own removal, before it also asks the other members.
@@ -184,11 +183,7 @@ async fn remove_node(
         let listed = copies.clone().unwrap_or_default();
         let raft = &server.inner.raft;
         raft.read(|state| state.check_last_copies(node, &reachable, &listed))?;
-        copies.map_err(|risk| {
-            blixard_core::Rejection::Impossible(format!(
-                "node {node} does not list its trash, which may have {risk}: try again when it answers, or add --force"
-            ))
-        })?;
+        copies.map_err(|risk| MemberFault::TrashIsUnlisted { node, risk })?;
     }
     let _request = (node == server.inner.me).then(|| server.inner.departure.begin_request());
     let own_departure = async {
@@ -209,12 +204,7 @@ async fn view(server: &Server, has_digest: bool) -> Result<EncodedJson, Fault> {
     let seen = server.group_status().await;
     let look = move |state: &blixard_core::State, applied| {
         let group = &seen.group;
-        let cluster_id = state.cluster.ok_or_else(|| {
-            Fault::new(
-                FaultKind::Unavailable,
-                "this node is not part of a cluster yet",
-            )
-        })?;
+        let cluster_id = state.cluster.ok_or(ClusterFault::NotFounded)?;
         let nodes = state.nodes.values().map(|node| NodeView {
             id: node.id,
             endpoint_id: node.endpoint,

@@ -8,6 +8,7 @@ use axum::extract::State;
 use blixard_core::{EndpointId, LogStatus, NodeId, RecoveryPlan};
 use http::Method;
 
+use crate::api::faults::ClusterFault;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Query, RequestContext};
@@ -97,12 +98,7 @@ fn remote_node(
         .inner
         .raft
         .read(|state| state.nodes.get(&plan.node).map(|node| node.endpoint));
-    let endpoint = endpoint.ok_or_else(|| {
-        Fault::new(
-            FaultKind::Unavailable,
-            "the node with the most up-to-date log is unknown to this node",
-        )
-    })?;
+    let endpoint = endpoint.ok_or(ClusterFault::NewestLogIsOnUnknownNode)?;
     Ok(Some((plan.node, endpoint)))
 }
 
@@ -205,10 +201,7 @@ async fn plan_here(
     if plan.node == server.inner.me {
         return Ok(plan);
     }
-    Err(Fault::new(
-        FaultKind::Unavailable,
-        "another node now has the most up-to-date log: try again",
-    ))
+    Err(ClusterFault::NewestLogHasMoved.into())
 }
 
 fn recover_here(

@@ -3,14 +3,14 @@
 use std::cmp::Reverse;
 
 use blixard_api::{
-    DiskCopyKind, DiskCopyView, Fault, FaultKind, RecoverVm, RestoreFromTrash, TrashEntry,
-    TrashReason, TrashView, TrashedDisk, VmRecoveryView,
+    DiskCopyKind, DiskCopyView, Fault, RecoverVm, RestoreFromTrash, TrashEntry, TrashReason,
+    TrashView, TrashedDisk, VmRecoveryView,
 };
 use blixard_core::{Change, DiskOwner, Stamp, VmName, VolumeName};
 
+use crate::api::faults::{CopiesFault, TrashFault, VmFault};
 use crate::api::handlers::trash;
 use crate::api::messages::access::Access;
-use crate::api::messages::faults::no_vm;
 use crate::api::messages::request::RequestContext;
 use crate::api::state::Server;
 
@@ -32,7 +32,7 @@ pub(super) async fn recover(
         Reverse((stamp.map(Stamp::order), entry.content_at))
     });
     if entries.is_empty() {
-        return Err(no_vm(name));
+        return Err(VmFault::VmNotFound(name.clone()).into());
     }
 
     let mut view = VmRecoveryView::new(name.clone());
@@ -42,11 +42,7 @@ pub(super) async fn recover(
         Some(from) => view.copies.iter().position(|copy| copy.id == *from),
         None => Some(0),
     };
-    let position = position.ok_or_else(|| {
-        Fault::not_found(format!(
-            "VM {name} has no such copy: see `blixard vm recover {name} --dry-run`"
-        ))
-    })?;
+    let position = position.ok_or_else(|| CopiesFault::NotFound(name.clone()))?;
     let entry = &entries[position];
     let mut chosen = view.copies[position].clone();
     chosen.detached_volumes = lacking_volumes(server, entry).await?;
@@ -95,9 +91,9 @@ fn view_of(entry: &TrashEntry) -> DiskCopyView {
 /// Returns the volumes of an entry's VM that neither the entry nor the cluster has for it.
 async fn lacking_volumes(server: &Server, entry: &TrashEntry) -> Result<Vec<VolumeName>, Fault> {
     let items = server.inner.storage.queries.choose_at(entry.node, entry.id);
-    let items = items.await.map_err(|error| {
-        let text = format!("read the trash of node {}: {error}", entry.node);
-        Fault::new(FaultKind::Conflict, text)
+    let items = items.await.map_err(|error| TrashFault::Unreadable {
+        node: entry.node,
+        reason: error.to_string(),
     })?;
 
     let mut listed = Vec::new();

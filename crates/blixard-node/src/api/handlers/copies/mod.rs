@@ -3,12 +3,13 @@
 mod found;
 
 use axum::extract::State;
-use blixard_api::{DiskCopyKind, DiskCopyView, Fault, FaultKind, RecoverVm, VmRecoveryView};
+use blixard_api::{DiskCopyKind, DiskCopyView, Fault, RecoverVm, VmRecoveryView};
 use blixard_core::copies::{
     Candidate, CopyPlace, Loss, RecoveryOptions, RecoverySource, VolumeSource,
 };
 use blixard_core::{BackupRestore, FeatureLevel, OperationId, RestoreSource, Vm, VmName};
 
+use crate::api::faults::CopiesFault;
 use crate::api::handlers::backup::restore;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
@@ -16,10 +17,6 @@ use crate::api::messages::request::{Freshness, Path, new_id};
 use crate::api::messages::response::Json;
 use crate::api::services::operation_view;
 use crate::api::state::Server;
-
-fn conflict(text: String) -> Fault {
-    Fault::new(FaultKind::Conflict, text)
-}
 
 pub(crate) async fn recover(
     State(server): State<Server>,
@@ -45,9 +42,7 @@ pub(crate) async fn recover(
         return recovered.await.map(Json);
     };
     if raft.read(|state| state.level) < FeatureLevel::FIFTH {
-        return Err(conflict(format!(
-            "a recovery needs release 0.5.0 on all nodes: upgrade them, or run `blixard vm failover {name}`"
-        )));
+        return Err(CopiesFault::NeedsUpgrade(name).into());
     }
     let (mut survey, backups) = tokio::join!(server.survey_nodes(&vm), server.survey_targets(&vm));
     survey.found.extend(backups);
@@ -82,7 +77,9 @@ pub(crate) async fn recover(
     } else {
         if let RecoverySource::Trash(entry) = recovery.source {
             let kept = server.inner.storage.queries.choose_at(recovery.node, entry);
-            kept.await.map_err(|error| conflict(error.to_string()))?;
+            kept.await.map_err(|error| CopiesFault::UnreadableCopy {
+                reason: error.to_string(),
+            })?;
         }
         server
             .recover(context, id, recovery, &survey.reachable)
@@ -97,38 +94,33 @@ fn choose(
     vm: &Vm,
     options: &RecoveryOptions,
     request: &RecoverVm,
-) -> Result<Option<Candidate>, Fault> {
-    let name = &vm.name;
+) -> Result<Option<Candidate>, CopiesFault> {
+    let name = vm.name.clone();
     let is_only_listing = request.from.is_none() && !request.is_confirmed;
     if options.problem.is_none() {
         if is_only_listing {
             return Ok(None);
         }
-        return Err(conflict(format!(
-            "VM {name} has its disks, so there is nothing to recover: to go back in time, restore a snapshot or backup"
-        )));
+        return Err(CopiesFault::NothingToRecover(name));
     }
 
     let Some(from) = &request.from else {
         let best = options.best().cloned();
         if best.is_none() && !is_only_listing {
-            return Err(conflict(format!(
-                "no copy of VM {name} can be used now: see `blixard vm recover {name} --dry-run`"
-            )));
+            return Err(CopiesFault::NoUsableCopy(name));
         }
         return Ok(best);
     };
     let mut all = options.candidates.iter().chain([&options.empty]);
     let Some(candidate) = all.find(|candidate| id_of(&candidate.place) == *from) else {
-        return Err(Fault::not_found(format!(
-            "VM {name} has no such copy: see `blixard vm recover {name} --dry-run`"
-        )));
+        return Err(CopiesFault::NotFound(name));
     };
     if let Err(reason) = &candidate.recovery {
-        let place = &candidate.place;
-        return Err(conflict(format!(
-            "VM {name} cannot continue from {place}: {reason}"
-        )));
+        return Err(CopiesFault::UnusableCopy {
+            vm: name,
+            place: candidate.place.clone(),
+            reason: reason.clone(),
+        });
     }
     Ok(Some(candidate.clone()))
 }

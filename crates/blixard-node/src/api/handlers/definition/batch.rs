@@ -6,6 +6,7 @@ use axum::extract::State;
 use blixard_api::{Fault, VmBatch, VmStep, VmStepView};
 use blixard_core::{Answer, Change, Command, ConsensusError, Outcome, limits};
 
+use crate::api::faults::DefinitionFault;
 use crate::api::handlers::definition::{self, Put, Remarks};
 use crate::api::handlers::vm;
 use crate::api::messages::access::Access;
@@ -126,12 +127,7 @@ fn may_become_valid(checked: &Result<Checked, Fault>) -> bool {
 
 fn check_steps(steps: &[VmStep]) -> Result<(), Fault> {
     if steps.len() > VmBatch::STEPS_MAX {
-        let text = format!(
-            "the batch has {} steps, and the limit is {}: send several",
-            steps.len(),
-            VmBatch::STEPS_MAX
-        );
-        return Err(Fault::invalid_field("steps", text));
+        return Err(DefinitionFault::TooManySteps { steps: steps.len() }.into());
     }
     for (index, step) in steps.iter().enumerate() {
         if let VmStep::Stop { timeout_ms, .. } = step
@@ -147,13 +143,12 @@ fn check_steps(steps: &[VmStep]) -> Result<(), Fault> {
     }
     // A step is checked before the earlier ones have changed its VM.
     let mut names = BTreeSet::new();
-    match steps.iter().map(VmStep::name).find(|it| !names.insert(*it)) {
-        Some(name) => {
-            let text = format!("two steps name VM {name}: send the second in another batch");
-            Err(Fault::invalid_field("steps", text))
+    for step in steps {
+        if !names.insert(step.name()) {
+            return Err(DefinitionFault::TwoStepsForOneVm(step.name().clone()).into());
         }
-        None => Ok(()),
     }
+    Ok(())
 }
 
 /// Checks a step, and adds its command if it needs one.

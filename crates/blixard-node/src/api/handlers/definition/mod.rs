@@ -6,13 +6,13 @@ pub(crate) mod defaults;
 use axum::extract::State;
 use blixard_core::{Answer, Change, ClientRole, Revision, Vm, VmDefinition, VmId, VmName};
 
+use crate::api::faults::{self, DefinitionFault, VmFault};
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
-use crate::api::messages::faults::no_vm;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::{EncodedJson, Json};
 use crate::api::services::outage::Source;
-use crate::api::services::vm_lookup::{Labels, Page, VmFreshness, deleted, look_up};
+use crate::api::services::vm_lookup::{Labels, Page, VmFreshness, look_up};
 use crate::api::state::Server;
 use blixard_api::{
     DefinedView, DefinitionView, DeleteDefinition, Fault, FaultKind, PutDefinition, first_boot,
@@ -52,7 +52,7 @@ pub(crate) async fn show(
         .inner
         .raft
         .read(|state| Some(view(state, state.vms.get(&id)?, &access)));
-    Ok((source, Json(found.ok_or_else(deleted)?)))
+    Ok((source, Json(found.ok_or(VmFault::Deleted)?)))
 }
 
 /// Returns a definition as the caller may see it. User data and variables often hold passwords.
@@ -141,7 +141,11 @@ impl Remarks {
     fn add_to(self, result: Result<DefinedView, Fault>) -> Result<DefinedView, Fault> {
         let mut defined = result.map_err(|fault| match self.field {
             Some(field) if fault.kind == FaultKind::BadRequest => {
-                Fault::invalid_field(field, fault)
+                let of_field = Fault::invalid_field(field, &fault);
+                match fault.next_step {
+                    Some(next_step) => of_field.with_hint(next_step),
+                    None => of_field,
+                }
             }
             _ => fault,
         })?;
@@ -184,7 +188,7 @@ pub(super) async fn prepare_put(
         &old,
         !request.unchecked_user_data,
     );
-    let warning = warning.map_err(|error| Fault::invalid_field("definition.first_boot", error))?;
+    let warning = warning.map_err(|error| faults::definition::of_first_boot(&error))?;
 
     let mut command = server
         .define_command(context, id, request.definition, &old)
@@ -254,10 +258,10 @@ fn check_mounts(new: &VmDefinition, present: Option<&VmDefinition>) -> Result<()
         let is_listed = new.volumes.iter().any(|it| it.base() == name.base());
         let is_known = present.is_some_and(|it| it.container.mounts.contains_key(&name.base()));
         if !is_listed && !is_known {
-            let text = format!(
-                "volume {name} is mounted at {path:.255}, but not attached: add it to `volumes`"
-            );
-            return Err(Fault::invalid_field("definition.container.mounts", text));
+            return Err(Fault::from(DefinitionFault::MountWithoutVolume {
+                volume: name.clone(),
+                path: path.to_string(),
+            }));
         }
     }
     Ok(())
@@ -270,16 +274,18 @@ fn check_conditions(
     present: Option<VmId>,
 ) -> Result<(), Fault> {
     let expects_vm = request.id.is_some() || request.revision.is_some();
+    if expects_vm && request.only_new {
+        return Err(DefinitionFault::OnlyNewWithConditions.into());
+    }
     match present {
-        _ if expects_vm && request.only_new => Err(Fault::bad_request(
-            "`only_new` excludes `id` and `revision`",
-        )),
         Some(id) => check_id(name, id, request.id),
-        None if expects_vm => Err(no_vm(name)),
-        None if request.definition.name != *name => Err(Fault::bad_request(format!(
-            "the path names {name} and the definition {}: only an existing VM can be renamed",
-            request.definition.name
-        ))),
+        None if expects_vm => Err(VmFault::VmNotFound(name.clone()).into()),
+        None if request.definition.name != *name => {
+            Err(Fault::from(DefinitionFault::NamesDiffer {
+                in_path: name.clone(),
+                in_definition: request.definition.name.clone(),
+            }))
+        }
         None => Ok(()),
     }
 }
@@ -288,10 +294,8 @@ fn check_id(name: &VmName, id: VmId, expected: Option<VmId>) -> Result<(), Fault
     if expected.is_none_or(|expected| expected == id) {
         return Ok(());
     }
-    Err(Fault::new(
-        FaultKind::Conflict,
-        format!("another VM has the name {name} now, with the id {id}: read it again"),
-    ))
+    let name = name.clone();
+    Err(DefinitionFault::OtherVm { name, id }.into())
 }
 
 /// Returns the result of a command that was applied.
@@ -306,8 +310,8 @@ fn written(server: &Server, answer: Answer) -> Result<DefinedView, Fault> {
         .inner
         .raft
         .read(|state| Some(state.definition(state.vms.get(&id)?).into_owned()));
-    let mut view = DefinedView::new(is_new, differences, definition.ok_or_else(deleted)?);
-    view.vm = Some(server.written_vm(id).ok_or_else(deleted)?);
+    let mut view = DefinedView::new(is_new, differences, definition.ok_or(VmFault::Deleted)?);
+    view.vm = Some(server.written_vm(id).ok_or(VmFault::Deleted)?);
     Ok(view)
 }
 

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::State;
-use blixard_api::{Fault, FaultKind, ReplicaView, WhatIfView, WhatIfVm};
+use blixard_api::{Fault, ReplicaView, WhatIfView, WhatIfVm};
 use blixard_core::{CopyAge, DiskId, NodeId, UnixMs, Vm, VmId};
 use blixard_runtime::clock;
 use futures::StreamExt;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use crate::api::faults::FailoverFault;
 use crate::api::handlers::replica::replicas;
 use crate::api::messages::access::Access;
 use crate::api::messages::request::{Freshness, Query};
@@ -25,24 +26,20 @@ pub(crate) struct Loss {
     lose: String,
 }
 
+/// Returns the node with this number, or the nodes of the zone with this name.
 fn nodes_named(state: &blixard_core::State, name: &str) -> Result<BTreeSet<NodeId>, Fault> {
-    let node = name
-        .parse()
-        .ok()
-        .filter(|node| state.nodes.contains_key(node));
-    let zone = || {
-        state
-            .zones(&BTreeSet::new(), &BTreeSet::new())
-            .into_iter()
-            .find(|zone| zone.name == Some(name))
-    };
-    node.map(|node| [node].into())
-        .or_else(|| Some(zone()?.nodes))
-        .ok_or_else(|| {
-            let text =
-                format!("there is no node or zone {name:?}: `blixard cluster status` lists them");
-            Fault::new(FaultKind::NotFound, text)
-        })
+    if let Ok(node) = name.parse()
+        && state.nodes.contains_key(&node)
+    {
+        return Ok([node].into());
+    }
+    for zone in state.zones(&BTreeSet::new(), &BTreeSet::new()) {
+        if zone.name == Some(name) {
+            return Ok(zone.nodes);
+        }
+    }
+    let name = name.to_owned();
+    Err(FailoverFault::NodeOrZoneNotFound { name }.into())
 }
 
 pub(crate) async fn show(

@@ -3,6 +3,7 @@
 use axum::extract::State;
 use blixard_core::{AuditOperation, ImageId, NodeId, Rejection};
 
+use crate::api::faults::ImageFault;
 use crate::api::messages::request::RequestContext;
 use crate::api::messages::response::Json;
 use crate::api::services::forward::ById;
@@ -10,7 +11,7 @@ use crate::api::services::peer_client;
 use crate::api::state::Server;
 use blixard_agent::agent::{CachedImage, VerifyState};
 use blixard_api::{
-    CachedView, CollectedView, Fault, FaultKind, NodeCacheView, VerificationView, VerifiedState,
+    CachedView, CollectedView, Fault, NodeCacheView, VerificationView, VerifiedState,
 };
 
 pub(crate) async fn list(
@@ -109,10 +110,7 @@ async fn set_pin(
             )
         });
         if !shares && !holds {
-            let text = format!(
-                "node {me} does not hold the image and shares none (p2p_enabled is false): import it there"
-            );
-            return Err(Fault::new(FaultKind::Conflict, text));
+            return Err(ImageFault::CannotBePinned(me).into());
         }
     }
     server.inner.agent.pin(image, is_pinned).await?;
@@ -153,11 +151,7 @@ pub(crate) async fn verification(
         .read(|state| state.images.get(&image).map(|image| image.name.clone()));
     let name = name.ok_or(Rejection::UnknownImage)?;
     let known = server.inner.agent.verification(image);
-    let known = known.ok_or_else(|| {
-        Fault::not_found(format!(
-            "node {me} has not verified the image since it started"
-        ))
-    })?;
+    let known = known.ok_or(ImageFault::VerificationNotFound(me))?;
     let mut view = VerificationView {
         image: name,
         node: me,

@@ -3,6 +3,7 @@
 use axum::extract::State;
 use blixard_core::{AuditOperation, DocumentName, ImageName};
 
+use crate::api::faults::ImageFault;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
@@ -66,16 +67,14 @@ pub(crate) async fn publish(
         .as_ref()
         .is_some_and(|note| note.chars().count() > NOTE_CHARS_MAX)
     {
-        return Err(Fault::bad_request(format!(
-            "a note has at most {NOTE_CHARS_MAX} characters"
-        )));
+        return Err(ImageFault::NoteTooLong.into());
     }
     let manifest = server.inner.raft.read(|state| {
         access
             .any_image(state, &name)
             .map(|image| image.manifest.clone())
     });
-    let manifest = manifest.ok_or_else(|| crate::api::messages::faults::no_image(&name))?;
+    let manifest = manifest.ok_or_else(|| ImageFault::ImageNotFound(name.clone()))?;
     server
         .inner
         .catalogs

@@ -6,11 +6,12 @@ use blixard_core::{EndpointId, ImageName, Part};
 use http_body_util::{BodyExt, Limited};
 use serde::Deserialize;
 
+use crate::api::faults::ImageFault;
 use crate::api::messages::access::Access;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
-use blixard_api::{ComparedView, Fault, FaultKind};
+use blixard_api::{ComparedView, Fault};
 
 /// Selects the image to compare with.
 #[derive(Debug, Clone, schemars::JsonSchema, Deserialize)]
@@ -54,26 +55,18 @@ async fn index_of(
             .map(|node| node.endpoint);
         Some((image.manifest.disk(), holders.collect::<Vec<_>>()))
     });
-    let (disk, holders) = found.ok_or_else(|| crate::api::messages::faults::no_image(name))?;
+    let (disk, holders) = found.ok_or_else(|| ImageFault::ImageNotFound(name.clone()))?;
     let Some(disk) = disk else {
-        return Err(Fault::new(
-            FaultKind::Conflict,
-            format!("image {name} has no disk that could be compared"),
-        ));
+        return Err(ImageFault::NoDiskToCompare(name.clone()).into());
     };
     let Some(part) = disk.chunks else {
-        let text =
-            format!("the disk of image {name} has no index of its chunks: it is too large for one");
-        return Err(Fault::new(FaultKind::Conflict, text));
+        return Err(ImageFault::NoChunkIndex(name.clone()).into());
     };
     let index = match server.inner.images.index_of(part, disk.part).await {
         Ok(index) => index,
         Err(_) => from_holders(server, client, &holders, part).await,
     };
-    index.ok_or_else(|| {
-        let text = format!("the index of the chunks of image {name} cannot be read, here or on a node that holds it");
-        Fault::new(FaultKind::Unavailable, text)
-    })
+    index.ok_or_else(|| ImageFault::UnreadableChunkIndex(name.clone()).into())
 }
 
 async fn from_holders(

@@ -22,9 +22,9 @@ use futures::{Stream, TryFutureExt, TryStreamExt};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http_body_util::BodyExt;
 
+use crate::api::faults::ImageFault;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
-use crate::api::messages::faults::no_image;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::{BYTES, Json};
 use crate::api::services::view::GroupStatus;
@@ -32,7 +32,7 @@ use crate::api::state::Server;
 use crate::api::state::uploads::Upload;
 use blixard_agent::agent::FreeSpaceError;
 use blixard_api::{
-    AddImage, BlobView, BootView, Fault, FaultKind, FileOffer, ImageSource, ImageView, PrefetchView,
+    AddImage, BlobView, BootView, Fault, FileOffer, ImageSource, ImageView, PrefetchView,
 };
 use blixard_blobs::{ImportError, ImportedBlob};
 use blixard_runtime::metrics::outcome;
@@ -70,11 +70,12 @@ pub(crate) async fn upload_file(
     access: Access,
     Body(_, offer): Body<FileOffer>,
 ) -> Result<Json<BlobView>, Fault> {
-    let (file, mut progress) = offer.take().await.map_err(|error| {
-        Fault::not_found(format!(
-            "no file is offered on this host ({error}): send its content to POST /v1/blobs"
-        ))
-    })?;
+    let (file, mut progress) = offer
+        .take()
+        .await
+        .map_err(|error| ImageFault::OfferNotFound {
+            reason: error.to_string(),
+        })?;
     let mut reserve = space_reserver(&server);
     let admit = move |bytes| {
         let reported = progress.add(bytes);
@@ -112,18 +113,10 @@ async fn keep_upload(
         .raft
         .read(|state| state.nodes.get(&me).is_some_and(Node::is_witness))
     {
-        let text =
-            format!("node {me} is a witness, which holds no images: ask another node, with --addr");
-        return Err(Fault::new(FaultKind::Conflict, text));
+        return Err(ImageFault::OnWitness(me).into());
     }
-    {
-        let uploads = server.inner.uploads.lock();
-        if uploads.len() >= UPLOADS_MAX {
-            let text = format!(
-                "{UPLOADS_MAX} uploads wait to become part of an image: add the images first"
-            );
-            return Err(Fault::new(FaultKind::Conflict, text));
-        }
+    if server.inner.uploads.lock().len() >= UPLOADS_MAX {
+        return Err(ImageFault::UploadLimitReached { limit: UPLOADS_MAX }.into());
     }
     let imported = import.await;
     let metrics = &server.inner.metrics;
@@ -131,23 +124,7 @@ async fn keep_upload(
         .imports
         .get_or_create(&outcome(imported.is_ok()))
         .inc();
-    let blob = imported.map_err(|error| match error {
-        ImportError::Source(error)
-            if error
-                .get_ref()
-                .is_some_and(|error| error.is::<FreeSpaceError>()) =>
-        {
-            Fault::new(FaultKind::Conflict, error)
-        }
-        ImportError::Source(_) => {
-            Fault::bad_request(format!("the upload was interrupted: {error}"))
-        }
-        ImportError::Empty => Fault::bad_request(error),
-        other => Fault::new(
-            FaultKind::Internal,
-            format!("{:#}", anyhow::Error::from(other)),
-        ),
-    })?;
+    let blob = imported.map_err(fault_of_import)?;
     metrics.imported_bytes.inc_by(blob.bytes);
     let view = BlobView {
         hash: blob.hash,
@@ -162,6 +139,26 @@ async fn keep_upload(
         }
     });
     Ok(view)
+}
+
+fn fault_of_import(error: ImportError) -> Fault {
+    match error {
+        // The reservation of space is a part of the source, so its refusal arrives as an error of the source.
+        ImportError::Source(cause)
+            if cause
+                .get_ref()
+                .is_some_and(|inner| inner.is::<FreeSpaceError>()) =>
+        {
+            let reason = cause.to_string();
+            ImageFault::NoRoom { reason }.into()
+        }
+        ImportError::Source(_) => {
+            let reason = error.to_string();
+            ImageFault::UploadInterrupted { reason }.into()
+        }
+        ImportError::Empty => Fault::bad_request(error),
+        other => anyhow::Error::from(other).into(),
+    }
 }
 
 /// Returns a function that frees space for the next bytes of an upload. Its total size is not known in advance.
@@ -217,16 +214,15 @@ pub(crate) async fn add(
     };
     for hash in blobs.into_iter().flatten() {
         if !access.is_cluster_wide() && server.inner.uploads.is_foreign(hash, access.home()) {
-            return Err(no_upload(hash));
+            return Err(ImageFault::UploadNotFound(hash).into());
         }
     }
 
     let id = add_for(server.clone(), context, owner, purpose, request).await?;
-    let added =
-        |state: &blixard_core::State| Some(view(state, state.images.get(&id)?, None, &access));
-    let view = server.inner.raft.read(added);
-    view.map(Json)
-        .ok_or_else(|| Fault::not_found("the image was deleted right after it was added"))
+    server.inner.raft.read(|state| {
+        let image = state.images.get(&id).ok_or(ImageFault::Deleted)?;
+        Ok(Json(view(state, image, None, &access)))
+    })
 }
 
 /// Adds an image for a project or, without one, for all.
@@ -271,10 +267,7 @@ pub(super) async fn add_for(
                 .map_err(anyhow::Error::from)?
                 .map_err(|error| refused("kernel", error))?;
             if purpose.architecture.is_some_and(|chosen| chosen != found) {
-                return Err(Fault::new(
-                    FaultKind::Conflict,
-                    format!("the kernel is for {found}"),
-                ));
+                return Err(ImageFault::OtherArchitecture(found).into());
             }
             let (root, index) = match root {
                 Some(root) => disk_part(&server, root)
@@ -346,15 +339,9 @@ pub(super) async fn add_for(
 }
 
 /// Converts a failed check into a fault for users, without the path of the file in the store.
-fn refused(what: &str, error: InspectError) -> Fault {
+fn refused(part: &'static str, error: InspectError) -> Fault {
     match error {
-        InspectError::Refused { reason, .. } => {
-            // A conflict, because the request itself is valid and the uploaded content is not.
-            Fault::new(
-                FaultKind::Conflict,
-                format!("the {what} cannot be used: {reason}"),
-            )
-        }
+        InspectError::Refused { reason, .. } => ImageFault::Unusable { part, reason }.into(),
         InspectError::Read { .. } => anyhow::Error::from(error).into(),
     }
 }
@@ -363,17 +350,10 @@ fn part(server: &Server, hash: BlobHash) -> Result<Part, Fault> {
     upload_of(server, hash).map(|(part, _)| part)
 }
 
-fn no_upload(hash: BlobHash) -> Fault {
-    Fault::not_found(format!(
-        "blob {} is not on this node: upload it again (unused uploads are kept for an hour)",
-        hash.short()
-    ))
-}
-
 /// Returns an uploaded blob and the index of its chunks.
 fn upload_of(server: &Server, hash: BlobHash) -> Result<(Part, Option<Bytes>), Fault> {
     let uploads = server.inner.uploads.lock();
-    let Upload { blob, .. } = uploads.get(&hash).ok_or_else(|| no_upload(hash))?;
+    let Upload { blob, .. } = uploads.get(&hash).ok_or(ImageFault::UploadNotFound(hash))?;
     Ok((
         Part {
             hash,
@@ -524,7 +504,9 @@ fn visible<'a>(
     access: &Access,
     name: &ImageName,
 ) -> Result<&'a Image, Fault> {
-    access.image(state, name).ok_or_else(|| no_image(name))
+    access
+        .image(state, name)
+        .ok_or_else(|| ImageFault::ImageNotFound(name.clone()).into())
 }
 
 pub(crate) async fn delete(
@@ -593,8 +575,10 @@ pub(super) async fn read_part(
         (Manifest::Kernel { root, .. }, "root") => root.map(|root| root.part),
         _ => None,
     };
-    let part =
-        part.ok_or_else(|| Fault::not_found(format!("image {name} has no part named {wanted:?}")))?;
+    let Some(part) = part else {
+        let part = wanted.to_owned();
+        return Err(ImageFault::PartNotFound { image: name, part }.into());
+    };
     if server.inner.images.is_complete(&manifest).await {
         let content = server
             .inner
@@ -620,8 +604,5 @@ pub(super) async fn read_part(
             ));
         }
     }
-    Err(Fault::new(
-        FaultKind::Unavailable,
-        format!("no node that holds image {name} is reachable"),
-    ))
+    Err(ImageFault::HoldersAreSilent(name).into())
 }

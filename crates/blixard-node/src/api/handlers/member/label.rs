@@ -1,9 +1,10 @@
 //! Requests about the names and labels of nodes.
 
 use axum::extract::State;
-use blixard_api::{Fault, FaultKind, NodeNameView};
+use blixard_api::{Fault, NodeNameView};
 use blixard_core::{Change, LabelChange, NodeId};
 
+use crate::api::faults::MemberFault;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::Path;
 use crate::api::messages::response::Json;
@@ -42,29 +43,22 @@ fn refuse_unusable_name(name: &str) -> Result<(), Fault> {
     } else {
         return Ok(());
     };
-    let text =
-        format!("{name} means {meaning}, so no host can be called by it: choose another name");
-    Err(Fault::new(FaultKind::Conflict, text))
+    let name = name.to_owned();
+    Err(MemberFault::ReservedName { name, meaning }.into())
 }
 
 /// Refuses the name of another node, in any letter case, because both would then appear only by their numbers.
 fn refuse_taken_name(server: &Server, node: NodeId, name: &str) -> Result<(), Fault> {
     let wanted = name.to_lowercase();
-    let owner = server.inner.raft.read(|state| {
-        let mut others = state.nodes.keys().copied().filter(|id| *id != node);
-        others.find(|id| {
-            state
-                .node_name(*id)
-                .is_some_and(|it| it.to_lowercase() == wanted)
-        })
-    });
-    match owner {
-        Some(_) => Err(Fault::new(
-            FaultKind::Conflict,
-            format!(
-                "another host is named {name} already: choose another name, or rename that host first"
-            ),
-        )),
-        None => Ok(()),
-    }
+    server.inner.raft.read(|state| {
+        for other in state.nodes.keys().filter(|other| **other != node) {
+            if let Some(other_name) = state.node_name(*other)
+                && other_name.to_lowercase() == wanted
+            {
+                let name = name.to_owned();
+                return Err(MemberFault::NameTaken { name }.into());
+            }
+        }
+        Ok(())
+    })
 }

@@ -3,11 +3,12 @@
 use axum::extract::State;
 use blixard_core::{Change, Token, TokenId, UnixMs};
 
+use crate::api::faults::MemberFault;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
-use blixard_api::{CreateToken, CreatedToken, Fault, FaultKind, TokenView};
+use blixard_api::{CreateToken, CreatedToken, Fault, TokenView};
 use blixard_runtime::clock;
 use blixard_transport::{Ticket, TicketSecret};
 
@@ -61,9 +62,7 @@ pub(crate) async fn create(
     Body(context, request): Body<CreateToken>,
 ) -> Result<Json<CreatedToken>, Fault> {
     if request.uses == Some(0) || request.ttl_ms == Some(0) {
-        return Err(Fault::bad_request(
-            "a token needs at least one use and a lifetime",
-        ));
+        return Err(MemberFault::UselessToken.into());
     }
     let (token, secret) = new_token(request.ttl_ms, request.uses)?;
     let view = view(&token, clock::now());
@@ -74,8 +73,7 @@ pub(crate) async fn create(
         .read(|state| state.tokens.contains_key(&view.id))
     {
         // This is a retry. The first try created the token, and its secret was lost with the response.
-        let text = "the token was created, but its ticket was lost with the response: revoke it and create another";
-        return Err(Fault::new(FaultKind::Unknown, text));
+        return Err(MemberFault::TicketLost.into());
     }
     let cluster = server.inner.raft.read(|state| state.cluster);
     let cluster =

@@ -11,14 +11,13 @@ use std::time::Duration;
 
 use anyhow::Context;
 use axum::extract::State;
-use blixard_api::{
-    DashboardLinkView, Fault, FaultKind, HistoryView, LogPage, LogSearch, UsageView,
-};
+use blixard_api::{DashboardLinkView, Fault, HistoryView, LogPage, LogSearch, UsageView};
 use blixard_core::{EndpointId, NodeId, VmId};
 use futures::StreamExt;
 use http::Method;
 use serde::Deserialize;
 
+use crate::api::faults::MemberFault;
 use crate::api::messages::access::Access;
 use crate::api::messages::request::{Query, RequestContext};
 use crate::api::messages::response::Json;
@@ -176,11 +175,7 @@ pub(crate) async fn dashboard_link(
     context: RequestContext,
 ) -> Result<Json<DashboardLinkView>, Fault> {
     let Some(dashboard) = &server.inner.dashboard else {
-        let me = server.inner.me;
-        let text = format!(
-            "node {me} serves no dashboard: set ui.listen there, or run `blixard ui` without --node"
-        );
-        return Err(Fault::new(FaultKind::Conflict, text));
+        return Err(MemberFault::NoDashboard(server.inner.me).into());
     };
     // A session ends when the access list lacks its key, which another node may have granted a moment ago.
     copies::update_client(

@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::extract::State;
 use blixard_core::{EndpointId, NodeId};
 
+use crate::api::faults::MemberFault;
 use crate::api::messages::request::Path;
 use crate::api::messages::response::Json;
 use crate::api::services::clocks;
@@ -26,8 +27,7 @@ pub(crate) async fn ping(
 /// Returns the connection that is used for requests to another node, and the node's key.
 async fn connection(server: &Server, peer: NodeId) -> Result<(EndpointId, Connection), Fault> {
     if peer == server.inner.me {
-        let message = format!("node {peer} is the queried node itself: name another one");
-        return Err(Fault::new(FaultKind::Conflict, message));
+        return Err(MemberFault::IsQueriedNode(peer).into());
     }
     let endpoint = endpoint_of(server, peer)?;
     let connection = server
@@ -58,15 +58,13 @@ pub(crate) async fn ping_node(server: &Server, peer: NodeId) -> Result<PingView,
             clock_ahead_ms,
         })
     };
-    let timed_out = || {
-        Fault::new(
-            FaultKind::Unavailable,
-            format!("no response within {} s", PING_TIMEOUT.as_secs()),
-        )
-    };
-    tokio::time::timeout(PING_TIMEOUT, pinged)
-        .await
-        .unwrap_or_else(|_| Err(timed_out()))
+    match tokio::time::timeout(PING_TIMEOUT, pinged).await {
+        Ok(result) => result,
+        Err(_) => {
+            let seconds = PING_TIMEOUT.as_secs();
+            Err(MemberFault::SilentAfterPing { seconds }.into())
+        }
+    }
 }
 
 /// Returns the network paths to another node.

@@ -16,6 +16,7 @@ use blixard_core::{
 use blixard_runtime::clock;
 use http::Method;
 
+use crate::api::faults::OperationFault;
 use crate::api::handlers::backup::restore;
 use crate::api::handlers::image::download;
 use crate::api::handlers::{migration, snapshot, volume};
@@ -47,22 +48,22 @@ fn find(
     access: &Access,
     id: OperationId,
 ) -> Result<(Operation, OperationView), Fault> {
-    let found = server.inner.raft.read(|state| {
-        let operation = state.operations.get(id)?;
-        if !operation
-            .project()
-            .map_or(access.is_cluster_wide(), |it| access.may_use(it))
-        {
-            return None;
+    server.inner.raft.read(|state| {
+        let operation = state
+            .operations
+            .get(id)
+            .ok_or(OperationFault::NotFound(id))?;
+        let is_visible = match operation.project() {
+            Some(project) => access.may_use(project),
+            None => access.is_cluster_wide(),
+        };
+        if !is_visible {
+            return Err(OperationFault::NotFound(id).into());
         }
+
         let mut view = view(state, operation);
         view.finished_parts = finished_parts(state, operation);
-        Some((operation.clone(), view))
-    });
-    found.ok_or_else(|| {
-        Fault::not_found(format!(
-            "there is no operation {id}, or its record is gone: see `blixard operation list`"
-        ))
+        Ok((operation.clone(), view))
     })
 }
 

@@ -14,13 +14,14 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
+use crate::api::faults::{self, SharingFault};
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Path, Query, RequestContext, new_id};
 use crate::api::messages::response::{BYTES, CHUNKS_WAITING_MAX, Json, streamed};
 use crate::api::state::Server;
 use blixard_api::{
     CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView, Fault,
-    FaultKind, JoinDocument, OriginView,
+    JoinDocument, OriginView,
 };
 use blixard_runtime::{clock, tasks};
 use blixard_sharing::documents::{
@@ -122,9 +123,7 @@ pub(crate) async fn share(
     Body(context, request): Body<CreateDocumentShare>,
 ) -> Result<Json<CreatedDocumentShare>, Fault> {
     if request.ttl_ms == Some(0) {
-        return Err(Fault::bad_request(
-            "the lifetime of a ticket must be longer than 0",
-        ));
+        return Err(SharingFault::TicketWithoutLifetime.into());
     }
     let id = ShareId(new_id(context)?);
     let expires_at = request.ttl_ms.map(|ttl_ms| clock::now().plus_ms(ttl_ms));
@@ -136,10 +135,10 @@ pub(crate) async fn share(
         .await;
     let (ticket, share) = shared.map_err(|error| match error {
         // This is a retry. The first try created the ticket, which was lost with the response.
-        DocumentError::ShareExists(id) => {
-            let text = "the ticket was created, but lost with the response: revoke it with `blixard doc share";
-            Fault::new(FaultKind::Unknown, format!("{text} {document} --stop {id}`, and share again"))
-        }
+        DocumentError::ShareExists(share) => Fault::from(SharingFault::DocumentTicketLost {
+            document: document.clone(),
+            share,
+        }),
         other => other.into(),
     })?;
     tracing::info!(client = %context.caller.0.short(), share = %id, %document, write = request.write, "document ticket created");
@@ -177,9 +176,7 @@ pub(crate) async fn stop_share(
     Path((document, share)): Path<(DocumentName, ShareId)>,
 ) -> Result<Json<()>, Fault> {
     if !server.inner.documents.stop_share(&document, share).await? {
-        return Err(Fault::not_found(format!(
-            "document {document} has no ticket {share}"
-        )));
+        return Err(SharingFault::TicketNotFound { document, share }.into());
     }
     tracing::info!(client = %context.caller.0.short(), %share, %document, "document ticket revoked");
     server.record(
@@ -195,9 +192,8 @@ pub(crate) async fn join(
     Path(document): Path<DocumentName>,
     Body(context, request): Body<JoinDocument>,
 ) -> Result<Json<()>, Fault> {
-    // Any text is a valid request, so an invalid ticket is a conflict. The ticket's checksum shows whether it is valid.
     let ticket = request.ticket.parse::<DocumentTicket>();
-    let ticket = ticket.map_err(|error| Fault::new(FaultKind::Conflict, error))?;
+    let ticket = ticket.map_err(|error| faults::sharing::of_ticket(&error))?;
     server.inner.documents.join(&document, &ticket).await?;
     tracing::info!(client = %context.caller.0.short(), %document, "joined a document of another cluster");
     server.record(
@@ -266,15 +262,14 @@ pub(crate) async fn set(
     body: RawBody,
 ) -> Result<Json<EntryView>, Fault> {
     let bytes_max = usize::try_from(DOCUMENT_VALUE_BYTES_MAX).unwrap_or(usize::MAX);
-    let value = Limited::new(body, bytes_max)
-        .collect()
-        .await
-        .map_err(|error| match error.is::<LengthLimitError>() {
-            true => DocumentError::TooLarge.into(),
-            false => {
-                Fault::bad_request(format!("the upload of the value was interrupted: {error}"))
-            }
-        })?;
+    let value = match Limited::new(body, bytes_max).collect().await {
+        Ok(value) => value,
+        Err(error) if error.is::<LengthLimitError>() => return Err(DocumentError::TooLarge.into()),
+        Err(error) => {
+            let reason = error.to_string();
+            return Err(SharingFault::ValueInterrupted { reason }.into());
+        }
+    };
     let entry = server
         .inner
         .documents

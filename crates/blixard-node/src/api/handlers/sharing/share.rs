@@ -3,16 +3,15 @@
 use axum::extract::State;
 use blixard_core::{AuditOperation, NodeId, Part, SecretHash, ShareId};
 
+use crate::api::faults::{self, SharingFault};
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Path, RequestContext, new_id};
 use crate::api::messages::response::Json;
 use crate::api::services::peer_client;
 use crate::api::state::Server;
-use blixard_api::{
-    CreateShare, CreatedShare, Fault, FaultKind, NodeSharesView, ShareState, ShareView,
-};
+use blixard_api::{CreateShare, CreatedShare, Fault, NodeSharesView, ShareState, ShareView};
 use blixard_runtime::clock;
-use blixard_sharing::shares::{Share, ShareError, ShareTicket};
+use blixard_sharing::shares::{Share, ShareTicket};
 
 async fn view(server: &Server, id: ShareId, share: Share) -> ShareView {
     let state = if share.is_expired(clock::now()) {
@@ -63,28 +62,12 @@ pub(crate) async fn list(
     Json(views)
 }
 
-fn fault(error: ShareError) -> Fault {
-    match error {
-        // A conflict, because the request itself is valid and the uploaded content is not.
-        ShareError::Listing(_) | ShareError::TooMany => Fault::new(FaultKind::Conflict, error),
-        ShareError::NoContent => Fault::not_found(error),
-        ShareError::Exists(id) => {
-            // This is a retry. The first try created the share, and its secret was lost with the response.
-            let text = "the share was created, but its ticket was lost with the response: stop it with `blixard share --stop";
-            Fault::new(FaultKind::Unknown, format!("{text} {id}`, and share again"))
-        }
-        ShareError::Failed(error) => error.into(),
-    }
-}
-
 pub(crate) async fn create(
     State(server): State<Server>,
     Body(context, request): Body<CreateShare>,
 ) -> Result<Json<CreatedShare>, Fault> {
     if request.ttl_ms == Some(0) {
-        return Err(Fault::bad_request(
-            "the lifetime of a share must be longer than 0",
-        ));
+        return Err(SharingFault::ShareWithoutLifetime.into());
     }
     let id = ShareId(new_id(context)?);
     let listing = {
@@ -96,23 +79,20 @@ pub(crate) async fn create(
     };
     let Some(listing) = listing else {
         if server.inner.shares.list().contains_key(&id) {
-            return Err(fault(ShareError::Exists(id)));
+            // This is a retry, and the first try has used the upload.
+            return Err(SharingFault::ShareTicketLost(id).into());
         }
-        let text = format!(
-            "listing {} is not on this node: upload it again (unused uploads are kept for an hour)",
-            request.listing.short()
-        );
-        return Err(Fault::not_found(text));
+        return Err(SharingFault::ListingNotFound(request.listing).into());
     };
     let mut secret = [0; 32];
-    getrandom::fill(&mut secret).map_err(|error| Fault::new(FaultKind::Internal, error))?;
+    getrandom::fill(&mut secret).map_err(anyhow::Error::from)?;
     let expires_at = request.ttl_ms.map(|ttl_ms| clock::now().plus_ms(ttl_ms));
     let share = server
         .inner
         .shares
         .add(id, SecretHash::of(&secret), listing, expires_at)
         .await
-        .map_err(fault)?;
+        .map_err(faults::sharing::of_share)?;
     server.inner.uploads.mark_used(
         [Some(share.listing), share.content]
             .into_iter()
@@ -143,16 +123,11 @@ pub(crate) async fn stop(
     context: RequestContext,
     Path(share): Path<ShareId>,
 ) -> Result<Json<NodeId>, Fault> {
-    if server.inner.shares.stop(share).await? {
-        server.record(
-            context.caller.0,
-            AuditOperation::StopShare,
-            format!("{share} node={}", server.inner.me),
-        );
-        return Ok(Json(server.inner.me));
+    let node = server.inner.me;
+    if !server.inner.shares.stop(share).await? {
+        return Err(SharingFault::ShareNotFound { node, share }.into());
     }
-    Err(Fault::not_found(format!(
-        "node {} has no share {share}",
-        server.inner.me
-    )))
+    let object = format!("{share} node={node}");
+    server.record(context.caller.0, AuditOperation::StopShare, object);
+    Ok(Json(node))
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::response::{IntoResponse, Redirect, Response};
-use blixard_api::{ClientView, Fault, FaultKind, SignInLine, SignInRequest};
+use blixard_api::{ClientView, Fault, SignInLine, SignInRequest};
 use blixard_core::EndpointId;
 use blixard_oidc::{CodeFlow, TOKEN_BYTES_MAX};
 use blixard_runtime::tasks;
@@ -20,11 +20,10 @@ use http::header::{COOKIE, HOST, SET_COOKIE};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
+use crate::api::faults::{self, TeamFault};
 use crate::api::messages::body::Body;
 use crate::api::messages::response::{Json, streamed};
-use crate::api::services::sign_in::{
-    device_party, fault_of, fault_of_device_client, relying_party,
-};
+use crate::api::services::sign_in::{device_party, relying_party};
 use crate::api::state::Server;
 use crate::dashboard::Dashboard;
 
@@ -51,9 +50,8 @@ impl Running {
     }
 
     fn begin(&self) -> Result<OwnedSemaphorePermit, Fault> {
-        let text = "this node runs too many logins: try again in a minute, or use another node";
         let permit = self.0.clone().try_acquire_owned();
-        permit.map_err(|_| Fault::new(FaultKind::Conflict, text))
+        permit.map_err(|_| TeamFault::LoginLimitReached.into())
     }
 }
 
@@ -134,7 +132,7 @@ async fn confirm_device(
     let code = party
         .begin_device_flow(&random_key()?.to_string())
         .await
-        .map_err(fault_of_device_client)?;
+        .map_err(faults::team::of_device_client)?;
 
     let mut prompt = SignInLine::default();
     let url = code.verification_uri_complete.as_ref();
@@ -142,7 +140,10 @@ async fn confirm_device(
     prompt.code = Some(code.user_code.clone());
     send_line(lines, &prompt).await;
 
-    let claims = party.await_device(&code).await.map_err(fault_of)?;
+    let claims = party
+        .await_device(&code)
+        .await
+        .map_err(faults::team::of_login)?;
     server.grant_by_rules(key, &claims, None).await
 }
 
@@ -171,7 +172,7 @@ fn flow_cookie(secret: &str, age_s: u32) -> [(http::HeaderName, String); 1] {
 
 fn random_key() -> Result<EndpointId, Fault> {
     let mut key = EndpointId([0; 32]);
-    getrandom::fill(&mut key.0).map_err(|error| Fault::new(FaultKind::Internal, error))?;
+    getrandom::fill(&mut key.0).map_err(anyhow::Error::from)?;
     Ok(key)
 }
 
@@ -217,7 +218,7 @@ impl Browsers {
             redirect_uri: &format!("{url}/login/callback"),
         };
         let page = relying_party(&provider).await?.authorization_url(flow);
-        let redirect = Redirect::to(&page.map_err(fault_of)?);
+        let redirect = Redirect::to(&page.map_err(faults::team::of_login)?);
         Ok((flow_cookie(&secret, FLOW_S_MAX), redirect).into_response())
     }
 
@@ -225,21 +226,17 @@ impl Browsers {
         let cookies = request.headers.get(COOKIE).map(|it| it.as_bytes());
         let cookies = String::from_utf8_lossy(cookies.unwrap_or_default());
         let start = format!("{FLOW_COOKIE}=");
-        let secret = cookies
-            .split(';')
-            .find_map(|it| it.trim().strip_prefix(&start));
-        let secret = secret.filter(|it| !it.is_empty()).ok_or_else(|| {
-            Fault::new(
-                FaultKind::Forbidden,
-                "this browser has not begun it, or too long ago",
-            )
-        })?;
+        let mut cookies = cookies.split(';');
+        let secret = match cookies.find_map(|cookie| cookie.trim().strip_prefix(&start)) {
+            Some("") | None => return Err(TeamFault::FlowNotBegun.into()),
+            Some(secret) => secret,
+        };
         let flow = CodeFlow {
             secret,
             redirect_uri: &format!("{}/login/callback", self.url()),
         };
         let code = flow.code_in(request.uri.query().unwrap_or_default());
-        let code = code.map_err(fault_of)?;
+        let code = code.map_err(faults::team::of_login)?;
 
         let _permit = self.running.begin()?;
         let provider = self.server.identity_provider().await?;
@@ -247,7 +244,7 @@ impl Browsers {
         // No secret key belongs to this id, so only the session of this browser has its roles.
         let key = random_key()?;
         self.server
-            .grant_by_rules(key, &claims.map_err(fault_of)?, None)
+            .grant_by_rules(key, &claims.map_err(faults::team::of_login)?, None)
             .await?;
 
         let own = self.server.inner.transport.address().addresses;

@@ -1,14 +1,14 @@
 //! Requests of admins about the identity provider and the rules of single sign-on.
 
 use axum::extract::State;
-use blixard_api::{Fault, FaultKind, RuleView, SignOnView};
+use blixard_api::{Fault, RuleView, SignOnView};
 use blixard_core::{Change, IdentityProvider, RuleId, SignOnRule, TeamChange};
 use blixard_oidc::{Issuer, check_url};
 
+use crate::api::faults;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
 use crate::api::messages::response::Json;
-use crate::api::services::sign_in::fault_of;
 use crate::api::state::Server;
 
 fn view(server: &Server) -> Result<Json<SignOnView>, Fault> {
@@ -37,14 +37,7 @@ pub(crate) async fn set(
     check_url(&provider.issuer).map_err(|error| Fault::invalid_field("issuer", error))?;
     // The admin learns of a wrong URL now, and not a colleague at the first login.
     let issuer = Issuer::discover(&provider.issuer, provider.certificates.as_deref()).await;
-    let issuer = issuer.map_err(|error| {
-        let mut fault = fault_of(error);
-        if fault.kind == FaultKind::Unavailable {
-            let advice = "check that the nodes reach this URL; if they do not trust its certificate, add --ca-file";
-            fault.next_step = Some(advice.to_owned());
-        }
-        fault
-    })?;
+    let issuer = issuer.map_err(faults::team::of_new_provider)?;
     issuer.url().clone_into(&mut provider.issuer);
 
     let change = Change::Team(TeamChange::SetProvider(Some(provider)));

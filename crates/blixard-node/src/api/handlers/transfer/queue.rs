@@ -9,6 +9,7 @@ use blixard_core::{
 };
 use serde::Deserialize;
 
+use crate::api::faults::TransferFault;
 use crate::api::messages::request::{Freshness, Query, RequestContext};
 use crate::api::messages::response::Json;
 use crate::api::services::forward::ById;
@@ -16,7 +17,7 @@ use crate::api::services::peer_client;
 use crate::api::state::Server;
 use blixard_agent::transfers::{Cancelled, FailureClass, Priority, TransferState, TransferStatus};
 use blixard_api::{
-    Fault, FaultKind, NodeTransfersView, PeerBytesView, QueuedState, QueuedView, TransferOrder,
+    Fault, NodeTransfersView, PeerBytesView, QueuedState, QueuedView, TransferOrder,
     TransferStatsView,
 };
 use blixard_blobs::Direction;
@@ -197,8 +198,8 @@ pub(crate) async fn fetch(
         .deadline_ms
         .is_some_and(|ms| ms == 0 || ms > DEADLINE_MS_MAX)
     {
-        let text = format!("a deadline is between 1 and {DEADLINE_MS_MAX} milliseconds from now");
-        return Err(Fault::bad_request(text));
+        let max_ms = DEADLINE_MS_MAX;
+        return Err(TransferFault::DeadlineOutOfRange { max_ms }.into());
     }
     order(&server, context, image, TransferOrder::Fetch, by).await
 }
@@ -258,27 +259,28 @@ async fn order(
 ) -> Result<Json<NodeId>, Fault> {
     let me = server.inner.me;
     let transfers = &server.inner.transfers;
-    let no_transfer = || Fault::not_found(format!("node {me} has no transfer of the image"));
+
     match order {
         TransferOrder::Fetch => fetch_here(server, image, by).await?,
-        TransferOrder::Pause if !transfers.pause(image).await? => return Err(no_transfer()),
-        TransferOrder::Resume if !transfers.resume(image).await? => return Err(no_transfer()),
+        TransferOrder::Pause if !transfers.pause(image).await? => {
+            return Err(TransferFault::NotFound(me).into());
+        }
+        TransferOrder::Resume if !transfers.resume(image).await? => {
+            return Err(TransferFault::NotFound(me).into());
+        }
         TransferOrder::Pause | TransferOrder::Resume => {}
         TransferOrder::Cancel if server.inner.catalogs.cancel(image).await? => {}
         TransferOrder::Cancel => match transfers.cancel_request(image).await? {
-            None => return Err(no_transfer()),
+            None => return Err(TransferFault::NotFound(me).into()),
             Some(Cancelled::Gone) => {}
             Some(Cancelled::Wanted(priority)) => {
-                let why = match priority {
+                let reason = match priority {
                     Priority::Guest => "a guest there reads it",
                     Priority::Vm => "a vm there waits for it",
                     Priority::Operator | Priority::Copy => "the cluster keeps a copy there",
                     Priority::Prefetch => "the cluster prefetches a copy there",
                 };
-                let text = format!(
-                    "node {me} still fetches the image: {why}; `blixard transfer pause` stops it"
-                );
-                return Err(Fault::new(FaultKind::Conflict, text));
+                return Err(TransferFault::InUse { node: me, reason }.into());
             }
         },
     }
@@ -319,10 +321,7 @@ async fn fetch_here(server: &Server, image: ImageId, by: Deadline) -> Result<(),
         return Ok(());
     }
     if !shares {
-        let text = format!(
-            "node {me} shares no images (p2p_enabled is false, or it is a witness): import the image there"
-        );
-        return Err(Fault::new(FaultKind::Conflict, text));
+        return Err(TransferFault::NodeSharesNoImages(me).into());
     }
     let deadline = by.deadline_ms.map(|ms| clock::now().plus_ms(ms));
     Ok(server.inner.agent.request(image, deadline).await?)

@@ -3,11 +3,12 @@
 use axum::extract::State;
 use blixard_core::{AuditOperation, EndpointId};
 
+use crate::api::faults::TransferFault;
 use crate::api::messages::body::Body;
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
 use crate::api::state::server::endpoint_of;
-use blixard_api::{Fault, FaultKind, LimitsView, PeerLimitsView, SetLimits};
+use blixard_api::{Fault, LimitsView, PeerLimitsView, SetLimits};
 use blixard_blobs::Rates;
 use blixard_core::limits::BYTES_PER_S_MIN;
 
@@ -53,15 +54,11 @@ pub(crate) async fn set_limits(
     } = limits;
     for rate in [up_bytes_per_s, down_bytes_per_s].into_iter().flatten() {
         if rate < BYTES_PER_S_MIN {
-            let text = format!(
-                "a limit is at least {BYTES_PER_S_MIN} bytes per second; leave it out to remove the limit"
-            );
-            return Err(Fault::bad_request(text));
+            return Err(TransferFault::RateTooLow.into());
         }
     }
     if peer == Some(server.inner.me) {
-        let text = "a node cannot be its own peer: name another node, or none";
-        return Err(Fault::new(FaultKind::Conflict, text));
+        return Err(TransferFault::OwnPeer.into());
     }
     let key = peer.map(|peer| endpoint_of(&server, peer)).transpose()?;
     server

@@ -9,13 +9,14 @@ use http::{StatusCode, header};
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 
+use crate::api::faults::VmFault;
 use crate::api::messages::request::{Query, RequestContext};
 use crate::api::services::forward::ById;
 use crate::api::state::Server;
 use crate::api::state::open_consoles::ClientStream;
+use blixard_api::Fault;
 use blixard_api::console::{ConsolePosition, ConsoleQuery};
 use blixard_api::headers::CONSOLE_UPGRADE;
-use blixard_api::{Fault, FaultKind};
 
 /// Opens a console of a vm on this node, or resumes it.
 pub(crate) async fn show(
@@ -29,34 +30,24 @@ pub(crate) async fn show(
     let consoles = &server.inner.consoles;
     let mut id = query.console.unwrap_or(RequestId([0; 16]));
     if query.console.is_none() {
-        getrandom::fill(&mut id.0).map_err(|error| Fault::new(FaultKind::Internal, error))?;
+        getrandom::fill(&mut id.0).map_err(anyhow::Error::from)?;
     }
     let key = (vm, context.caller.0, id);
     if query.shown.is_none() {
-        let guest = server.inner.agent.console(vm).await.map_err(|error| match error {
-            ConsoleError::Unknown { .. } | ConsoleError::NotRunning => Fault::new(
-                FaultKind::Conflict,
-                "the vm does not run, so it has no console: `blixard vm logs` shows what it printed",
-            ),
-            ConsoleError::Connect(_) => Fault::from(anyhow::Error::from(error)),
-        })?;
-        let open = || {
-            guest.set_nonblocking(true)?;
-            UnixStream::from_std(guest)
+        let guest = match server.inner.agent.console(vm).await {
+            Ok(guest) => guest,
+            Err(ConsoleError::Unknown { .. } | ConsoleError::NotRunning) => {
+                return Err(VmFault::NotRunningForConsole.into());
+            }
+            Err(error @ ConsoleError::Connect(_)) => return Err(anyhow::Error::from(error).into()),
         };
-        consoles.keep_open(
-            key,
-            open().map_err(|error| Fault::new(FaultKind::Internal, error))?,
-        );
+        guest.set_nonblocking(true).map_err(anyhow::Error::from)?;
+        let guest = UnixStream::from_std(guest).map_err(anyhow::Error::from)?;
+        consoles.keep_open(key, guest);
         server.record_access_to(context.caller.0, vm, DataAccess::Console);
     }
     let stream_sender = consoles.attach(key, query.shown.unwrap_or(0)).await;
-    let (position, stream_sender) = stream_sender.ok_or_else(|| {
-        Fault::new(
-            FaultKind::Conflict,
-            "the console has ended: open another one",
-        )
-    })?;
+    let (position, stream_sender) = stream_sender.ok_or(VmFault::ConsoleHasEnded)?;
     Ok(upgrade(request, position, async move |client| {
         // Fails if another connection has replaced this one in the meantime.
         let _ = stream_sender.send(client);
@@ -68,12 +59,12 @@ fn check_upgrade(request: &AxumRequest) -> Result<(), Fault> {
         .headers()
         .get(header::UPGRADE)
         .is_some_and(|value| value == CONSOLE_UPGRADE);
-    let fault = || {
-        Fault::bad_request(format!(
-            "a request for a console needs the header `Upgrade: {CONSOLE_UPGRADE}`"
-        ))
-    };
-    is_upgrade.then_some(()).ok_or_else(fault)
+    if !is_upgrade {
+        let problem =
+            format!("a request for a console needs the header `Upgrade: {CONSOLE_UPGRADE}`");
+        return Err(Fault::bad_request(problem));
+    }
+    Ok(())
 }
 
 /// Responds that the connection carries a console, and passes its stream to `show`.

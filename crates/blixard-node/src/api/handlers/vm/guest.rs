@@ -4,11 +4,12 @@ use std::num::NonZeroU16;
 
 use axum::extract::{Request, State};
 use axum::response::Response;
-use blixard_api::{AdjustedView, ErrorCode, Fault, FaultKind, LogIn, LoginView};
+use blixard_api::{AdjustedView, Fault, LogIn, LoginView};
 use blixard_core::{ClientRole, DataAccess, VmId, VmName};
 use blixard_hypervisor::{GuestError, TunnelEnd};
 use blixard_images::container;
 
+use crate::api::faults::VmFault;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::Json;
@@ -113,25 +114,20 @@ pub(crate) async fn adjust(
     }))
 }
 
-pub(crate) fn fault(server: &Server, vm: VmId, error: GuestError) -> Fault {
-    let name = server.inner.raft.read(|state| {
-        state
-            .vms
-            .get(&vm)
-            .map_or_else(|| vm.to_string(), |vm| vm.name.to_string())
+/// Converts the error of a guest, and names its VM.
+pub(crate) fn fault(server: &Server, id: VmId, error: GuestError) -> Fault {
+    let vm = server.inner.raft.read(|state| match state.vms.get(&id) {
+        Some(vm) => vm.name.to_string(),
+        None => id.to_string(),
     });
-    let (code, text) = match error {
-        GuestError::NotRunning => (
-            ErrorCode::NotRunning,
-            format!("vm {name} does not run: `blixard vm start {name}` starts it"),
-        ),
-        GuestError::NeedsRestart(reason) => (
-            ErrorCode::NeedsRestart,
-            format!("{reason}: run `blixard vm restart {name}`"),
-        ),
-        error => (ErrorCode::Conflict, format!("vm {name}: {error}")),
-    };
-    Fault::with_code(FaultKind::Conflict, code, text)
+    Fault::from(match error {
+        GuestError::NotRunning => VmFault::NotRunning { vm },
+        GuestError::NeedsRestart(reason) => VmFault::NeedsRestart { vm, reason },
+        other => VmFault::GuestFailed {
+            vm,
+            reason: other.to_string(),
+        },
+    })
 }
 
 pub(crate) async fn log_in(
@@ -145,23 +141,19 @@ pub(crate) async fn log_in(
         .map_err(|error| Fault::invalid_field("key", format!("key: {error}")))?;
     let (source, vm) = vm_lookup::find(&server, &name).await?;
     let client = context.caller.0;
-    let login = server.inner.raft.read(|state| login_authority::trusted(state, &vm)).ok_or_else(|| {
-        let text = format!("vm {name} was created with --no-login: log in with a key of your own, as USER@{name}");
-        Fault::new(FaultKind::Conflict, text)
-    })?;
+    let raft = &server.inner.raft;
+    let Some(login) = raft.read(|state| login_authority::trusted(state, &vm)) else {
+        return Err(VmFault::NoLogin(name).into());
+    };
     let mut nonce = [0; 32];
-    getrandom::fill(&mut nonce).map_err(|error| Fault::new(FaultKind::Internal, error))?;
+    getrandom::fill(&mut nonce).map_err(anyhow::Error::from)?;
     server.record_access(client, DataAccess::Login(name));
     let holder = format!("blixard client {client}");
     let latest = clock::now().plus_ms(CERTIFICATE_MS);
-    let end_of_role = |state: &blixard_core::State| {
-        state.end_of_role(client, ClientRole::Operator, vm.name.project())
-    };
-    let end = server
-        .inner
-        .raft
-        .read(end_of_role)
-        .map_or(latest, |end| end.min(latest));
+    // A certificate must not outlast the role for which it was issued.
+    let end_of_role =
+        raft.read(|state| state.end_of_role(client, ClientRole::Operator, vm.name.project()));
+    let end = end_of_role.unwrap_or(latest).min(latest);
     let certificate = login_authority::key(login, vm.id).certificate(key, &holder, end, nonce);
     Ok((source, Json(LoginView { certificate })))
 }

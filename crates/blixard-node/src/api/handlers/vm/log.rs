@@ -17,6 +17,7 @@ use http::HeaderValue;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
+use crate::api::faults::VmFault;
 use crate::api::messages::request::Query;
 use crate::api::messages::response::{BYTES, CHUNKS_WAITING_MAX, streamed};
 use crate::api::services::forward::ById;
@@ -56,10 +57,6 @@ pub(crate) async fn show(
     ById(vm): ById<VmId>,
     Query(query): Query<LogQuery>,
 ) -> Result<Response, Fault> {
-    let unknown = |error: LogError| match error {
-        LogError::Unknown { .. } => Fault::not_found("the vm has not run yet, so there is no log"),
-        LogError::Read(_) => Fault::from(anyhow::Error::from(error)),
-    };
     let span = match server.inner.agent.log_span(vm).await {
         Ok(span) => span,
         // A client may follow the log before the vm's first start. The response begins when there is a log.
@@ -67,7 +64,8 @@ pub(crate) async fn show(
             oldest: LogPosition(0),
             end: LogPosition(0),
         },
-        Err(error) => return Err(unknown(error)),
+        Err(LogError::Unknown { .. }) => return Err(VmFault::LogNotFound.into()),
+        Err(error @ LogError::Read(_)) => return Err(anyhow::Error::from(error).into()),
     };
     let requested = query
         .from

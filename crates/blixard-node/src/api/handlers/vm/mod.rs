@@ -16,16 +16,16 @@ use blixard_runtime::tasks;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use crate::api::faults::VmFault;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
-use crate::api::messages::faults::no_vm;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::{CHUNKS_WAITING_MAX, EncodedJson, Json, streamed};
 use crate::api::services::outage::Source;
 use crate::api::services::view::vm_views;
-use crate::api::services::vm_lookup::{Labels, Page, VmFreshness, deleted, find, look_up};
+use crate::api::services::vm_lookup::{Labels, Page, VmFreshness, find, look_up};
 use crate::api::state::Server;
-use blixard_api::{CreateVm, ExplainView, Fault, FaultKind, StopVm, VerdictView, VmView};
+use blixard_api::{CreateVm, ExplainView, Fault, StopVm, VerdictView, VmView};
 
 /// Interval at which a watched vm is checked while its image is being fetched. The replicated state does not have the
 /// progress.
@@ -90,7 +90,7 @@ pub(crate) async fn show(
 ) -> Result<(Source, Json<VmView>), Fault> {
     let source = freshness.wait(&server).await?;
     let view = server.vm_view(look_up(&server, &name, source)?.id).await;
-    Ok((source, Json(view.ok_or_else(deleted)?)))
+    Ok((source, Json(view.ok_or(VmFault::Deleted)?)))
 }
 
 /// Creates a VM from the request of release 0.1.0. Its first-boot data is not checked, as in that release.
@@ -131,7 +131,7 @@ async fn change(
         .inner
         .raft
         .read(|state| state.vm_named(name).map(|vm| vm.id))
-        .ok_or_else(|| no_vm(name))?;
+        .ok_or_else(|| VmFault::VmNotFound(name.clone()))?;
     server.change(context, change(id)).await
 }
 
@@ -140,7 +140,7 @@ pub(super) fn changed(server: &Server, written: Answer) -> Result<Json<VmView>, 
     let Answer::Vm { id, .. } = written else {
         return Err(Fault::wrong_answer());
     };
-    server.written_vm(id).map(Json).ok_or_else(deleted)
+    Ok(Json(server.written_vm(id).ok_or(VmFault::Deleted)?))
 }
 
 pub(crate) async fn start(
@@ -205,12 +205,7 @@ pub(crate) async fn suspend(
     if let Some(Placement { node, .. }) = vm.placement.filter(|_| vm.should_run())
         && !server.answers_for(node, DiskId::of_vm(vm.id)).await
     {
-        return Err(Fault::new(
-            FaultKind::Conflict,
-            format!(
-                "node {node} does not answer, so it cannot save the guest of VM {name}: see `blixard vm show {name}`"
-            ),
-        ));
+        return Err(VmFault::SuspendingNodeIsSilent { node, vm: name }.into());
     }
     let suspend = Change::Move(MigrationChange::Suspend(vm.id));
     changed(&server, server.change(context, suspend).await?)
@@ -233,7 +228,7 @@ pub(crate) async fn alter(
             .vm_named(&name)
             .map(|vm| (vm.id, state.definition(vm).into_owned()))
     });
-    let (id, mut definition) = found.ok_or_else(|| no_vm(&name))?;
+    let (id, mut definition) = found.ok_or_else(|| VmFault::VmNotFound(name.clone()))?;
     // Apply gives the other rejections, and records them in the audit trail.
     if request.edit(&mut definition).is_ok() {
         let _ = server.check_definition(&DefineVm::change(id, definition))?;
@@ -268,10 +263,7 @@ pub(crate) async fn explain(
     let (_, vm) = find(&server, &name).await?;
     let seen = server.group_status().await;
     if !seen.by_leader {
-        return Err(Fault::new(
-            FaultKind::NoLeader,
-            "the leader is unreachable, so the states of the nodes are unknown: try again",
-        ));
+        return Err(VmFault::NoExplanationWithoutLeader.into());
     }
     let verdicts = server
         .inner

@@ -1,0 +1,67 @@
+//! Faults of requests about the leadership of the cluster, and its recovery without a majority.
+
+use blixard_api::{ErrorCode, Fault, FaultKind};
+use blixard_core::NodeId;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum ClusterFault {
+    NotFounded,
+    NoLeader,
+    LeaderHasChanged,
+    NotAVoter(NodeId),
+    SuccessorIsSilent(NodeId),
+    VotersAreSilent,
+    NoneElected { seconds: u64 },
+    OtherElected { leader: NodeId, wanted: NodeId },
+    NewestLogIsOnUnknownNode,
+    NewestLogHasMoved,
+}
+
+impl From<ClusterFault> for Fault {
+    fn from(fault: ClusterFault) -> Self {
+        match fault {
+            ClusterFault::NotFounded => {
+                let problem = "this node is not part of a cluster yet";
+                Self::new(FaultKind::Unavailable, problem)
+            }
+            ClusterFault::NoLeader => {
+                let problem = "there is no leader";
+                Self::with_code(FaultKind::Unavailable, ErrorCode::NoLeader, problem)
+                    .then("see `blixard cluster status --stale`")
+            }
+            ClusterFault::LeaderHasChanged => {
+                let problem = "the leader has just changed";
+                Self::new(FaultKind::Unavailable, problem).then("try again")
+            }
+            ClusterFault::NotAVoter(node) => {
+                let problem = format!("node {node} is not a voter, and cannot lead");
+                Self::new(FaultKind::Conflict, problem).then("see `blixard cluster status`")
+            }
+            ClusterFault::SuccessorIsSilent(node) => {
+                let problem = format!("node {node} does not answer the leader");
+                Self::with_code(FaultKind::Conflict, ErrorCode::Unavailable, problem)
+            }
+            ClusterFault::VotersAreSilent => {
+                let problem = "no other voter answers the leader";
+                Self::with_code(FaultKind::Conflict, ErrorCode::Unavailable, problem)
+            }
+            ClusterFault::NoneElected { seconds } => {
+                let problem = format!("no other node was elected within {seconds} s");
+                Self::new(FaultKind::Unavailable, problem).then("see `blixard cluster status`")
+            }
+            ClusterFault::OtherElected { leader, wanted } => {
+                let problem = format!("node {leader} was elected in place of node {wanted}");
+                Self::new(FaultKind::Unavailable, problem).with_hint("run the command again")
+            }
+            ClusterFault::NewestLogIsOnUnknownNode => {
+                let problem = "the node with the most up-to-date log is unknown to this node";
+                Self::new(FaultKind::Unavailable, problem)
+                    .with_hint("ask another node, with --addr")
+            }
+            ClusterFault::NewestLogHasMoved => {
+                let problem = "another node now has the most up-to-date log";
+                Self::new(FaultKind::Unavailable, problem).then("try again")
+            }
+        }
+    }
+}

@@ -1,0 +1,20 @@
+//! Faults of requests about the USB and PCI devices of hosts.
+
+use blixard_api::{Fault, FaultKind};
+use blixard_core::NodeId;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum DeviceFault {
+    Unusable { node: NodeId, reason: String },
+}
+
+impl From<DeviceFault> for Fault {
+    fn from(fault: DeviceFault) -> Self {
+        match fault {
+            DeviceFault::Unusable { node, reason } => {
+                let problem = format!("node {node} cannot give this device to guests: {reason}");
+                Self::new(FaultKind::Conflict, problem)
+            }
+        }
+    }
+}

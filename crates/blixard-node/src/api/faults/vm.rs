@@ -1,0 +1,129 @@
+//! Faults of requests about VMs and their guests.
+
+use blixard_api::{ErrorCode, Fault, FaultKind};
+use blixard_core::{NodeId, VmName};
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum VmFault {
+    VmNotFound(VmName),
+    Deleted,
+    UnknownWithoutLeader {
+        node: NodeId,
+        vm: VmName,
+    },
+    NoExplanationWithoutLeader,
+    Unplaced(VmName),
+    OwnNodeIsSilent {
+        node: NodeId,
+        vm: VmName,
+        reason: String,
+    },
+    SuspendingNodeIsSilent {
+        node: NodeId,
+        vm: VmName,
+    },
+    NotRunning {
+        vm: String,
+    },
+    NeedsRestart {
+        vm: String,
+        reason: &'static str,
+    },
+    GuestFailed {
+        vm: String,
+        reason: String,
+    },
+    NotRunningForConsole,
+    ConsoleHasEnded,
+    LogNotFound,
+    NoLogin(VmName),
+    TunnelLimitReached {
+        limit: usize,
+    },
+    OpenFileLimitReached {
+        tunnels: usize,
+    },
+}
+
+impl From<VmFault> for Fault {
+    fn from(fault: VmFault) -> Self {
+        match fault {
+            VmFault::VmNotFound(vm) => {
+                let problem = format!("there is no vm named {vm}");
+                Self::with_code(FaultKind::NotFound, ErrorCode::VmNotFound, problem)
+            }
+            VmFault::Deleted => {
+                let problem = "the vm was deleted";
+                Self::with_code(FaultKind::NotFound, ErrorCode::VmNotFound, problem)
+            }
+            VmFault::UnknownWithoutLeader { node, vm } => {
+                let problem = format!(
+                    "node {node} reaches no leader, and its last known state has no VM named {vm}"
+                );
+                Self::new(FaultKind::NoLeader, problem)
+            }
+            VmFault::NoExplanationWithoutLeader => {
+                let problem = "the leader is unreachable, so the states of the nodes are unknown";
+                Self::new(FaultKind::NoLeader, problem).then("try again")
+            }
+            VmFault::Unplaced(vm) => {
+                let problem = format!("vm {vm} is not placed on a node yet");
+                let next_step = format!("see `blixard vm explain {vm}`");
+                Self::new(FaultKind::Conflict, problem).then(next_step)
+            }
+            VmFault::OwnNodeIsSilent { node, vm, reason } => {
+                let problem = format!("node {node}, which has vm {vm}, is unreachable: {reason}");
+                Self::new(FaultKind::Unavailable, problem)
+            }
+            VmFault::SuspendingNodeIsSilent { node, vm } => {
+                let problem =
+                    format!("node {node} does not answer, so it cannot save the guest of VM {vm}");
+                let next_step = format!("see `blixard vm show {vm}`");
+                Self::with_code(FaultKind::Conflict, ErrorCode::Unavailable, problem)
+                    .then(next_step)
+            }
+            VmFault::NotRunning { vm } => {
+                let problem = format!("vm {vm} does not run");
+                let next_step = format!("`blixard vm start {vm}` starts it");
+                Self::with_code(FaultKind::Conflict, ErrorCode::NotRunning, problem).then(next_step)
+            }
+            VmFault::NeedsRestart { vm, reason } => {
+                let next_step = format!("run `blixard vm restart {vm}`");
+                Self::with_code(FaultKind::Conflict, ErrorCode::NeedsRestart, reason)
+                    .then(next_step)
+            }
+            VmFault::GuestFailed { vm, reason } => {
+                let problem = format!("vm {vm}: {reason}");
+                Self::new(FaultKind::Conflict, problem)
+            }
+            VmFault::NotRunningForConsole => {
+                let problem = "the vm does not run, so it has no console";
+                Self::with_code(FaultKind::Conflict, ErrorCode::NotRunning, problem)
+                    .then("`blixard vm logs` shows what it printed")
+            }
+            VmFault::ConsoleHasEnded => {
+                let problem = "the console has ended";
+                Self::new(FaultKind::Conflict, problem).then("open another one")
+            }
+            VmFault::LogNotFound => {
+                let problem = "the vm has not run yet, so there is no log";
+                Self::new(FaultKind::NotFound, problem).with_hint("start the VM")
+            }
+            VmFault::NoLogin(vm) => {
+                let problem = format!("vm {vm} was created with --no-login");
+                let next_step = format!("log in with a key of your own, as USER@{vm}");
+                Self::new(FaultKind::Conflict, problem).then(next_step)
+            }
+            VmFault::TunnelLimitReached { limit } => {
+                let problem = format!("a node has reached its limit of {limit} tunnels");
+                Self::with_code(FaultKind::Conflict, ErrorCode::LimitReached, problem)
+                    .then("close some")
+            }
+            VmFault::OpenFileLimitReached { tunnels } => {
+                let problem = format!("a node has reached its limit of {tunnels} tunnels");
+                Self::with_code(FaultKind::Conflict, ErrorCode::LimitReached, problem)
+                    .then("close some, or raise the node's limit of open files")
+            }
+        }
+    }
+}
