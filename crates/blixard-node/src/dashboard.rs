@@ -83,14 +83,14 @@ impl Dashboard {
         let Some(address) = config.address()? else {
             return Ok(None);
         };
-        let (certificate, fingerprint) = match config.certificate.clone().zip(config.key.clone()) {
-            Some((chain, key)) => (
+        let (certificate, fingerprint) = match (config.certificate.clone(), config.key.clone()) {
+            (Some(chain), Some(key)) => (
                 Certificate::read(chain, key)
                     .await
                     .context("use ui.certificate")?,
                 None,
             ),
-            None => {
+            _ => {
                 let read = async {
                     let fingerprint = own_certificate(own, node)?;
                     anyhow::Ok((
@@ -124,13 +124,15 @@ impl Dashboard {
 
     /// Returns the URL of the dashboard, without a slash at its end. `own` has the addresses of this node.
     pub(crate) fn url(&self, own: &[SocketAddr]) -> String {
-        let other = own
-            .iter()
-            .min_by_key(|address| (address.ip().is_loopback(), address.is_ipv6()));
-        let host = other
-            .filter(|_| self.address.ip().is_unspecified())
-            .unwrap_or(&self.address)
-            .ip();
+        let mut host = self.address.ip();
+        // A browser cannot use an unspecified address. The best other one is not on the loopback, and is IPv4.
+        if host.is_unspecified()
+            && let Some(best) = own
+                .iter()
+                .min_by_key(|address| (address.ip().is_loopback(), address.is_ipv6()))
+        {
+            host = best.ip();
+        }
         match &self.url {
             Some(url) => url.trim_end_matches('/').to_owned(),
             None => format!("https://{}", SocketAddr::new(host, self.address.port())),

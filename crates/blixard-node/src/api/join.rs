@@ -261,17 +261,9 @@ async fn decide(
     {
         return JoinAnswer::Refused(JoinRefusal::LogLost(request.node.id));
     }
-    let is_known = || {
-        let known = raft.read(|state| state.nodes.get(&request.node.id).cloned());
-        known.is_some_and(|known| {
-            Node {
-                joined_at: known.joined_at,
-                ..request.node.clone()
-            } == known
-        })
-    };
+
     // A member whose record is up to date gets its answer even while the cluster has no leader.
-    if is_known() {
+    if is_recorded(raft, &request.node) {
         return JoinAnswer::Admitted {
             cluster,
             members: members(raft),
@@ -291,7 +283,7 @@ async fn decide(
     } else if let Err(error) = raft.barrier().await {
         return JoinAnswer::TryLater(error.to_string());
     }
-    if is_known() {
+    if is_recorded(raft, &request.node) {
         return JoinAnswer::Admitted {
             cluster,
             members: members(raft),
@@ -347,6 +339,18 @@ async fn decide(
         Ok(Err(rejection)) => JoinAnswer::Refused(JoinRefusal::Rejected(rejection)),
         Err(error) => JoinAnswer::TryLater(error.to_string()),
     }
+}
+
+/// Returns true if the state has this record of a node, apart from the time at which the node has joined.
+fn is_recorded(raft: &Raft, node: &Node) -> bool {
+    let Some(known) = raft.read(|state| state.nodes.get(&node.id).cloned()) else {
+        return false;
+    };
+    let offered = Node {
+        joined_at: known.joined_at,
+        ..node.clone()
+    };
+    offered == known
 }
 
 fn is_used_up(raft: &Raft, id: TokenId) -> bool {

@@ -11,18 +11,18 @@ use futures::StreamExt;
 use super::{Availability, AvailabilityServices, Work};
 use blixard_storage::driver_error;
 
-/// Shortest time between two looks at the state, and the wait before an order is repeated.
-const LOOK_WAIT_MIN: Duration = Duration::from_millis(100);
+/// Shortest time between two reads of the state, and the wait before a request is repeated.
+const POLL_WAIT_MIN: Duration = Duration::from_millis(100);
 const RETRY_WAIT: Duration = Duration::from_millis(500);
-/// Guards that get their orders at once.
+/// Guards that get their requests at once.
 const AT_ONCE_MAX: usize = 16;
 
 impl Availability {
-    /// Never returns.
+    /// Asks the guards of this node to enforce or release the lease, as the state requires. Never returns.
     pub(crate) async fn instruct_guards(self) {
         let AvailabilityServices { me, raft, .. } = &self.inner.services;
         while raft.barrier().await.is_err() {
-            tokio::time::sleep(LOOK_WAIT_MIN).await;
+            tokio::time::sleep(POLL_WAIT_MIN).await;
         }
 
         let mut applied = raft.watch();
@@ -30,32 +30,33 @@ impl Availability {
         loop {
             applied.notice();
             let mut due = raft.read(|state| state.guard_orders(*me));
-            done.retain(|vm, order| due.get(vm) == Some(order));
+            done.retain(|vm, request| due.get(vm) == Some(request));
             due.retain(|vm, _| !done.contains_key(vm));
             self.failures_by_work()
                 .retain(|work, _| !matches!(work, Work::Guard(vm) if !due.contains_key(vm)));
 
-            let count = done.len() + due.len();
-            let given = futures::stream::iter(due).map(|(vm, order)| self.clone().give(vm, order));
-            done.extend(
-                given
-                    .buffer_unordered(AT_ONCE_MAX)
-                    .collect::<Vec<_>>()
-                    .await
-                    .into_iter()
-                    .flatten(),
-            );
-            if done.len() < count {
+            let mut has_failed = false;
+            let mut answers = futures::stream::iter(due)
+                .map(|(vm, request)| self.clone().ask_guard(vm, request))
+                .buffer_unordered(AT_ONCE_MAX);
+            while let Some(answer) = answers.next().await {
+                match answer {
+                    Some((vm, request)) => drop(done.insert(vm, request)),
+                    None => has_failed = true,
+                }
+            }
+
+            if has_failed {
                 tokio::time::sleep(RETRY_WAIT).await;
             } else {
-                tokio::time::sleep(LOOK_WAIT_MIN).await;
+                tokio::time::sleep(POLL_WAIT_MIN).await;
                 applied.changed().await;
             }
         }
     }
 
-    /// Returns the order if the guard has carried it out, and the cluster knows all that it has to.
-    async fn give(self, vm: VmId, order: GuardRequest) -> Option<(VmId, GuardRequest)> {
+    /// Returns the request if the guard has carried it out, and the cluster knows all that it has to.
+    async fn ask_guard(self, vm: VmId, request: GuardRequest) -> Option<(VmId, GuardRequest)> {
         let AvailabilityServices {
             me,
             raft,
@@ -63,29 +64,29 @@ impl Availability {
             permit,
             ..
         } = &self.inner.services;
-        if matches!(order, GuardRequest::Enforce(..)) && self.left_ms() == 0 {
+        if matches!(request, GuardRequest::Enforce(..)) && self.left_ms() == 0 {
             return None;
         }
         let driver = driver.clone();
         let permit = permit.clone();
-        let given = tasks::blocking(move || match order {
+        let answer = tasks::blocking(move || match request {
             GuardRequest::Enforce(at, number) => {
                 driver.enforce_lease(&vm.to_string(), at.epoch, &permit.terms(number))
             }
             GuardRequest::Release(number) => driver.release_lease(&vm.to_string(), number),
             _ => Err(GuestError::Unsupported),
         });
-        if let Err(error) = given.await.ok()? {
+        if let Err(error) = answer.await.ok()? {
             let name = raft.read(|state| Some(state.vms.get(&vm)?.name.clone()))?;
-            let failure = Some(error).filter(|error| !matches!(error, GuestError::NotRunning));
-            self.record(
-                Work::Guard(vm),
-                failure.map(|error| format!("VM {name}: {}", driver_error(error))),
-            );
+            let failure = match error {
+                GuestError::NotRunning => None,
+                error => Some(format!("VM {name}: {}", driver_error(error))),
+            };
+            self.record(Work::Guard(vm), failure);
             return None;
         }
 
-        if let GuardRequest::Enforce(at, number) = order {
+        if let GuardRequest::Enforce(at, number) = request {
             let change = Change::Availability(AvailabilityChange::Enforced { vm, at, number });
             raft.propose(&Command {
                 request: None,
@@ -97,6 +98,6 @@ impl Availability {
             .ok()?
             .ok()?;
         }
-        Some((vm, order))
+        Some((vm, request))
     }
 }

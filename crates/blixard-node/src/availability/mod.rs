@@ -74,7 +74,10 @@ impl Availability {
         let mut random = HolderId([0; 16]);
         getrandom::fill(&mut random.0)
             .map_err(|error| anyhow::anyhow!("get random bytes: {error}"))?;
-        let (holder, end_ms) = last.map_or((random, 0), |permit| (permit.holder, permit.end_ms));
+        let (holder, end_ms) = match last {
+            Some(permit) => (permit.holder, permit.end_ms),
+            None => (random, 0),
+        };
         let (watchdog_ms, is_stopping, failures) = Default::default();
         Ok(Self {
             inner: Arc::new(Inner {

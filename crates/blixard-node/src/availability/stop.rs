@@ -34,7 +34,7 @@ impl Availability {
             state
                 .protected_vms()
                 .filter(|(vm, at, _)| at.node == *me && vm.should_run())
-                .map(|it| it.0.id)
+                .map(|(vm, ..)| vm.id)
                 .collect()
         });
         if self.left_ms() == 0 {
@@ -135,15 +135,11 @@ impl Availability {
         let driver = driver.clone();
         let id = vm.to_string();
         let shut_down = move || {
-            // The guard may have got the order from the service manager already, or the guest has ended.
+            // The guard may have got the request from the service manager already, or the guest has ended.
             let _ = driver.stop(&id, GUEST_TIMEOUT);
-            let runs = |found: Vec<blixard_hypervisor::ObservedVm>| {
-                found
-                    .iter()
-                    .any(|it| it.vm == id && matches!(it.state, VmState::Running(_)))
-            };
+
             let deadline = std::time::Instant::now() + GUEST_TIMEOUT + LEASE_TIMEOUT;
-            while driver.list().is_ok_and(runs) && std::time::Instant::now() < deadline {
+            while is_running(&*driver, &id) && std::time::Instant::now() < deadline {
                 std::thread::sleep(POLL * 4);
             }
         };
@@ -151,4 +147,14 @@ impl Availability {
             storage.refresh_replicas(vm).await;
         }
     }
+}
+
+/// Returns true if the driver lists a VM as running. It blocks.
+fn is_running(driver: &dyn blixard_hypervisor::VmDriver, vm: &str) -> bool {
+    let Ok(guests) = driver.list() else {
+        return false;
+    };
+    guests
+        .iter()
+        .any(|guest| guest.vm == vm && matches!(guest.state, VmState::Running(_)))
 }

@@ -120,18 +120,18 @@ impl Availability {
         let Ok(Ok(found)) = tasks::blocking(move || list_with_halts(&*driver)).await else {
             return false;
         };
-        let executing = found
-            .iter()
-            .filter(|(it, halt)| matches!(it.state, VmState::Running(_)) && halt.is_none());
-        let mut executing = executing.filter_map(|(it, _)| it.vm.parse().ok());
         raft.read(|state| {
-            !executing.any(|vm| {
-                state
-                    .availability
-                    .protections
-                    .get(&vm)
-                    .is_some_and(|it| it.is_enforced)
-            })
+            for (guest, halt) in &found {
+                let is_executing = matches!(guest.state, VmState::Running(_)) && halt.is_none();
+                if is_executing
+                    && let Ok(vm) = guest.vm.parse()
+                    && let Some(protection) = state.availability.protections.get(&vm)
+                    && protection.is_enforced
+                {
+                    return false;
+                }
+            }
+            true
         })
     }
 }

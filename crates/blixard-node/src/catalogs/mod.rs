@@ -190,7 +190,10 @@ impl Catalogs {
             .into_iter()
             .take(IMAGES_MAX)
         {
-            let Some(name) = image_name(&found.entry.key).filter(|_| found.has_value) else {
+            if !found.has_value {
+                continue;
+            }
+            let Some(name) = image_name(&found.entry.key) else {
                 continue;
             };
             let Some(value) = self

@@ -126,15 +126,11 @@ impl Catalogs {
                     .get(&id)
                     .is_some_and(|image| image.name == *name)
             });
-            let running = || PullState::Running(self.inner.services.transfers.status(id));
-            return Ok((
-                id,
-                if is_added {
-                    PullState::Added
-                } else {
-                    running()
-                },
-            ));
+            if is_added {
+                return Ok((id, PullState::Added));
+            }
+            let status = self.inner.services.transfers.status(id);
+            return Ok((id, PullState::Running(status)));
         }
         let manifest = self.published_in(catalog, published).await?.manifest;
         let id = manifest.id();
@@ -166,7 +162,7 @@ impl Catalogs {
             return Err(PullError::NotSharing);
         }
         let failed = self.failures().remove(&id);
-        if let Some(reason) = failed.filter(|_| is_again) {
+        if is_again && let Some(reason) = failed {
             return Err(PullError::Failed(reason));
         }
         let pull = Pull {
@@ -392,10 +388,12 @@ impl Catalogs {
             blixard_hypervisor::DiskFormat::Qcow2 => format == DiskFormat::Qcow2,
         };
         let is_as_declared = is_format && facts.virtual_bytes == virtual_bytes;
-        Ok(
-            (!is_as_declared)
-                .then(|| "the disk does not match its entry in the catalog".to_owned()),
-        )
+        if is_as_declared {
+            return Ok(None);
+        }
+        Ok(Some(
+            "the disk does not match its entry in the catalog".to_owned(),
+        ))
     }
 
     /// Ends a pull. `reason` is its failure, or `None` when the image has been added.

@@ -33,9 +33,10 @@ pub(crate) struct PublishedImage {
 impl PublishedImage {
     /// Decodes a record. Returns `None` when it is not valid.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let read: Self = serde_json::from_slice(bytes)
-            .ok()
-            .filter(|_| bytes.len() as u64 <= RECORD_BYTES_MAX)?;
+        if bytes.len() as u64 > RECORD_BYTES_MAX {
+            return None;
+        }
+        let read: Self = serde_json::from_slice(bytes).ok()?;
         let is_note_valid = read
             .note
             .as_ref()

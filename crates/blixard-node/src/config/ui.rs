@@ -23,12 +23,8 @@ pub struct UiConfig {
 
 impl UiConfig {
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        let is_plain =
-            |url: Url| url.as_str() == format!("{}/", url.origin().ascii_serialization());
-        let is_origin =
-            |text: &String| text.starts_with("https://") && Url::parse(text).is_ok_and(is_plain);
         ensure!(
-            self.url.iter().all(is_origin),
+            self.url.as_deref().is_none_or(is_https_origin),
             "ui.url: expected https://HOST or https://HOST:PORT, without a path"
         );
         ensure!(
@@ -39,11 +35,22 @@ impl UiConfig {
     }
 
     pub(crate) fn address(&self) -> anyhow::Result<Option<SocketAddr>> {
-        let parse = |text: &String| {
-            text.parse()
-                .ok()
-                .context("ui.listen: expected ADDRESS:PORT, as in 0.0.0.0:8443")
+        let Some(text) = &self.listen else {
+            return Ok(None);
         };
-        self.listen.as_ref().map(parse).transpose()
+        let address = text
+            .parse()
+            .ok()
+            .context("ui.listen: expected ADDRESS:PORT, as in 0.0.0.0:8443")?;
+        Ok(Some(address))
     }
+}
+
+/// Returns true for an HTTPS URL that has only a host and perhaps a port.
+fn is_https_origin(text: &str) -> bool {
+    let Ok(url) = Url::parse(text) else {
+        return false;
+    };
+    text.starts_with("https://")
+        && url.as_str() == format!("{}/", url.origin().ascii_serialization())
 }

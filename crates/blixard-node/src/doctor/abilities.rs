@@ -83,14 +83,16 @@ impl HostProbe {
 
     fn try_router(&self) -> Result<(), StartError> {
         let mut can_route = self.can_route.lock();
-        let Some(command) = self.router.as_ref().filter(|_| !*can_route) else {
+        let Some(command) = &self.router else {
             return Ok(());
         };
-        let failed = |error| StartError::Failed(format!("test the router: {error}"));
+        if *can_route {
+            return Ok(());
+        }
         let folder = tempfile::Builder::new()
             .prefix(SCRATCH_PREFIX)
             .tempdir_in(&self.folder)
-            .map_err(failed)?;
+            .map_err(|error| StartError::Failed(format!("test the router: {error}")))?;
         let router = start_router(command, folder.path(), RouterConfig::default())?;
         *can_route = true;
         // The router also ends with its folder.

@@ -23,7 +23,7 @@ pub(crate) struct Disks {
     /// Findings about the backups of its VMs.
     pub(crate) backups: Vec<Finding>,
     /// Reasons why this node cannot create, detach, promote or delete a disk.
-    pub(crate) failed_duties: Vec<String>,
+    pub(crate) failed_steps: Vec<String>,
 }
 
 impl Disks {
@@ -36,7 +36,7 @@ impl Disks {
                 format!("restore its file disk.qcow2 there, or look for other copies with `blixard vm recover {name} --dry-run`"),
             )
         });
-        let duties = self.failed_duties.iter().map(|reason| {
+        let steps = self.failed_steps.iter().map(|reason| {
             Finding::failure(
                 "disks",
                 format!("work on a volume or replica fails: {reason}"),
@@ -88,18 +88,15 @@ impl Disks {
 
         // This is no warning, because many VMs need no copy, and scripts rely on the exit code.
         let names: Vec<String> = self.single_copies.iter().map(ToString::to_string).collect();
-        let single = (!names.is_empty()).then(|| {
+        let mut single = None;
+        if !names.is_empty() {
             let advice = "`blixard vm set` makes copies with --replicas or --backup";
-            Finding::ok(
-                "backups",
-                format!(
-                    "only this node has the data of {}; {advice}",
-                    names.join(", ")
-                ),
-            )
-        });
+            let names = names.join(", ");
+            let says = format!("only this node has the data of {names}; {advice}");
+            single = Some(Finding::ok("backups", says));
+        }
         missing
-            .chain(duties)
+            .chain(steps)
             .chain(stranded)
             .chain(kept)
             .chain(self.backups.iter().cloned())

@@ -34,15 +34,13 @@ pub(crate) fn pool_findings(state: &State, me: NodeId) -> Vec<Finding> {
     }
 
     for disk in state.pools.located_on(me) {
-        let Some((owner, location)) = state.owner_of(disk).zip(state.pools.location(me, disk))
+        let (Some(owner), Some(location)) = (state.owner_of(disk), state.pools.location(me, disk))
         else {
             continue;
         };
         let name = owner.name();
-        if let Some(obstacle) = state
-            .pools
-            .obstacle_of_copy(me, disk)
-            .filter(|_| location.is_lost)
+        if location.is_lost
+            && let Some(obstacle) = state.pools.obstacle_of_copy(me, disk)
         {
             let advice = format!("run {}, or restore a backup", name.command("failover"));
             findings.push(Finding::failure(

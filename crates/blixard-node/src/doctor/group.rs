@@ -98,26 +98,28 @@ pub(crate) struct KeyConflict {
 impl KeyConflict {
     /// Returns the finding at some time after the conflict; none when that is long ago.
     pub(super) fn finding(&self, ago: Duration) -> Option<Finding> {
-        let at = |addresses: &[SocketAddr]| match addresses {
-            [] => "an unknown address".to_owned(),
-            some => some
-                .iter()
-                .take(ADDRESSES_SHOWN)
-                .map(ToString::to_string)
-                .collect::<Vec<_>>()
-                .join(" or "),
-        };
+        if ago > KEY_CONFLICT_SHOWN {
+            return None;
+        }
         let says = format!(
             "node {} runs at {}, and a second process with its key, at {}, was rejected {} min ago",
             self.node,
-            at(&self.answering),
-            at(&self.refused),
+            addresses_text(&self.answering),
+            addresses_text(&self.refused),
             ago.as_secs() / 60
         );
         let advice = "one of them runs from a copy of the data directory: stop the one that you do not need and delete \
                       its directory, which also ends its guests";
-        (ago <= KEY_CONFLICT_SHOWN).then(|| Finding::warning("key", says, advice))
+        Some(Finding::warning("key", says, advice))
     }
+}
+
+fn addresses_text(addresses: &[SocketAddr]) -> String {
+    if addresses.is_empty() {
+        return "an unknown address".to_owned();
+    }
+    let shown = addresses.iter().take(ADDRESSES_SHOWN);
+    Vec::from_iter(shown.map(ToString::to_string)).join(" or ")
 }
 
 /// Image transfer that makes no progress.
@@ -135,7 +137,11 @@ pub(super) fn transfers(stuck: &[Transfer]) -> Vec<Finding> {
             "no transfer to this node is stuck",
         )];
     }
-    let finding = |Transfer { image, failure }: &Transfer| match failure {
+    stuck.iter().map(transfer_finding).collect()
+}
+
+fn transfer_finding(Transfer { image, failure }: &Transfer) -> Finding {
+    match failure {
         Some(why) => Finding::warning(
             "transfers",
             format!("the transfer of image {image} fails: {why}"),
@@ -148,8 +154,7 @@ pub(super) fn transfers(stuck: &[Transfer]) -> Vec<Finding> {
             format!("the transfer of image {image} is paused"),
             format!("continue it: `blixard transfer resume {image}`"),
         ),
-    };
-    stuck.iter().map(finding).collect()
+    }
 }
 
 #[cfg(test)]

@@ -56,21 +56,25 @@ impl Host {
         let is_fake = hypervisor
             .as_ref()
             .is_ok_and(|known| known.abilities.is_none());
+        let mut limits = None;
+        if is_node && !is_fake {
+            let probed = blixard_hypervisor::probe_limits();
+            limits = Some(probed.map_err(|why| (why, blixard_hypervisor::limits_advice())));
+        }
+        let open_files_max = match getrlimit(Resource::RLIMIT_NOFILE) {
+            Ok((soft, _)) if is_node => Some(soft),
+            _ => None,
+        };
+
         Self {
             hypervisor: hypervisor.map_err(|error| error.to_string()),
             emulated: Vec::new(),
-            limits: (is_node && !is_fake).then(|| {
-                blixard_hypervisor::probe_limits()
-                    .map_err(|why| (why, blixard_hypervisor::limits_advice()))
-            }),
+            limits,
             flush: flush_time(data_dir).map_err(|error| error.to_string()),
             space: sizes
                 .map(|host| (host.disk_free_bytes, host.disk_bytes))
                 .map_err(|error| error.to_string()),
-            open_files_max: is_node
-                .then(|| getrlimit(Resource::RLIMIT_NOFILE).ok())
-                .flatten()
-                .map(|(soft, _)| soft),
+            open_files_max,
         }
     }
 

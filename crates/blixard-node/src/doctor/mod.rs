@@ -1,8 +1,8 @@
 //! Diagnosis of a node: problems, and advice on how to solve them.
 //!
 //! The checks are pure functions from facts to findings. The node collects the facts about its host. While no node
-//! runs, the command line does so on the same host (`local.rs`). `api/handlers/monitoring/doctor.rs` collects the facts about
-//! the network, the Raft group and transfers from the node's modules.
+//! runs, the command line does so on the same host (`local.rs`). `api/handlers/monitoring/doctor.rs` collects the
+//! facts about the network, the Raft group and transfers from the node's modules.
 
 mod abilities;
 mod backups;

@@ -76,9 +76,8 @@ impl Peer {
             format!(", {}.{} ms", tenths / 10, tenths % 10)
         });
         let mut says = format!("node {node}: {path}{}", time.unwrap_or_default());
-        if let Some(lost) = self
-            .lost_permille
-            .filter(|lost| *lost >= LOST_PERMILLE_HIGH)
+        if let Some(lost) = self.lost_permille
+            && lost >= LOST_PERMILLE_HIGH
         {
             says += &format!(", and {}% of the packets are lost", lost / 10);
             let advice = "check for a bad cable, a weak radio signal or a saturated link; `blixard transfer limit` slows \
@@ -295,25 +294,22 @@ impl Net {
                 ),
             ));
         }
-        let seconds = |ms: i64| ms.unsigned_abs() / 1000;
-        let way = |is_ahead: bool| if is_ahead { "ahead of" } else { "behind" };
+
         let (ms, says) = if middle.unsigned_abs() >= CLOCK_MS_MAX {
             // Most clocks agree with each other, but not with this one.
             (
                 middle,
                 format!(
-                    "this host's clock is {} s {} most others",
-                    seconds(middle),
-                    way(middle < 0)
+                    "this host's clock is {} most others",
+                    offset_text(middle.saturating_neg())
                 ),
             )
         } else {
             (
                 farthest,
                 format!(
-                    "the clock of node {node} is {} s {} this one",
-                    seconds(farthest),
-                    way(farthest > 0)
+                    "the clock of node {node} is {} this one",
+                    offset_text(farthest)
                 ),
             )
         };
@@ -327,6 +323,12 @@ impl Net {
             ),
         })
     }
+}
+
+/// Describes how far one clock is from another, such as "7 s ahead of".
+fn offset_text(ahead_ms: i64) -> String {
+    let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
+    format!("{} s {direction}", ahead_ms.unsigned_abs() / 1000)
 }
 
 /// Returns true for an IPv6 address that the internet routes. The transport treats the ranges for documentation like

@@ -61,55 +61,55 @@ impl Lan {
 
 impl Router {
     pub(super) fn findings(&self) -> impl Iterator<Item = Finding> {
-        let router = match &self.failure {
-            Some(StartError::Unsupported(reason)) => Some(Finding::warning(
-                CHECK,
-                "this host cannot run the router, so its guests have the user-mode network: they reach no other VM, \
-                 but they do reach the host's loopback and its cloud's metadata service",
-                format!("{reason}; then `blixard net restart`, and restart the VMs"),
-            )),
-            Some(StartError::Failed(reason)) => Some(Finding::failure(
-                CHECK,
-                reason,
-                "remove the cause; the node tries again",
-            )),
-            None => (self.guests > 0).then(|| {
-                Finding::ok(
-                    CHECK,
-                    format!("VMs in the private network: {}", self.guests),
-                )
-            }),
-        };
-        let ports = self
-            .ports
-            .iter()
-            .map(|reason| Finding::failure(CHECK, reason, "free the port, or publish another one"));
-        let user_mode = self.user_mode.first().map(|first| {
-            Finding::ok(
-                CHECK,
-                format!(
-                    "VMs in the user-mode network, which reach the host's loopback and its cloud's metadata service: {}, \
-                     such as {first}",
-                    self.user_mode.len()
-                ),
-            )
-        });
-        let fallbacks = self
-            .fallbacks
-            .iter()
-            .filter(|_| self.failure.is_none())
-            .map(|name| {
+        let mut findings = Vec::from_iter(self.own_finding());
+
+        // While the router fails, a restart of the VM would not help.
+        if self.failure.is_none() {
+            for name in &self.fallbacks {
                 let says = format!(
                     "VM {name} was started without a router, and still has the user-mode network"
                 );
-                Finding::warning(CHECK, says, format!("`blixard vm restart {name}`"))
-            });
-        router
-            .into_iter()
-            .chain(fallbacks)
-            .chain(ports)
-            .chain(self.subnet_conflict.iter().map(|it| it.finding(CHECK)))
-            .chain(user_mode)
-            .chain(self.lans.iter().flat_map(Lan::findings))
+                let advice = format!("`blixard vm restart {name}`");
+                findings.push(Finding::warning(CHECK, says, advice));
+            }
+        }
+        for reason in &self.ports {
+            let advice = "free the port, or publish another one";
+            findings.push(Finding::failure(CHECK, reason, advice));
+        }
+        if let Some(conflict) = &self.subnet_conflict {
+            findings.push(conflict.finding(CHECK));
+        }
+        if let Some(first) = self.user_mode.first() {
+            let says = format!(
+                "VMs in the user-mode network, which reach the host's loopback and its cloud's \
+                 metadata service: {}, such as {first}",
+                self.user_mode.len()
+            );
+            findings.push(Finding::ok(CHECK, says));
+        }
+        findings.extend(self.lans.iter().flat_map(Lan::findings));
+        findings.into_iter()
+    }
+
+    /// Returns the finding about the router's process. A node without guests in the private network needs no router.
+    fn own_finding(&self) -> Option<Finding> {
+        Some(match &self.failure {
+            Some(StartError::Unsupported(reason)) => Finding::warning(
+                CHECK,
+                "this host cannot run the router, so its guests have the user-mode network: they \
+                 reach no other VM, but they do reach the host's loopback and its cloud's metadata \
+                 service",
+                format!("{reason}; then `blixard net restart`, and restart the VMs"),
+            ),
+            Some(StartError::Failed(reason)) => {
+                Finding::failure(CHECK, reason, "remove the cause; the node tries again")
+            }
+            None if self.guests == 0 => return None,
+            None => Finding::ok(
+                CHECK,
+                format!("VMs in the private network: {}", self.guests),
+            ),
+        })
     }
 }

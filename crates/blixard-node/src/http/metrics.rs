@@ -67,10 +67,9 @@ fn gauge(registry: &mut Registry, name: &str, help: &str, value: u64) {
 
 /// Adds this node's identity, and its view of the Raft group.
 fn group(now: &mut Registry, view: &GroupView) {
-    let label = |name, value: String| (name, value);
     let build = [
-        label("version", env!("CARGO_PKG_VERSION").into()),
-        label("node", view.node.to_string()),
+        ("version", env!("CARGO_PKG_VERSION").to_owned()),
+        ("node", view.node.to_string()),
     ];
     now.register(
         "build",
@@ -285,6 +284,16 @@ fn backups(now: &mut Registry, state: &State, me: NodeId) {
     );
 }
 
+fn by_carrier(bytes: &BTreeMap<&'static str, u64>) -> Family<Labels<1>, Counter> {
+    let family = Family::<Labels<1>, Counter>::default();
+    for (carrier, bytes) in bytes {
+        family
+            .get_or_create(&[("over", (*carrier).into())])
+            .inc_by(*bytes);
+    }
+    family
+}
+
 /// Adds the traffic of the network endpoint.
 fn traffic(
     now: &mut Registry,
@@ -307,15 +316,7 @@ fn traffic(
         "Open connections by protocol and kind of path",
         connections,
     );
-    let by_carrier = |bytes: &BTreeMap<&'static str, u64>| {
-        let family = Family::<Labels<1>, Counter>::default();
-        for (carrier, bytes) in bytes {
-            family
-                .get_or_create(&[("over", (*carrier).into())])
-                .inc_by(*bytes);
-        }
-        family
-    };
+
     let sent = by_carrier(&traffic.sent_bytes);
     let received = by_carrier(&traffic.received_bytes);
     now.register_with_unit(

@@ -121,23 +121,29 @@ async fn bootstrap(State(sources): State<Sources>) -> Response {
 }
 
 async fn readyz(State(sources): State<Sources>) -> Response {
-    let problem = match &*sources.stage.borrow() {
-        Stage::Starting(why) => Some(why.clone()),
-        Stage::Member(_) => None,
-    };
-    let view = sources.raft.view();
-    let problem = problem.or_else(|| view.stopped.clone()).or_else(|| {
-        let is_led = view.leader.is_some()
-            && !view.lacks_majority(HEALTHY_WITHIN_MS)
-            && *sources.contact.borrow();
-        let text =
-            "no leader with a majority of the voters is known: too few voters may be running";
-        (!is_led).then(|| text.to_owned())
-    });
-    match problem {
+    match why_not_ready(&sources) {
         Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
         None => "ready\n".into_response(),
     }
+}
+
+fn why_not_ready(sources: &Sources) -> Option<String> {
+    if let Stage::Starting(why) = &*sources.stage.borrow() {
+        return Some(why.clone());
+    }
+    let view = sources.raft.view();
+    if view.stopped.is_some() {
+        return view.stopped;
+    }
+
+    let is_led = view.leader.is_some()
+        && !view.lacks_majority(HEALTHY_WITHIN_MS)
+        && *sources.contact.borrow();
+    if is_led {
+        return None;
+    }
+    let why = "no leader with a majority of the voters is known: too few voters may be running";
+    Some(why.to_owned())
 }
 
 async fn metrics(State(sources): State<Sources>) -> Response {

@@ -95,7 +95,7 @@ impl CoreServices {
     }
 
     /// Closes all services and waits until no other task uses them. Then it rewrites the Raft log, if a recovery of the
-    /// cluster was ordered.
+    /// cluster was requested.
     pub(super) async fn close(self) {
         let Self {
             transport,

@@ -220,6 +220,7 @@ impl JoinContext<'_> {
             peers: vec![self.transport.address()],
             secret: Some(secret),
         })?;
+        // Written last: without this file, the next start completes the creation.
         self.data.set_membership(&Membership {
             node: self.config.id,
             cluster,
@@ -415,17 +416,13 @@ pub(super) async fn hello(
     is_lost: bool,
 ) -> Result<(), HelloError> {
     let incarnation = transport.incarnation();
-    let node = me.clone();
-    let secret = None;
-    let is_blank = false;
-    let is_rehearsal = false;
     let request = JoinRequest {
         cluster,
-        node,
+        node: me.clone(),
         incarnation,
-        secret,
-        is_blank,
-        is_rehearsal,
+        secret: None,
+        is_blank: false,
+        is_rehearsal: false,
     };
     let mut answers: FuturesUnordered<_> = others
         .iter()

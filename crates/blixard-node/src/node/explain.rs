@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::data_dir;
 use super::enter::{self, MEMBERS_FILE};
 use super::join_targets::{self, JoinTarget, SourceResult};
-use crate::api::join::{self, JoinAnswer, JoinRefusal, JoinRequest, Member};
+use crate::api::join::{self, JoinAnswer, JoinRefusal, JoinRequest};
 use crate::config::{NodeConfig, RelayMode};
 use blixard_api::user::UserState;
 use blixard_transport::{Protocol, SecretKey, Ticket, Transport, TransportConfig};
@@ -83,14 +83,14 @@ pub async fn explain_join(config: &NodeConfig, user: &UserState) -> anyhow::Resu
     if let Some(membership) = &membership {
         let members = enter::known_members(&config.data_dir).into_iter();
         let others = members.filter(|member| member.id != membership.node);
-        let target = |member: Member| JoinTarget {
+        let targets = others.map(|member| JoinTarget {
             peer: member.address,
             cluster: membership.cluster,
             secret: None,
-        };
+        });
         results.push(SourceResult {
             source: MEMBERS_FILE.to_owned(),
-            found: Ok(others.map(target).collect()),
+            found: Ok(targets.collect()),
         });
     }
     results.extend(join_targets::find(&config.peers, ticket.as_ref(), user, &mut known).await);

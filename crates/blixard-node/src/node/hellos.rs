@@ -32,20 +32,18 @@ impl Hellos {
         may_be_behind_nat: impl FnOnce() -> bool,
         silent: BTreeSet<NodeId>,
     ) -> Option<BTreeSet<NodeId>> {
-        let is_past = |last: Option<Instant>, wait: Duration| {
-            last.is_none_or(|last| now.duration_since(last) >= wait)
-        };
         let is_for_all = match self.last_to_all {
             None => true,
-            last if is_urgent => is_past(last, URGENT_EVERY),
-            last => is_past(last, NAT_EVERY) && may_be_behind_nat(),
+            Some(last) if is_urgent => now - last >= URGENT_EVERY,
+            Some(last) => now - last >= NAT_EVERY && may_be_behind_nat(),
         };
         if is_for_all {
             self.last = Some(now);
             self.last_to_all = Some(now);
             return Some(BTreeSet::new());
         }
-        if silent.is_empty() || !is_past(self.last, SILENT_EVERY) {
+        let is_too_soon = self.last.is_some_and(|last| now - last < SILENT_EVERY);
+        if silent.is_empty() || is_too_soon {
             return None;
         }
         self.last = Some(now);

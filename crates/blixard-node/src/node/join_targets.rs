@@ -93,63 +93,76 @@ pub(super) async fn find(
 ) -> Vec<SourceResult> {
     let mut results = Vec::new();
     if let Some(ticket) = ticket {
-        let target = |peer: &PeerAddress| JoinTarget {
-            peer: peer.clone(),
-            cluster: ticket.cluster,
-            secret: ticket.secret.clone(),
-        };
         results.push(SourceResult {
             source: "ticket".to_owned(),
-            found: Ok(ticket.peers.iter().map(target).collect()),
+            found: Ok(targets(
+                &ticket.peers,
+                ticket.cluster,
+                ticket.secret.as_ref(),
+            )),
         });
     }
-    let targets = |known: &KnownPeer| {
-        // The secret comes from the given ticket if that is for this cluster. Otherwise it comes from this user's own
-        // ticket, which exists if one of the user's nodes created the cluster.
-        let given = ticket
-            .filter(|ticket| ticket.cluster == known.cluster)
-            .and_then(|ticket| ticket.secret.clone());
-        let secret = given.or_else(|| {
-            user.local_ticket(known.cluster)
-                .and_then(|ticket| ticket.secret)
-        });
-        let target = |peer: &PeerAddress| JoinTarget {
-            peer: peer.clone(),
-            cluster: known.cluster,
-            secret: secret.clone(),
-        };
-        known.nodes.iter().map(target).collect()
-    };
+
     // All entries are resolved in parallel, because some of them may be down.
     let resolved = futures::future::join_all(peers.iter().map(|peer| resolve(peer))).await;
     for (peer, answer) in peers.iter().zip(resolved) {
-        let found = match answer {
+        let source = peer.clone();
+        match answer {
             Ok((cluster, nodes)) => {
                 let fresh = KnownPeer {
                     peer: peer.clone(),
                     cluster,
                     nodes,
                 };
-                let targets = targets(&fresh);
+                let found = Ok(targets_behind(&fresh, ticket, user));
+                results.push(SourceResult { source, found });
                 known.retain(|known| known.peer != *peer);
                 known.push(fresh);
-                Ok(targets)
             }
-            Err(error) => Err(error),
-        };
-        let has_failed = found.is_err();
-        results.push(SourceResult {
-            source: peer.clone(),
-            found,
-        });
-        if let Some(known) = known.iter().find(|known| has_failed && known.peer == *peer) {
-            results.push(SourceResult {
-                source: format!("{peer}, as it was before"),
-                found: Ok(targets(known)),
-            });
+            Err(error) => {
+                results.push(SourceResult {
+                    source,
+                    found: Err(error),
+                });
+                if let Some(earlier) = known.iter().find(|known| known.peer == *peer) {
+                    results.push(SourceResult {
+                        source: format!("{peer}, as it was before"),
+                        found: Ok(targets_behind(earlier, ticket, user)),
+                    });
+                }
+            }
         }
     }
     results
+}
+
+/// Returns the nodes behind an entry of `peers`, with a secret for their cluster if this user has one.
+fn targets_behind(known: &KnownPeer, given: Option<&Ticket>, user: &UserState) -> Vec<JoinTarget> {
+    let secret = match given {
+        Some(ticket) if ticket.cluster == known.cluster && ticket.secret.is_some() => {
+            ticket.secret.clone()
+        }
+        // The user has an own ticket if one of the user's nodes has created the cluster.
+        _ => user
+            .local_ticket(known.cluster)
+            .and_then(|ticket| ticket.secret),
+    };
+    targets(&known.nodes, known.cluster, secret.as_ref())
+}
+
+fn targets(
+    nodes: &[PeerAddress],
+    cluster: ClusterId,
+    secret: Option<&TicketSecret>,
+) -> Vec<JoinTarget> {
+    nodes
+        .iter()
+        .map(|node| JoinTarget {
+            peer: node.clone(),
+            cluster,
+            secret: secret.cloned(),
+        })
+        .collect()
 }
 
 /// Enables the configured discovery services for an endpoint. Only a node announces itself; a tool that searches does

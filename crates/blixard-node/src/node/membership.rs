@@ -96,9 +96,8 @@ impl MembershipTask {
             return ControlFlow::Break(Ended::Failed(format!("consensus has stopped: {reason}")));
         }
 
-        let reported =
-            |state: &blixard_core::State| Some(state.reported_record(self.me.record_in(state)?));
-        match self.me.raft.read(reported) {
+        let raft = &self.me.raft;
+        match raft.read(|state| Some(state.reported_record(self.me.record_in(state)?))) {
             Some(known) => {
                 self.was_member = true;
                 self.publish_bootstrap();

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use blixard_core::{Actor, Change, Command, EndpointId, NodeId, Note};
+use blixard_core::{Actor, Change, Command, NodeId, Note};
 
 use blixard_consensus::Raft;
 use blixard_runtime::clock;
@@ -28,33 +28,29 @@ impl PathHistory {
         paths: &BTreeMap<NodeId, PathKind>,
         indirect: &BTreeSet<NodeId>,
     ) -> Vec<Note> {
-        let is_direct = |path: &PathKind| match path {
-            PathKind::Lan | PathKind::DirectV6 | PathKind::DirectV4 => Some(true),
-            PathKind::PeerRelay | PathKind::Relay => Some(false),
-            PathKind::None => None,
-        };
-        let now = paths
-            .iter()
-            .filter_map(|(node, path)| Some((*node, is_direct(path)?)));
-        let checks = |node, is_direct| match self.0.get(&node) {
-            Some((before, checks)) if *before == is_direct => checks.saturating_add(1),
-            _ => 1,
-        };
-        self.0 = now
-            .map(|(node, is_direct)| (node, (is_direct, checks(node, is_direct))))
-            .collect();
-        let lasting = self
-            .0
-            .iter()
-            .filter(|(_, (_, checks))| *checks >= EQUAL_CHECKS_MIN);
-        let changes =
-            lasting.filter(|(node, (is_direct, _))| indirect.contains(node) == *is_direct);
+        let previous = std::mem::take(&mut self.0);
+        let mut changes = Vec::new();
+        for (&node, path) in paths {
+            let is_direct = match path {
+                PathKind::Lan | PathKind::DirectV6 | PathKind::DirectV4 => true,
+                PathKind::PeerRelay | PathKind::Relay => false,
+                PathKind::None => continue,
+            };
+            let checks = match previous.get(&node) {
+                Some((was_direct, checks)) if *was_direct == is_direct => checks.saturating_add(1),
+                _ => 1,
+            };
+            self.0.insert(node, (is_direct, checks));
+
+            let is_reported_direct = !indirect.contains(&node);
+            if checks >= EQUAL_CHECKS_MIN && is_direct != is_reported_direct {
+                changes.push(Note::Path {
+                    to: node,
+                    is_direct,
+                });
+            }
+        }
         changes
-            .map(|(node, (is_direct, _))| Note::Path {
-                to: *node,
-                is_direct: *is_direct,
-            })
-            .collect()
     }
 }
 
@@ -63,7 +59,9 @@ impl PathHistory {
 fn log_changes(logged: &mut BTreeMap<NodeId, PathKind>, paths: &BTreeMap<NodeId, PathKind>) {
     logged.retain(|node, _| paths.contains_key(node));
     for (node, path) in paths.iter().filter(|(_, path)| **path != PathKind::None) {
-        if let Some(before) = logged.insert(*node, *path).filter(|before| before != path) {
+        if let Some(before) = logged.insert(*node, *path)
+            && before != *path
+        {
             tracing::info!(
                 from = before.word(),
                 to = path.word(),
@@ -80,12 +78,11 @@ pub(super) async fn watch_paths(me: NodeId, raft: Raft, transport: Transport) {
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
         let traffic = transport.traffic();
-        let path = |endpoint: &EndpointId| traffic.peers.get(endpoint).map(|with| with.path);
+
         let (mut paths, indirect): (BTreeMap<NodeId, PathKind>, _) = raft.read(|state| {
-            let paths = state
-                .nodes
-                .iter()
-                .filter_map(|(node, known)| Some((*node, path(&known.endpoint)?)));
+            let paths = state.nodes.iter().filter_map(|(node, known)| {
+                Some((*node, traffic.peers.get(&known.endpoint)?.path))
+            });
             (paths.collect(), state.history.indirect_peers(me))
         });
         log_changes(&mut logged, &paths);

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use blixard_consensus::Raft;
-use blixard_core::{Node, NodeId};
+use blixard_core::NodeId;
 use blixard_transport::{Protocol, Transport};
 
 /// Interval at which the connections are asked for. The transport ends those that are unused for a minute.
@@ -39,11 +39,11 @@ pub(super) async fn keep_connections(me: NodeId, raft: Raft, transport: Transpor
         let peers: Vec<_> = raft.read(|state| {
             let partners = partners(me, &state.nodes.keys().copied().collect(), &voters);
             // The lower number keeps the connection. Without one both dial, because a firewall may stop one of them.
-            let is_dialled = |node: &&Node| node.id > me || !connected.contains_key(&node.endpoint);
+
             partners
                 .iter()
                 .filter_map(|node| state.nodes.get(node))
-                .filter(is_dialled)
+                .filter(|node| node.id > me || !connected.contains_key(&node.endpoint))
                 .map(|node| node.endpoint)
                 .collect()
         });

@@ -255,21 +255,21 @@ impl Services {
         tasks.keep("http", &http_state, |(listener, sources)| {
             http::run(listener, sources)
         });
-        tasks.keep("endpoint", self, |s| {
-            end_when_endpoint_fails(s.core.transport, s.signals.end)
+        tasks.keep("endpoint", self, |node| {
+            end_when_endpoint_fails(node.core.transport, node.signals.end)
         });
-        tasks.keep("contact", self, |s| {
-            keep_contact(s.core.raft, s.core.transport, s.signals.contact)
+        tasks.keep("contact", self, |node| {
+            keep_contact(node.core.raft, node.core.transport, node.signals.contact)
         });
-        tasks.keep("paths", self, |s| {
-            watch_paths(s.config.id, s.core.raft, s.core.transport)
+        tasks.keep("paths", self, |node| {
+            watch_paths(node.config.id, node.core.raft, node.core.transport)
         });
         if self.config.enable_port_mapping {
-            tasks.keep("port", self, |s| s.core.transport.keep_port_open());
+            tasks.keep("port", self, |node| node.core.transport.keep_port_open());
         }
         if self.config.logs.forward.is_some() {
-            tasks.keep("forward", self, |s| {
-                s.logs.forward(s.config.id, s.config.logs.clone())
+            tasks.keep("forward", self, |node| {
+                node.logs.forward(node.config.id, node.config.logs.clone())
             });
         }
         if let Some(unit) = &self.config.logs.unit {
@@ -279,85 +279,102 @@ impl Services {
                 |(logs, unit)| logs.follow_journal(unit),
             );
         }
-        tasks.keep("access", self, |s| {
+        tasks.keep("access", self, |node| {
             keep_access(
-                s.core.raft,
-                s.core.transport,
-                s.data,
-                s.signals.contact.subscribe(),
+                node.core.raft,
+                node.core.transport,
+                node.data,
+                node.signals.contact.subscribe(),
             )
         });
-        tasks.keep("relays", self, |s| {
-            let relays = s.config.relay.clone();
-            let contact = s.signals.contact.subscribe();
-            keep_relays(relays, s.core.raft, s.core.transport, s.data, contact)
+        tasks.keep("relays", self, |node| {
+            let relays = node.config.relay.clone();
+            let contact = node.signals.contact.subscribe();
+            keep_relays(
+                relays,
+                node.core.raft,
+                node.core.transport,
+                node.data,
+                contact,
+            )
         });
-        tasks.keep("documents", self, |s| s.core.documents.run());
-        tasks.keep("clocks", self, |s| s.server.compare_clocks());
-        tasks.keep("catalogs", self, |s| s.catalogs.run());
-        tasks.keep("shares", self, |s| s.shares.run());
-        tasks.keep("circle", self, |s| {
-            keep_document_peers(s.core.raft, s.core.documents, s.data, s.core.transport.id())
+        tasks.keep("documents", self, |node| node.core.documents.run());
+        tasks.keep("clocks", self, |node| node.server.compare_clocks());
+        tasks.keep("catalogs", self, |node| node.catalogs.run());
+        tasks.keep("shares", self, |node| node.shares.run());
+        tasks.keep("circle", self, |node| {
+            keep_document_peers(
+                node.core.raft,
+                node.core.documents,
+                node.data,
+                node.core.transport.id(),
+            )
         });
     }
 
     /// Starts the tasks of a member.
     pub(super) fn start_member_tasks(&self, tasks: &mut Tasks, me: &ThisNode) {
-        tasks.keep("watchdog_device", self, |s| s.availability.run_watchdog());
-        tasks.keep("lease", self, |s| s.availability.hold());
-        tasks.keep("fences", self, |s| lease::fence_nodes(s.core.raft));
-        tasks.keep("failover", self, |s| s.availability.move_vms());
-        tasks.keep("guards", self, |s| {
-            may_start(s.signals.begin.subscribe()).then(|()| s.availability.instruct_guards())
+        tasks.keep("watchdog_device", self, |node| {
+            node.availability.run_watchdog()
         });
-        tasks.keep("recovery", self, |s| {
-            end_for_recovery(s.core.raft, s.signals.end)
+        tasks.keep("lease", self, |node| node.availability.hold());
+        tasks.keep("fences", self, |node| lease::fence_nodes(node.core.raft));
+        tasks.keep("failover", self, |node| node.availability.move_vms());
+        tasks.keep("guards", self, |node| {
+            may_start(node.signals.begin.subscribe()).then(|()| node.availability.instruct_guards())
         });
-        tasks.keep("store", self, |s| {
-            end_when_documents_fail(s.core.documents, s.signals.end)
+        tasks.keep("recovery", self, |node| {
+            end_for_recovery(node.core.raft, node.signals.end)
         });
-        tasks.keep("upkeep", &(me.clone(), self.clone()), |(me, s)| {
-            let peers = s.config.peers.clone();
-            keep_membership(me, s.data, s.agent, s.driver, s.signals, peers)
+        tasks.keep("store", self, |node| {
+            end_when_documents_fail(node.core.documents, node.signals.end)
         });
-        tasks.keep("commit", self, |s| s.core.raft.keep_commit_mark());
-        tasks.keep("erasure", self, |s| s.core.raft.erase_removed_secrets());
-        tasks.keep("liveness", self, |s| s.server.track_liveness());
-        tasks.keep("leader", self, |s| leader::run(s.core.raft, s.core.metrics));
-        tasks.keep("handover", self, |s| {
-            leader::prefer_nearest_leader(s.core.raft)
+        tasks.keep("upkeep", &(me.clone(), self.clone()), |(me, node)| {
+            let peers = node.config.peers.clone();
+            keep_membership(me, node.data, node.agent, node.driver, node.signals, peers)
         });
-        tasks.keep("connections", self, |s| {
-            keep_connections(s.config.id, s.core.raft, s.core.transport)
+        tasks.keep("commit", self, |node| node.core.raft.keep_commit_mark());
+        tasks.keep("erasure", self, |node| {
+            node.core.raft.erase_removed_secrets()
         });
-        tasks.keep("network", self, |s| s.network.run());
-        tasks.keep("agent", self, |s| {
-            may_start(s.signals.begin.subscribe()).then(|()| s.agent.run())
+        tasks.keep("liveness", self, |node| node.server.track_liveness());
+        tasks.keep("leader", self, |node| {
+            leader::run(node.core.raft, node.core.metrics)
         });
-        tasks.keep("guests", self, |s| {
-            may_start(s.signals.begin.subscribe()).then(|()| s.agent.watch_guests())
+        tasks.keep("handover", self, |node| {
+            leader::prefer_nearest_leader(node.core.raft)
         });
-        tasks.keep("runner", self, |s| {
-            may_start(s.signals.begin.subscribe())
-                .then(|()| super::work::run(s.runner, s.storage, s.server))
+        tasks.keep("connections", self, |node| {
+            keep_connections(node.config.id, node.core.raft, node.core.transport)
         });
-        tasks.keep("trash", self, |s| {
-            may_start(s.signals.begin.subscribe()).then(|()| s.trash.run())
+        tasks.keep("network", self, |node| node.network.run());
+        tasks.keep("agent", self, |node| {
+            may_start(node.signals.begin.subscribe()).then(|()| node.agent.run())
         });
-        tasks.keep("strays", self, |s| {
-            may_start(s.signals.begin.subscribe()).then(|()| s.storage.discard_strays())
+        tasks.keep("guests", self, |node| {
+            may_start(node.signals.begin.subscribe()).then(|()| node.agent.watch_guests())
         });
-        tasks.keep("pools", self, |s| {
-            may_start(s.signals.begin.subscribe()).then(|()| s.storage.pools.run())
+        tasks.keep("runner", self, |node| {
+            may_start(node.signals.begin.subscribe())
+                .then(|()| super::work::run(node.runner, node.storage, node.server))
         });
-        tasks.keep("devices", self, |s| {
-            may_start(s.signals.begin.subscribe()).then(|()| s.agent.watch_devices())
+        tasks.keep("trash", self, |node| {
+            may_start(node.signals.begin.subscribe()).then(|()| node.trash.run())
         });
-        tasks.keep("hypervisor", self, |s| {
-            super::hypervisor::report(s.core.raft, s.config, s.probe)
+        tasks.keep("strays", self, |node| {
+            may_start(node.signals.begin.subscribe()).then(|()| node.storage.discard_strays())
         });
-        tasks.keep("host name", self, |s| {
-            super::host_name::report(s.core.raft.clone(), s.config.id)
+        tasks.keep("pools", self, |node| {
+            may_start(node.signals.begin.subscribe()).then(|()| node.storage.pools.run())
+        });
+        tasks.keep("devices", self, |node| {
+            may_start(node.signals.begin.subscribe()).then(|()| node.agent.watch_devices())
+        });
+        tasks.keep("hypervisor", self, |node| {
+            super::hypervisor::report(node.core.raft, node.config, node.probe)
+        });
+        tasks.keep("host name", self, |node| {
+            super::host_name::report(node.core.raft.clone(), node.config.id)
         });
         if let Some(dashboard) = &self.dashboard {
             let sign_on = sign_in::pages(&self.server, dashboard);
@@ -371,22 +388,23 @@ impl Services {
                 dashboard.run(api, sign_on, node)
             });
         }
-        tasks.keep("notify", self, |s| s.notifier.run());
-        tasks.keep("disk", self, |s| {
-            watch_disk(s.config.id, s.core.raft, s.data.path().to_owned())
+        tasks.keep("notify", self, |node| node.notifier.run());
+        tasks.keep("disk", self, |node| {
+            watch_disk(node.config.id, node.core.raft, node.data.path().to_owned())
         });
-        tasks.keep("consoles", self, |s| {
-            s.logs.follow_consoles(s.config.id, s.core.raft, s.driver)
+        tasks.keep("consoles", self, |node| {
+            node.logs
+                .follow_consoles(node.config.id, node.core.raft, node.driver)
         });
-        tasks.keep("history", self, |s| {
+        tasks.keep("history", self, |node| {
             let CoreServices {
                 raft, transport, ..
-            } = s.core;
-            s.history.record(Measured {
+            } = node.core;
+            node.history.record(Measured {
                 raft,
                 transport,
-                driver: s.driver,
-                vms: s.data.join(VMS_DIR),
+                driver: node.driver,
+                vms: node.data.join(VMS_DIR),
             })
         });
     }

@@ -80,7 +80,8 @@ pub(crate) fn of_device_client(error: LoginError) -> Fault {
 pub(crate) fn of_new_provider(error: LoginError) -> Fault {
     match error {
         LoginError::Unreachable(_) => of_login(error).with_hint(
-            "check that the nodes reach this URL; if they do not trust its certificate, add --ca-file",
+            "check that the nodes reach this URL; if they do not trust its certificate, add \
+             --ca-file",
         ),
         _ => of_login(error),
     }

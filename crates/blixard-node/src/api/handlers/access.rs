@@ -24,7 +24,7 @@ pub(crate) async fn list(
     });
     // A client of an earlier release would show a role in a project as one for the whole cluster.
     if access.is_unaware() {
-        clients.retain(|client| client.grants.iter().any(|it| it.project.is_none()));
+        clients.retain(|client| client.grants.iter().any(|grant| grant.project.is_none()));
     }
     clients.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     Ok(Json(clients))
@@ -60,8 +60,8 @@ pub(crate) async fn put_grant(
     server.read_barrier(Freshness::default()).await?;
     let raft = &server.inner.raft;
     // A known client keeps its name. A new one without a name is named after the first digits of its key.
-    let known = || raft.read(|state| state.name_of_client(key).map(str::to_owned));
-    let name = request.name.or_else(known).unwrap_or_else(|| key.short());
+    let known_name = raft.read(|state| state.name_of_client(key).map(str::to_owned));
+    let name = request.name.or(known_name).unwrap_or_else(|| key.short());
 
     let now = clock::now();
     let role = request.role;

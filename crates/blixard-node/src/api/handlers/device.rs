@@ -3,7 +3,7 @@
 use axum::extract::State;
 use blixard_api::{DeviceView, Fault, FoundDeviceView, HostDevicesView, PutDevice};
 use blixard_core::{Change, Device, DeviceChange, DeviceDefinition, DeviceName, NodeId, PciGroup};
-use blixard_hypervisor::passthrough::{FoundDevice, HostDevices};
+use blixard_hypervisor::passthrough::HostDevices;
 use blixard_runtime::tasks;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -20,28 +20,34 @@ pub(crate) async fn list(
     access: Access,
 ) -> Result<EncodedJson, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let look = move |state: &blixard_core::State, _| {
-        let is_allowed = |device: &&Device| {
-            let allows = |project: &str| {
-                let restricted = state.restricted_project(project);
-                restricted.is_none_or(|it| it.devices.contains(&device.definition.name))
-            };
-            access
-                .listed_projects()
-                .is_none_or(|all| all.iter().any(|it| allows(it.as_str())))
-        };
-        let view = |device: &Device| {
-            let vm = state.vm_with_device(device.definition.node, &device.definition.name);
-            DeviceView::new(
-                device,
-                access.listed_vms(vm.map(|vm| &vm.name).into_iter()).pop(),
-            )
-        };
-        Ok(Vec::from_iter(
-            state.devices.all().filter(is_allowed).map(view),
-        ))
+    let views = server.long_response(move |state, _| {
+        let mut views = Vec::new();
+        for device in state.devices.all() {
+            let DeviceDefinition { node, name, .. } = &device.definition;
+            if is_visible(state, &access, name) {
+                let user = state.vm_with_device(*node, name).map(|vm| &vm.name);
+                views.push(DeviceView::new(
+                    device,
+                    access.listed_vms(user.into_iter()).pop(),
+                ));
+            }
+        }
+        Ok(views)
+    });
+    views.await
+}
+
+/// Returns true if one of the listed projects may use the devices of this name.
+fn is_visible(state: &blixard_core::State, access: &Access, device: &DeviceName) -> bool {
+    let Some(projects) = access.listed_projects() else {
+        return true;
     };
-    server.long_response(look).await
+    projects
+        .iter()
+        .any(|project| match state.restricted_project(project.as_str()) {
+            Some(restricted) => restricted.devices.contains(device),
+            None => true,
+        })
 }
 
 /// Lists the devices of this host.
@@ -53,20 +59,18 @@ pub(crate) async fn find(State(server): State<Server>) -> Result<Json<HostDevice
         .inner
         .raft
         .read(|state| state.devices.of(me).cloned().collect());
-    let view = |device: FoundDevice| {
-        let name = named.iter().find(|it| device.is_part_of(it));
+    let mut views = Vec::new();
+    for device in found {
+        let record = named.iter().find(|record| device.is_part_of(record));
         let mut view = FoundDeviceView::new(device.ids, device.description);
-        view.name = name.map(|it| it.definition.name.clone());
+        view.name = record.map(|record| record.definition.name.clone());
         view.pci = device.pci;
         view.port = device.port;
         view.serial = device.serial;
         view.obstacle = device.obstacle;
-        view
-    };
-    Ok(Json(HostDevicesView::new(
-        me,
-        found.into_iter().map(view).collect(),
-    )))
+        views.push(view);
+    }
+    Ok(Json(HostDevicesView::new(me, views)))
 }
 
 /// Names a device of this host.
@@ -87,13 +91,12 @@ pub(crate) async fn put(
         port.check_can_match()?;
     }
 
-    let change = |device: &Device| Change::Device(DeviceChange::Define(Box::new(device.clone())));
     let mut device = Device::new(definition, PciGroup::new());
     let raft = &server.inner.raft;
-    raft.read(|state| state.check_level(&change(&device)))?;
+    raft.read(|state| state.check_level(&define(&device)))?;
     let others = raft.read(|state| {
-        let own = state.devices.of(me).map(|it| it.definition.clone());
-        Vec::from_iter(own.filter(|it| it.name != name))
+        let own = state.devices.of(me).map(|other| other.definition.clone());
+        Vec::from_iter(own.filter(|other| other.name != name))
     });
     let examine = move || {
         let host = HostDevices::default();
@@ -112,9 +115,13 @@ pub(crate) async fn put(
 
     raft.read(|state| state.check_device(&device))?;
     if !request.dry_run {
-        server.change(context, change(&device)).await?;
+        server.change(context, define(&device)).await?;
     }
     Ok(Json(DeviceView::new(&device, None)))
+}
+
+fn define(device: &Device) -> Change {
+    Change::Device(DeviceChange::Define(Box::new(device.clone())))
 }
 
 #[derive(Deserialize, JsonSchema)]

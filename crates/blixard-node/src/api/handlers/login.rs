@@ -31,12 +31,13 @@ pub(crate) async fn show(
     let mut view = RotationView::default();
     view.generation = current.map_or(0, |current| current.number);
     for (id, name, trusted) in guests {
-        let line = |login| login_authority::line(login, id);
-        let Some((trusted, current)) = trusted.zip(current) else {
+        let (Some(trusted), Some(current)) = (trusted, current) else {
             continue;
         };
-        let mut guest = UnfinishedLoginView::new(id, name, line(trusted), line(current));
-        guest.first = first.map(line);
+        let trusted_line = login_authority::line(trusted, id);
+        let current_line = login_authority::line(current, id);
+        let mut guest = UnfinishedLoginView::new(id, name, trusted_line, current_line);
+        guest.first = first.map(|first| login_authority::line(first, id));
         view.unfinished.push(guest);
         // Deriving the keys of thousands of VMs takes seconds.
         tokio::task::yield_now().await;

@@ -1,4 +1,4 @@
-//! Requests that move VMs, and cordon or drain nodes.
+//! Requests that migrate VMs, and cordon or drain nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,11 +26,11 @@ use crate::api::services::outage::Source;
 use crate::api::services::vm_lookup;
 use crate::api::state::Server;
 
-/// Pause of a live move between neighbours, and the round trips that it adds between distant nodes.
+/// Pause of a live migration between neighbours, and the round trips that it adds between distant nodes.
 const PAUSE_MS_MIN: u64 = 150;
 const PAUSE_ROUND_TRIPS: u64 = 5;
 const PROGRESS_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Wait between two moves of a rebalancing, in which the load of the last one settles.
+/// Wait between two migrations of a rebalancing, in which the load of the last one settles.
 const PACE_MS_DEFAULT: u64 = 5000;
 /// Longest wait for a node to report that it can run a router.
 const ROUTER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,12 +56,9 @@ pub(crate) async fn begin(
     let id = PointId(new_id(context)?);
     let raft = &server.inner.raft;
     if let Some(answer) = server.earlier_answer(context) {
-        return answer
-            .and_then(|_| {
-                raft.read(|state| earlier_plan(state, &vm, id))
-                    .ok_or_else(Fault::wrong_answer)
-            })
-            .map(Json);
+        answer?;
+        let plan = raft.read(|state| earlier_plan(state, &vm, id));
+        return plan.map(Json).ok_or_else(Fault::wrong_answer);
     }
 
     let open = server.group_status().await.reachable;
@@ -133,19 +130,16 @@ async fn target(
 ) -> Result<(NodeId, MigrationMode), Obstacle> {
     let raft = &server.inner.raft;
     let deadline = Instant::now() + ROUTER_TIMEOUT;
-    let lacks_router = |state: &blixard_core::State| {
-        let mut targets = open
-            .iter()
-            .filter(|node| request.to.is_none_or(|to| to == **node));
-        state.definition(vm).card().needs_router()
-            && targets.any(|node| !state.lans.is_offered(*node, &Network::Private))
-    };
+    let mut targets = open.clone();
+    if let Some(chosen) = request.to {
+        targets.retain(|node| *node == chosen);
+    }
     let mut applied = raft.watch();
     loop {
         let (planned, lacks_router) = raft.read(|state| {
             (
                 state.plan_move(vm, request.to, request.is_cold, open, hardware),
-                lacks_router(state),
+                awaits_router(state, vm, &targets),
             )
         });
         if planned.is_ok() || !lacks_router || Instant::now() >= deadline {
@@ -156,50 +150,57 @@ async fn target(
     }
 }
 
-/// Describes the move that the first try of a request has begun.
+/// Returns true if a VM needs a router, and one of these nodes has not reported that it can run one.
+fn awaits_router(state: &blixard_core::State, vm: &Vm, nodes: &BTreeSet<NodeId>) -> bool {
+    state.definition(vm).card().needs_router()
+        && nodes
+            .iter()
+            .any(|node| !state.lans.is_offered(*node, &Network::Private))
+}
+
+/// Describes the migration that the first try of a request has begun.
 fn earlier_plan(state: &blixard_core::State, vm: &Vm, id: PointId) -> Option<MigrationPlan> {
-    let ended = state
-        .moves
-        .ended
-        .get(&vm.id)
-        .filter(|ended| ended.id == id)
-        .map(|it| (it.from, it.to, it.pause_ms.is_some()));
-    let (from, to, is_live) = state
-        .migration(vm.id, id)
-        .map(|it| (it.from.node, it.to, it.is_live))
-        .or(ended)?;
-    let cold = if vm.should_run() {
+    let (from, to, is_live) = match (state.migration(vm.id, id), state.moves.ended.get(&vm.id)) {
+        (Some(active), _) => (active.from.node, active.to, active.is_live),
+        (None, Some(ended)) if ended.id == id => (ended.from, ended.to, ended.pause_ms.is_some()),
+        (None, _) => return None,
+    };
+    let mode = if is_live {
+        MigrationMode::Live
+    } else if vm.should_run() {
         MigrationMode::Cold
     } else {
         MigrationMode::Stopped
     };
-    let mut plan = MigrationPlan::new(from, to, if is_live { MigrationMode::Live } else { cold });
+
+    let mut plan = MigrationPlan::new(from, to, mode);
     plan.id = Some(id);
     Some(plan)
 }
 
+/// Describes the effects of a migration on the network of its guest.
 fn notes(definition: &VmDefinition, plan: &MigrationPlan) -> Vec<String> {
+    let mut notes = Vec::new();
+    if plan.mode == MigrationMode::Live {
+        let connections = if definition.card().is_private() {
+            "its connections to the outside, and to ports of its own host, end, and the others \
+             continue"
+        } else {
+            "its connections in the user-mode network end"
+        };
+        notes.push(connections.to_owned());
+    }
+
     let ports: Vec<String> = definition.ports().map(ToString::to_string).collect();
-    let ports = (!ports.is_empty()).then(|| {
-        format!(
+    if !ports.is_empty() {
+        notes.push(format!(
             "the ports {} move from the host of node {} to that of node {}",
             ports.join(", "),
             plan.from,
             plan.to
-        )
-    });
-    let connections = match plan.mode {
-        MigrationMode::Live if definition.card().is_private() => Some(
-            "its connections to the outside, and to ports of its own host, end, and the others continue",
-        ),
-        MigrationMode::Live => Some("its connections in the user-mode network end"),
-        _ => None,
-    };
-    connections
-        .map(str::to_owned)
-        .into_iter()
-        .chain(ports)
-        .collect()
+        ));
+    }
+    notes
 }
 
 pub(crate) async fn show(
@@ -225,7 +226,7 @@ pub(crate) async fn show(
     Ok(Json(view))
 }
 
-/// Asks the new node of a move for its progress.
+/// Asks the new node of a migration for its progress.
 pub(crate) async fn progress(server: &Server, vm: VmId, to: NodeId) -> Option<MigrationProgress> {
     let answer = server
         .inner
@@ -272,15 +273,12 @@ pub(crate) async fn cancel(
 
 /// Answers from this node's state, so that the status of a cluster without a leader has it too.
 pub(crate) async fn cordons(State(server): State<Server>) -> Json<Vec<CordonView>> {
-    let view = |(node, cordon): (&NodeId, &blixard_core::Cordon)| {
-        CordonView::new(*node, cordon.drain.is_some())
-    };
-    Json(
-        server
-            .inner
-            .raft
-            .read(|state| state.moves.cordons.iter().map(view).collect()),
-    )
+    Json(server.inner.raft.read(|state| {
+        let cordons = state.moves.cordons.iter();
+        cordons
+            .map(|(node, cordon)| CordonView::new(*node, cordon.drain.is_some()))
+            .collect()
+    }))
 }
 
 pub(crate) async fn cordon(

@@ -7,7 +7,8 @@ use blixard_api::{
     SubnetView,
 };
 use blixard_core::{
-    Change, LanDefinition, LanName, Network, NodeId, ProjectName, Reachability, VmName,
+    Change, ConnectedClient, EndpointId, LanDefinition, LanName, Network, NodeId, Reachability,
+    Subnet, VmName,
 };
 use blixard_router::control::StartError;
 use schemars::JsonSchema;
@@ -68,12 +69,10 @@ pub(crate) async fn router(
         .await
         .map_err(|error| Fault::new(FaultKind::Internal, error))?
     {
-        view.unusable_lans.extend(
-            status
-                .usable
-                .err()
-                .map(|problem| (status.lan.name, problem.to_string())),
-        );
+        if let Err(problem) = status.usable {
+            view.unusable_lans
+                .insert(status.lan.name, problem.to_string());
+        }
     }
     Ok(Json(view))
 }
@@ -101,11 +100,14 @@ fn lan_view(state: &blixard_core::State, lan: &LanDefinition, access: &Access) -
 }
 
 fn may_use_lan(state: &blixard_core::State, access: &Access, lan: &LanName) -> bool {
-    let is_allowed = |project: &ProjectName| {
-        let project = state.restricted_project(project.as_str());
-        project.is_none_or(|it| it.lans.contains(lan))
-    };
-    access.is_cluster_wide() || access.rights().projects().any(is_allowed)
+    if access.is_cluster_wide() {
+        return true;
+    }
+    let mut projects = access.rights().projects();
+    projects.any(|project| match state.restricted_project(project.as_str()) {
+        Some(restricted) => restricted.lans.contains(lan),
+        None => true,
+    })
 }
 
 pub(crate) async fn list_lans(
@@ -200,21 +202,13 @@ pub(crate) async fn join(
     ): Body<JoinNetwork>,
 ) -> Result<Json<JoinedNetworkView>, Fault> {
     let node = server.inner.me;
-    let raft = &server.inner.raft;
-    let place = || {
-        raft.read(|state| {
-            state
-                .network
-                .clients()
-                .get(&context.caller.0)
-                .copied()
-                .zip(state.network.subnet())
-        })
-    };
+    let client = context.caller.0;
     // A session that stays on its node continues without a quorum.
-    if place().is_none_or(|(place, _)| (place.node, place.session) != (node, session)) {
+    let is_here = place_of(&server, client)
+        .is_some_and(|(place, _)| place.node == node && place.session == session);
+    if !is_here {
         server.read_barrier(Freshness::default()).await?;
-        if resume && place().is_some_and(|(place, _)| place.session != session) {
+        if resume && place_of(&server, client).is_some_and(|(place, _)| place.session != session) {
             return Err(NetworkFault::SessionReplaced.into());
         }
         server
@@ -224,12 +218,20 @@ pub(crate) async fn join(
             )
             .await?;
     }
-    let (place, subnet) = place().ok_or_else(Fault::wrong_answer)?;
+    let (place, subnet) = place_of(&server, client).ok_or_else(Fault::wrong_answer)?;
     Ok(Json(JoinedNetworkView::new(
         place.address,
         subnet.gateway(),
         node,
     )))
+}
+
+/// Returns the record of a client in the private network, with the subnet of its address.
+fn place_of(server: &Server, client: EndpointId) -> Option<(ConnectedClient, Subnet)> {
+    server.inner.raft.read(|state| {
+        let place = *state.network.clients().get(&client)?;
+        Some((place, state.network.subnet()?))
+    })
 }
 
 #[derive(Deserialize, JsonSchema)]

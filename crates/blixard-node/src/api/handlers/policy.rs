@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use blixard_api::{Fault, PolicyView, PutPolicy};
-use blixard_core::{Change, Policy, PolicyChange, PolicyName, Rejection, Vm};
+use blixard_core::{Change, Policy, PolicyChange, PolicyName, Rejection};
 
 use crate::api::faults::PolicyFault;
 use crate::api::messages::access::Access;
@@ -12,9 +12,10 @@ use crate::api::messages::response::{EncodedJson, Json};
 use crate::api::state::Server;
 
 fn view(state: &blixard_core::State, policy: &Policy) -> PolicyView {
-    let is_selected = |vm: &&Vm| !vm.desired.deleting && policy.selects(&state.definition(vm));
-    let vms = state.vms_of_project(policy.name.project(), None);
-    PolicyView::new(policy.clone(), vms.filter(is_selected).count())
+    let selected = state
+        .vms_of_project(policy.name.project(), None)
+        .filter(|vm| !vm.desired.deleting && policy.selects(&state.definition(vm)));
+    PolicyView::new(policy.clone(), selected.count())
 }
 
 pub(crate) async fn list(
@@ -22,14 +23,14 @@ pub(crate) async fn list(
     access: Access,
 ) -> Result<EncodedJson, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let look = move |state: &blixard_core::State, _| {
+    let views = server.long_response(move |state, _| {
         let listed = state.policies.all();
         let listed = listed.filter(|policy| access.lists(policy.name.project()));
         let mut views = Vec::from_iter(listed.map(|policy| view(state, policy)));
         views.sort_by(|a, b| a.definition.name.cmp(&b.definition.name));
         Ok(views)
-    };
-    server.long_response(look).await
+    });
+    views.await
 }
 
 pub(crate) async fn show(
@@ -37,8 +38,10 @@ pub(crate) async fn show(
     Path(name): Path<PolicyName>,
 ) -> Result<Json<PolicyView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let found = |state: &blixard_core::State| Some(view(state, state.policies.named(&name)?));
-    let found = server.inner.raft.read(found);
+    let found = server
+        .inner
+        .raft
+        .read(|state| Some(view(state, state.policies.named(&name)?)));
     Ok(Json(found.ok_or(Rejection::UnknownPolicy(name))?))
 }
 
@@ -55,8 +58,9 @@ pub(crate) async fn put(
             in_definition: policy.name,
         }));
     }
-    let invalid = |error| Fault::invalid_field("definition", error);
-    policy.check_zones().map_err(invalid)?;
+    policy
+        .check_zones()
+        .map_err(|error| Fault::invalid_field("definition", error))?;
 
     let written = Box::new(policy.clone());
     let change = match (request.only_new, request.revision) {

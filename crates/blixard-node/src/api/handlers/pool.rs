@@ -23,16 +23,17 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) async fn list(State(server): State<Server>) -> Result<EncodedJson, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let look = |state: &blixard_core::State, _| {
+    let views = server.long_response(|state, _| {
         let mut views = Vec::new();
         for node in state.nodes.values().filter(|node| !node.is_witness()) {
             views.extend(PoolView::of(state, node.id, &PoolName::default()));
-            let named = state.pools.of(node.id);
-            views.extend(named.filter_map(|it| PoolView::of(state, node.id, &it.definition.name)));
+            for pool in state.pools.of(node.id) {
+                views.extend(PoolView::of(state, node.id, &pool.definition.name));
+            }
         }
         Ok(views)
-    };
-    server.long_response(look).await
+    });
+    views.await
 }
 
 /// Adds a pool to this node.
@@ -45,15 +46,15 @@ pub(crate) async fn put(
     let me = server.inner.me;
     let definition = PoolDefinition::new(name.clone(), me, &request.path);
     let mut pool = Pool::new(PoolId(new_id(context)?), definition);
-    let change = |pool: &Pool| Change::Pool(PoolChange::Add(Box::new(pool.clone())));
+
     let raft = &server.inner.raft;
-    raft.read(|state| state.check_level(&change(&pool)))?;
+    raft.read(|state| state.check_level(&addition(&pool)))?;
     if !request.dry_run {
         leave_old_mount_point(&server, &pool.definition).await?;
     }
     let known =
         raft.read(|state| Ok::<_, Rejection>(state.check_pool(&pool.definition)?.cloned()))?;
-    let view = || raft.read(|state| PoolView::of(state, me, &name));
+
     if request.dry_run {
         if known.is_none() {
             let folder = PathBuf::from(pool.folder());
@@ -61,7 +62,7 @@ pub(crate) async fn put(
             let check = move || pools::check_new_pool(&folder, &data_dir);
             in_folder(&server, &pool.definition, check).await?;
         }
-        return Ok(Json(view()));
+        return Ok(Json(raft.read(|state| PoolView::of(state, me, &name))));
     }
 
     // The folder of an existing pool is not created again, because its file system may only be unmounted.
@@ -73,27 +74,49 @@ pub(crate) async fn put(
         let space = create_folder(&server, &pool).await?;
         pool.status.size_mib = space.total_bytes >> 20;
         pool.status.free_mib = space.free_bytes >> 20;
-        server.change(context, change(&pool)).await?;
+        server.change(context, addition(&pool)).await?;
     }
 
-    let mut view = view();
-    if let Some(view) = view.as_mut().filter(|view| view.problem.is_none()) {
-        let worker = server.inner.storage.pools.clone();
-        let folder = PathBuf::from(pool.folder());
-        let adopt = move || worker.adopt(&folder, request.adopt);
-        let found = in_folder(&server, &pool.definition, adopt).await?;
-        view.found = (found != FoundDisks::default()).then_some(found);
-
-        let folder = PathBuf::from(pool.folder());
-        let is_on_root = move || pools::is_on_root_file_system(&folder);
-        if in_folder(&server, &pool.definition, is_on_root).await? {
-            view.warning = Some(format!(
-                "{} is on the root file system; if a disk or dataset belongs there, remove the pool, mount that, and add the pool again",
-                pool.definition.path
-            ));
-        }
+    let mut view = raft.read(|state| PoolView::of(state, me, &name));
+    if let Some(view) = &mut view
+        && view.problem.is_none()
+    {
+        examine_folder(&server, &pool, request.adopt, view).await?;
     }
     Ok(Json(view))
+}
+
+fn addition(pool: &Pool) -> Change {
+    Change::Pool(PoolChange::Add(Box::new(pool.clone())))
+}
+
+/// Adds to the view of a usable pool the disks that its folder has already, and a warning about its file system.
+async fn examine_folder(
+    server: &Server,
+    pool: &Pool,
+    adopts: bool,
+    view: &mut PoolView,
+) -> Result<(), Fault> {
+    let worker = server.inner.storage.pools.clone();
+    let folder = PathBuf::from(pool.folder());
+    let found = in_folder(server, &pool.definition, move || {
+        worker.adopt(&folder, adopts)
+    })
+    .await?;
+    if found != FoundDisks::default() {
+        view.found = Some(found);
+    }
+
+    let folder = PathBuf::from(pool.folder());
+    let is_on_root = move || pools::is_on_root_file_system(&folder);
+    if in_folder(server, &pool.definition, is_on_root).await? {
+        view.warning = Some(format!(
+            "{} is on the root file system; if a disk or dataset belongs there, remove the pool, \
+             mount that, and add the pool again",
+            pool.definition.path
+        ));
+    }
+    Ok(())
 }
 
 /// Removes the record of a failed pool whose folder is now at the path of a request. The request then adds it anew.

@@ -27,10 +27,14 @@ pub(crate) async fn list(
 ) -> Result<EncodedJson, Fault> {
     // The dashboard needs the projects also during an outage.
     server.read_or_fall_back().await?;
-    let look = move |state: &blixard_core::State, _| {
+    let views = server.long_response(move |state, _| {
         let uses = state.project_uses();
         let default = ProjectName::default();
-        let others = state.teams.projects.keys().filter(|it| !it.is_default());
+        let others = state
+            .teams
+            .projects
+            .keys()
+            .filter(|name| !name.is_default());
         let mut views = Vec::new();
         for name in [&default].into_iter().chain(others) {
             if access.may_use(name.as_str()) {
@@ -39,8 +43,8 @@ pub(crate) async fn list(
             }
         }
         Ok(views)
-    };
-    server.long_response(look).await
+    });
+    views.await
 }
 
 pub(crate) async fn show(
@@ -70,9 +74,10 @@ pub(crate) async fn put(
             in_definition: project.name,
         }));
     }
-    let change = Change::Team(match request.only_new {
-        true => TeamChange::CreateProject(project.clone()),
-        false => TeamChange::DefineProject(project.clone()),
+    let change = Change::Team(if request.only_new {
+        TeamChange::CreateProject(project.clone())
+    } else {
+        TeamChange::DefineProject(project.clone())
     });
 
     let raft = &server.inner.raft;

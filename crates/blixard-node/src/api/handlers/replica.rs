@@ -29,13 +29,8 @@ pub(crate) async fn of_vm(
     State(server): State<Server>,
     Path(name): Path<VmName>,
 ) -> Result<Json<Vec<ReplicaView>>, Fault> {
-    Ok(Json(
-        replicas(
-            &server,
-            DiskId::of_vm(vm_lookup::find(&server, &name).await?.1.id),
-        )
-        .await,
-    ))
+    let (_, vm) = vm_lookup::find(&server, &name).await?;
+    Ok(Json(replicas(&server, DiskId::of_vm(vm.id)).await))
 }
 
 pub(crate) async fn of_volume(
@@ -44,13 +39,8 @@ pub(crate) async fn of_volume(
 ) -> Result<Json<Vec<ReplicaView>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let volume = volume::find(&server, &name)?.id;
-    Ok(Json(
-        replicas(
-            &server,
-            server.inner.raft.read(|state| state.group_id_of(volume)),
-        )
-        .await,
-    ))
+    let group = server.inner.raft.read(|state| state.group_id_of(volume));
+    Ok(Json(replicas(&server, group).await))
 }
 
 /// Asks the node of a group, which also knows what its replicas lack. Without an answer, it uses those of the replicas.
@@ -64,23 +54,20 @@ pub(crate) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
             group,
         ))
     });
-    let Some((own, replicas, version, group)) =
-        found.filter(|(_, replicas, ..)| !replicas.is_empty())
-    else {
+    let Some((own, replicas, version, group)) = found else {
         return Vec::new();
     };
-    let status_at = |node| {
-        server
-            .inner
-            .storage
-            .queries
-            .status_at(node, id, STATUS_TIMEOUT)
-    };
+    if replicas.is_empty() {
+        return Vec::new();
+    }
+    let queries = &server.inner.storage.queries;
 
     let from_replicas = join_all(replicas.into_iter().map(async |(node, state)| {
         let mut view = ReplicaView::new(node, state);
-        let status = status_at(node).await;
-        let snapshots = status.as_ref().and_then(|it| it.snapshots.as_deref());
+        let status = queries.status_at(node, id, STATUS_TIMEOUT).await;
+        let snapshots = status
+            .as_ref()
+            .and_then(|status| status.snapshots.as_deref());
         let lacked = server
             .inner
             .raft
@@ -97,8 +84,15 @@ pub(crate) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
         }
         view
     }));
-    let from_own =
-        async { Some(status_at(own?).await?.replicas).filter(|views| !views.is_empty()) };
+    let from_own = async {
+        let status = queries.status_at(own?, id, STATUS_TIMEOUT).await?;
+        if status.replicas.is_empty() {
+            return None;
+        }
+        Some(status.replicas)
+    };
+
+    // All nodes are asked at once, so that a lost node costs only one timeout. The group's own node is preferred.
     let from_own = std::pin::pin!(from_own);
     let from_replicas = std::pin::pin!(from_replicas);
     match futures::future::select(from_own, from_replicas).await {
@@ -151,7 +145,8 @@ async fn fail_over(
     request: &FailOver,
 ) -> Result<FailoverView, Fault> {
     if let Some(answer) = server.earlier_answer(context) {
-        return answer.and_then(|_| last_failover(server, group).ok_or_else(Fault::wrong_answer));
+        answer?;
+        return last_failover(server, group).ok_or_else(Fault::wrong_answer);
     }
     let view = choose(server, group, request.to).await?;
     if request.is_confirmed {
@@ -213,7 +208,11 @@ async fn choose(
         Some(node) => vec![node],
         None => raft.read(|state| state.replicas_of(group).into_keys().collect()),
     };
-    let own_node = Vec::from_iter(group.node.filter(|_| !nodes.is_empty()));
+    // Without a replica there is no failover, whatever the group's own node answers.
+    let own_node = match group.node {
+        Some(node) if !nodes.is_empty() => vec![node],
+        _ => Vec::new(),
+    };
     let (own, answers) = tokio::join!(
         ask_for_points(server, group, own_node),
         ask_for_points(server, group, nodes)
@@ -232,7 +231,7 @@ async fn choose(
         let protection = group
             .vm()
             .and_then(|vm| state.availability.protections.get(&vm));
-        protection.is_some_and(|it| it.is_enforced)
+        protection.is_some_and(|protection| protection.is_enforced)
             && group.node.is_some_and(|node| state.is_fenced(node))
     });
     Ok(view)

@@ -117,7 +117,8 @@ pub(crate) async fn begin_restore(
 ) -> Result<JobView, Fault> {
     let vm = look_up(server, &request.vm, Source::AsRequested)?;
     let raft = &server.inner.raft;
-    let point = raft.read(|state| snapshot_of(state, &vm, &request.snapshot).map(|it| it.id))?;
+    let point =
+        raft.read(|state| snapshot_of(state, &vm, &request.snapshot).map(|point| point.id))?;
     let source = RestoreSource::Snapshot(vm.id, point);
     let restored = server.restore(context, id, vm.id, source, request.restart);
     restored.await
@@ -138,8 +139,12 @@ pub(crate) async fn clone(
     name.check_same_project(&new_name)?;
     let (definition, origin) = server.inner.raft.read(|state| {
         let origin = match &request.snapshot {
-            Some(name) => snapshot_of(state, &vm, name)
-                .map(|it| (RestoreSource::Snapshot(vm.id, it.id), it.volumes.clone())),
+            Some(name) => snapshot_of(state, &vm, name).map(|point| {
+                (
+                    RestoreSource::Snapshot(vm.id, point.id),
+                    point.volumes.clone(),
+                )
+            }),
             None => Ok((RestoreSource::Vm(vm.id), volumes_of(state, vm.id))),
         };
         (state.definition(&vm).cloned_as(new_name), origin)
@@ -162,7 +167,7 @@ pub(crate) async fn clone(
 fn volumes_of(state: &blixard_core::State, vm: VmId) -> Vec<PointVolume> {
     state
         .ready_volumes(vm)
-        .map(|(_, it)| PointVolume::new(it.serial.clone(), it.definition.size))
+        .map(|(_, volume)| PointVolume::new(volume.serial.clone(), volume.definition.size))
         .collect()
 }
 

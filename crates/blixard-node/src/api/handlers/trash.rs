@@ -42,16 +42,23 @@ pub(crate) async fn list(
 
 /// Returns the entries that a caller sees. With a name or an id, it may be one of any of the caller's projects.
 pub(super) async fn gather_for(server: &Server, access: &Access, named: Option<&str>) -> TrashView {
-    let is_visible = |disk: &TrashedDisk| match disk.name.as_deref().map(ProjectName::of_name) {
-        Some(project) if named.is_some() => access.may_use(project),
+    let mut view = gather(server).await;
+    view.entries.retain(|entry| {
+        entry
+            .disks
+            .iter()
+            .all(|disk| is_visible(access, disk, named.is_some()))
+    });
+    view
+}
+
+fn is_visible(access: &Access, disk: &TrashedDisk, is_named: bool) -> bool {
+    match disk.name.as_deref().map(ProjectName::of_name) {
+        Some(project) if is_named => access.may_use(project),
         Some(project) => access.lists(project),
         // A disk without a record may be of any project.
-        None => access.is_cluster_wide() && (named.is_some() || access.home().is_default()),
-    };
-    let mut view = gather(server).await;
-    view.entries
-        .retain(|entry| entry.disks.iter().all(is_visible));
-    view
+        None => access.is_cluster_wide() && (is_named || access.home().is_default()),
+    }
 }
 
 /// Adds the caller's project to the name of a VM or volume. An id stays as it is.
@@ -88,9 +95,10 @@ fn meant<'a>(entry: &'a TrashEntry, text: &str) -> Option<&'a TrashedDisk> {
     if entry.id.to_string() == text {
         return entry.disks.first();
     }
-    let is_meant =
-        |disk: &&TrashedDisk| disk.name.as_deref() == Some(text) || disk.id.to_string() == text;
-    entry.disks.iter().find(is_meant)
+    entry
+        .disks
+        .iter()
+        .find(|disk| disk.name.as_deref() == Some(text) || disk.id.to_string() == text)
 }
 
 fn no_entry(text: &str, view: &TrashView) -> Fault {
@@ -220,21 +228,40 @@ pub(crate) async fn restore(
         return earlier.map(Json).ok_or_else(Fault::wrong_answer);
     }
     // A user may undo a deletion before its node has moved the files.
-    wait_while(&server, |state| {
-        let by_id = request.entry.parse().ok().and_then(|id| state.vms.get(&id));
-        let by_name = || state.vm_named(&request.entry.parse().ok()?);
-        let is_retired = |disk| {
-            let replicas = state.storage.replicas.get(&disk);
-            replicas.is_some_and(|it| it.values().any(|it| *it == Replica::Retired))
-        };
-        by_id.or_else(by_name).is_some_and(|vm| vm.desired.deleting)
-            || request.entry.parse().is_ok_and(is_retired)
-    })
-    .await;
+    wait_while(&server, |state| is_on_way_to_trash(state, &request.entry)).await;
     let view = gather_for(&server, &access, Some(&request.entry)).await;
     restore_from(&server, context, &view, &request)
         .await
         .map(Json)
+}
+
+/// Returns true if a name or id means a VM that is being deleted, or a disk with a retired replica.
+fn is_on_way_to_trash(state: &blixard_core::State, text: &str) -> bool {
+    let vm = if let Ok(id) = text.parse()
+        && let Some(vm) = state.vms.get(&id)
+    {
+        Some(vm)
+    } else {
+        text.parse().ok().and_then(|name| state.vm_named(&name))
+    };
+    if vm.is_some_and(|vm| vm.desired.deleting) {
+        return true;
+    }
+
+    let Ok(disk) = text.parse::<DiskId>() else {
+        return false;
+    };
+    let Some(replicas) = state.storage.replicas.get(&disk) else {
+        return false;
+    };
+    replicas
+        .values()
+        .any(|replica| *replica == Replica::Retired)
+}
+
+/// Returns true if the cluster still has the VM or volume of a disk.
+fn exists(server: &Server, disk: DiskId) -> bool {
+    server.inner.raft.read(|state| state.original_of(disk)) != Original::Deleted
 }
 
 /// Restores the entry among these that a request means.
@@ -245,9 +272,9 @@ pub(super) async fn restore_from(
     request: &RestoreFromTrash,
 ) -> Result<RestoredView, Fault> {
     let raft = &server.inner.raft;
-    let exists = |disk| raft.read(|state| state.original_of(disk)) != Original::Deleted;
-    let (entry, disk) =
-        choose(view, &request.entry, exists).ok_or_else(|| no_entry(&request.entry, view))?;
+
+    let (entry, disk) = choose(view, &request.entry, |disk| exists(server, disk))
+        .ok_or_else(|| no_entry(&request.entry, view))?;
 
     let items = server
         .inner
@@ -269,11 +296,11 @@ pub(super) async fn restore_from(
     );
     let mut silent_node = None;
     let mut notes = Vec::new();
-    if exists(disk) && request.name.is_none() {
+    if exists(server, disk) && request.name.is_none() {
         restoration.volumes = items
             .iter()
-            .map(|it| it.disk)
-            .filter(|it| *it != disk)
+            .map(|item| item.disk)
+            .filter(|other| *other != disk)
             .collect();
         restoration.from = raft.read(|state| state.node_of_disk(disk));
         silent_node = check_present_node(server, &restoration).await?;
@@ -289,7 +316,7 @@ pub(super) async fn restore_from(
             entry: entry.id,
             disk,
         })?;
-        if exists(disk) {
+        if exists(server, disk) {
             raft.read(|state| make_copy(state, &mut owner, entry))?;
             restoration.disk = DiskId::of_vm(definition_command::random_id()?);
         } else if raft.read(|state| state.node_of_disk(disk)).is_some() {
@@ -315,7 +342,7 @@ pub(super) async fn restore_from(
         .clone()
         .or_else(|| raft.read(|state| state.owner_of(disk)));
     let mut answer = RestoredView::new(
-        TrashedDisk::new(disk, owner.map(|it| it.name()).as_ref()),
+        TrashedDisk::new(disk, owner.map(|owner| owner.name()).as_ref()),
         entry.node,
         item.content_at,
     );
@@ -472,7 +499,7 @@ fn adapt(
     definition.volumes.retain(|name| {
         state
             .volume_named(name)
-            .is_ok_and(|(_, it)| it.vm.is_none())
+            .is_ok_and(|(_, volume)| volume.vm.is_none())
     });
     for drive in &mut definition.hardware.cds {
         drive

@@ -31,8 +31,8 @@ pub(crate) async fn list(
             .storage
             .volumes
             .iter()
-            .filter(|(_, it)| access.lists(it.definition.name.project()))
-            .map(|(id, it)| volume_view(state, (*id, it)))
+            .filter(|(_, volume)| access.lists(volume.definition.name.project()))
+            .map(|(id, volume)| volume_view(state, (*id, volume)))
             .collect()
     });
     views.sort_by(|a, b| a.name.cmp(&b.name));
@@ -62,7 +62,8 @@ pub(crate) async fn put(
 ) -> Result<Json<VolumeView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     if let Some(answer) = server.earlier_answer(context) {
-        return answer.and_then(|_| find(&server, &name)).map(Json);
+        answer?;
+        return find(&server, &name).map(Json);
     }
 
     let present = find(&server, &name);
@@ -89,11 +90,10 @@ pub(crate) async fn put(
         id,
         definition: definition.clone(),
     };
-    if request.dry_run
-        || present
-            .as_ref()
-            .is_ok_and(|view| view.id == id && view.definition() == definition)
-    {
+    let is_unchanged = present
+        .as_ref()
+        .is_ok_and(|view| view.id == id && view.definition() == definition);
+    if request.dry_run || is_unchanged {
         server.inner.raft.read(|state| {
             state
                 .check_level(&change)
@@ -115,15 +115,12 @@ pub(crate) async fn delete(
     Path(name): Path<VolumeName>,
 ) -> Result<Json<()>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    match server.earlier_answer(context) {
-        Some(answer) => answer,
-        None => {
-            server
-                .change(context, Change::DeleteVolume(find(&server, &name)?.id))
-                .await
-        }
+    if let Some(answer) = server.earlier_answer(context) {
+        return answer.map(|_| Json(()));
     }
-    .map(|_| Json(()))
+    let id = find(&server, &name)?.id;
+    server.change(context, Change::DeleteVolume(id)).await?;
+    Ok(Json(()))
 }
 
 #[derive(schemars::JsonSchema, serde::Deserialize)]

@@ -1,4 +1,4 @@
-//! What the caller of a request may see: its roles, and the project that the request has chosen.
+//! Rights of a request: the roles of its caller, and the project that the request has chosen.
 
 use crate::api::faults::{AccessFault, VmFault};
 use axum::extract::FromRequestParts;
@@ -37,7 +37,7 @@ impl Access {
     ) -> Result<Self, Fault> {
         let text = headers
             .get(PROJECT_HEADER)
-            .map(|it| String::from_utf8_lossy(it.as_bytes()));
+            .map(|header| String::from_utf8_lossy(header.as_bytes()));
         let choice = match text.as_deref() {
             None => Choice::Unaware,
             Some(ALL_PROJECTS) => Choice::All,
@@ -114,7 +114,7 @@ impl Access {
     /// Returns true if the caller sees an image: a shared one, or one of a listed project.
     pub(crate) fn sees_image(&self, state: &State, image: ImageId) -> bool {
         let owners = state.teams.image_projects.get(&image);
-        owners.is_none_or(|owners| owners.iter().any(|it| self.lists(it.as_str())))
+        owners.is_none_or(|owners| owners.iter().any(|owner| self.lists(owner.as_str())))
     }
 
     /// Checks that the caller has the role of the route in a project. The fault tells nothing about its objects.
@@ -134,7 +134,7 @@ impl Access {
         Err(fault.into())
     }
 
-    /// Checks the role for an object that a request names. One of a project without any role is `missing`.
+    /// Checks the role for an object that a request names. In a project without any role, the object is `missing`.
     pub(crate) fn check_named(
         &self,
         project: &str,
@@ -167,7 +167,6 @@ impl Access {
 
     /// Returns the image that the caller sees under a name.
     pub(crate) fn image<'a>(&self, state: &'a State, name: &ImageName) -> Option<&'a Image> {
-        let is_seen = |image: &&Image| self.sees_image(state, image.id);
         // The list of such a caller has the names of the catalog.
         if self.choice == Choice::All
             && self.is_cluster_wide()
@@ -175,10 +174,13 @@ impl Access {
         {
             return Some(listed);
         }
-        let at_home = state.image_in(self.home.as_str(), name).filter(is_seen);
-        at_home.or_else(|| {
-            let mut seen = state.images.values().filter(is_seen);
-            seen.find(|image| self.name_of_image(state, image) == name)
+        if let Some(at_home) = state.image_in(self.home.as_str(), name)
+            && self.sees_image(state, at_home.id)
+        {
+            return Some(at_home);
+        }
+        state.images.values().find(|image| {
+            self.sees_image(state, image.id) && self.name_of_image(state, image) == name
         })
     }
 
@@ -197,16 +199,19 @@ impl Access {
     /// Returns the full name of a volume that the caller may use.
     pub(crate) fn volume(&self, name: &VolumeName) -> Result<VolumeName, Fault> {
         let name = name.in_project(&self.home);
-        let missing = || blixard_core::Rejection::UnknownVolume(name.clone()).into();
-        self.check_named(name.project(), missing)?;
+        self.check_named(name.project(), || {
+            blixard_core::Rejection::UnknownVolume(name.clone()).into()
+        })?;
         Ok(name)
     }
 
     /// Returns the owner of the images that the caller imports for a project, or `None` if all projects share them.
     pub(crate) fn image_owner(&self, project: &ProjectName) -> Result<Option<ProjectName>, Fault> {
         self.check_project(project.as_str())?;
-        let is_shared = project.is_default() && self.is_cluster_wide();
-        Ok((!is_shared).then(|| project.clone()))
+        if project.is_default() && self.is_cluster_wide() {
+            return Ok(None);
+        }
+        Ok(Some(project.clone()))
     }
 }
 

@@ -111,38 +111,39 @@ fn is_json(parts: &Parts) -> bool {
 /// Converts numbers such as `2.0` to integers, and returns whether there were any. JSON does not distinguish them, and
 /// some languages write `2.0`.
 fn normalize_integers(value: &mut Value) -> bool {
+    let mut is_changed = false;
     match value {
-        Value::Number(number) if number.is_f64() => {
-            let text = number
-                .as_f64()
-                .filter(|float| float.fract() == 0.0)
-                .map(|float| format!("{float:.0}"));
-            let whole = text.and_then(|text| {
-                text.parse::<u64>()
-                    .map(Number::from)
-                    .or_else(|_| text.parse::<i64>().map(Number::from))
-                    .ok()
-            });
-            whole.map(|whole| *number = whole).is_some()
+        Value::Number(number) => {
+            if let Some(whole) = as_integer(number) {
+                *number = whole;
+                is_changed = true;
+            }
         }
-        // Counts instead of using `any`, because all items must be converted.
         Value::Array(items) => {
-            items
-                .iter_mut()
-                .map(normalize_integers)
-                .filter(|found| *found)
-                .count()
-                > 0
+            for item in items {
+                is_changed |= normalize_integers(item);
+            }
         }
         Value::Object(fields) => {
-            fields
-                .values_mut()
-                .map(normalize_integers)
-                .filter(|found| *found)
-                .count()
-                > 0
+            for field in fields.values_mut() {
+                is_changed |= normalize_integers(field);
+            }
         }
-        _ => false,
+        Value::Null | Value::Bool(_) | Value::String(_) => {}
+    }
+    is_changed
+}
+
+/// Returns the integer for a float without a fraction, if 64 bits can hold that integer.
+fn as_integer(number: &Number) -> Option<Number> {
+    let float = number.as_f64()?;
+    if !number.is_f64() || float.fract() != 0.0 {
+        return None;
+    }
+    let digits = format!("{float:.0}");
+    match digits.parse::<u64>() {
+        Ok(unsigned) => Some(unsigned.into()),
+        Err(_) => digits.parse::<i64>().ok().map(Number::from),
     }
 }
 

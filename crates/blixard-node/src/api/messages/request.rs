@@ -69,9 +69,10 @@ impl RequestContext {
 
     /// Returns the context for one step of a batch. A retry gives each step the same id again.
     pub(crate) fn of_step(self, number: u32) -> Self {
-        let derive = |id: RequestId| RequestId(hash_of(&[&id.0, &number.to_le_bytes()]).0);
         Self {
-            id: self.id.map(derive),
+            id: self
+                .id
+                .map(|id| RequestId(hash_of(&[&id.0, &number.to_le_bytes()]).0)),
             ..self
         }
     }
@@ -87,12 +88,15 @@ impl RequestContext {
 
 /// Returns the id of a new share or job. A retry gets the same id, so that it does not create a second one.
 pub(crate) fn new_id(context: RequestContext) -> Result<[u8; 8], Fault> {
-    let mut random = [0; 16];
-    getrandom::fill(&mut random).map_err(anyhow::Error::from)?;
+    let mut seed = [0; 16];
+    match context.id {
+        Some(id) => seed = id.0,
+        None => getrandom::fill(&mut seed).map_err(anyhow::Error::from)?,
+    }
+
     let mut id = [0; 8];
-    let of = context.id.map_or(random, |id| id.0);
     blake3::Hasher::new()
-        .update(&of)
+        .update(&seed)
         .update(&context.content.0)
         .finalize_xof()
         .fill(&mut id);

@@ -40,8 +40,10 @@ pub(super) async fn qualify_path(
     next: Next,
 ) -> Result<Response, Fault> {
     let uri = request.uri();
-    let split = |start: &'static str| Some((start, uri.path().strip_prefix(start)?));
-    let Some((start, rest)) = NAMED_PATHS.into_iter().find_map(split) else {
+    let mut starts = NAMED_PATHS.into_iter();
+    let Some((start, rest)) =
+        starts.find_map(|start| Some((start, uri.path().strip_prefix(start)?)))
+    else {
         return Ok(next.run(request).await);
     };
     let caller = caller_of(&request)?;
@@ -54,7 +56,10 @@ pub(super) async fn qualify_path(
     let (name, rest) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let has_project = name.contains('.') || name.to_ascii_lowercase().contains("%2e");
     if !has_project && !name.is_empty() && !access.home().is_default() {
-        let query = uri.query().map(|it| format!("?{it}")).unwrap_or_default();
+        let query = uri
+            .query()
+            .map(|query| format!("?{query}"))
+            .unwrap_or_default();
         let qualified = format!("{start}{name}.{}{rest}{query}", access.home());
         *request.uri_mut() = qualified.parse().map_err(Fault::bad_request)?;
     }
@@ -141,15 +146,16 @@ fn check(
             (Scope::Listed | Scope::Open, _) if access.rights().highest() >= Some(*least) => {}
             (Scope::Listed, _) => access.check_project(access.home().as_str())?,
             (Scope::Named, Some(("name", name))) => {
-                drop(access.vm(&name.parse().map_err(Fault::bad_request)?)?)
+                access.vm(&name.parse().map_err(Fault::bad_request)?)?;
             }
             (Scope::Named, Some(("volume", name))) => {
                 access.volume(&name.parse().map_err(Fault::bad_request)?)?;
             }
             (Scope::Named, Some(("policy", name))) => {
                 let name: PolicyName = name.parse().map_err(Fault::bad_request)?;
-                let missing = || Rejection::UnknownPolicy(name.clone()).into();
-                access.check_named(name.project(), missing)?;
+                access.check_named(name.project(), || {
+                    Rejection::UnknownPolicy(name.clone()).into()
+                })?;
             }
             (Scope::Named, Some(("id", id))) => {
                 let vm = id.parse().ok().and_then(|id: VmId| state.vms.get(&id));

@@ -66,45 +66,29 @@ pub(crate) fn readers() -> impl Iterator<Item = (&'static str, MethodRouter)> {
 
 /// Returns the requests that members forward to each other.
 pub(crate) fn forwarded() -> impl Iterator<Item = MemberRoute> {
-    table().into_iter().filter_map(
-        |Route {
-             rule,
-             scope,
-             handler,
-             reader,
-             forwarding,
-             ..
-         }| {
-            Some(MemberRoute {
-                path: forwarding?.member_path,
-                least: Some(rule.least),
-                scope,
-                handler,
-                reader,
-            })
-        },
-    )
+    table().into_iter().filter_map(|route| {
+        Some(MemberRoute {
+            path: route.forwarding?.member_path,
+            least: Some(route.rule.least),
+            scope: route.scope,
+            handler: route.handler,
+            reader: route.reader,
+        })
+    })
 }
 
 /// Returns the router of the whole table.
 pub(crate) fn all(server: &Server) -> Router<Server> {
-    table().into_iter().fold(
-        Router::new(),
-        |router,
-         Route {
-             rule,
-             scope,
-             handler,
-             forwarding,
-             ..
-         }| {
-            let handler = match forwarding {
-                Some(forwarding) => forwarding.layer(server, handler),
-                None => handler,
-            };
-            let authorize =
-                from_fn_with_state((server.clone(), rule.least, scope), authorize::for_client);
-            router.route(rule.path, handler.route_layer(authorize))
-        },
-    )
+    let mut router = Router::new();
+    for route in table() {
+        let handler = match route.forwarding {
+            Some(forwarding) => forwarding.layer(server, route.handler),
+            None => route.handler,
+        };
+        // The last layer runs first, so the role is checked before a request is forwarded.
+        let requirement = (server.clone(), route.rule.least, route.scope);
+        let authorize = from_fn_with_state(requirement, authorize::for_client);
+        router = router.route(route.rule.path, handler.route_layer(authorize));
+    }
+    router
 }

@@ -17,8 +17,10 @@ impl Server {
         let new = new?;
         let (vm, cluster) = self.inner.raft.read(|state| {
             let vm = state.vm_named(name)?;
-            let present_keep = state.definition(vm).backup.as_ref()?.keep;
-            (present_keep != new.keep).then(|| (vm.clone(), state.cluster))
+            if state.definition(vm).backup.as_ref()?.keep == new.keep {
+                return None;
+            }
+            Some((vm.clone(), state.cluster))
         })?;
         if access.rights().in_cluster() != Some(ClientRole::Admin) {
             return None;
@@ -42,8 +44,11 @@ impl Server {
         }
         let all = times.len();
         let expiring = new.count_expiring(times, clock::now());
-        (expiring > 0).then(|| {
-            format!("the next scheduled backup deletes up to {expiring} of the {all} earlier ones")
-        })
+        if expiring == 0 {
+            return None;
+        }
+        Some(format!(
+            "the next scheduled backup deletes up to {expiring} of the {all} earlier ones"
+        ))
     }
 }

@@ -28,11 +28,13 @@ pub(crate) fn check_target(
     access: &Access,
     target: &TargetName,
 ) -> Result<(), Rejection> {
-    let mut projects = access.rights().projects().map(ProjectName::as_str);
-    let is_allowed =
-        |project| access.may_use(project) && state.check_target_in(project, target).is_ok();
-    if access.is_cluster_wide() || projects.any(is_allowed) {
+    if access.is_cluster_wide() {
         return Ok(());
+    }
+    for project in access.rights().projects().map(ProjectName::as_str) {
+        if access.may_use(project) && state.check_target_in(project, target).is_ok() {
+            return Ok(());
+        }
     }
     Err(Rejection::UnknownTarget(target.clone()))
 }
@@ -131,12 +133,9 @@ where
 {
     let (send, lines) = mpsc::channel(CHUNKS_WAITING_MAX);
     let reader = send.downgrade();
-    let progress = Progress::new(move || {
-        reader
-            .upgrade()
-            .filter(|send| !send.is_closed())
-            .map(drop)
-            .ok_or_else(client_left)
+    let progress = Progress::new(move || match reader.upgrade() {
+        Some(send) if !send.is_closed() => Ok(()),
+        _ => Err(client_left()),
     });
     let work = work(Lines(send.clone()), progress.clone());
     tasks::spawn(async move {

@@ -50,11 +50,13 @@ impl Server {
     /// Checks and completes a command if it gives a container another image.
     pub(crate) async fn prepare_update(&self, command: &mut DefineVm) -> Result<(), Fault> {
         let updated = self.inner.raft.read(|state| {
-            let vm = state.vms.get(&command.id).filter(|_| !command.is_new)?;
+            let vm = state.vms.get(&command.id)?;
             let image = &command.definition.image;
-            let is_update = state.is_container(vm) && state.is_other_image(vm, image);
+            if command.is_new || !state.is_container(vm) || !state.is_other_image(vm, image) {
+                return None;
+            }
             let has_image = state.image_in(vm.name.project(), image).is_some();
-            is_update.then(|| (has_image, vm.placement.map(|at| at.node)))
+            Some((has_image, vm.placement.map(|at| at.node)))
         });
         let Some((has_image, node)) = updated else {
             return Ok(());
@@ -85,16 +87,15 @@ impl Server {
             _ => None,
         });
         let changed = Vec::from_iter(changed);
-        let is_awaited = |state: &State| {
-            changed
-                .iter()
-                .any(|id| awaiting_update(state, *id).is_some())
-        };
 
         let mut applied = self.inner.raft.watch();
         let replaced = async {
             applied.notice();
-            while self.inner.raft.read(is_awaited) {
+            while self.inner.raft.read(|state| {
+                changed
+                    .iter()
+                    .any(|id| awaiting_update(state, *id).is_some())
+            }) {
                 applied.changed().await;
                 applied.notice();
             }

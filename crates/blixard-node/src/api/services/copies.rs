@@ -6,8 +6,8 @@ use std::time::Duration;
 use blixard_api::Fault;
 use blixard_core::copies::{CopyPlace, FoundCopy, Recovery, RecoveryOptions};
 use blixard_core::{
-    Backup, Change, DiskId, NodeId, OperationChange, OperationId, Rejection, State, TargetName, Vm,
-    VmId,
+    Backup, BackupTarget, Change, DiskId, NodeId, OperationChange, OperationId, Rejection, State,
+    TargetName, Vm, VmId,
 };
 use blixard_repository::{Progress, Repository, Selection};
 use blixard_runtime::clock;
@@ -129,19 +129,7 @@ impl Server {
         selection.vm_id = Some(id);
         selection.vm = Some(vm.name.clone());
 
-        let list = move || {
-            let mut backups = Vec::new();
-            let mut add = |backup: Backup| {
-                // An earlier VM of this name has other disks.
-                if backup.vm_id == id {
-                    backups.push(backup);
-                }
-                Ok(())
-            };
-            let progress = Progress::new(|| Ok(()));
-            Repository::open(&target)?.survey(&selection, false, &progress, &mut add)?;
-            Ok(backups)
-        };
+        let list = move || list_backups(&target, &selection, id);
         match tokio::time::timeout(TARGET_TIMEOUT, self.on_target(name, list)).await {
             Ok(listed) => listed.map_err(|fault| fault.message),
             Err(_) => Err(format!("target {name} does not answer")),
@@ -157,19 +145,16 @@ impl Server {
         reachable: &BTreeSet<NodeId>,
     ) -> Result<(), Fault> {
         let vm = recovery.vm;
-        let may_run = |state: &State| {
-            let node = state.node_of_disk(DiskId::of_vm(vm));
-            node.is_some_and(|node| reachable.contains(&node))
-                && state
-                    .vms
-                    .get(&vm)
-                    .is_some_and(|vm| state.has_guest_to_stop(vm))
-        };
+
         let runner = &self.inner.runner;
-        if self.inner.raft.read(may_run) {
+        if self
+            .inner
+            .raft
+            .read(|state| has_reachable_guest(state, vm, reachable))
+        {
             let timeout_ms = STOP_TIMEOUT_MS;
             runner.propose(Change::StopVm { id: vm, timeout_ms }).await;
-            let stopped = runner.until(|state| !may_run(state));
+            let stopped = runner.until(|state| !has_reachable_guest(state, vm, reachable));
             if tokio::time::timeout(STOP_WAIT_MAX, stopped).await.is_err() {
                 return Err(CopiesFault::GuestStillRuns.into());
             }
@@ -179,4 +164,33 @@ impl Server {
         self.change(context, Change::Operation(id, change)).await?;
         Ok(())
     }
+}
+
+/// Lists the selected backups of a VM. It blocks.
+fn list_backups(
+    target: &BackupTarget,
+    selection: &Selection,
+    vm: VmId,
+) -> std::io::Result<Vec<Backup>> {
+    let mut backups = Vec::new();
+    let progress = Progress::new(|| Ok(()));
+    Repository::open(target)?.survey(selection, false, &progress, &mut |backup| {
+        // An earlier VM of this name has other disks.
+        if backup.vm_id == vm {
+            backups.push(backup);
+        }
+        Ok(())
+    })?;
+    Ok(backups)
+}
+
+/// Returns true if a VM has a guest to stop, on a node that answers.
+fn has_reachable_guest(state: &State, id: VmId, reachable: &BTreeSet<NodeId>) -> bool {
+    let Some(node) = state.node_of_disk(DiskId::of_vm(id)) else {
+        return false;
+    };
+    let Some(vm) = state.vms.get(&id) else {
+        return false;
+    };
+    reachable.contains(&node) && state.has_guest_to_stop(vm)
 }

@@ -2,7 +2,7 @@
 
 use blixard_core::limits::CONFIG_FILES_MAX;
 use blixard_core::{
-    ClientRole, ConfigFile, ConfigSource, DefineVm, DefinitionPlan, FirstBoot, Rejection, State,
+    ClientRole, ConfigFile, ConfigSource, DefineVm, DefinitionPlan, FirstBoot, Rejection,
     VmDefinition, VmId,
 };
 
@@ -30,30 +30,24 @@ impl Server {
         old: &FirstBoot,
     ) -> Result<DefineVm, Fault> {
         if let Some(policy) = &definition.backup {
-            let invalid = |error| Fault::invalid_field("definition.backup", error);
-            policy.check_zones().map_err(invalid)?;
+            policy
+                .check_zones()
+                .map_err(|error| Fault::invalid_field("definition.backup", error))?;
         }
         if let Some(policy) = definition.snapshots {
-            let invalid = |error| Fault::invalid_field("definition.snapshots", error);
-            policy.check_zone().map_err(invalid)?;
+            policy
+                .check_zone()
+                .map_err(|error| Fault::invalid_field("definition.snapshots", error))?;
         }
-        if id.is_none()
-            && self.inner.raft.read(|state| {
-                state
-                    .image_in(definition.name.project(), &definition.image)
-                    .is_none()
-            })
-        {
+        let raft = &self.inner.raft;
+        let project = definition.name.project();
+        if id.is_none() && raft.read(|state| state.image_in(project, &definition.image).is_none()) {
             return Err(ImageFault::ImageNotFound(definition.image).into());
         }
-        let added = definition
-            .first_boot
-            .files
-            .iter()
-            .filter(|source| !old.files.contains(source));
-        let added = Vec::from_iter(added.cloned());
-        let role = |state: &State| state.rights_of(context.caller.0, clock::now()).in_cluster();
-        if !added.is_empty() && self.inner.raft.read(role) < Some(ClientRole::Operator) {
+        let mut added = definition.first_boot.files.clone();
+        added.retain(|source| !old.files.contains(source));
+        let rights = raft.read(|state| state.rights_of(context.caller.0, clock::now()));
+        if !added.is_empty() && rights.in_cluster() < Some(ClientRole::Operator) {
             return Err(DefinitionFault::DocumentsInProject.into());
         }
         let files = self.config_files(added).await?;

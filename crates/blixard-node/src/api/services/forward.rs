@@ -54,10 +54,10 @@ pub(crate) struct NodeQuery {
 impl NodeQuery {
     /// Returns the selected node, or `None` if it is this one.
     fn remote_node(self, server: &Server) -> Result<Option<(NodeId, EndpointId)>, Fault> {
-        let Some(node) = self.node.filter(|node| *node != server.inner.me) else {
-            return Ok(None);
-        };
-        Ok(Some((node, endpoint_of(server, node)?)))
+        match self.node {
+            Some(node) if node != server.inner.me => Ok(Some((node, endpoint_of(server, node)?))),
+            _ => Ok(None),
+        }
     }
 }
 
@@ -80,31 +80,26 @@ impl Subject {
         access: &Access,
         name: &ImageName,
     ) -> Result<ImageId, Fault> {
-        let find = || {
-            let known = server
-                .inner
-                .raft
-                .read(|state| access.any_image(state, name).map(|image| image.id));
-            // Only the node that pulls an image from another cluster knows of it.
-            let pulled = || {
-                server
-                    .inner
-                    .catalogs
-                    .names()
-                    .into_iter()
-                    .find(|(_, pulled)| pulled == name)
-            };
-            if self == Self::Transfer {
-                known.or_else(|| pulled().map(|(id, _)| id))
-            } else {
-                known
-            }
-        };
-        if find().is_none() {
-            // A known image is found without a leader.
-            server.read_barrier(Freshness::default()).await?;
+        // A known image is found without a leader.
+        if let Some(id) = self.known_image_id(server, access, name) {
+            return Ok(id);
         }
-        Ok(find().ok_or(Rejection::UnknownImage)?)
+        server.read_barrier(Freshness::default()).await?;
+        let id = self.known_image_id(server, access, name);
+        Ok(id.ok_or(Rejection::UnknownImage)?)
+    }
+
+    fn known_image_id(self, server: &Server, access: &Access, name: &ImageName) -> Option<ImageId> {
+        let raft = &server.inner.raft;
+        let in_cluster = raft.read(|state| Some(access.any_image(state, name)?.id));
+        if in_cluster.is_some() || self != Self::Transfer {
+            return in_cluster;
+        }
+
+        // Only the node that pulls an image from another cluster knows of that image.
+        let mut pulls = server.inner.catalogs.names().into_iter();
+        let (id, _) = pulls.find(|(_, pulled)| pulled == name)?;
+        Some(id)
     }
 }
 

@@ -28,38 +28,39 @@ pub(crate) struct VmFromPoint {
 }
 
 impl Server {
-    /// Queues the job that `task` chooses for the VM with this name.
+    /// Queues the job that `choose` returns for the VM with this name.
     pub(crate) async fn add_job_by_name(
         &self,
         context: RequestContext,
         name: &VmName,
-        task: impl FnOnce(&State, &Vm) -> Result<JobKind, Fault>,
+        choose: impl FnOnce(&State, &Vm) -> Result<JobKind, Fault>,
     ) -> Result<JobView, Fault> {
         self.read_barrier(Freshness::default()).await?;
         let found = self
             .inner
             .raft
-            .read(|state| state.vm_named(name).map(|vm| (vm.id, task(state, vm))));
-        let (id, task) = found.ok_or_else(|| VmFault::VmNotFound(name.clone()))?;
+            .read(|state| state.vm_named(name).map(|vm| (vm.id, choose(state, vm))));
+        let (id, kind) = found.ok_or_else(|| VmFault::VmNotFound(name.clone()))?;
         // The first try of a deletion has already removed the snapshot.
         if let Some(answer) = self.earlier_answer(context) {
-            return answer.and_then(|_| self.job_view(PointId(new_id(context)?), id));
+            answer?;
+            return self.job_view(PointId(new_id(context)?), id);
         }
-        self.add_job(context, id, task?).await
+        self.add_job(context, id, kind?).await
     }
 
     pub(crate) async fn add_job(
         &self,
         context: RequestContext,
         id: VmId,
-        task: JobKind,
+        kind: JobKind,
     ) -> Result<JobView, Fault> {
         let job = PointId(new_id(context)?);
         self.change(
             context,
             Change::AddJob {
                 id,
-                job: Job::new(job, task),
+                job: Job::new(job, kind),
             },
         )
         .await?;
@@ -155,18 +156,13 @@ impl Server {
                 .await?;
             return self.job_view(job, id);
         }
-        match self
-            .change(
-                context,
-                Change::DefineVmFrom {
-                    vm: Box::new(command),
-                    job,
-                    source,
-                    volumes,
-                },
-            )
-            .await?
-        {
+        let change = Change::DefineVmFrom {
+            vm: Box::new(command),
+            job,
+            source,
+            volumes,
+        };
+        match self.change(context, change).await? {
             Answer::Vm { id, .. } => self.job_view(job, id),
             _ => Err(Fault::wrong_answer()),
         }

@@ -3,6 +3,7 @@
 use blixard_api::{OperationKind, OperationProgress, OperationView};
 use blixard_core::{
     Actor, JobKind, Operation, OperationSteps, RestoreSource, RestoreStep, SnapshotName, State,
+    VmId,
 };
 
 pub(crate) fn view(state: &State, operation: &Operation) -> OperationView {
@@ -18,7 +19,10 @@ pub(crate) fn view(state: &State, operation: &Operation) -> OperationView {
     match &operation.end {
         Some(end) => {
             let failure = end.failure.as_ref();
-            view.end(end.at, failure.map(|it| (it.code, it.reason.as_str())));
+            view.end(
+                end.at,
+                failure.map(|failure| (failure.code, failure.reason.as_str())),
+            );
         }
         None => view.progress = Some(OperationProgress::new(step_of(operation))),
     }
@@ -41,11 +45,13 @@ pub(crate) fn name_of_vm<'a>(
     operation: &'a Operation,
 ) -> Option<&'a blixard_core::VmName> {
     let recorded = operation.vm.as_ref()?;
-    let present = state.vms.get(&recorded.id);
-    Some(present.map_or(&recorded.name, |vm| &vm.name))
+    match state.vms.get(&recorded.id) {
+        Some(present) => Some(&present.name),
+        None => Some(&recorded.name),
+    }
 }
 
-/// Returns the descriptions of the moves that a drain or rebalancing has completed.
+/// Returns the descriptions of the migrations that a drain or rebalancing has completed.
 pub(crate) fn finished_parts(state: &State, parent: &Operation) -> Vec<String> {
     if !matches!(
         parent.task,
@@ -56,7 +62,8 @@ pub(crate) fn finished_parts(state: &State, parent: &Operation) -> Vec<String> {
     let mut parts = Vec::new();
     for part in state.operations.ended() {
         if part.parent == Some(parent.id)
-            && let Some(end) = part.end.as_ref().filter(|end| end.failure.is_none())
+            && let Some(end) = &part.end
+            && end.failure.is_none()
         {
             parts.push((end.at, describe(state, part).1));
         }
@@ -65,81 +72,114 @@ pub(crate) fn finished_parts(state: &State, parent: &Operation) -> Vec<String> {
     parts.into_iter().map(|(_, text)| text).collect()
 }
 
-fn describe(state: &State, operation: &Operation) -> (OperationKind, String) {
-    let vm = match name_of_vm(state, operation) {
+/// Returns the words for the VM of an operation in a description.
+fn subject_of(state: &State, operation: &Operation) -> String {
+    match name_of_vm(state, operation) {
         Some(name) => format!("VM {name}"),
         None => "a VM".to_owned(),
-    };
-    let restore = |source: &RestoreSource, snapshot: Option<&SnapshotName>| {
-        let snapshot = snapshot.map(ToString::to_string).unwrap_or_default();
-        let original = |id| match state.vms.get(id) {
-            Some(original) => format!("VM {}", original.name),
-            None => "a deleted VM".to_owned(),
-        };
-        match source {
-            RestoreSource::Snapshot(of, _) if Some(*of) == operation.vm_id() => (
-                OperationKind::Restore,
-                format!("restore of snapshot {snapshot} to {vm}"),
-            ),
-            RestoreSource::Snapshot(of, _) => (
-                OperationKind::Clone,
-                format!("copy of snapshot {snapshot} of {} to {vm}", original(of)),
-            ),
-            RestoreSource::Vm(of) => (
-                OperationKind::Clone,
-                format!("copy of {} to {vm}", original(of)),
-            ),
-            RestoreSource::Backup(target, backup) => (
-                OperationKind::Restore,
-                format!("restore of backup {backup} from {target} to {vm}"),
-            ),
-            RestoreSource::Empty => (
-                OperationKind::Restore,
-                format!("start of {vm} with an empty disk"),
-            ),
-            RestoreSource::Update => (
-                OperationKind::Restore,
-                format!("update of {vm} to another image"),
-            ),
-            RestoreSource::CopyOn(node) => (
-                OperationKind::Restore,
-                format!("recovery of {vm} from its copy on node {node}"),
-            ),
-            _ => (OperationKind::Unknown, format!("restore of {vm}")),
-        }
-    };
+    }
+}
 
+fn describe(state: &State, operation: &Operation) -> (OperationKind, String) {
+    let vm = subject_of(state, operation);
     match &operation.task {
-        OperationSteps::Job(JobKind::Restore(source), name) => restore(source, name.as_ref()),
-        OperationSteps::Restore(it) => restore(&it.source, it.snapshot.as_ref()),
+        OperationSteps::Job(JobKind::Restore(source), snapshot) => {
+            describe_restore(state, operation, source, snapshot.as_ref())
+        }
+        OperationSteps::Restore(restore) => {
+            describe_restore(state, operation, &restore.source, restore.snapshot.as_ref())
+        }
         OperationSteps::Job(JobKind::DeleteSnapshot(_), Some(name)) => (
             OperationKind::Deletion,
             format!("deletion of snapshot {name} of {vm}"),
         ),
-        OperationSteps::Job(task, _) => (kind_of_job(task), format!("{task} of {vm}")),
-        OperationSteps::Migration(it) => (
+        OperationSteps::Job(job, _) => (kind_of_job(job), format!("{job} of {vm}")),
+        OperationSteps::Migration(migration) => (
             OperationKind::Migration,
-            format!("move of {vm} from node {} to node {}", it.from.node, it.to),
+            format!(
+                "move of {vm} from node {} to node {}",
+                migration.from.node, migration.to
+            ),
         ),
-        OperationSteps::Download(it) => (
+        OperationSteps::Download(download) => (
             OperationKind::Download,
-            format!("download of image {} from {}", it.image, it.source),
+            format!(
+                "download of image {} from {}",
+                download.image, download.source
+            ),
         ),
         OperationSteps::Drain(node) => (OperationKind::Drain, format!("drain of node {node}")),
-        OperationSteps::Rebalance(it) => {
-            let moves = if it.total == 1 { "move" } else { "moves" };
-            let text = format!("rebalancing with {} {moves}", it.total);
+        OperationSteps::Rebalance(rebalance) => {
+            let noun = if rebalance.total == 1 {
+                "move"
+            } else {
+                "moves"
+            };
+            let text = format!("rebalancing with {} {noun}", rebalance.total);
             (OperationKind::Rebalance, text)
         }
-        OperationSteps::Detach(it) => (
+        OperationSteps::Detach(detach) => (
             OperationKind::Detach,
-            format!("detachment of volume {} from {vm}", it.name),
+            format!("detachment of volume {} from {vm}", detach.name),
         ),
     }
 }
 
-fn kind_of_job(task: &JobKind) -> OperationKind {
-    match task {
+/// Describes an operation that writes disks. To users, one that reads the disks of another VM is a clone.
+fn describe_restore(
+    state: &State,
+    operation: &Operation,
+    source: &RestoreSource,
+    snapshot: Option<&SnapshotName>,
+) -> (OperationKind, String) {
+    let vm = subject_of(state, operation);
+    let snapshot = snapshot.map(ToString::to_string).unwrap_or_default();
+    match source {
+        RestoreSource::Snapshot(owner, _) if Some(*owner) == operation.vm_id() => (
+            OperationKind::Restore,
+            format!("restore of snapshot {snapshot} to {vm}"),
+        ),
+        RestoreSource::Snapshot(owner, _) => (
+            OperationKind::Clone,
+            format!(
+                "copy of snapshot {snapshot} of {} to {vm}",
+                original(state, *owner)
+            ),
+        ),
+        RestoreSource::Vm(owner) => (
+            OperationKind::Clone,
+            format!("copy of {} to {vm}", original(state, *owner)),
+        ),
+        RestoreSource::Backup(target, backup) => (
+            OperationKind::Restore,
+            format!("restore of backup {backup} from {target} to {vm}"),
+        ),
+        RestoreSource::Empty => (
+            OperationKind::Restore,
+            format!("start of {vm} with an empty disk"),
+        ),
+        RestoreSource::Update => (
+            OperationKind::Restore,
+            format!("update of {vm} to another image"),
+        ),
+        RestoreSource::CopyOn(node) => (
+            OperationKind::Restore,
+            format!("recovery of {vm} from its copy on node {node}"),
+        ),
+        _ => (OperationKind::Unknown, format!("restore of {vm}")),
+    }
+}
+
+/// Returns the words for the VM that a clone is made from.
+fn original(state: &State, id: VmId) -> String {
+    match state.vms.get(&id) {
+        Some(vm) => format!("VM {}", vm.name),
+        None => "a deleted VM".to_owned(),
+    }
+}
+
+fn kind_of_job(job: &JobKind) -> OperationKind {
+    match job {
         JobKind::Snapshot(_) => OperationKind::Snapshot,
         JobKind::Backup(_) | JobKind::ScheduledBackup(_) => OperationKind::Backup,
         JobKind::DeleteSnapshot(_) | JobKind::DeleteBackup(..) => OperationKind::Deletion,
@@ -151,7 +191,7 @@ fn kind_of_job(task: &JobKind) -> OperationKind {
 
 fn step_of(operation: &Operation) -> String {
     let step = match &operation.task {
-        OperationSteps::Job(task, _) => match kind_of_job(task) {
+        OperationSteps::Job(job, _) => match kind_of_job(job) {
             OperationKind::Restore => "writing the disks",
             OperationKind::Deletion => "freeing the space",
             OperationKind::Verification => "reading the backups",

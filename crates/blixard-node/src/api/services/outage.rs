@@ -93,11 +93,9 @@ impl Server {
     /// Returns the view of the node that this one takes for the leader. Returns this node's own if there is no answer.
     pub(crate) async fn leader_view(&self) -> GroupView {
         let own = self.inner.raft.view();
-        if let Some(leader) = own.leader.filter(|_| !own.is_leader())
-            && let Some(endpoint) = self
-                .inner
-                .raft
-                .read(|state| state.nodes.get(&leader).map(|node| node.endpoint))
+        if !own.is_leader()
+            && let Some(leader) = own.leader
+            && let Ok(endpoint) = endpoint_of(self, leader)
             && let Ok(Ok(seen)) =
                 tokio::time::timeout(STATUS_TIMEOUT, peer_client::group(self, endpoint)).await
         {
@@ -155,9 +153,9 @@ impl Server {
                 targets,
                 has_leader,
             };
-            raft.read(|state| liveness.tracker().update(state, me, &round))
-                .into_iter()
-                .for_each(log);
+            for transition in raft.read(|state| liveness.tracker().update(state, me, &round)) {
+                log(transition);
+            }
         }
     }
 

@@ -214,8 +214,10 @@ async fn if_answering(server: &Server, node: NodeId, endpoint: EndpointId) -> Op
     if node == server.inner.me {
         return Some(node);
     }
-    let answer = tokio::time::timeout(STATUS_TIMEOUT, group(server, endpoint)).await;
-    matches!(answer, Ok(Ok(_))).then_some(node)
+    match tokio::time::timeout(STATUS_TIMEOUT, group(server, endpoint)).await {
+        Ok(Ok(_)) => Some(node),
+        Ok(Err(_)) | Err(_) => None,
+    }
 }
 
 async fn query_part<T: DeserializeOwned>(
@@ -267,9 +269,11 @@ pub(crate) async fn forward(
     mut request: Request<RawBody>,
 ) -> Result<Response, Fault> {
     let client = hyper::upgrade::on(&mut request);
-    let slot = is_tunnel(&request)
-        .then(|| server.inner.tunnels.slot())
-        .transpose()?;
+    let slot = if is_tunnel(&request) {
+        Some(server.inner.tunnels.slot()?)
+    } else {
+        None
+    };
     let mut answer = if slot.is_some() {
         let connection = server
             .inner

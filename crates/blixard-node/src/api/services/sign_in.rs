@@ -29,11 +29,12 @@ pub(crate) fn client_view(state: &State, key: EndpointId) -> Option<ClientView> 
         id: key,
         name: state.name_of_client(key)?.to_owned(),
         role: rights.in_cluster().or(rights.highest())?,
-        added_at: permanent
-            .map(|it| it.added_at)
-            .or(limited.map(|it| it.added_at))?,
+        added_at: match permanent {
+            Some(client) => client.added_at,
+            None => limited?.added_at,
+        },
         grants,
-        identity: limited.and_then(|it| it.identity.clone()),
+        identity: limited.and_then(|holder| holder.identity.clone()),
     })
 }
 
@@ -92,15 +93,11 @@ impl Server {
         let known = self.inner.raft.read(|state| {
             let mut rules = state.teams.rules.values();
             rules.find(|rule| rule.issuer.as_ref() == Some(&claimed))?;
-            let provider = state
-                .teams
-                .provider
-                .as_ref()
-                .filter(|it| it.issuer == claimed);
-            Some((
-                state.cluster?,
-                provider.and_then(|it| it.certificates.clone()),
-            ))
+            let certificates = match &state.teams.provider {
+                Some(provider) if provider.issuer == claimed => provider.certificates.clone(),
+                _ => None,
+            };
+            Some((state.cluster?, certificates))
         });
         let Some((cluster, certificates)) = known else {
             // A rule needs the exact text, down to a slash at its end.

@@ -38,6 +38,16 @@ pub(crate) struct GroupStatus {
     pub(crate) contacts: NodeContacts,
 }
 
+impl GroupStatus {
+    /// Returns the number of voters that answer the leader, or `None` without the leader's view.
+    pub(crate) fn reachable_voters(&self) -> Option<usize> {
+        if !self.by_leader {
+            return None;
+        }
+        Some(self.group.voters.intersection(&self.reachable).count())
+    }
+}
+
 impl Server {
     pub(crate) async fn group_status(&self) -> GroupStatus {
         let group = self.leader_view().await;
@@ -63,18 +73,18 @@ impl Server {
             let members: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
             let reachable = group.heard_from(&members, u64::MAX, HEALTHY_WITHIN_MS);
 
-            let last_report = |node: NodeId| match group.silent_ms.get(&node) {
-                // Whole seconds, so that a watched VM does not change with each look.
-                Some(Some(silent_ms)) => {
-                    UnixMs(clock::now().0.saturating_sub(*silent_ms) / 1000 * 1000)
-                }
-                // The node was lost before this leader was elected.
-                _ => self.inner.liveness.tracker().last_report(state, node),
-            };
-            let silent = members
-                .difference(&reachable)
-                .map(|node| (*node, last_report(*node)))
-                .collect();
+            let mut silent = BTreeMap::new();
+            for node in members.difference(&reachable) {
+                let last_report = match group.silent_ms.get(node) {
+                    // Whole seconds, so that a watched VM does not change with each poll.
+                    Some(Some(silent_ms)) => {
+                        UnixMs(clock::now().0.saturating_sub(*silent_ms) / 1000 * 1000)
+                    }
+                    // The node was lost before this leader was elected.
+                    _ => self.inner.liveness.tracker().last_report(state, *node),
+                };
+                silent.insert(*node, last_report);
+            }
 
             GroupStatus {
                 group,
@@ -101,32 +111,23 @@ impl Server {
 
     /// Returns a vm with the live state that its node reports.
     pub(crate) async fn vm_view(&self, id: VmId) -> Option<VmView> {
-        let read = |seen: &GroupStatus, run: Option<&RunReport>| {
-            self.inner.raft.read(|state| {
-                let vm = state.vms.get(&id)?;
-                let waits = vm
-                    .placement
-                    .is_none()
-                    .then(|| why_unplaced(&state.explain(vm, &seen.reachable), seen));
-                let mut view = single_view(state, vm, Some(seen), waits);
-                if run.is_some() {
-                    show_run(&mut view.options, state, vm, run);
-                }
-                Some((view, vm.config_files().to_vec()))
-            })
-        };
         let mut seen = self.group_status().await;
-        let (mut view, files) = read(&seen, None)?;
+        let (mut view, files) = self.recorded_view(id, &seen, None)?;
 
         // Does not wait for a dead node.
-        if let Some(node) = view.node.filter(|_| view.unknown_since.is_none())
+        if view.unknown_since.is_none()
+            && let Some(node) = view.node
             && let Some(live) = self.live_on(node, id, view.image_id).await
         {
             if let Some(running) = seen.contacts.answering.get_mut(&node) {
                 // The live state is newer than the last probe. Only a running guest has an accelerator.
-                *running = Some(Arc::new(live.accelerator.iter().map(|_| id).collect()));
+                let mut guests = BTreeSet::new();
+                if live.accelerator.is_some() {
+                    guests.insert(id);
+                }
+                *running = Some(Arc::new(guests));
             }
-            (view, _) = read(&seen, live.run.as_ref())?;
+            (view, _) = self.recorded_view(id, &seen, live.run.as_ref())?;
             view.live = Some(live);
         }
 
@@ -145,6 +146,27 @@ impl Server {
             };
         }
         Some(view)
+    }
+
+    /// Returns a VM as the state records it, with its files. `run` is a newer report than that of the state.
+    fn recorded_view(
+        &self,
+        id: VmId,
+        seen: &GroupStatus,
+        run: Option<&RunReport>,
+    ) -> Option<(VmView, Vec<ConfigFile>)> {
+        self.inner.raft.read(|state| {
+            let vm = state.vms.get(&id)?;
+            let waits = match vm.placement {
+                Some(_) => None,
+                None => Some(why_unplaced(&state.explain(vm, &seen.reachable), seen)),
+            };
+            let mut view = single_view(state, vm, Some(seen), waits);
+            if run.is_some() {
+                show_run(&mut view.options, state, vm, run);
+            }
+            Some((view, vm.config_files().to_vec()))
+        })
     }
 
     /// Returns the files of a vm, and whether their values have changed since it was created.
@@ -200,8 +222,12 @@ impl Server {
         if let blixard_hypervisor::VmState::Running(running) = found.state {
             view.lazy = running.lazy;
             view.run = self.inner.agent.run_report(id).await;
-            view.pid = Some(running.pid).filter(|pid| *pid != 0);
-            view.accelerator = (!live.is_halted).then(|| running.accelerator.to_string());
+            if running.pid != 0 {
+                view.pid = Some(running.pid);
+            }
+            if !live.is_halted {
+                view.accelerator = Some(running.accelerator.to_string());
+            }
             view.confinement = Some(confinement_view(running.confinement));
         }
         view
@@ -242,18 +268,21 @@ pub(crate) fn vm_views(state: &State, seen: &GroupStatus, vms: &[&Vm]) -> Vec<Vm
 
     let ids: BTreeSet<VmId> = vms.iter().map(|vm| vm.id).collect();
     let mut gaps = state.protection_gaps(|vm| ids.contains(&vm.id));
-    let view = |vm: &&Vm| {
-        let later = || {
-            (is_cut && vm.placement.is_none())
-                .then(|| WaitReason::passing(&format!("see `blixard vm explain {}`", vm.name)))
-        };
-        let mut view = vm_view(state, vm, Some(seen), reasons.remove(&vm.id).or_else(later));
-        view.options.protection = gaps
-            .remove(&vm.id)
-            .map(|gap| protection_view(gap, Some(seen)));
-        view
-    };
-    vms.iter().map(view).collect()
+    let mut views = Vec::with_capacity(vms.len());
+    for vm in vms {
+        let mut waits = reasons.remove(&vm.id);
+        // The list had no time to examine this VM.
+        if waits.is_none() && is_cut && vm.placement.is_none() {
+            let advice = format!("see `blixard vm explain {}`", vm.name);
+            waits = Some(WaitReason::passing(&advice));
+        }
+        let mut view = vm_view(state, vm, Some(seen), waits);
+        if let Some(gap) = gaps.remove(&vm.id) {
+            view.options.protection = Some(protection_view(gap, Some(seen)));
+        }
+        views.push(view);
+    }
+    views
 }
 
 fn single_view(
@@ -273,9 +302,45 @@ fn single_view(
 }
 
 fn protection_view(gap: Option<ProtectionGap>, seen: Option<&GroupStatus>) -> ProtectionView {
-    let no_leader = || ProtectionGap::new("there is no leader", "bring back the lost voters");
-    gap.or_else(|| seen.filter(|seen| !seen.by_leader).map(|_| no_leader()))
-        .into()
+    let lacks_leader = seen.is_some_and(|seen| !seen.by_leader);
+    if gap.is_none() && lacks_leader {
+        let gap = ProtectionGap::new("there is no leader", "bring back the lost voters");
+        return Some(gap).into();
+    }
+    gap.into()
+}
+
+/// Explains the phase that a view shows for a VM. `phase` differs from the recorded phase during an outage.
+fn reason_of_phase(
+    state: &State,
+    vm: &Vm,
+    phase: VmPhase,
+    waits: Option<WaitReason>,
+) -> Option<String> {
+    if let Some(protection) = state.availability.protections.get(&vm.id)
+        && let Some(obstacle) = &protection.obstacle
+    {
+        return Some(format!("no failover: {obstacle}"));
+    }
+    if state.awaits_failover(vm) {
+        return Some("its node was removed, and it waits for a failover".to_owned());
+    }
+    if phase == VmPhase::Pending {
+        return waits.map(|waits| waits.text);
+    }
+    if phase != vm.phase() {
+        let cause = if state.runs_under_lease(vm) {
+            "a guest with HA pauses while its node reaches no majority"
+        } else {
+            "there is no leader to record the change"
+        };
+        return Some(format!("last recorded as {}; {cause}", vm.phase().word()));
+    }
+    match &vm.observed.as_ref()?.phase {
+        Phase::Stopped { reason } => reason.clone(),
+        Phase::Failed { reason, .. } => Some(reason.clone()),
+        Phase::Preparing | Phase::Running | Phase::Stopping => None,
+    }
 }
 
 /// Converts a vm of the replicated state. `waits` has the reason if the vm waits for a placement. With `seen`, the
@@ -286,7 +351,10 @@ fn vm_view(
     seen: Option<&GroupStatus>,
     waits: Option<WaitReason>,
 ) -> VmView {
-    let phase = seen.map_or(vm.phase(), |seen| seen.contacts.phase(vm));
+    let phase = match seen {
+        Some(seen) => seen.contacts.phase(vm),
+        None => vm.phase(),
+    };
     let is_recorded = phase == vm.phase();
     let observed = vm.observed.as_ref();
 
@@ -294,49 +362,38 @@ fn vm_view(
         Some(waits) => waits.code,
         None => observed.and_then(|observed| observed.phase.error_code()),
     };
-    let mut reason = match observed.map(|observed| &observed.phase) {
-        _ if state.awaits_failover(vm) => {
-            Some("its node was removed, and it waits for a failover".to_owned())
-        }
-        _ if phase == VmPhase::Pending => waits.map(|waits| waits.text),
-        _ if !is_recorded && state.runs_under_lease(vm) => Some(format!(
-            "last recorded as {}; a guest with HA pauses while its node reaches no majority",
-            vm.phase().word()
-        )),
-        _ if !is_recorded => Some(format!(
-            "last recorded as {}; there is no leader to record the change",
-            vm.phase().word()
-        )),
-        Some(Phase::Stopped { reason }) => reason.clone(),
-        Some(Phase::Failed { reason, .. }) => Some(reason.clone()),
-        Some(Phase::Preparing | Phase::Running | Phase::Stopping) | None => None,
-    };
-    if let Some(obstacle) = state
-        .availability
-        .protections
-        .get(&vm.id)
-        .and_then(|it| it.obstacle.as_ref())
-    {
-        reason = Some(format!("no failover: {obstacle}"));
-    }
+    let mut reason = reason_of_phase(state, vm, phase, waits);
     let unknown_since = seen.and_then(|seen| seen.contacts.unknown_since(vm));
-    if let Some(placement) = vm.placement.filter(|_| unknown_since.is_some()) {
+    if unknown_since.is_some()
+        && let Some(placement) = vm.placement
+    {
         let silent = format!(
             "node {} does not answer; this is its last report",
             placement.node
         );
-        reason = Some(reason.map_or(silent.clone(), |reason| format!("{reason} ({silent})")));
+        reason = Some(match reason {
+            Some(reason) => format!("{reason} ({silent})"),
+            None => silent,
+        });
     }
 
-    let recorded = observed.filter(|_| is_recorded);
-    let halt = state.halts.get(&vm.id).filter(|_| is_recorded);
+    // The details of the state belong to the recorded phase, and would contradict any other phase.
+    let (recorded, halt) = if is_recorded {
+        (observed, state.halts.get(&vm.id))
+    } else {
+        (None, None)
+    };
     let mut options = options_view(state, vm);
-    options.reason_code = reason_code.filter(|_| is_recorded && !state.awaits_failover(vm));
+    if is_recorded && !state.awaits_failover(vm) {
+        options.reason_code = reason_code;
+    }
     // Without a majority, no node can report the pause that its lease has caused.
     options.is_paused = halt == Some(&GuestHalt::Paused)
         || vm.phase() == VmPhase::Running && !is_recorded && state.runs_under_lease(vm);
     // A protected VM fails over by itself within seconds.
-    if let Some(seen) = seen.filter(|seen| seen.by_leader && !state.runs_under_lease(vm))
+    if let Some(seen) = seen
+        && seen.by_leader
+        && !state.runs_under_lease(vm)
         && (unknown_since.is_some() || vm.phase() != VmPhase::Running)
     {
         options.recovery = state.way_to_recover(DiskId::of_vm(vm.id), &seen.reachable);
@@ -361,7 +418,9 @@ fn vm_view(
         observed_run: observed.map_or(0, |observed| observed.run),
         reason,
         retrying: halt != Some(&GuestHalt::Failed)
-            && recorded.is_some_and(|it| matches!(it.phase, Phase::Failed { retrying: true, .. })),
+            && recorded.is_some_and(|observed| {
+                matches!(observed.phase, Phase::Failed { retrying: true, .. })
+            }),
         restarts: observed.map_or(0, |observed| observed.restarts),
         since: recorded.map(|observed| observed.since),
         created_at: vm.created_at,
@@ -383,18 +442,20 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
     view.boot_mode = state.boot_mode(vm);
     let manifest = state.images.get(&vm.image()).map(|image| &image.manifest);
     view.screen = definition.screen || matches!(manifest, Some(blixard_core::Manifest::Disk(_)));
-    let reported = state.guests.get(&vm.id).and_then(|guest| guest.size);
-    view.size_until_restart = state
-        .pending_resize(vm)
-        .and_then(|resize| Some(reported.unwrap_or(resize.from)).filter(|size| *size != resize.to));
+    if let Some(resize) = state.pending_resize(vm) {
+        let reported = state.guests.get(&vm.id).and_then(|guest| guest.size);
+        let present = reported.unwrap_or(resize.from);
+        if present != resize.to {
+            view.size_until_restart = Some(present);
+        }
+    }
     view.labels = definition.labels.clone();
     view.description = definition.description.clone();
 
-    let run = state
-        .runs
-        .reports
-        .get(&vm.id)
-        .filter(|_| vm.phase() == VmPhase::Running);
+    let run = match vm.phase() {
+        VmPhase::Running => state.runs.reports.get(&vm.id),
+        _ => None,
+    };
     show_run(&mut view, state, vm, run);
     view.health = run.and_then(|run| run.health);
     view.lans = definition
@@ -419,13 +480,13 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
 
     view.snapshot_obstacle = state.snapshot_obstacle(vm);
     if let Some(attachments) = state.attachments_of(vm.id) {
-        view.attachments = attachments.points.iter().map(|it| it.id).collect();
+        view.attachments = attachments.points.iter().map(|point| point.id).collect();
     }
     view.inherited = inherited_settings(state, vm);
     view.pool = blixard_api::DiskPoolView::of(state, DiskId::of_vm(vm.id));
     for name in &definition.hardware.devices {
         let device = vm.placement.and_then(|at| state.devices.get(at.node, name));
-        let problem = device.and_then(|it| it.problem.clone());
+        let problem = device.and_then(|device| device.problem.clone());
         view.devices
             .push(blixard_api::VmDeviceView::new(name.clone(), problem));
     }
@@ -435,39 +496,39 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
         .volumes_of(vm.id)
         .map(|volume| volume_view(state, volume))
         .collect();
-    let group = state.disk_group(DiskId::of_vm(vm.id));
-    view.replicas_wanted = group.as_ref().map_or(
-        if state.is_stateless(vm) {
-            state.replicas_chosen(vm)
-        } else {
-            state.replicas_wanted(vm)
-        },
-        |group| group.replicas,
-    );
-    view.replicas = group
-        .iter()
-        .flat_map(|group| state.replicas_of(group))
-        .map(Into::into)
-        .collect();
+    match state.disk_group(DiskId::of_vm(vm.id)) {
+        Some(group) => {
+            view.replicas_wanted = group.replicas;
+            view.replicas = state
+                .replicas_of(&group)
+                .into_iter()
+                .map(Into::into)
+                .collect();
+        }
+        None if state.is_stateless(vm) => view.replicas_wanted = state.replicas_chosen(vm),
+        None => view.replicas_wanted = state.replicas_wanted(vm),
+    }
     view
 }
 
 fn inherited_settings(state: &State, vm: &Vm) -> Vec<InheritedView> {
     let definition = state.definition(vm);
     let kept = state.policies.kept_replicas(vm.id);
-    let inherited = |setting| {
+    let mut views = Vec::new();
+    for setting in PolicySetting::ALL {
         if setting == PolicySetting::Replicas && kept > 0 {
-            return Some(InheritedView::new(setting, kept.to_string(), None));
+            views.push(InheritedView::new(setting, kept.to_string(), None));
+        } else if let Some(policy) = state.policies.source(&definition, setting)
+            && let Some(value) = policy.value_of(setting)
+        {
+            views.push(InheritedView::new(
+                setting,
+                value,
+                Some(policy.name.clone()),
+            ));
         }
-        let policy = state.policies.source(&definition, setting)?;
-        let value = policy.value_of(setting)?;
-        Some(InheritedView::new(
-            setting,
-            value,
-            Some(policy.name.clone()),
-        ))
-    };
-    Vec::from_iter(PolicySetting::ALL.into_iter().filter_map(inherited))
+    }
+    views
 }
 
 /// Sets the parts of a view that depend on what the running guest has got from its host.
@@ -499,7 +560,7 @@ pub(crate) fn volume_view(state: &State, (id, volume): (DiskId, &Volume)) -> Vol
         .flatten()
         .map(|(node, replica)| (*node, *replica));
     view.copies = replicas
-        .filter(|(node, it)| it.is_wanted() && Some(*node) != volume.node)
+        .filter(|(node, replica)| replica.is_wanted() && Some(*node) != volume.node)
         .map(Into::into)
         .collect();
 
@@ -549,16 +610,21 @@ fn why_unplaced(verdicts: &[NodeVerdict], seen: &GroupStatus) -> WaitReason {
     if !seen.by_leader {
         return WaitReason::passing("there is no leader to place it");
     }
-    let may_fit = |node: &NodeVerdict| match &node.verdict {
-        Verdict::Refused(reason) => reason.is_passing(),
-        _ => true,
-    };
+
     if verdicts.iter().any(may_fit) {
         return WaitReason::passing("about to be placed");
     }
     WaitReason {
         text: refusals_text(verdicts),
         code: Some(ErrorCode::DoesNotFit),
+    }
+}
+
+/// Returns true if a node fits a VM now, or will fit without any action of a user.
+fn may_fit(node: &NodeVerdict) -> bool {
+    match &node.verdict {
+        Verdict::Refused(reason) => reason.is_passing(),
+        _ => true,
     }
 }
 

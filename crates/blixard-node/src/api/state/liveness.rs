@@ -163,7 +163,10 @@ impl Tracker {
         age_max: Duration,
     ) -> Option<RunningVms> {
         let (at, running) = self.answers.get(&node)?;
-        (now.saturating_duration_since(at.instant) < age_max).then(|| running.clone())
+        if now.saturating_duration_since(at.instant) >= age_max {
+            return None;
+        }
+        Some(running.clone())
     }
 
     /// Records a round that has probed `targets`. Returns the changes.
@@ -249,7 +252,7 @@ impl Tracker {
     }
 
     fn nodes(&self, state: &State, me: NodeId) -> NodeContacts {
-        let Some(round_at) = self.round_at.filter(|_| self.is_outage()) else {
+        let (Contact::Outage, Some(round_at)) = (self.contact, self.round_at) else {
             return NodeContacts {
                 silent: self.lost.clone(),
                 answering: BTreeMap::new(),
@@ -298,11 +301,10 @@ impl NodeContacts {
     /// Returns the time of the last report about a VM, if its node does not answer.
     pub(crate) fn unknown_since(&self, vm: &Vm) -> Option<UnixMs> {
         let of_node = self.silent.get(&vm.placement?.node).copied()?;
-        Some(
-            vm.observed
-                .as_ref()
-                .map_or(of_node, |observed| observed.since.max(of_node)),
-        )
+        match &vm.observed {
+            Some(observed) => Some(observed.since.max(of_node)),
+            None => Some(of_node),
+        }
     }
 
     /// Returns the phase of a VM. During an outage, the state cannot record that a guest has ended or started.

@@ -187,14 +187,15 @@ impl Server {
         change: Change,
     ) -> Result<Answer, Fault> {
         // A leader of an older release cannot decode a command of a later level, so it could not say why it fails.
-        let check_level = || self.inner.raft.read(|state| state.check_level(&change));
-        if check_level().is_err() {
-            self.inner.raft.barrier().await?;
-            check_level()?;
+        let raft = &self.inner.raft;
+        if raft.read(|state| state.check_level(&change)).is_err() {
+            // This node may not have applied the latest level yet.
+            raft.barrier().await?;
+            raft.read(|state| state.check_level(&change))?;
         }
 
         let command = context.command(change)?;
-        let answer = self.inner.raft.propose(&command).await??;
+        let answer = raft.propose(&command).await??;
         if let Some(outdated) = Outdated::by(&command.change) {
             self.update_copies(outdated, context.caller.0);
         }

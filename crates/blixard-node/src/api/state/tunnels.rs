@@ -126,12 +126,10 @@ impl TunnelSlot {
     ) -> anyhow::Result<()> {
         let guest = TcpStream::from(guest);
         // Only a tunnel into QEMU's user-mode network has its peer on the host.
-        let addresses = guest.local_addr().ok().zip(
-            guest
-                .peer_addr()
-                .ok()
-                .filter(|peer| peer.ip().is_loopback()),
-        );
+        let addresses = match (guest.local_addr(), guest.peer_addr()) {
+            (Ok(own), Ok(peer)) if peer.ip().is_loopback() => Some((own, peer)),
+            _ => None,
+        };
         let guest = Socket::new(guest.into())?;
         let mut client = Stream::new(client.await?);
 

@@ -18,12 +18,26 @@ pub(crate) struct VmVersions {
     /// Has random keys, so it also tells this process from others.
     hasher: RandomState,
     version: u64,
-    /// Hash of each view, the version in which it has last changed, and its project.
-    views: BTreeMap<VmId, (u64, u64, ProjectName)>,
-    /// Deleted VMs with the first version that lacks them, the oldest first.
-    deletions: VecDeque<(u64, VmId, ProjectName)>,
+    views: BTreeMap<VmId, HashedView>,
+    /// Deleted VMs, the oldest first.
+    deletions: VecDeque<Deletion>,
     /// Oldest version after which all deletions are remembered.
     oldest: u64,
+}
+
+#[derive(Clone)]
+struct HashedView {
+    hash: u64,
+    /// Version in which the view has last changed.
+    changed_in: u64,
+    project: ProjectName,
+}
+
+struct Deletion {
+    vm: VmId,
+    /// First version that lacks the VM.
+    version: u64,
+    project: ProjectName,
 }
 
 impl VmVersions {
@@ -36,21 +50,24 @@ impl VmVersions {
     ) -> serde_json::Result<VmChangesView> {
         let process = format!("{:x}-", self.hasher.hash_one(()));
         let since = since.and_then(|since| since.strip_prefix(&process)?.parse::<u64>().ok());
-        let since = since.filter(|since| *since <= self.version);
+        let last_given = self.version;
         self.record(&all)?;
         all.retain(|view| is_listed(view.name.project()));
 
         let mut changes = VmChangesView::default();
         changes.version = format!("{process}{}", self.version);
-        match since.filter(|since| *since >= self.oldest) {
-            Some(since) => {
-                all.retain(|view| self.views[&view.id].1 > since);
-                let deleted = self.deletions.iter().filter(|(at, id, project)| {
-                    *at > since && !self.views.contains_key(id) && is_listed(project.as_str())
-                });
-                changes.deleted = deleted.map(|(_, id, _)| *id).collect();
+        match since {
+            Some(since) if (self.oldest..=last_given).contains(&since) => {
+                all.retain(|view| self.views[&view.id].changed_in > since);
+                for deletion in &self.deletions {
+                    // A restore may have brought the VM back with its id.
+                    let is_gone = !self.views.contains_key(&deletion.vm);
+                    if deletion.version > since && is_gone && is_listed(deletion.project.as_str()) {
+                        changes.deleted.push(deletion.vm);
+                    }
+                }
             }
-            None => changes.is_whole = true,
+            _ => changes.is_whole = true,
         }
         changes.vms = all;
         Ok(changes)
@@ -59,33 +76,37 @@ impl VmVersions {
     fn record(&mut self, all: &[VmView]) -> serde_json::Result<()> {
         let version = self.version + 1;
         let mut json = Vec::new();
-        let entry = |view: &VmView| {
+        let mut views = BTreeMap::new();
+        for view in all {
             json.clear();
             serde_json::to_writer(&mut json, view)?;
             let hash = self.hasher.hash_one(&json);
-            Ok((
-                view.id,
-                self.views
-                    .get(&view.id)
-                    .filter(|it| it.0 == hash)
-                    .cloned()
-                    .unwrap_or_else(|| (hash, version, view.name.project_name())),
-            ))
-        };
-        let views: BTreeMap<_, _> = all.iter().map(entry).collect::<serde_json::Result<_>>()?;
+            let hashed = match self.views.get(&view.id) {
+                Some(earlier) if earlier.hash == hash => earlier.clone(),
+                _ => HashedView {
+                    hash,
+                    changed_in: version,
+                    project: view.name.project_name(),
+                },
+            };
+            views.insert(view.id, hashed);
+        }
 
-        self.deletions.extend(
-            self.views
-                .iter()
-                .filter(|(id, _)| !views.contains_key(id))
-                .map(|(id, (.., project))| (version, *id, project.clone())),
-        );
-        let excess = self.deletions.len().saturating_sub(DELETIONS_MAX);
-        self.oldest = self
-            .deletions
-            .drain(..excess)
-            .next_back()
-            .map_or(self.oldest, |(at, ..)| at);
+        for (&vm, earlier) in &self.views {
+            if !views.contains_key(&vm) {
+                let project = earlier.project.clone();
+                self.deletions.push_back(Deletion {
+                    vm,
+                    version,
+                    project,
+                });
+            }
+        }
+        while self.deletions.len() > DELETIONS_MAX
+            && let Some(forgotten) = self.deletions.pop_front()
+        {
+            self.oldest = forgotten.version;
+        }
         self.version = version;
         self.views = views;
         Ok(())

@@ -29,21 +29,14 @@ pub(crate) async fn targets(
 ) -> Result<Json<Vec<TargetView>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     Ok(Json(server.inner.raft.read(|state| {
-        let view = |(name, target): (&TargetName, _)| {
-            TargetView::new(
-                name.clone(),
-                target,
-                access.listed_vms(state.vms_backed_up_to(name).map(|vm| &vm.name)),
-            )
-        };
-        let is_visible = |(name, _): &(&TargetName, _)| check_target(state, &access, name).is_ok();
-        state
-            .points
-            .targets
-            .iter()
-            .filter(is_visible)
-            .map(view)
-            .collect()
+        let mut views = Vec::new();
+        for (name, target) in &state.points.targets {
+            if check_target(state, &access, name).is_ok() {
+                let vms = access.listed_vms(state.vms_backed_up_to(name).map(|vm| &vm.name));
+                views.push(TargetView::new(name.clone(), target, vms));
+            }
+        }
+        views
     })))
 }
 
@@ -170,8 +163,10 @@ async fn survey(
             .map(|all| all.into_iter().cloned().collect()),
     };
     server.inner.raft.read(|state| {
-        if let Some(projects) = projects.as_mut().filter(|_| !access.is_cluster_wide()) {
-            projects.retain(|it| state.check_target_in(it.as_str(), &name).is_ok());
+        if !access.is_cluster_wide()
+            && let Some(projects) = &mut projects
+        {
+            projects.retain(|project| state.check_target_in(project.as_str(), &name).is_ok());
         }
         check_target(state, access, &name)
     })?;
@@ -237,7 +232,7 @@ pub(crate) async fn delete(
 
     let store = entry.store.clone();
     let vm = server.call_target(&name, move || {
-        Ok(store.manifest(id).ok().map(|it| it.vm.name))
+        Ok(store.manifest(id).ok().map(|manifest| manifest.vm.name))
     });
     let access = DataAccess::DeleteBackup(name.clone(), id, vm.await?);
     // The deletion may take effect after its time limit, so the entry is made where it ends.
@@ -249,13 +244,10 @@ pub(crate) async fn delete(
         Ok(())
     };
     server.call_target(&name, delete).await?;
+    // The client need not wait for the removal of the chunks.
     tasks::spawn(async move {
-        if let Err(fault) = server
-            .on_target(&name, move || {
-                entry.store.free_space(&Progress::new(|| Ok(())))
-            })
-            .await
-        {
+        let free_space = move || entry.store.free_space(&Progress::new(|| Ok(())));
+        if let Err(fault) = server.on_target(&name, free_space).await {
             tracing::warn!(%fault, "cannot free the space of a deleted backup");
         }
     });

@@ -172,23 +172,31 @@ pub(crate) async fn import_and_restore(
 fn missing_image(server: &Server, backup: &OpenBackup) -> Result<Option<ImageName>, Fault> {
     let subject = &backup.manifest.vm;
     let wanted = subject.definition().map_err(unrestorable)?.image;
-    let project = subject.name.project();
+    Ok(server
+        .inner
+        .raft
+        .read(|state| match subject.image_in(state) {
+            Some(image) if !image.holders.is_empty() => None,
+            // The last copy was lost with a node. The import brings it back.
+            Some(image) => Some(
+                state
+                    .name_of_image_in(subject.name.project(), image)
+                    .clone(),
+            ),
+            None if is_name_free(state, subject, &wanted) => Some(wanted.clone()),
+            None => Some(with_suffix(&wanted, &subject.image)),
+        }))
+}
+
+/// Returns true if no other content has the name that the image of a backup wants.
+fn is_name_free(state: &blixard_core::State, subject: &Subject, name: &ImageName) -> bool {
     // Below feature level 5, the names of all projects are in one catalog.
-    let is_free = |state: &blixard_core::State| {
-        let named = match state.level < blixard_core::FeatureLevel::FIFTH {
-            true => state.image_named(&wanted),
-            false => state.image_in(project, &wanted),
-        };
-        named.is_none_or(|image| subject.has_image(&image.manifest))
+    let named = if state.level < blixard_core::FeatureLevel::FIFTH {
+        state.image_named(name)
+    } else {
+        state.image_in(subject.name.project(), name)
     };
-    let name_in = |state: &blixard_core::State| match subject.image_in(state) {
-        Some(image) if !image.holders.is_empty() => None,
-        // The last copy was lost with a node. The import brings it back.
-        Some(image) => Some(state.name_of_image_in(project, image).clone()),
-        None if is_free(state) => Some(wanted.clone()),
-        None => Some(with_suffix(&wanted, &subject.image)),
-    };
-    Ok(server.inner.raft.read(name_in))
+    named.is_none_or(|image| subject.has_image(&image.manifest))
 }
 
 pub(crate) async fn import_image(
@@ -501,13 +509,15 @@ fn definition_for(
         .placement
         .node
         .take_if(|node| !state.nodes.contains_key(node));
-    if let Some(policy) = definition.backup.as_mut().filter(|policy| {
-        state.target(&policy.target).is_err()
-            || state
+    // A schedule whose target is missing or forbidden here continues on the target of this backup.
+    if let Some(policy) = &mut definition.backup {
+        let is_usable = state.target(&policy.target).is_ok()
+            && state
                 .check_target_in(subject.name.project(), &policy.target)
-                .is_err()
-    }) {
-        policy.target = request.target.clone();
+                .is_ok();
+        if !is_usable {
+            policy.target = request.target.clone();
+        }
     }
     Ok(definition)
 }

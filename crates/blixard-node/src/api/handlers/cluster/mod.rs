@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::State;
-use blixard_core::{BlobHash, Change, DiskId, NodeId, Settings, elections};
+use blixard_core::{BlobHash, Change, DiskId, Node, NodeId, Settings, elections};
 
 use crate::api::faults::{ClusterFault, MemberFault};
 use crate::api::messages::body::Body;
@@ -134,7 +134,7 @@ async fn reachable_nodes(server: &Server, removed: NodeId) -> BTreeSet<NodeId> {
 /// Returns the disks of which a node has an intact copy, also in its trash.
 ///
 /// # Errors
-/// What the trash may have, if the node does not list it while a disk is out of reach.
+/// The possible content of the trash, if the node does not list it while a disk is out of reach.
 async fn copies_on(
     server: &Server,
     node: NodeId,
@@ -146,28 +146,25 @@ async fn copies_on(
         return Ok(disks);
     }
     let raft = &server.inner.raft;
-    let risk = raft.read(|state| state.risk_of_unlisted_trash(node, reachable));
-    risk.map_or(Ok(BTreeSet::new()), Err)
+    match raft.read(|state| state.risk_of_unlisted_trash(node, reachable)) {
+        Some(risk) => Err(risk),
+        None => Ok(BTreeSet::new()),
+    }
 }
 
-/// Waits until the protected VMs of another node have moved, or cannot move.
+/// Waits until the protected VMs of another node have failed over, or cannot fail over.
 async fn await_failover(server: &Server, node: NodeId) {
-    let is_due = |state: &blixard_core::State| {
-        let is_stranded = |vm| {
-            state
-                .availability
-                .protections
-                .get(vm)
-                .is_some_and(|it| it.obstacle.is_some())
-        };
-        state
-            .movable_vms(&[node].into())
-            .iter()
-            .any(|vm| !is_stranded(&vm.id))
-    };
-    while server.inner.raft.read(is_due) && server.inner.me != node {
+    let raft = &server.inner.raft;
+    while server.inner.me != node && raft.read(|state| has_pending_failover(state, node)) {
         tokio::time::sleep(FAILOVER_POLL).await;
     }
+}
+
+fn has_pending_failover(state: &blixard_core::State, node: NodeId) -> bool {
+    state.movable_vms(&[node].into()).iter().any(|vm| {
+        let protection = state.availability.protections.get(&vm.id);
+        protection.is_none_or(|protection| protection.obstacle.is_none())
+    })
 }
 
 async fn remove_node(
@@ -202,77 +199,92 @@ async fn remove_node(
 
 async fn view(server: &Server, has_digest: bool) -> Result<EncodedJson, Fault> {
     let seen = server.group_status().await;
-    let look = move |state: &blixard_core::State, applied| {
-        let group = &seen.group;
-        let cluster_id = state.cluster.ok_or(ClusterFault::NotFounded)?;
-        let nodes = state.nodes.values().map(|node| NodeView {
-            id: node.id,
-            endpoint_id: node.endpoint,
-            addresses: node.addresses.clone(),
-            relay_url: node.relay_url.clone(),
-            role: group.role(node.id),
-            state: node_state(&seen, node.id),
-            last_contact_ms: last_contact_ms(&seen, node.id),
-            capacity: node.capacity.allocatable(),
-            used: state.used_on(node.id),
-            vms: state.count_vms_on(node.id),
-            labels: node.labels.clone(),
-            version: node.version.clone(),
-            hypervisor: state
-                .moves
-                .hypervisors
-                .get(&node.id)
-                .filter(|_| !node.is_witness())
-                .map(Into::into),
-            name: state.node_name(node.id).map(str::to_owned),
-            assigned_labels: match state.node_labels.get(&node.id) {
-                Some(labels) => labels.assigned.keys().cloned().collect(),
-                None => Vec::new(),
-            },
-        });
-        let nodes: Vec<NodeView> = nodes.collect();
-        let reachable = seen
-            .by_leader
-            .then(|| group.voters.intersection(&seen.reachable).count());
-        let zones = state
-            .zones(&group.voters, &seen.reachable)
-            .into_iter()
-            .map(|zone| ZoneView {
-                name: zone.name.map(str::to_owned),
-                nodes: zone.nodes.len(),
-                voters: zone.voters.len(),
-                is_spare: seen.by_leader.then_some(zone.is_spare),
-            });
-        Ok(ClusterView {
-            cluster_id,
-            seen_by: group.node,
-            leader: group.leader,
-            term: elections(group.term),
-            voters: group.voters.len(),
-            voters_changing: group.changing,
-            voters_reachable: reachable,
-            margin: margin(group.voters.len(), reachable, group.changing),
-            settings: state.settings,
-            nodes,
-            architecture: state.usual_architecture().to_string(),
-            zones: zones.collect(),
-            vms: state.vms.len(),
-            vms_unknown: (seen
-                .contacts
-                .silent
-                .keys()
-                .flat_map(|node| state.vms_on(*node)))
-            .filter(|vm| seen.contacts.unknown_since(vm).is_some())
-            .count(),
-            images: state.images.len(),
-            state_digest: BlobHash(if has_digest { state.digest() } else { [0; 32] }),
-            applied,
-        })
-    };
     if has_digest {
-        server.long_response(look).await
+        return server
+            .long_response(move |state, applied| cluster_view(state, &seen, applied, true))
+            .await;
+    }
+    let raft = &server.inner.raft;
+    let view = raft.read_with_index(|state, applied| cluster_view(state, &seen, applied, false))?;
+    Ok(EncodedJson::of(&view))
+}
+
+fn cluster_view(
+    state: &blixard_core::State,
+    seen: &GroupStatus,
+    applied: u64,
+    has_digest: bool,
+) -> Result<ClusterView, Fault> {
+    let cluster_id = state.cluster.ok_or(ClusterFault::NotFounded)?;
+    let group = &seen.group;
+    let voters_reachable = seen.reachable_voters();
+
+    let mut zones = Vec::new();
+    for zone in state.zones(&group.voters, &seen.reachable) {
+        zones.push(ZoneView {
+            name: zone.name.map(str::to_owned),
+            nodes: zone.nodes.len(),
+            voters: zone.voters.len(),
+            is_spare: seen.by_leader.then_some(zone.is_spare),
+        });
+    }
+    let silent_nodes = seen.contacts.silent.keys();
+    let vms_unknown = silent_nodes
+        .flat_map(|node| state.vms_on(*node))
+        .filter(|vm| seen.contacts.unknown_since(vm).is_some())
+        .count();
+
+    Ok(ClusterView {
+        cluster_id,
+        seen_by: group.node,
+        leader: group.leader,
+        term: elections(group.term),
+        voters: group.voters.len(),
+        voters_changing: group.changing,
+        voters_reachable,
+        margin: margin(group.voters.len(), voters_reachable, group.changing),
+        settings: state.settings,
+        nodes: state
+            .nodes
+            .values()
+            .map(|node| node_view(state, seen, node))
+            .collect(),
+        architecture: state.usual_architecture().to_string(),
+        zones,
+        vms: state.vms.len(),
+        vms_unknown,
+        images: state.images.len(),
+        state_digest: BlobHash(if has_digest { state.digest() } else { [0; 32] }),
+        applied,
+    })
+}
+
+fn node_view(state: &blixard_core::State, seen: &GroupStatus, node: &Node) -> NodeView {
+    let hypervisor = if node.is_witness() {
+        None
     } else {
-        Ok(EncodedJson::of(&server.inner.raft.read_with_index(look)?))
+        state.moves.hypervisors.get(&node.id)
+    };
+    let assigned_labels = match state.node_labels.get(&node.id) {
+        Some(labels) => labels.assigned.keys().cloned().collect(),
+        None => Vec::new(),
+    };
+    NodeView {
+        id: node.id,
+        endpoint_id: node.endpoint,
+        addresses: node.addresses.clone(),
+        relay_url: node.relay_url.clone(),
+        role: seen.group.role(node.id),
+        state: node_state(seen, node.id),
+        last_contact_ms: last_contact_ms(seen, node.id),
+        capacity: node.capacity.allocatable(),
+        used: state.used_on(node.id),
+        vms: state.count_vms_on(node.id),
+        labels: node.labels.clone(),
+        version: node.version.clone(),
+        hypervisor: hypervisor.map(Into::into),
+        name: state.node_name(node.id).map(str::to_owned),
+        assigned_labels,
     }
 }
 
@@ -280,19 +292,16 @@ fn last_contact_ms(seen: &GroupStatus, node: NodeId) -> Option<u64> {
     if node == seen.group.node || seen.contacts.answering.contains_key(&node) {
         return Some(0);
     }
-    let by_leader = seen
-        .group
-        .silent_ms
-        .get(&node)
-        .copied()
-        .flatten()
-        .filter(|_| seen.by_leader);
-    let last_report = seen
-        .contacts
-        .silent
-        .get(&node)
-        .filter(|_| node_state(seen, node) == NodeState::Unreachable);
-    by_leader.or_else(|| last_report.map(|at| clock::now().since_ms(*at)))
+    if seen.by_leader
+        && let Some(Some(silent_ms)) = seen.group.silent_ms.get(&node)
+    {
+        return Some(*silent_ms);
+    }
+    if node_state(seen, node) != NodeState::Unreachable {
+        return None;
+    }
+    let last_report = seen.contacts.silent.get(&node)?;
+    Some(clock::now().since_ms(*last_report))
 }
 
 fn node_state(seen: &GroupStatus, node: NodeId) -> NodeState {

@@ -7,7 +7,9 @@ use blixard_api::{DiskCopyKind, DiskCopyView, Fault, RecoverVm, VmRecoveryView};
 use blixard_core::copies::{
     Candidate, CopyPlace, Loss, RecoveryOptions, RecoverySource, VolumeSource,
 };
-use blixard_core::{BackupRestore, FeatureLevel, OperationId, RestoreSource, Vm, VmName};
+use blixard_core::{
+    BackupRestore, FeatureLevel, OperationId, Placement, RestoreSource, Vm, VmName,
+};
 
 use crate::api::faults::CopiesFault;
 use crate::api::handlers::backup::restore;
@@ -27,12 +29,11 @@ pub(crate) async fn recover(
     server.read_barrier(Freshness::default()).await?;
     let raft = &server.inner.raft;
     let id = OperationId(new_id(context)?);
-    let operation =
-        || raft.read(|state| Some(operation_view::view(state, state.operations.get(id)?)));
+
     let mut view = VmRecoveryView::new(name.clone());
     if let Some(answer) = server.earlier_answer(context) {
         answer?;
-        view.operation = operation();
+        view.operation = view_of_operation(&server, id);
         return Ok(Json(view));
     }
 
@@ -50,14 +51,18 @@ pub(crate) async fn recover(
     let chosen = choose(&vm, &options, &request)?;
 
     raft.read(|state| {
-        let describe = |candidate| view_of(state, &vm, candidate);
-        view.copies = options.candidates.iter().map(describe).collect();
-        view.chosen = chosen.as_ref().map(describe);
+        for candidate in &options.candidates {
+            view.copies.push(view_of(state, &vm, candidate));
+        }
+        view.chosen = chosen.as_ref().map(|chosen| view_of(state, &vm, chosen));
 
-        let is_fenced = |node| state.is_fenced(node) && state.has_ha(&vm);
-        view.silent_node = vm.placement.map(|at| at.node).filter(|node| {
-            !survey.reachable.contains(node) && vm.may_have_guest() && !is_fenced(*node)
-        });
+        // The guest may still run on a silent node, unless the end of its lease has halted it.
+        if let Some(Placement { node, .. }) = vm.placement {
+            let is_halted = state.is_fenced(node) && state.has_ha(&vm);
+            if !survey.reachable.contains(&node) && vm.may_have_guest() && !is_halted {
+                view.silent_node = Some(node);
+            }
+        }
     });
     view.problem = options.problem;
     let Some(Ok(mut recovery)) = chosen.map(|chosen| chosen.recovery) else {
@@ -85,8 +90,13 @@ pub(crate) async fn recover(
             .recover(context, id, recovery, &survey.reachable)
             .await?;
     }
-    view.operation = operation();
+    view.operation = view_of_operation(&server, id);
     Ok(Json(view))
+}
+
+fn view_of_operation(server: &Server, id: OperationId) -> Option<blixard_api::OperationView> {
+    let raft = &server.inner.raft;
+    raft.read(|state| Some(operation_view::view(state, state.operations.get(id)?)))
 }
 
 /// Returns the copy that a request means. Only a dry run that names no copy may have none.

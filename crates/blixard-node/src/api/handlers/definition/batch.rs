@@ -58,9 +58,10 @@ impl Writes {
         let raft = &server.inner.raft;
         let commands = std::mem::take(&mut self.waiting);
         self.changes_state = false;
-        let written = match stop_at_failure {
-            true => raft.propose_until_rejection(&commands).await,
-            false => raft.propose_all(&commands).await,
+        let written = if stop_at_failure {
+            raft.propose_until_rejection(&commands).await
+        } else {
+            raft.propose_all(&commands).await
         };
         match written {
             Ok(outcomes) => self.outcomes.extend(outcomes),
@@ -160,11 +161,6 @@ async fn check(
     commands: &mut Vec<Command>,
 ) -> Result<Checked, Fault> {
     let name = access.vm(step.name())?;
-    let earlier = |reply: Reply| {
-        let answer = server.earlier_answer(context)?;
-        Some(Checked::Done(Box::new(reply.view(server, answer))))
-    };
-    let find = || look_up(server, &name, Source::AsRequested).map(|vm| vm.id);
 
     let (change, reply) = match step {
         VmStep::Put(request) => {
@@ -177,13 +173,21 @@ async fn check(
                 }
             }
         }
-        VmStep::Start { .. } | VmStep::Stop { .. } if let Some(done) = earlier(Reply::Vm) => {
-            return Ok(done);
+        // A retry is answered before the lookup, because its first try may have deleted the VM.
+        VmStep::Start { .. } | VmStep::Stop { .. }
+            if let Some(answer) = server.earlier_answer(context) =>
+        {
+            return Ok(Checked::Done(Box::new(Reply::Vm.view(server, answer))));
         }
-        VmStep::Delete { .. } if let Some(done) = earlier(Reply::Nothing) => return Ok(done),
-        VmStep::Start { .. } => (Change::StartVm(find()?), Reply::Vm),
+        VmStep::Delete { .. } if let Some(answer) = server.earlier_answer(context) => {
+            return Ok(Checked::Done(Box::new(Reply::Nothing.view(server, answer))));
+        }
+        VmStep::Start { .. } => {
+            let id = look_up(server, &name, Source::AsRequested)?.id;
+            (Change::StartVm(id), Reply::Vm)
+        }
         VmStep::Stop { timeout_ms, .. } => {
-            let id = find()?;
+            let id = look_up(server, &name, Source::AsRequested)?.id;
             let timeout_ms = timeout_ms.unwrap_or(limits::STOP_TIMEOUT_MS_DEFAULT);
             (Change::StopVm { id, timeout_ms }, Reply::Vm)
         }
@@ -205,7 +209,9 @@ fn results(
     outcomes: Vec<Outcome>,
     stop_at_failure: bool,
 ) -> Vec<VmStepView> {
-    let mut answers = outcomes.into_iter().map(|it| it.map_err(Fault::from));
+    let mut answers = outcomes
+        .into_iter()
+        .map(|outcome| outcome.map_err(Fault::from));
     let mut views = Vec::new();
     for step in steps {
         let mut is_last = false;

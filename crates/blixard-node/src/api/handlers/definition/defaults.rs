@@ -98,8 +98,8 @@ async fn defaults(
     } else {
         // A VM may be named with another project than that of the request.
         let project = definition.name.in_project(access.home()).project_name();
-        let project = Some(project.as_str()).filter(|it| access.may_use(it));
-        definition.suit_image(needs_of(server, context, project, query).await);
+        let permitted = access.may_use(project.as_str()).then_some(project.as_str());
+        definition.suit_image(needs_of(server, context, permitted, query).await);
     }
     definition
 }

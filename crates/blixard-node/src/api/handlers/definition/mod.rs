@@ -78,8 +78,11 @@ fn hide_crossing_rules(definition: &mut VmDefinition, access: &Access) {
 
 /// Keeps the rules that such a client has not seen.
 fn keep_crossing_rules(new: &mut VmDefinition, present: &VmDefinition, access: &Access) {
-    for rule in present.card().allow.iter().filter(|it| it.names_project()) {
-        if access.is_unaware() && !new.card().allow.contains(rule) {
+    if !access.is_unaware() {
+        return;
+    }
+    for rule in &present.card().allow {
+        if rule.names_project() && !new.card().allow.contains(rule) {
             new.card_mut().allow.push(rule.clone());
         }
     }
@@ -120,7 +123,7 @@ pub(super) enum Put {
     Write(Box<Change>, Remarks),
 }
 
-/// What the check of a definition adds to the answer of its command.
+/// Findings of the check of a definition, which are added to the answer of its command.
 pub(super) struct Remarks {
     warnings: Vec<String>,
     /// Path of the field for which the definition is rejected.
@@ -170,7 +173,11 @@ pub(super) async fn prepare_put(
     let definition = &mut request.definition;
     definition.name = definition.name.in_project(&name.project_name());
     let present = server.inner.raft.read(|state| {
-        let vm = state.vm_named(name).filter(|_| !request.only_new)?;
+        // The command for a new VM is rejected later if the name is taken.
+        if request.only_new {
+            return None;
+        }
+        let vm = state.vm_named(name)?;
         let present = state.definition(vm);
         keep_crossing_rules(definition, &present, access);
         Some((vm.id, present.into_owned()))
@@ -182,7 +189,9 @@ pub(super) async fn prepare_put(
     check_conditions(name, &request, present_id)?;
     let (id, present) = present.unzip();
     check_mounts(&request.definition, present.as_ref())?;
-    let old = present.map(|it| it.first_boot).unwrap_or_default();
+    let old = present
+        .map(|present| present.first_boot)
+        .unwrap_or_default();
     let warning = first_boot::check(
         &request.definition.first_boot,
         &old,
@@ -200,25 +209,30 @@ pub(super) async fn prepare_put(
     let id = command.id;
     let is_new = command.is_new;
     let raft = &server.inner.raft;
-    let field = planned
-        .is_err()
-        .then(|| raft.read(|state| state.invalid_field(&command)));
-    let field = field.flatten().map(|field| format!("definition.{field}"));
-    let may_become_valid = planned
-        .as_ref()
-        .is_err_and(|rejection| !matches!(rejection, blixard_core::Rejection::VmNameTaken(_)));
-    let mut warnings = Vec::from_iter(warning.map(str::to_owned));
-    if let (true, Ok(plan)) = (is_new, &planned) {
-        warnings.extend(raft.read(|state| warning_about_space(state, plan.definition())));
-    }
-    let remarks = Remarks {
-        warnings,
-        field,
-        may_become_valid,
+    let mut remarks = Remarks {
+        warnings: Vec::from_iter(warning.map(str::to_owned)),
+        field: None,
+        may_become_valid: false,
     };
+    match &planned {
+        Ok(plan) if is_new => {
+            let warning = raft.read(|state| warning_about_space(state, plan.definition()));
+            remarks.warnings.extend(warning);
+        }
+        Ok(_) => {}
+        Err(rejection) => {
+            let field = raft.read(|state| state.invalid_field(&command));
+            remarks.field = field.map(|field| format!("definition.{field}"));
+            remarks.may_become_valid =
+                !matches!(rejection, blixard_core::Rejection::VmNameTaken(_));
+        }
+    }
     let change = raft.read(|state| state.change_for(command))?;
 
-    let is_unchanged = !is_new && planned.as_ref().is_ok_and(|it| it.differences().is_empty());
+    let is_unchanged = !is_new
+        && planned
+            .as_ref()
+            .is_ok_and(|plan| plan.differences().is_empty());
     if !is_unchanged && !request.dry_run {
         // Apply repeats a rejection, and records it in the audit trail.
         return Ok(Put::Write(Box::new(change), remarks));
@@ -229,7 +243,9 @@ pub(super) async fn prepare_put(
     let defined = planned.map_err(Fault::from).map(|plan| {
         let differences = plan.differences().to_vec();
         let mut defined = DefinedView::new(is_new, differences, plan.definition().clone());
-        defined.vm = server.written_vm(id).filter(|_| !request.dry_run);
+        if !request.dry_run {
+            defined.vm = server.written_vm(id);
+        }
         defined
     });
     Ok(Put::Answered(Box::new(remarks.add_to(defined)?)))
@@ -244,19 +260,25 @@ fn warning_about_space(state: &blixard_core::State, vm: &VmDefinition) -> Option
         .filter(|pool| pool.definition.name == vm.pool);
     let free_mib = pools.map(|pool| pool.status.free_mib).max()?;
     let disk_mib = vm.disk_mib();
-    (disk_mib > free_mib).then(|| {
-        format!(
-            "pool {} has at most {free_mib} MiB free, and the disk can grow to {disk_mib} MiB: the guest pauses when the pool is full",
-            vm.pool
-        )
-    })
+    if disk_mib <= free_mib {
+        return None;
+    }
+    Some(format!(
+        "pool {} has at most {free_mib} MiB free, and the disk can grow to {disk_mib} MiB: the \
+         guest pauses when the pool is full",
+        vm.pool
+    ))
 }
 
 /// Checks that each new mount has its volume. The copy of a VM finds its volumes by their serial numbers instead.
 fn check_mounts(new: &VmDefinition, present: Option<&VmDefinition>) -> Result<(), Fault> {
     for (name, path) in &new.container.mounts {
-        let is_listed = new.volumes.iter().any(|it| it.base() == name.base());
-        let is_known = present.is_some_and(|it| it.container.mounts.contains_key(&name.base()));
+        let is_listed = new
+            .volumes
+            .iter()
+            .any(|volume| volume.base() == name.base());
+        let is_known =
+            present.is_some_and(|present| present.container.mounts.contains_key(&name.base()));
         if !is_listed && !is_known {
             return Err(Fault::from(DefinitionFault::MountWithoutVolume {
                 volume: name.clone(),
@@ -322,9 +344,8 @@ pub(crate) async fn delete(
     Query(conditions): Query<DeleteDefinition>,
 ) -> Result<Json<()>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    if let Some(answer) = server
-        .earlier_answer(context)
-        .filter(|_| !conditions.dry_run)
+    if !conditions.dry_run
+        && let Some(answer) = server.earlier_answer(context)
     {
         return answer.map(|_| Json(()));
     }
@@ -351,6 +372,9 @@ pub(super) fn deletion(
 ) -> Result<(VmId, Change), Fault> {
     let id = look_up(server, name, Source::AsRequested)?.id;
     check_id(name, id, expected)?;
-    let at_revision = |revision| Change::DeleteVmAt { id, revision };
-    Ok((id, revision.map_or(Change::DeleteVm(id), at_revision)))
+    let change = match revision {
+        Some(revision) => Change::DeleteVmAt { id, revision },
+        None => Change::DeleteVm(id),
+    };
+    Ok((id, change))
 }

@@ -51,15 +51,10 @@ pub(crate) async fn show(
     let seen = server.group_status().await;
     let raft = &server.inner.raft;
     let (lost, movable) = raft.read(|state| {
-        let named = loss
-            .lose
-            .split(',')
-            .map(|name| nodes_named(state, name.trim()));
-        let lost: BTreeSet<NodeId> = named
-            .collect::<Result<Vec<_>, _>>()?
-            .into_iter()
-            .flatten()
-            .collect();
+        let mut lost = BTreeSet::new();
+        for name in loss.lose.split(',') {
+            lost.extend(nodes_named(state, name.trim())?);
+        }
         let movable: Vec<VmId> = state
             .movable_vms(&lost)
             .into_iter()
@@ -73,7 +68,6 @@ pub(crate) async fn show(
     });
     let copies: BTreeMap<VmId, Vec<ReplicaView>> =
         asked.buffer_unordered(AT_ONCE_MAX).collect().await;
-    let copy = |vm: VmId, node: NodeId| copies.get(&vm)?.iter().find(|copy| copy.node == node);
 
     let left = seen
         .group
@@ -82,50 +76,83 @@ pub(crate) async fn show(
         .filter(|voter| seen.reachable.contains(voter) && !lost.contains(voter));
     let has_majority = left.count() * 2 > seen.group.voters.len();
     let vms = raft.read(|state| {
-        let row = |vm: &Vm, to| {
-            if !access.lists(vm.name.project()) {
-                return None;
-            }
-            Some(WhatIfVm::new(
-                vm.name.clone(),
-                vm.placement?.node,
-                state.definition(vm).priority,
-                to,
-            ))
-        };
-        let age = |vm, node| Some(CopyAge::new(UnixMs(0), copy(vm, node)?.age_ms?));
-        let moves = if has_majority {
-            state.plan_moves(&lost, &seen.reachable, clock::now(), age)
+        let failovers = if has_majority {
+            state.plan_moves(&lost, &seen.reachable, clock::now(), |vm, node| {
+                Some(CopyAge::new(
+                    UnixMs(0),
+                    replica_on(&copies, vm, node)?.age_ms?,
+                ))
+            })
         } else {
             Vec::new()
         };
-        let planned = moves.iter().filter_map(|planned| {
-            let mut row = row(state.vms.get(&planned.vm)?, planned.to.clone())?;
-            row.loss_ms = row.to.map(|_| planned.copy.map_or(0, |copy| copy.age_ms));
-            row.loss_bytes = row.to.and_then(|to| copy(planned.vm, to)?.bytes_at_risk);
-            Some(row)
-        });
 
-        let planned_vms: BTreeSet<VmId> = moves.iter().map(|planned| planned.vm).collect();
+        let mut rows = Vec::new();
+        for failover in &failovers {
+            let Some(vm) = state.vms.get(&failover.vm) else {
+                continue;
+            };
+            let Some(mut row) = row_of(state, &access, vm, failover.to.clone()) else {
+                continue;
+            };
+            if let Some(to) = row.to {
+                row.loss_ms = Some(failover.copy.map_or(0, |copy| copy.age_ms));
+                row.loss_bytes =
+                    replica_on(&copies, vm.id, to).and_then(|replica| replica.bytes_at_risk);
+            }
+            rows.push(row);
+        }
+
+        // All other running VMs of the lost nodes stay down.
+        let planned: BTreeSet<VmId> = failovers.iter().map(|failover| failover.vm).collect();
         let mut gaps =
             state.protection_gaps(|vm| vm.placement.is_some_and(|at| lost.contains(&at.node)));
-        let others = lost.iter().flat_map(|node| state.vms_on(*node));
-        let others = others
-            .filter(|vm| vm.should_run() && !planned_vms.contains(&vm.id))
-            .filter_map(|vm| {
-                let reason = match gaps.remove(&vm.id) {
-                    None => "it has no --ha".to_owned(),
-                    Some(gap) => gap
-                        .filter(|_| has_majority)
-                        .map_or("no majority is left".to_owned(), |gap| gap.reason),
-                };
-                row(vm, Err(reason))
-            });
-        planned.chain(others).collect()
+        for vm in lost.iter().flat_map(|node| state.vms_on(*node)) {
+            if !vm.should_run() || planned.contains(&vm.id) {
+                continue;
+            }
+            let reason = match gaps.remove(&vm.id) {
+                None => "it has no --ha".to_owned(),
+                Some(Some(gap)) if has_majority => gap.reason,
+                Some(_) => "no majority is left".to_owned(),
+            };
+            rows.extend(row_of(state, &access, vm, Err(reason)));
+        }
+        rows
     });
     Ok(Json(WhatIfView::new(
         lost.into_iter().collect(),
         has_majority,
         vms,
     )))
+}
+
+fn replica_on(
+    replicas: &BTreeMap<VmId, Vec<ReplicaView>>,
+    vm: VmId,
+    node: NodeId,
+) -> Option<&ReplicaView> {
+    replicas
+        .get(&vm)?
+        .iter()
+        .find(|replica| replica.node == node)
+}
+
+/// Returns the row of a VM that the caller sees. `to` is its next node, or the reason why it has none.
+fn row_of(
+    state: &blixard_core::State,
+    access: &Access,
+    vm: &Vm,
+    to: Result<NodeId, String>,
+) -> Option<WhatIfVm> {
+    if !access.lists(vm.name.project()) {
+        return None;
+    }
+    let priority = state.definition(vm).priority;
+    Some(WhatIfVm::new(
+        vm.name.clone(),
+        vm.placement?.node,
+        priority,
+        to,
+    ))
 }

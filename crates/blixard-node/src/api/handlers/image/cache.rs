@@ -9,7 +9,7 @@ use crate::api::messages::response::Json;
 use crate::api::services::forward::ById;
 use crate::api::services::peer_client;
 use crate::api::state::Server;
-use blixard_agent::agent::{CachedImage, VerifyState};
+use blixard_agent::agent::VerifyState;
 use blixard_api::{
     CachedView, CollectedView, Fault, NodeCacheView, VerificationView, VerifiedState,
 };
@@ -36,10 +36,13 @@ pub(crate) async fn local_view(server: &Server) -> NodeCacheView {
     let usage = server.inner.agent.cache_usage().await;
     let cached = server.inner.agent.cached();
     let images = server.inner.raft.read(|state| {
-        // Skips images that were just deleted and are about to be removed.
-        let known = |cached: CachedImage| {
-            let image = state.images.get(&cached.image)?;
-            Some(CachedView {
+        let mut views = Vec::new();
+        for cached in cached {
+            // An image that was just deleted is about to be removed.
+            let Some(image) = state.images.get(&cached.image) else {
+                continue;
+            };
+            views.push(CachedView {
                 image: image.name.clone(),
                 image_id: image.id,
                 bytes: image.manifest.bytes(),
@@ -47,9 +50,9 @@ pub(crate) async fn local_view(server: &Server) -> NodeCacheView {
                 pinned: cached.is_pinned,
                 goes: cached.eviction.as_ref().ok().copied(),
                 stays: cached.eviction.err(),
-            })
-        };
-        cached.into_iter().filter_map(known).collect()
+            });
+        }
+        views
     });
     let used_bytes = usage.used_bytes;
     let max_bytes = usage.max_bytes;

@@ -27,9 +27,10 @@ pub(crate) async fn list(State(server): State<Server>) -> Result<Json<Vec<Catalo
 fn view(server: &Server, catalog: Catalog) -> CatalogView {
     let pulls = server.inner.catalogs.names();
     let images = server.inner.raft.read(|state| {
-        let published = |published: crate::catalogs::Published| {
+        let mut views = Vec::new();
+        for published in catalog.images {
             let id = published.image.manifest.id();
-            PublishedView {
+            views.push(PublishedView {
                 name: published.name,
                 id,
                 kind: published.image.manifest.kind(),
@@ -39,9 +40,9 @@ fn view(server: &Server, catalog: Catalog) -> CatalogView {
                 published_at: published.published_at,
                 here_as: state.images.get(&id).map(|image| image.name.clone()),
                 coming: pulls.contains_key(&id),
-            }
-        };
-        catalog.images.into_iter().map(published).collect()
+            });
+        }
+        views
     });
     let origin = catalog.contact.map(|contact| OriginView {
         write: false,

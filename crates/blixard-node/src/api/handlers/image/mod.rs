@@ -170,8 +170,12 @@ fn space_reserver(
     let mut reserved_bytes = 0u64;
     move |bytes| {
         let bytes = bytes as u64;
-        let wanted_bytes = (reserved_bytes < bytes).then_some(bytes.max(SPACE_STEP_BYTES));
-        reserved_bytes = wanted_bytes.unwrap_or(reserved_bytes).saturating_sub(bytes);
+        let mut wanted_bytes = None;
+        if reserved_bytes < bytes {
+            reserved_bytes = bytes.max(SPACE_STEP_BYTES);
+            wanted_bytes = Some(reserved_bytes);
+        }
+        reserved_bytes -= bytes;
         let agent = agent.clone();
         let coming_bytes = images.pending_bytes();
         Box::pin(async move {
@@ -242,51 +246,7 @@ pub(super) async fn add_for(
         return Ok(id);
     }
     // `_index` protects the index of the disk's chunks from removal until the image references it.
-    let (manifest, _index) = match request.source {
-        ImageSource::Disk { disk } => {
-            let (disk, index) = disk_part(&server, disk).await?;
-            (Manifest::Disk(disk), index)
-        }
-        ImageSource::Kernel {
-            kernel,
-            initrd,
-            root,
-            cmdline,
-        } => {
-            let kernel_part = part(&server, kernel)?;
-            let path = server
-                .inner
-                .images
-                .path(kernel)
-                .await
-                .map_err(anyhow::Error::from)?;
-            let inspect =
-                tokio::task::spawn_blocking(move || blixard_hypervisor::kernel_architecture(&path));
-            let found = inspect
-                .await
-                .map_err(anyhow::Error::from)?
-                .map_err(|error| refused("kernel", error))?;
-            if purpose.architecture.is_some_and(|chosen| chosen != found) {
-                return Err(ImageFault::OtherArchitecture(found).into());
-            }
-            let (root, index) = match root {
-                Some(root) => disk_part(&server, root)
-                    .await
-                    .map(|(root, index)| (Some(root), index))?,
-                None => (None, None),
-            };
-            let initrd = initrd.map(|initrd| part(&server, initrd)).transpose()?;
-            (
-                Manifest::Kernel {
-                    kernel: kernel_part,
-                    initrd,
-                    root,
-                    cmdline,
-                },
-                index,
-            )
-        }
-    };
+    let (manifest, _index) = manifest_of(&server, request.source, purpose.architecture).await?;
     let (mode, mut found) =
         match blixard_agent::agent::boot_mode_of(&server.inner.images, &manifest).await? {
             Err(InspectError::Refused { .. }) if purpose.data => Default::default(),
@@ -336,6 +296,65 @@ pub(super) async fn add_for(
     }
     server.inner.uploads.mark_used(hashes);
     Ok(id)
+}
+
+/// Checks the uploads of an image, and returns its manifest with the blob of its disk's chunk index.
+async fn manifest_of(
+    server: &Server,
+    source: ImageSource,
+    architecture: Option<Architecture>,
+) -> Result<(Manifest, Option<ImportedBlob>), Fault> {
+    match source {
+        ImageSource::Disk { disk } => {
+            let (disk, index) = disk_part(server, disk).await?;
+            Ok((Manifest::Disk(disk), index))
+        }
+        ImageSource::Kernel {
+            kernel,
+            initrd,
+            root,
+            cmdline,
+        } => {
+            let kernel = kernel_part(server, kernel, architecture).await?;
+            let (root, index) = match root {
+                Some(root) => {
+                    let (root, index) = disk_part(server, root).await?;
+                    (Some(root), index)
+                }
+                None => (None, None),
+            };
+            let initrd = initrd.map(|initrd| part(server, initrd)).transpose()?;
+            let manifest = Manifest::Kernel {
+                kernel,
+                initrd,
+                root,
+                cmdline,
+            };
+            Ok((manifest, index))
+        }
+    }
+}
+
+/// Checks that an upload is a kernel, and for the chosen architecture if there is one.
+async fn kernel_part(
+    server: &Server,
+    hash: BlobHash,
+    chosen: Option<Architecture>,
+) -> Result<Part, Fault> {
+    let kernel = part(server, hash)?;
+    let path = server.inner.images.path(hash).await;
+    let path = path.map_err(anyhow::Error::from)?;
+
+    let inspect =
+        tokio::task::spawn_blocking(move || blixard_hypervisor::kernel_architecture(&path));
+    let found = inspect
+        .await
+        .map_err(anyhow::Error::from)?
+        .map_err(|error| refused("kernel", error))?;
+    if chosen.is_some_and(|chosen| chosen != found) {
+        return Err(ImageFault::OtherArchitecture(found).into());
+    }
+    Ok(kernel)
 }
 
 /// Converts a failed check into a fault for users, without the path of the file in the store.
@@ -418,8 +437,12 @@ fn view(
     seen: Option<&GroupStatus>,
     access: &Access,
 ) -> ImageView {
-    let away =
-        |node: &NodeId| seen.is_some_and(|seen| seen.by_leader && !seen.reachable.contains(node));
+    let unreachable = match seen {
+        Some(seen) if seen.by_leader => {
+            image.holders.difference(&seen.reachable).copied().collect()
+        }
+        _ => Vec::new(),
+    };
     let owners = state
         .teams
         .image_projects
@@ -433,12 +456,12 @@ fn view(
         bytes: image.manifest.bytes(),
         manifest: image.manifest.clone(),
         holders: image.holders.iter().copied().collect(),
-        unreachable: image.holders.iter().copied().filter(away).collect(),
+        unreachable,
         wanted: image.wanted.iter().copied().collect(),
         prefetches: state.prefetches_of(image.id).map(prefetch).collect(),
         used_by: access.listed_vms(state.vms_using(image.id).map(|vm| &vm.name)),
         projects: owners
-            .filter(|it| access.may_use(it.as_str()))
+            .filter(|owner| access.may_use(owner.as_str()))
             .cloned()
             .collect(),
         added_at: image.added_at,
@@ -522,7 +545,7 @@ pub(crate) async fn delete(
     let id = server
         .inner
         .raft
-        .read(|state| visible(state, &access, &name).map(|it| it.id))?;
+        .read(|state| visible(state, &access, &name).map(|image| image.id))?;
     let change = match access.image_owner(access.home())? {
         Some(project) => Change::Team(TeamChange::RemoveImage(project, id)),
         None => Change::DeleteImage(id),

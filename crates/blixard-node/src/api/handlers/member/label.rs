@@ -13,8 +13,10 @@ use crate::api::state::Server;
 /// Answers from this node's state, because nearly every command asks, also without a leader.
 pub(crate) async fn names(State(server): State<Server>) -> Json<Vec<NodeNameView>> {
     Json(server.inner.raft.read(|state| {
-        let view = |id: &NodeId| NodeNameView::new(*id, state.node_name(*id).map(str::to_owned));
-        state.nodes.keys().map(view).collect()
+        let nodes = state.nodes.keys();
+        nodes
+            .map(|id| NodeNameView::new(*id, state.node_name(*id).map(str::to_owned)))
+            .collect()
     }))
 }
 

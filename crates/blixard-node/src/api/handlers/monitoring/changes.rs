@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
-use blixard_api::{ChangeView, Fault, Followed, PeerView};
+use blixard_api::{ChangeView, Fault, Followed};
 use blixard_core::{EndpointId, HEALTHY_WITHIN_MS, NodeId};
 use blixard_runtime::{backoff, tasks};
 use futures::StreamExt;
@@ -51,10 +51,10 @@ pub(crate) async fn watch(
     context: RequestContext,
     Query(query): Query<ChangeQuery>,
 ) -> Result<Response, Fault> {
-    query
-        .node
-        .map(|node| endpoint_of(&server, node))
-        .transpose()?;
+    // An unknown node is refused before the stream begins.
+    if let Some(node) = query.node {
+        endpoint_of(&server, node)?;
+    }
     Ok(notices(server, query, Some(context.caller.0)))
 }
 
@@ -115,19 +115,9 @@ async fn follow_here(server: &Server, of: Followed, changed: &Notify) {
         Followed::Figures => follow_watch(inner.history.recorded(), changed).await,
         Followed::Paths => compare(COMPARE_PATHS_EVERY, || paths(server), changed).await,
         Followed::Transfers => {
-            let progress = || {
-                let running = inner
-                    .transfers
-                    .list()
-                    .into_iter()
-                    .filter(|(_, it)| it.state == TransferState::Running);
-                running
-                    .map(|(_, it)| (it.progress.bytes_done, it.bytes_per_s))
-                    .collect::<Vec<_>>()
-            };
             tokio::join!(
                 follow_watch(inner.transfers.changed(), changed),
-                compare(COMPARE_EVERY, progress, changed)
+                compare(COMPARE_EVERY, || progress_of_transfers(server), changed)
             );
         }
         _ => {
@@ -139,25 +129,47 @@ async fn follow_here(server: &Server, of: Followed, changed: &Notify) {
                 }
             };
             // A cluster that loses its majority applies nothing more.
-            let contact = || {
-                let group = inner.raft.view();
-                let lost = group
-                    .silent_ms
-                    .iter()
-                    .filter(|(_, ms)| ms.is_none_or(|ms| ms > HEALTHY_WITHIN_MS));
-                let (lost, times): (Vec<NodeId>, Vec<Option<u64>>) =
-                    lost.map(|(node, ms)| (*node, *ms)).unzip();
-                (
-                    group.leader,
-                    lost,
-                    times
-                        .into_iter()
-                        .max()
-                        .flatten()
-                        .map(|ms| ms / SILENCE_STEP_MS),
-                )
-            };
-            tokio::join!(applied, compare(COMPARE_EVERY, contact, changed));
+            let contact = compare(COMPARE_EVERY, || Contact::of(server), changed);
+            tokio::join!(applied, contact);
+        }
+    }
+}
+
+/// Returns the bytes and the rate of each running transfer.
+fn progress_of_transfers(server: &Server) -> Vec<(u64, u64)> {
+    let mut progress = Vec::new();
+    for (_, transfer) in server.inner.transfers.list() {
+        if transfer.state == TransferState::Running {
+            progress.push((transfer.progress.bytes_done, transfer.bytes_per_s));
+        }
+    }
+    progress
+}
+
+/// Summary of the Raft group that changes only when a dashboard would show something else.
+#[derive(PartialEq)]
+struct Contact {
+    leader: Option<NodeId>,
+    lost: Vec<NodeId>,
+    /// Longest silence of a lost node, in steps of [`SILENCE_STEP_MS`].
+    silence_steps: Option<u64>,
+}
+
+impl Contact {
+    fn of(server: &Server) -> Self {
+        let group = server.inner.raft.view();
+        let mut lost = Vec::new();
+        let mut longest_ms = None;
+        for (node, silent_ms) in group.silent_ms {
+            if silent_ms.is_none_or(|ms| ms > HEALTHY_WITHIN_MS) {
+                lost.push(node);
+                longest_ms = longest_ms.max(silent_ms);
+            }
+        }
+        Self {
+            leader: group.leader,
+            lost,
+            silence_steps: longest_ms.map(|ms| ms / SILENCE_STEP_MS),
         }
     }
 }
@@ -181,54 +193,55 @@ async fn compare<T: PartialEq>(every: Duration, read: impl Fn() -> T, changed: &
 
 /// Returns this node's paths with rounded figures, so that noise is no change.
 fn paths(server: &Server) -> Vec<impl PartialEq + use<>> {
-    // Keeps the two highest bits.
-    let rounded = |figure: u64| {
-        figure
-            .checked_ilog2()
-            .map(|bits| (bits, figure >> bits.saturating_sub(1)))
-    };
-    let summary = |peer: PeerView| {
+    let mut summaries = Vec::new();
+    for peer in peers::views(server) {
         let figures = [
             peer.round_trip_us.unwrap_or(0),
             peer.sent_bytes_per_s,
             peer.received_bytes_per_s,
         ];
-        (
+        summaries.push((
             peer.node,
             peer.path,
             peer.via,
             peer.path_reason,
             peer.lost_permille,
-            figures.map(rounded),
-        )
-    };
-    peers::views(server).into_iter().map(summary).collect()
+            figures.map(keep_two_highest_bits),
+        ));
+    }
+    summaries
+}
+
+fn keep_two_highest_bits(figure: u64) -> u64 {
+    let dropped_bits = figure.checked_ilog2().unwrap_or(0).saturating_sub(1);
+    (figure >> dropped_bits) << dropped_bits
+}
+
+/// Returns the other nodes that have the followed data.
+fn sources(server: &Server, query: ChangeQuery) -> BTreeMap<NodeId, EndpointId> {
+    let leader = server.inner.raft.view().leader;
+    server.inner.raft.read(|state| {
+        let mut sources = BTreeMap::new();
+        for node in state.nodes.values() {
+            let has_data = match query.of {
+                Followed::Documents => false,
+                Followed::Cluster => Some(node.id) == leader,
+                _ => query.node.is_none_or(|only| only == node.id),
+            };
+            if has_data && node.id != server.inner.me {
+                sources.insert(node.id, node.endpoint);
+            }
+        }
+        sources
+    })
 }
 
 /// Signals each change on the other nodes that have the data. For the cluster, that is the leader.
 async fn follow_others(server: &Server, query: ChangeQuery, client: EndpointId, changed: &Notify) {
-    let raft = &server.inner.raft;
-    let sources = || {
-        let leader = raft.view().leader;
-        let has_data = |node: NodeId| match query.of {
-            Followed::Documents => false,
-            Followed::Cluster => Some(node) == leader,
-            _ => query.node.is_none_or(|only| only == node),
-        };
-        raft.read(|state| {
-            let others = state
-                .nodes
-                .values()
-                .filter(|node| node.id != server.inner.me && has_data(node.id));
-            others
-                .map(|node| (node.id, node.endpoint))
-                .collect::<BTreeMap<_, _>>()
-        })
-    };
     loop {
-        let followed = sources();
+        let followed = sources(server, query);
         let replaced = async {
-            while sources() == followed {
+            while sources(server, query) == followed {
                 sleep(COMPARE_EVERY).await;
             }
         };

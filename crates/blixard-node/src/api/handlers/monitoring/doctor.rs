@@ -35,22 +35,7 @@ pub(crate) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>
     let HostChecks { data_dir, probe } = server.inner.host_checks.clone();
     let host = tasks::blocking(move || Host::probe(&data_dir, probe.hypervisor(), true));
     let (host, net, group) = tokio::join!(host, probe_network(&server), group(&server));
-    let stuck = queue::local_view(&server)
-        .transfers
-        .into_iter()
-        .filter_map(|queued| {
-            let failure = match queued.state {
-                QueuedState::Failed => {
-                    Some(queued.failure.unwrap_or_else(|| "it failed".to_owned()))
-                }
-                QueuedState::Paused => None,
-                QueuedState::Queued | QueuedState::Running => return None,
-            };
-            Some(Transfer {
-                image: queued.image.to_string(),
-                failure,
-            })
-        });
+    let transfers = stuck_transfers(&server);
     let key_conflict = last_key_conflict(server.inner.transport.id());
     let mut host = host.map_err(anyhow::Error::from)?;
     host.emulated = emulated_vms(&server);
@@ -75,12 +60,27 @@ pub(crate) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>
         net,
         group,
         key_conflict,
-        transfers: stuck.collect(),
+        transfers,
     };
     Ok(Json(Checkup {
         node: Some(server.inner.me),
         findings: doctor::evaluate(&facts),
     }))
+}
+
+/// Returns the transfers to this node that have failed or are paused.
+fn stuck_transfers(server: &Server) -> Vec<Transfer> {
+    let mut stuck = Vec::new();
+    for queued in queue::local_view(server).transfers {
+        let failure = match queued.state {
+            QueuedState::Failed => Some(queued.failure.unwrap_or_else(|| "it failed".to_owned())),
+            QueuedState::Paused => None,
+            QueuedState::Queued | QueuedState::Running => continue,
+        };
+        let image = queued.image.to_string();
+        stuck.push(Transfer { image, failure });
+    }
+    stuck
 }
 
 async fn equipment(server: &Server) -> Vec<doctor::Finding> {
@@ -114,8 +114,9 @@ fn emulated_vms(server: &Server) -> Vec<blixard_core::VmName> {
 
 fn protection(server: &Server) -> Protection {
     let vms = server.inner.raft.read(|state| {
-        let is_here = |at: blixard_core::Placement| at.node == server.inner.me;
-        let gaps = state.protection_gaps(|vm| vm.should_run() && vm.placement.is_some_and(is_here));
+        let me = server.inner.me;
+        let gaps = state
+            .protection_gaps(|vm| vm.should_run() && vm.placement.is_some_and(|at| at.node == me));
         gaps.into_iter()
             .filter_map(|(vm, gap)| Some((state.vms.get(&vm)?.name.clone(), gap)))
             .collect()
@@ -184,11 +185,13 @@ async fn disks(server: &Server) -> Disks {
         .unwrap_or_default();
     kept_in_trash.retain(|entry| entry.expires_at.is_none());
     let seen = server.group_status().await;
-    let mut failed_duties = Vec::new();
-    for (task, reason) in server.inner.runner.failures() {
+    let mut failed_steps = Vec::new();
+    for (step, reason) in server.inner.runner.failures() {
         // The status of a replica shows why it is not updated.
-        if matches!(task, NodeStep::Disk(duty) if !matches!(duty, DiskStep::Replicate(_))) {
-            failed_duties.push(reason);
+        if let NodeStep::Disk(step) = step
+            && !matches!(step, DiskStep::Replicate(_))
+        {
+            failed_steps.push(reason);
         }
     }
     server.inner.raft.read(|state| {
@@ -202,7 +205,7 @@ async fn disks(server: &Server) -> Disks {
         let mut disks = Disks {
             missing,
             kept_in_trash,
-            failed_duties,
+            failed_steps,
             backups: vms.flat_map(|vm| backup_findings(state, vm)).collect(),
             ..Disks::default()
         };
@@ -225,12 +228,11 @@ async fn disks(server: &Server) -> Disks {
             if replicas.len() < usize::from(group.replicas) {
                 disks.few_replicas.push(group.name.clone());
             }
-            disks.behind.extend(
-                replicas
-                    .into_iter()
-                    .filter(|(_, it)| it.is_behind())
-                    .map(|(node, _)| (group.name.clone(), node)),
-            );
+            for (node, replica) in replicas {
+                if replica.is_behind() {
+                    disks.behind.push((group.name.clone(), node));
+                }
+            }
         }
         disks
     })
@@ -259,9 +261,9 @@ async fn probe_node(
     addresses: Vec<SocketAddr>,
 ) -> Probe {
     let ping = reach::ping_node(server, node).await;
-    let tcp_addresses = addresses
-        .into_iter()
-        .take(if ping.is_ok() { 0 } else { TCP_PROBES_MAX });
+    // TCP is tried only to explain why a node does not answer over UDP.
+    let tcp_probes = if ping.is_ok() { 0 } else { TCP_PROBES_MAX };
+    let tcp_addresses = addresses.into_iter().take(tcp_probes);
     let answers =
         futures::future::join_all(tcp_addresses.map(|address| answers_tcp(address, endpoint)))
             .await;
@@ -322,21 +324,24 @@ async fn probe_network(server: &Server) -> Net {
                 .find(|path| path.is_used);
             mtus.extend(used.and_then(|used| used.found_mtu()));
         }
+        let (silent, clock_ahead_ms) = match ping {
+            // The other node has read its clock at an unknown moment of the round trip.
+            Ok(ping) => (
+                None,
+                Some((ping.clock_ahead_ms, ping.round_trip_us / 2000 + 1)),
+            ),
+            Err(fault) => (Some(reason.clone().unwrap_or(fault.message)), None),
+        };
         peers.push(Peer {
             node,
             votes: matches!(view.role(node), Some(Role::Leader | Role::Voter)),
             path,
-            silent: ping
-                .as_ref()
-                .err()
-                .map(|fault| reason.clone().unwrap_or_else(|| fault.message.clone())),
+            silent,
             reason,
             round_trip: with.and_then(|with| with.round_trip),
             lost_permille: with.and_then(|with| with.recent.lost_permille),
             answers_tcp,
-            clock_ahead_ms: ping
-                .ok()
-                .map(|ping| (ping.clock_ahead_ms, ping.round_trip_us / 2000 + 1)),
+            clock_ahead_ms,
         });
     }
     peers.sort_by_key(|peer| peer.node);
@@ -350,9 +355,7 @@ async fn probe_network(server: &Server) -> Net {
 async fn group(server: &Server) -> Group {
     let seen = server.group_status().await;
     let group = &seen.group;
-    let reachable = seen
-        .by_leader
-        .then(|| group.voters.intersection(&seen.reachable).count());
+    let reachable = seen.reachable_voters();
     let since = clock::now().0.saturating_sub(HOUR_MS);
     let elections = server.inner.raft.read(|state| {
         let late = state
@@ -364,17 +367,17 @@ async fn group(server: &Server) -> Group {
         late.filter(|event| matches!(event.what, EventKind::LeaderChanged { .. }))
             .count()
     });
-    let lag = |(node, matched): (&NodeId, &u64)| (*node, group.last_log.saturating_sub(*matched));
+    let mut lag = Vec::new();
+    for (node, matched) in &group.matched {
+        if *node != group.node {
+            lag.push((*node, group.last_log.saturating_sub(*matched)));
+        }
+    }
     Group {
         margin: margin(group.voters.len(), reachable, group.changing),
         voters: group.voters.len(),
         reachable,
         elections,
-        lag: group
-            .matched
-            .iter()
-            .filter(|(node, _)| **node != group.node)
-            .map(lag)
-            .collect(),
+        lag,
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use axum::extract::State;
-use blixard_core::{Node, SITE_LABEL};
+use blixard_core::{Node, NodeId, SITE_LABEL};
 
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
@@ -17,16 +17,21 @@ pub(crate) async fn list(State(server): State<Server>) -> Json<Vec<PeerView>> {
 
 /// Explains why there is no better path to a node.
 fn path_reason(server: &Server, node: &Node, path: PathKind) -> Option<String> {
-    let reason = server.inner.transport.why_no_better(node.endpoint, path);
+    let reason = server.inner.transport.why_no_better(node.endpoint, path)?;
     // The transport knows nothing of a lost node that it had no reason to dial.
-    let is_lost = path == PathKind::None && server.inner.liveness.tracker().is_lost(node.id);
-    reason.map(|reason| {
-        if is_lost {
-            format!("it is lost: {reason}")
-        } else {
-            reason
-        }
-    })
+    if path == PathKind::None && server.inner.liveness.tracker().is_lost(node.id) {
+        return Some(format!("it is lost: {reason}"));
+    }
+    Some(reason)
+}
+
+/// Returns the members that forward packets to a node.
+fn forwarding_nodes(server: &Server, state: &blixard_core::State, node: &Node) -> Vec<NodeId> {
+    let keys = server.inner.transport.between(node.endpoint);
+    keys.into_iter()
+        .flatten()
+        .filter_map(|key| Some(state.node_of(&key)?.id))
+        .collect()
 }
 
 /// Returns all other members, as this node sees them.
@@ -37,23 +42,7 @@ pub(crate) fn views(server: &Server) -> Vec<PeerView> {
     let me = server.inner.me;
     server.inner.raft.read(|state| {
         let others = state.nodes.values().filter(|node| node.id != me);
-        let number = |key| {
-            state
-                .nodes
-                .values()
-                .find(|node| node.endpoint == key)
-                .map(|node| node.id)
-        };
-        let via = |peer| {
-            server
-                .inner
-                .transport
-                .between(peer)
-                .into_iter()
-                .flatten()
-                .filter_map(number)
-                .collect()
-        };
+
         let peers = others.map(|node| {
             let peer_score = peer_scores.get(&node.endpoint);
             let with = traffic.peers.get(&node.endpoint);
@@ -70,7 +59,7 @@ pub(crate) fn views(server: &Server) -> Vec<PeerView> {
                 content_bytes: peer_score.map_or(0, |peer_score| peer_score.received_bytes),
                 path,
                 via: if path == PathKind::PeerRelay {
-                    via(node.endpoint)
+                    forwarding_nodes(server, state, node)
                 } else {
                     vec![]
                 },

@@ -44,7 +44,7 @@ pub(crate) async fn ping_node(server: &Server, peer: NodeId) -> Result<PingView,
     let pinged = async {
         let (endpoint, connection) = connection(server, peer).await?;
         let (round_trip, clock_ahead_ms) = clocks::compare(&connection).await?;
-        let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+
         let used = candidates(server, endpoint, &connection)
             .await
             .into_iter()
@@ -52,7 +52,7 @@ pub(crate) async fn ping_node(server: &Server, peer: NodeId) -> Result<PingView,
         Ok(PingView {
             node: server.inner.me,
             peer,
-            round_trip_us: us(round_trip),
+            round_trip_us: micros(round_trip),
             path: used.as_ref().map_or(PathKind::None, |used| used.path),
             address: used.map(|used| used.address),
             clock_ahead_ms,
@@ -75,16 +75,16 @@ pub(crate) async fn paths(
     let (endpoint, connection) = connection(&server, peer).await?;
     let transport = &server.inner.transport;
     let candidates = candidates(&server, endpoint, &connection).await;
-    let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+
     let used = candidates.iter().find(|path| path.is_used);
     let round_trip_us = used
         .and_then(|used| used.stats.as_ref())
-        .map(|stats| us(stats.rtt));
+        .map(|stats| micros(stats.rtt));
     let path = used.map_or(PathKind::None, |used| used.path);
     let mut hops = match used {
         Some(used) if path == PathKind::Relay => vec![HopView {
             name: format!("relay {}", used.address),
-            round_trip_us: transport.round_trip_to_relay(&used.address).map(us),
+            round_trip_us: transport.round_trip_to_relay(&used.address).map(micros),
         }],
         Some(_) if path == PathKind::PeerRelay => between(&server, endpoint),
         _ => vec![],
@@ -125,27 +125,19 @@ async fn candidates(server: &Server, peer: EndpointId, connection: &Connection) 
 fn between(server: &Server, peer: EndpointId) -> Vec<HopView> {
     let transport = &server.inner.transport;
     let traffic = transport.traffic();
-    let hop = |key: EndpointId| {
-        let node = server
-            .inner
-            .raft
-            .read(|state| state.node_of(&key).map(|node| node.id));
+    let mut hops = Vec::new();
+    for key in transport.between(peer).into_iter().flatten() {
+        let name = server.inner.raft.read(|state| match state.node_of(&key) {
+            Some(node) => format!("node {}", node.id),
+            None => "a removed node".to_owned(),
+        });
         let round_trip = traffic.peers.get(&key).and_then(|with| with.round_trip);
-        HopView {
-            name: node.map_or_else(
-                || "a removed node".to_owned(),
-                |node| format!("node {node}"),
-            ),
-            round_trip_us: round_trip
-                .map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)),
-        }
-    };
-    transport
-        .between(peer)
-        .into_iter()
-        .flatten()
-        .map(hop)
-        .collect()
+        hops.push(HopView {
+            name,
+            round_trip_us: round_trip.map(micros),
+        });
+    }
+    hops
 }
 
 fn view(candidate: Candidate) -> CandidateView {
@@ -161,7 +153,7 @@ fn view(candidate: Candidate) -> CandidateView {
         address,
         is_used,
         is_open: stats.is_some(),
-        round_trip_us: stats.map(|stats| u64::try_from(stats.rtt.as_micros()).unwrap_or(u64::MAX)),
+        round_trip_us: stats.map(|stats| micros(stats.rtt)),
         sent_packets: stats.map_or(0, |stats| stats.sent_packets),
         lost_packets: stats.map_or(0, |stats| {
             stats.lost_packets.saturating_sub(stats.lost_plpmtud_probes)
@@ -170,4 +162,8 @@ fn view(candidate: Candidate) -> CandidateView {
         received_bytes: stats.map_or(0, |stats| stats.udp_rx.bytes),
         mtu_bytes: stats.map(|stats| stats.current_mtu),
     }
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }

@@ -86,10 +86,9 @@ pub(crate) async fn begin(
         }
         (None, BeginOperation::Rebalance(request)) => {
             let client = context.caller.0;
-            let check = |state: &blixard_core::State| {
+            server.inner.raft.read(|state| {
                 state.check_cluster_role(client, ClientRole::Operator, clock::now())
-            };
-            server.inner.raft.read(check)?;
+            })?;
             migration::begin_rebalance(&server, context, id, &request).await?;
         }
         (None, BeginOperation::Detach(mut request)) => {
@@ -127,7 +126,7 @@ pub(crate) async fn list(
         });
 
         // Newer operations that have ended do not hide one that still runs.
-        all.sort_by_key(|it| (it.end.is_some(), std::cmp::Reverse(it.number)));
+        all.sort_by_key(|operation| (operation.end.is_some(), std::cmp::Reverse(operation.number)));
         all.truncate(length);
         all.sort_by_key(|operation| operation.number);
         all.iter().map(|operation| view(state, operation)).collect()
@@ -179,7 +178,7 @@ async fn progress(
             let open = server.group_status().await.reachable;
             let left = raft.read(|state| {
                 let drain = state.moves.drain_of(*node);
-                state.plan_drain(*node, drain.is_some_and(|it| it.allows_cold), &open)
+                state.plan_drain(*node, drain.is_some_and(|drain| drain.allows_cold), &open)
             });
             return OperationProgress::of_drain(*node, &left);
         }
@@ -196,9 +195,10 @@ async fn progress(
         _ => {}
     }
 
-    let node_of_vm =
-        || raft.read(|state| Some(state.vms.get(&operation.vm_id()?)?.placement?.node));
-    let node = operation.importing_node().or_else(node_of_vm);
+    let node = match operation.importing_node() {
+        Some(node) => Some(node),
+        None => raft.read(|state| Some(state.vms.get(&operation.vm_id()?)?.placement?.node)),
+    };
     let Some(node) = node else {
         return OperationProgress::new("waiting until the VM has a node");
     };

@@ -205,7 +205,10 @@ impl Browsers {
     async fn begin(&self, request: &http::request::Parts) -> Result<Response, Fault> {
         // The cookie has to belong to the name at which the provider sends the browser back.
         let url = self.url();
-        let host = request.headers.get(HOST).and_then(|it| it.to_str().ok());
+        let host = request
+            .headers
+            .get(HOST)
+            .and_then(|host| host.to_str().ok());
         if url.strip_prefix("https://") != host && request.uri.query().is_none() {
             return Ok(Redirect::to(&format!("{url}/login?redirected")).into_response());
         }
@@ -223,7 +226,7 @@ impl Browsers {
     }
 
     async fn finish(&self, request: &http::request::Parts) -> Result<Response, Fault> {
-        let cookies = request.headers.get(COOKIE).map(|it| it.as_bytes());
+        let cookies = request.headers.get(COOKIE).map(|header| header.as_bytes());
         let cookies = String::from_utf8_lossy(cookies.unwrap_or_default());
         let start = format!("{FLOW_COOKIE}=");
         let mut cookies = cookies.split(';');

@@ -22,7 +22,7 @@ use blixard_api::{
 };
 use blixard_blobs::Direction;
 use blixard_runtime::clock;
-use blixard_runtime::metrics::{REUSED, outcome};
+use blixard_runtime::metrics::{Counters, REUSED, outcome};
 
 /// Latest deadline, in milliseconds from now: a month. A transfer that may take longer needs no deadline.
 const DEADLINE_MS_MAX: u64 = 31 * 24 * 3600 * 1000;
@@ -53,8 +53,10 @@ pub(crate) fn local_view(server: &Server) -> NodeTransfersView {
     let now = Instant::now();
     let pulled = server.inner.catalogs.names();
     let transfers = server.inner.raft.read(|state| {
-        let known = |(image, status)| queued(state, &pulled, image, status, now);
-        listed.into_iter().filter_map(known).collect()
+        listed
+            .into_iter()
+            .filter_map(|(image, status)| queued(state, &pulled, image, status, now))
+            .collect()
     });
     NodeTransfersView {
         node: server.inner.me,
@@ -88,8 +90,7 @@ fn queued(
         TransferState::Paused => (QueuedState::Paused, None),
         TransferState::Failed { retry_at } => (QueuedState::Failed, retry_at),
     };
-    let milliseconds =
-        |span: std::time::Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+
     let missing = progress.bytes_total.saturating_sub(progress.bytes_done);
     let is_running = state_word == QueuedState::Running;
     Some(QueuedView {
@@ -107,7 +108,11 @@ fn queued(
         bytes_reused: progress.bytes_reused,
         bytes_zero: progress.bytes_zero,
         bytes_per_s,
-        eta_ms: (is_running && bytes_per_s > 0).then(|| missing.saturating_mul(1000) / bytes_per_s),
+        eta_ms: if is_running {
+            missing.saturating_mul(1000).checked_div(bytes_per_s)
+        } else {
+            None
+        },
         sources: if is_running { progress.sources } else { 0 },
         holders: sources
             .iter()
@@ -119,62 +124,54 @@ fn queued(
             .as_ref()
             .map(|failure| failure.class.word().to_owned()),
         failure: failure.map(|failure| failure.reason),
-        retry_in_ms: retry_at.map(|at| milliseconds(at.saturating_duration_since(now))),
-        deadline_in_ms: deadline.map(|at| milliseconds(at.saturating_duration_since(now))),
+        retry_in_ms: retry_at.map(|at| ms_until(at, now)),
+        deadline_in_ms: deadline.map(|at| ms_until(at, now)),
     })
 }
 
+fn ms_until(at: Instant, now: Instant) -> u64 {
+    u64::try_from(at.saturating_duration_since(now).as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns the counters of a family for these values of its one label.
+fn counts<T: FromIterator<(String, u64)>>(
+    family: &Counters<1>,
+    label: &'static str,
+    values: &[&'static str],
+) -> T {
+    values
+        .iter()
+        .map(|&value| {
+            let count = family.get_or_create(&[(label, value.into())]).get();
+            (value.to_owned(), count)
+        })
+        .collect()
+}
+
 fn stats(server: &Server) -> TransferStatsView {
-    let metrics = &server.inner.metrics;
-    let fetched = |priority: Priority| {
-        let word = priority.word();
-        (
-            word.to_owned(),
-            metrics
-                .fetched_bytes
-                .get_or_create(&[("priority", word.into())])
-                .get(),
-        )
-    };
-    let reused = |source: &'static str| {
-        (
-            source.to_owned(),
-            metrics
-                .reused_bytes
-                .get_or_create(&[("source", source.into())])
-                .get(),
-        )
-    };
-    let failed = |class: FailureClass| {
-        let word = class.word();
-        (
-            word.to_owned(),
-            metrics
-                .transfer_failures
-                .get_or_create(&[("class", word.into())])
-                .get(),
-        )
-    };
     let limits = server.inner.transfers.limits();
     let sent = limits.moved_bytes(Direction::Up).read();
     let received = limits.moved_bytes(Direction::Down).read();
     let keys: BTreeSet<EndpointId> = sent.keys().chain(received.keys()).copied().collect();
-    let of =
-        |bytes: &BTreeMap<EndpointId, u64>, key: &EndpointId| bytes.get(key).copied().unwrap_or(0);
     let peers = server.inner.raft.read(|state| {
-        let peer = |key: &EndpointId| PeerBytesView {
-            peer: state.node_of(key).map(|node| node.id),
-            endpoint_id: *key,
-            sent_bytes: of(&sent, key),
-            received_bytes: of(&received, key),
-        };
-        keys.iter().map(peer).collect()
+        keys.iter()
+            .map(|key| PeerBytesView {
+                peer: state.node_of(key).map(|node| node.id),
+                endpoint_id: *key,
+                sent_bytes: sent.get(key).copied().unwrap_or(0),
+                received_bytes: received.get(key).copied().unwrap_or(0),
+            })
+            .collect()
     });
+
+    let metrics = &server.inner.metrics;
+    let priorities = Priority::ALL.map(|priority| priority.word());
+    let classes = FailureClass::ALL.map(|class| class.word());
     TransferStatsView {
-        fetched_bytes: Priority::ALL.into_iter().map(fetched).collect(),
-        reused_bytes: REUSED.into_iter().map(reused).collect(),
+        fetched_bytes: counts(&metrics.fetched_bytes, "priority", &priorities),
+        reused_bytes: counts(&metrics.reused_bytes, "source", &REUSED),
         done: metrics.fetches.get_or_create(&outcome(true)).get(),
-        failed: FailureClass::ALL.into_iter().map(failed).collect(),
+        failed: counts(&metrics.transfer_failures, "class", &classes),
         peers,
     }
 }
@@ -201,7 +198,7 @@ pub(crate) async fn fetch(
         let max_ms = DEADLINE_MS_MAX;
         return Err(TransferFault::DeadlineOutOfRange { max_ms }.into());
     }
-    order(&server, context, image, TransferOrder::Fetch, by).await
+    carry_out(&server, context, image, TransferOrder::Fetch, by).await
 }
 
 pub(crate) async fn pause(
@@ -209,7 +206,7 @@ pub(crate) async fn pause(
     context: RequestContext,
     ById(image): ById<ImageId>,
 ) -> Result<Json<NodeId>, Fault> {
-    order(
+    carry_out(
         &server,
         context,
         image,
@@ -224,7 +221,7 @@ pub(crate) async fn resume(
     context: RequestContext,
     ById(image): ById<ImageId>,
 ) -> Result<Json<NodeId>, Fault> {
-    order(
+    carry_out(
         &server,
         context,
         image,
@@ -239,7 +236,7 @@ pub(crate) async fn cancel(
     context: RequestContext,
     ById(image): ById<ImageId>,
 ) -> Result<Json<NodeId>, Fault> {
-    order(
+    carry_out(
         &server,
         context,
         image,
@@ -249,18 +246,18 @@ pub(crate) async fn cancel(
     .await
 }
 
-/// Carries out an order on this node.
-async fn order(
+/// Carries out a request about a transfer to this node.
+async fn carry_out(
     server: &Server,
     context: RequestContext,
     image: ImageId,
-    order: TransferOrder,
+    request: TransferOrder,
     by: Deadline,
 ) -> Result<Json<NodeId>, Fault> {
     let me = server.inner.me;
     let transfers = &server.inner.transfers;
 
-    match order {
+    match request {
         TransferOrder::Fetch => fetch_here(server, image, by).await?,
         TransferOrder::Pause if !transfers.pause(image).await? => {
             return Err(TransferFault::NotFound(me).into());
@@ -284,39 +281,32 @@ async fn order(
             }
         },
     }
-    let operation = match order {
+    let operation = match request {
         TransferOrder::Fetch => AuditOperation::FetchImage,
         TransferOrder::Pause => AuditOperation::PauseTransfer,
         TransferOrder::Resume => AuditOperation::ResumeTransfer,
         TransferOrder::Cancel => AuditOperation::CancelTransfer,
     };
-    let deadline = by
-        .deadline_ms
-        .map_or_else(String::new, |ms| format!(" deadline={ms}ms"));
-    server.record(
-        context.caller.0,
-        operation,
-        format!("{}{deadline}", server.image_here(image)),
-    );
+    let mut object = server.image_here(image);
+    if let Some(ms) = by.deadline_ms {
+        object += &format!(" deadline={ms}ms");
+    }
+    server.record(context.caller.0, operation, object);
     Ok(Json(me))
 }
 
 async fn fetch_here(server: &Server, image: ImageId, by: Deadline) -> Result<(), Fault> {
     let me = server.inner.me;
-    let find = || {
-        server.inner.raft.read(|state| {
-            let shares = state.nodes.get(&me).is_some_and(|node| node.shares_images);
-            state
-                .images
-                .get(&image)
-                .map(|image| (image.manifest.clone(), shares))
-        })
-    };
-    if find().is_none() {
-        // The node that forwarded the order may have learned of the image before this one.
+    let raft = &server.inner.raft;
+    if !raft.read(|state| state.images.contains_key(&image)) {
+        // The node that forwarded the request may have learned of the image before this one.
         server.read_barrier(Freshness::default()).await?;
     }
-    let (manifest, shares) = find().ok_or(Rejection::UnknownImage)?;
+    let (manifest, shares) = raft.read(|state| {
+        let image = state.images.get(&image).ok_or(Rejection::UnknownImage)?;
+        let shares = state.nodes.get(&me).is_some_and(|node| node.shares_images);
+        Ok::<_, Rejection>((image.manifest.clone(), shares))
+    })?;
     if server.inner.images.is_complete(&manifest).await {
         return Ok(());
     }

@@ -1,7 +1,7 @@
 //! Requests about the bandwidth limits of a node for image content.
 
 use axum::extract::State;
-use blixard_core::{AuditOperation, EndpointId};
+use blixard_core::AuditOperation;
 
 use crate::api::faults::TransferFault;
 use crate::api::messages::body::Body;
@@ -19,16 +19,15 @@ pub(crate) async fn limits(State(server): State<Server>) -> Json<LimitsView> {
 
 fn view(server: &Server) -> LimitsView {
     let settings = server.inner.transfers.settings();
-    let peer = |(key, rates): (&EndpointId, &Rates)| PeerLimitsView {
-        peer: server
-            .inner
-            .raft
-            .read(|state| state.node_of(key).map(|node| node.id)),
-        endpoint_id: *key,
-        up_bytes_per_s: rates.up_bytes_per_s,
-        down_bytes_per_s: rates.down_bytes_per_s,
-    };
-    let mut peers: Vec<PeerLimitsView> = settings.peers.iter().map(peer).collect();
+    let mut peers = Vec::new();
+    for (key, rates) in &settings.peers {
+        peers.push(PeerLimitsView {
+            peer: server.inner.raft.read(|state| Some(state.node_of(key)?.id)),
+            endpoint_id: *key,
+            up_bytes_per_s: rates.up_bytes_per_s,
+            down_bytes_per_s: rates.down_bytes_per_s,
+        });
+    }
     peers.sort_by_key(|peer| peer.peer);
     let Rates {
         up_bytes_per_s,
@@ -72,12 +71,20 @@ pub(crate) async fn set_limits(
             },
         )
         .await?;
-    let with = peer.map_or_else(String::new, |peer| format!(" peer={peer}"));
-    let rate =
-        |rate: Option<u64>| rate.map_or_else(|| "none".to_owned(), |rate| format!("{rate}B/s"));
-    let up = rate(up_bytes_per_s);
-    let down = rate(down_bytes_per_s);
+    let with = match peer {
+        Some(peer) => format!(" peer={peer}"),
+        None => String::new(),
+    };
+    let up = rate_text(up_bytes_per_s);
+    let down = rate_text(down_bytes_per_s);
     let object = format!("node={}{with} up={up} down={down}", server.inner.me);
     server.record(context.caller.0, AuditOperation::LimitTransfers, object);
     Ok(Json(view(&server)))
+}
+
+fn rate_text(bytes_per_s: Option<u64>) -> String {
+    match bytes_per_s {
+        Some(rate) => format!("{rate}B/s"),
+        None => "none".to_owned(),
+    }
 }

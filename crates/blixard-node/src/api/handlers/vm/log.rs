@@ -72,7 +72,7 @@ pub(crate) async fn show(
         .unwrap_or_else(|| span.end.0.saturating_sub(query.tail_bytes));
     let begin = LogPosition(requested.clamp(span.oldest.0, span.end.0));
     let (send, pieces) = mpsc::channel(CHUNKS_WAITING_MAX);
-    let end = (!query.follow).then_some(span.end);
+    let end = if query.follow { None } else { Some(span.end) };
     tasks::spawn(send_log(
         server.inner.agent.clone(),
         server.inner.raft.clone(),
@@ -106,9 +106,10 @@ async fn send_log(
     };
     loop {
         // Stops at the given end even if there is more: a guest may print as fast as its log is read.
-        let left = end.map_or(PIECE_BYTES, |end| {
-            usize::try_from(end.0.saturating_sub(at.0)).unwrap_or(PIECE_BYTES)
-        });
+        let left = match end {
+            Some(end) => usize::try_from(end.0.saturating_sub(at.0)).unwrap_or(PIECE_BYTES),
+            None => PIECE_BYTES,
+        };
         if left == 0 {
             return;
         }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::response::Response;
 use blixard_core::{
-    Answer, Change, DefineVm, DiskId, FirstBoot, MigrationChange, Placement, Verdict, Vm, VmChange,
-    VmId, VmName, VmPhase, limits,
+    Answer, Change, DefineVm, DiskId, FirstBoot, MigrationChange, NodeVerdict, Placement, Verdict,
+    Vm, VmChange, VmId, VmName, VmPhase, limits,
 };
 use blixard_runtime::tasks;
 use bytes::Bytes;
@@ -162,14 +162,11 @@ pub(crate) async fn stop(
     let timeout_ms = request
         .timeout_ms
         .unwrap_or(limits::STOP_TIMEOUT_MS_DEFAULT);
-    changed(
-        &server,
-        change(&server, context, &name, |id| Change::StopVm {
-            id,
-            timeout_ms,
-        })
-        .await?,
-    )
+    let answer = change(&server, context, &name, |id| Change::StopVm {
+        id,
+        timeout_ms,
+    });
+    changed(&server, answer.await?)
 }
 
 pub(crate) async fn restart(
@@ -180,14 +177,11 @@ pub(crate) async fn restart(
     let timeout_ms = request
         .timeout_ms
         .unwrap_or(limits::STOP_TIMEOUT_MS_DEFAULT);
-    changed(
-        &server,
-        change(&server, context, &name, |id| Change::RestartVm {
-            id,
-            timeout_ms,
-        })
-        .await?,
-    )
+    let answer = change(&server, context, &name, |id| Change::RestartVm {
+        id,
+        timeout_ms,
+    });
+    changed(&server, answer.await?)
 }
 
 pub(crate) async fn suspend(
@@ -202,7 +196,8 @@ pub(crate) async fn suspend(
 
     let vm = find(&server, &name).await?.1;
     // A suspended VM does not fail over, and a lost host has no guest to save.
-    if let Some(Placement { node, .. }) = vm.placement.filter(|_| vm.should_run())
+    if vm.should_run()
+        && let Some(Placement { node, .. }) = vm.placement
         && !server.answers_for(node, DiskId::of_vm(vm.id)).await
     {
         return Err(VmFault::SuspendingNodeIsSilent { node, vm: name }.into());
@@ -233,18 +228,11 @@ pub(crate) async fn alter(
     if request.edit(&mut definition).is_ok() {
         let _ = server.check_definition(&DefineVm::change(id, definition))?;
     }
-    changed(
-        &server,
-        server
-            .change(
-                context,
-                Change::ChangeVm {
-                    id,
-                    change: request,
-                },
-            )
-            .await?,
-    )
+    let change = Change::ChangeVm {
+        id,
+        change: request,
+    };
+    changed(&server, server.change(context, change).await?)
 }
 
 pub(crate) async fn delete(
@@ -269,19 +257,7 @@ pub(crate) async fn explain(
         .inner
         .raft
         .read(|state| state.explain(&vm, &seen.reachable));
-    let verdict = |verdict: blixard_core::NodeVerdict| VerdictView {
-        node: verdict.node,
-        fits: verdict.verdict.fits(),
-        rank: verdict.verdict.rank(),
-        sort: match &verdict.verdict {
-            Verdict::Refused(reason) => Some(reason.kind()),
-            Verdict::Placed | Verdict::Chosen(_) | Verdict::Fits { .. } => None,
-        },
-        text: verdict.verdict.to_string(),
-        lacks_hardware: matches!(&verdict.verdict, Verdict::Refused(reason) if reason.lacks_hardware()),
-        is_lasting: matches!(&verdict.verdict, Verdict::Refused(reason) if reason.is_lasting()),
-    };
-    let verdicts = verdicts.into_iter().map(verdict).collect();
+    let verdicts = verdicts.into_iter().map(verdict_view).collect();
     let obstacle = server
         .inner
         .raft
@@ -292,6 +268,22 @@ pub(crate) async fn explain(
         verdicts,
         obstacle,
     }))
+}
+
+fn verdict_view(NodeVerdict { node, verdict }: NodeVerdict) -> VerdictView {
+    let refusal = match &verdict {
+        Verdict::Refused(reason) => Some(reason),
+        Verdict::Placed | Verdict::Chosen(_) | Verdict::Fits { .. } => None,
+    };
+    VerdictView {
+        node,
+        fits: verdict.fits(),
+        rank: verdict.rank(),
+        sort: refusal.map(|reason| reason.kind()),
+        text: verdict.to_string(),
+        lacks_hardware: refusal.is_some_and(|reason| reason.lacks_hardware()),
+        is_lasting: refusal.is_some_and(|reason| reason.is_lasting()),
+    }
 }
 
 /// Streams one JSON line for the vm, and another after each change, until the vm is deleted or the reader disconnects.

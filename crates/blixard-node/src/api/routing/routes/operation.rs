@@ -11,9 +11,42 @@ use crate::api::routing::route::{Route, route};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-route(Viewer, Method::GET, "/v1/operations", operation::list, "List operations.", json::<Vec<OperationView>>) .scoped(Listed),
-route( Operator, Method::POST, "/v1/operations", operation::begin, "Begin a restore, a rebalancing, the detachment of a volume, or the download of an image.", json::<OperationView>, ) .scoped(Listed),
-route( Viewer, Method::GET, "/v1/operations/{operation}", operation::show, "Show an operation with its progress.", json::<OperationView>, ) .scoped(Listed),
-route( Operator, Method::POST, "/v1/operations/{operation}/cancel", operation::cancel, "Cancel an operation. That of a drain needs the role admin.", json::<OperationView>, ) .scoped(Listed),
-]
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/operations",
+            operation::list,
+            "List operations.",
+            json::<Vec<OperationView>>,
+        )
+        .scoped(Listed),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/operations",
+            operation::begin,
+            "Begin a restore, a rebalancing, the detachment of a volume, or the download of \
+             an image.",
+            json::<OperationView>,
+        )
+        .scoped(Listed),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/operations/{operation}",
+            operation::show,
+            "Show an operation with its progress.",
+            json::<OperationView>,
+        )
+        .scoped(Listed),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/operations/{operation}/cancel",
+            operation::cancel,
+            "Cancel an operation. That of a drain needs the role admin.",
+            json::<OperationView>,
+        )
+        .scoped(Listed),
+    ]
 }
