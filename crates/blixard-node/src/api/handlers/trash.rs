@@ -16,7 +16,8 @@ use blixard_core::{
 use futures::StreamExt;
 
 use crate::api::faults::TrashFault;
-use crate::api::handlers::{replica, volume};
+use crate::api::handlers::failover::manual::ask_for_points;
+use crate::api::handlers::volume;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
@@ -417,7 +418,7 @@ async fn check_replicas(
         return Ok(());
     };
     let nodes = raft.read(|state| state.replicas_of(&group).into_keys().collect());
-    let answers = replica::ask_for_points(server, &group, nodes).await;
+    let answers = ask_for_points(server, &group, nodes).await;
     raft.read(|state| state.check_stamped_entry_is_newest(&group, restoration, stamps, &answers))
         .map_err(|reason| TrashFault::CannotBeRestored { reason }.into())
 }

@@ -6,7 +6,7 @@ use blixard_core::NodeId;
 use http::Method;
 
 use crate::api::handlers::cluster::{self, leadership, recovery};
-use crate::api::handlers::member::{label, token};
+use crate::api::handlers::member::{label, removal, token};
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::Scope::Open;
 use crate::api::routing::route::{Route, route};
@@ -69,7 +69,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::POST,
             "/v1/cluster/leave",
-            cluster::leave,
+            removal::leave,
             "Remove the node that serves the request from the cluster.",
             json::<NodeId>,
         ),
@@ -77,7 +77,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::POST,
             "/v1/nodes/{node}/remove",
-            cluster::remove,
+            removal::remove,
             "Remove a node from the cluster.",
             json::<()>,
         ),
@@ -126,7 +126,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/nodes/{node}/losses",
-            cluster::losses,
+            removal::losses,
             "Say what the forced removal of a node would give up.",
             json::<Vec<String>>,
         ),

@@ -4,7 +4,7 @@ use blixard_api::{FailoverView, ReplicaView, VmRecoveryView, WhatIfView};
 use blixard_core::ClientRole::{Operator, Viewer};
 use http::Method;
 
-use crate::api::handlers::failover::{protection, what_if};
+use crate::api::handlers::failover::{manual, protection, what_if};
 use crate::api::handlers::{copies, replica};
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::Scope::{Listed, Named};
@@ -43,7 +43,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/vms/{name}/failover",
-            replica::fail_over_vm,
+            manual::fail_over_vm,
             "Continue a VM from one of its replicas.",
             json::<FailoverView>,
         )
@@ -61,7 +61,7 @@ pub(super) fn routes() -> Vec<Route> {
             Operator,
             Method::POST,
             "/v1/volumes/{volume}/failover",
-            replica::fail_over_volume,
+            manual::fail_over_volume,
             "Continue a detached volume from one of its replicas.",
             json::<FailoverView>,
         )
