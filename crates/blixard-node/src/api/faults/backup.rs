@@ -69,7 +69,8 @@ impl From<BackupFault> for Fault {
             }
             BackupFault::NotEncrypted(target) => {
                 let problem = format!("target {target} is not encrypted, so it has no key");
-                Self::new(FaultKind::Conflict, problem).with_hint("use the target without a key")
+                Self::new(FaultKind::Conflict, problem)
+                    .with_hint("a restore from this target needs no key")
             }
             BackupFault::OfAnotherCluster(backup) => {
                 let problem = format!("another cluster has made backup {backup}");

@@ -107,6 +107,7 @@ pub(crate) fn of_first_boot(error: &FirstBootError) -> Fault {
     match error {
         FirstBootError::PrivateUserData => fault.with_hint("give its public key as an ssh key"),
         FirstBootError::PrivateKey(_) => fault.with_hint("give the public one"),
+        FirstBootError::BrokenKey(_) => fault.with_hint("copy it again"),
         _ => fault,
     }
 }
