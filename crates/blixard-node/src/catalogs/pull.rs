@@ -65,29 +65,25 @@ pub(crate) enum PullError {
     #[error(transparent)]
     Catalog(#[from] DocumentError),
     /// The document is not a catalog that this cluster follows.
-    #[error("this cluster follows no catalog named {0}: see `blixard catalog list`")]
+    #[error("this cluster follows no catalog named {0}")]
     NotFollowed(DocumentName),
     /// The catalog does not contain the image.
-    #[error("catalog {0} has no image {1}: see `blixard catalog list`")]
+    #[error("catalog {0} has no image {1}")]
     NotPublished(DocumentName, ImageName),
     /// Another image has the name.
-    #[error("this cluster already has another image named {0}: choose another name with --name")]
+    #[error("this cluster already has another image named {0}")]
     NameTaken(ImageName),
     /// The image is in this cluster under another name.
     #[error("this cluster already has this image, named {0}")]
     KnownAs(ImageName),
     /// The node has as many running pulls as allowed.
-    #[error(
-        "this node is already pulling {PULLS_MAX} images, which is the limit: wait until one is complete"
-    )]
+    #[error("this node is already pulling {PULLS_MAX} images, which is the limit")]
     TooMany,
     /// The last pull of the image failed.
     #[error("failed to pull the image: {0}")]
     Failed(String),
     /// The node shares no images.
-    #[error(
-        "this node shares no images (p2p_enabled is false, or it is a witness): use another node"
-    )]
+    #[error("this node shares no images (p2p_enabled is false, or it is a witness)")]
     NotSharing,
     /// The node failed.
     #[error("{0:#}")]
@@ -130,15 +126,11 @@ impl Catalogs {
                     .get(&id)
                     .is_some_and(|image| image.name == *name)
             });
-            let running = || PullState::Running(self.inner.services.transfers.status(id));
-            return Ok((
-                id,
-                if is_added {
-                    PullState::Added
-                } else {
-                    running()
-                },
-            ));
+            if is_added {
+                return Ok((id, PullState::Added));
+            }
+            let status = self.inner.services.transfers.status(id);
+            return Ok((id, PullState::Running(status)));
         }
         let manifest = self.published_in(catalog, published).await?.manifest;
         let id = manifest.id();
@@ -170,7 +162,7 @@ impl Catalogs {
             return Err(PullError::NotSharing);
         }
         let failed = self.failures().remove(&id);
-        if let Some(reason) = failed.filter(|_| is_again) {
+        if is_again && let Some(reason) = failed {
             return Err(PullError::Failed(reason));
         }
         let pull = Pull {
@@ -396,10 +388,12 @@ impl Catalogs {
             blixard_hypervisor::DiskFormat::Qcow2 => format == DiskFormat::Qcow2,
         };
         let is_as_declared = is_format && facts.virtual_bytes == virtual_bytes;
-        Ok(
-            (!is_as_declared)
-                .then(|| "the disk does not match its entry in the catalog".to_owned()),
-        )
+        if is_as_declared {
+            return Ok(None);
+        }
+        Ok(Some(
+            "the disk does not match its entry in the catalog".to_owned(),
+        ))
     }
 
     /// Ends a pull. `reason` is its failure, or `None` when the image has been added.

@@ -24,7 +24,7 @@ use super::data_dir::{DataDir, Membership, read_json};
 use super::guests;
 use super::join_targets::{self, JoinTarget, KnownPeer};
 use super::signals::Signals;
-use crate::api::handlers::tokens;
+use crate::api::handlers::member::token;
 use crate::api::join::{self, JoinAnswer, JoinRefusal, JoinRequest, Member};
 use crate::config::NodeConfig;
 use blixard_api::user::UserState;
@@ -213,13 +213,14 @@ impl JoinContext<'_> {
         }
         // Creates a token that never expires, in a file that only this user can read. Other nodes of the same user find
         // it by the cluster's id.
-        let (token, secret) = tokens::new_token(None, None)?;
+        let (token, secret) = token::new_token(None, None)?;
         self.write(Change::CreateToken(token)).await?;
         self.user.save_local_ticket(&Ticket {
             cluster,
             peers: vec![self.transport.address()],
             secret: Some(secret),
         })?;
+        // Written last: without this file, the next start completes the creation.
         self.data.set_membership(&Membership {
             node: self.config.id,
             cluster,
@@ -415,17 +416,13 @@ pub(super) async fn hello(
     is_lost: bool,
 ) -> Result<(), HelloError> {
     let incarnation = transport.incarnation();
-    let node = me.clone();
-    let secret = None;
-    let is_blank = false;
-    let is_rehearsal = false;
     let request = JoinRequest {
         cluster,
-        node,
+        node: me.clone(),
         incarnation,
-        secret,
-        is_blank,
-        is_rehearsal,
+        secret: None,
+        is_blank: false,
+        is_rehearsal: false,
     };
     let mut answers: FuturesUnordered<_> = others
         .iter()

@@ -7,18 +7,19 @@ use blixard_api::{
     SubnetView,
 };
 use blixard_core::{
-    Change, LanDefinition, LanName, Network, NodeId, ProjectName, Reachability, VmName,
+    Change, ConnectedClient, EndpointId, LanDefinition, LanName, Network, NodeId, Reachability,
+    Subnet, VmName,
 };
 use blixard_router::control::StartError;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use crate::api::faults::{NetworkFault, VmFault};
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::Json;
 
-use crate::api::messages::faults::no_vm;
 use crate::api::state::Server;
 use crate::api::state::tunnels::{accepted, require_tunnel};
 
@@ -44,8 +45,9 @@ pub(crate) async fn reach(
     server.read_barrier(Freshness::default()).await?;
     let to = access.vm(&to)?;
     server.inner.raft.read(|state| {
-        let find = |name| state.vm_named(name).ok_or_else(|| no_vm(name));
-        Ok(Json(state.reachability(find(&from)?, find(&to)?, ports)))
+        let source = state.vm_named(&from).ok_or(VmFault::VmNotFound(from))?;
+        let destination = state.vm_named(&to).ok_or(VmFault::VmNotFound(to))?;
+        Ok(Json(state.reachability(source, destination, ports)))
     })
 }
 
@@ -67,23 +69,18 @@ pub(crate) async fn router(
         .await
         .map_err(|error| Fault::new(FaultKind::Internal, error))?
     {
-        view.unusable_lans.extend(
-            status
-                .usable
-                .err()
-                .map(|problem| (status.lan.name, problem.to_string())),
-        );
+        if let Err(problem) = status.usable {
+            view.unusable_lans
+                .insert(status.lan.name, problem.to_string());
+        }
     }
     Ok(Json(view))
 }
 
 pub(crate) async fn restart(State(server): State<Server>) -> Result<Json<NodeId>, Fault> {
     let restarted = server.inner.network.restart().await;
-    restarted.map_err(|error| {
-        Fault::new(
-            FaultKind::Conflict,
-            format!("the router does not run: {error:#}"),
-        )
+    restarted.map_err(|error| NetworkFault::RouterDoesNotStart {
+        reason: format!("{error:#}"),
     })?;
     Ok(Json(server.inner.me))
 }
@@ -103,11 +100,14 @@ fn lan_view(state: &blixard_core::State, lan: &LanDefinition, access: &Access) -
 }
 
 fn may_use_lan(state: &blixard_core::State, access: &Access, lan: &LanName) -> bool {
-    let is_allowed = |project: &ProjectName| {
-        let project = state.restricted_project(project.as_str());
-        project.is_none_or(|it| it.lans.contains(lan))
-    };
-    access.is_cluster_wide() || access.rights().projects().any(is_allowed)
+    if access.is_cluster_wide() {
+        return true;
+    }
+    let mut projects = access.rights().projects();
+    projects.any(|project| match state.restricted_project(project.as_str()) {
+        Some(restricted) => restricted.lans.contains(lan),
+        None => true,
+    })
 }
 
 pub(crate) async fn list_lans(
@@ -159,7 +159,11 @@ pub(crate) async fn delete_lan(
     server.read_barrier(Freshness::default()).await?;
     if server.earlier_answer(context).is_none() {
         let found = server.inner.raft.read(|state| state.lan(&name).map(drop));
-        found.map_err(|unknown| Fault::new(FaultKind::NotFound, unknown))?;
+        // The refusals of the core are conflicts, while this route was released with the status 404.
+        found.map_err(|unknown| Fault {
+            kind: FaultKind::NotFound,
+            ..unknown.into()
+        })?;
     }
     server
         .change(context, Change::DeleteLan(name))
@@ -198,25 +202,14 @@ pub(crate) async fn join(
     ): Body<JoinNetwork>,
 ) -> Result<Json<JoinedNetworkView>, Fault> {
     let node = server.inner.me;
-    let raft = &server.inner.raft;
-    let place = || {
-        raft.read(|state| {
-            state
-                .network
-                .clients()
-                .get(&context.caller.0)
-                .copied()
-                .zip(state.network.subnet())
-        })
-    };
+    let client = context.caller.0;
     // A session that stays on its node continues without a quorum.
-    if place().is_none_or(|(place, _)| (place.node, place.session) != (node, session)) {
+    let is_here = place_of(&server, client)
+        .is_some_and(|(place, _)| place.node == node && place.session == session);
+    if !is_here {
         server.read_barrier(Freshness::default()).await?;
-        if resume && place().is_some_and(|(place, _)| place.session != session) {
-            return Err(Fault::new(
-                FaultKind::Conflict,
-                "this client has connected elsewhere, which ends this session",
-            ));
+        if resume && place_of(&server, client).is_some_and(|(place, _)| place.session != session) {
+            return Err(NetworkFault::SessionReplaced.into());
         }
         server
             .change(
@@ -225,12 +218,20 @@ pub(crate) async fn join(
             )
             .await?;
     }
-    let (place, subnet) = place().ok_or_else(Fault::wrong_answer)?;
+    let (place, subnet) = place_of(&server, client).ok_or_else(Fault::wrong_answer)?;
     Ok(Json(JoinedNetworkView::new(
         place.address,
         subnet.gateway(),
         node,
     )))
+}
+
+/// Returns the record of a client in the private network, with the subnet of its address.
+fn place_of(server: &Server, client: EndpointId) -> Option<(ConnectedClient, Subnet)> {
+    server.inner.raft.read(|state| {
+        let place = *state.network.clients().get(&client)?;
+        Some((place, state.network.subnet()?))
+    })
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -259,26 +260,20 @@ pub(crate) async fn tunnel(
         .raft
         .read(|state| state.recorded_rights_of(key));
     if !access.rights().include(&recorded) {
-        let text = "a role of this key has ended, and no leader has recorded that yet";
-        return Err(Fault::new(FaultKind::NoLeader, text));
+        return Err(NetworkFault::UnrecordedEndOfRole.into());
     }
-    let place = place.filter(|place| (place.node, place.session) == (node, session));
-    let place = place.ok_or_else(|| {
-        Fault::new(
-            FaultKind::Conflict,
-            "the session has not joined through this node",
-        )
-    })?;
+    let place = match place {
+        Some(place) if place.node == node && place.session == session => place,
+        _ => return Err(NetworkFault::SessionIsElsewhere.into()),
+    };
     let served = server
         .inner
         .network
         .serve_client(key, place, hyper::upgrade::on(request))
         .await;
-    served.map_err(|error| {
-        Fault::new(
-            FaultKind::Conflict,
-            format!("node {node} has no router: {error:#}"),
-        )
+    served.map_err(|error| NetworkFault::NoRouter {
+        node,
+        reason: format!("{error:#}"),
     })?;
     Ok(accepted())
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use axum::extract::State;
 use blixard_api::{
-    EmptyTrash, Fault, FaultKind, RestoreFromTrash, RestoredView, TrashEntry, TrashReason,
-    TrashView, TrashedDisk,
+    EmptyTrash, Fault, RestoreFromTrash, RestoredView, TrashEntry, TrashReason, TrashView,
+    TrashedDisk,
 };
 use blixard_core::{
     Change, DiskId, DiskOwner, EntryId, EventKind, FeatureLevel, NodeId, Original, OwningVm,
@@ -15,12 +15,14 @@ use blixard_core::{
 };
 use futures::StreamExt;
 
-use super::{replicas, volumes};
+use crate::api::faults::TrashFault;
+use crate::api::handlers::failover::manual::ask_for_points;
+use crate::api::handlers::volume;
 use crate::api::messages::access::Access;
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
 use crate::api::messages::response::Json;
-use crate::api::services::{vm_commands, vm_lookup};
+use crate::api::services::{definition_command, vm_lookup};
 use crate::api::state::Server;
 
 /// Nodes that are asked at once.
@@ -28,10 +30,8 @@ const NODES_AT_ONCE: usize = 128;
 /// Time for which a restore waits for a node to move the files, and the interval at which it looks.
 const RESTORE_WAIT_MAX: Duration = Duration::from_secs(10);
 const RESTORE_POLL: Duration = Duration::from_millis(50);
-
-fn conflict(text: String) -> Fault {
-    Fault::new(FaultKind::Conflict, text)
-}
+/// Longest name that a fault repeats from a request.
+const QUOTED_BYTES_MAX: usize = 80;
 
 pub(crate) async fn list(
     State(server): State<Server>,
@@ -43,16 +43,23 @@ pub(crate) async fn list(
 
 /// Returns the entries that a caller sees. With a name or an id, it may be one of any of the caller's projects.
 pub(super) async fn gather_for(server: &Server, access: &Access, named: Option<&str>) -> TrashView {
-    let is_visible = |disk: &TrashedDisk| match disk.name.as_deref().map(ProjectName::of_name) {
-        Some(project) if named.is_some() => access.may_use(project),
+    let mut view = gather(server).await;
+    view.entries.retain(|entry| {
+        entry
+            .disks
+            .iter()
+            .all(|disk| is_visible(access, disk, named.is_some()))
+    });
+    view
+}
+
+fn is_visible(access: &Access, disk: &TrashedDisk, is_named: bool) -> bool {
+    match disk.name.as_deref().map(ProjectName::of_name) {
+        Some(project) if is_named => access.may_use(project),
         Some(project) => access.lists(project),
         // A disk without a record may be of any project.
-        None => access.is_cluster_wide() && (named.is_some() || access.home().is_default()),
-    };
-    let mut view = gather(server).await;
-    view.entries
-        .retain(|entry| entry.disks.iter().all(is_visible));
-    view
+        None => access.is_cluster_wide() && (is_named || access.home().is_default()),
+    }
 }
 
 /// Adds the caller's project to the name of a VM or volume. An id stays as it is.
@@ -89,20 +96,18 @@ fn meant<'a>(entry: &'a TrashEntry, text: &str) -> Option<&'a TrashedDisk> {
     if entry.id.to_string() == text {
         return entry.disks.first();
     }
-    let is_meant =
-        |disk: &&TrashedDisk| disk.name.as_deref() == Some(text) || disk.id.to_string() == text;
-    entry.disks.iter().find(is_meant)
+    entry
+        .disks
+        .iter()
+        .find(|disk| disk.name.as_deref() == Some(text) || disk.id.to_string() == text)
 }
 
 fn no_entry(text: &str, view: &TrashView) -> Fault {
-    let text = &text[..text.floor_char_boundary(80)];
-    let silent = match view.silent_nodes.first() {
-        Some(node) => format!(", but node {node} does not answer"),
-        None => String::new(),
-    };
-    Fault::not_found(format!(
-        "the trash has nothing named {text:?}{silent}: see `blixard trash list`"
-    ))
+    let name = text[..text.floor_char_boundary(QUOTED_BYTES_MAX)].to_owned();
+    Fault::from(match view.silent_nodes.first() {
+        Some(&silent) => TrashFault::NotFoundOnAnsweringNodes { name, silent },
+        None => TrashFault::NotFound { name },
+    })
 }
 
 pub(crate) async fn empty(
@@ -155,10 +160,9 @@ async fn delete(
         })
         .buffered(NODES_AT_ONCE);
     for (node, result) in results.collect::<Vec<_>>().await {
-        result.map_err(|error| {
-            conflict(format!(
-                "node {node} has not emptied its trash: {error}; see `blixard trash list`"
-            ))
+        result.map_err(|error| TrashFault::NotEmptied {
+            node,
+            reason: error.to_string(),
         })?;
     }
     Ok(())
@@ -192,7 +196,7 @@ pub(crate) async fn purge_volume(
     if let Some(answer) = server.earlier_answer(context) {
         return answer.map(|_| Json(()));
     }
-    let id = volumes::find(&server, &name)?.id;
+    let id = volume::find(&server, &name)?.id;
     purge(&server, context, id, TrashChange::PurgeVolume(id)).await
 }
 
@@ -225,21 +229,40 @@ pub(crate) async fn restore(
         return earlier.map(Json).ok_or_else(Fault::wrong_answer);
     }
     // A user may undo a deletion before its node has moved the files.
-    wait_while(&server, |state| {
-        let by_id = request.entry.parse().ok().and_then(|id| state.vms.get(&id));
-        let by_name = || state.vm_named(&request.entry.parse().ok()?);
-        let is_retired = |disk| {
-            let replicas = state.storage.replicas.get(&disk);
-            replicas.is_some_and(|it| it.values().any(|it| *it == Replica::Retired))
-        };
-        by_id.or_else(by_name).is_some_and(|vm| vm.desired.deleting)
-            || request.entry.parse().is_ok_and(is_retired)
-    })
-    .await;
+    wait_while(&server, |state| is_on_way_to_trash(state, &request.entry)).await;
     let view = gather_for(&server, &access, Some(&request.entry)).await;
     restore_from(&server, context, &view, &request)
         .await
         .map(Json)
+}
+
+/// Returns true if a name or id means a VM that is being deleted, or a disk with a retired replica.
+fn is_on_way_to_trash(state: &blixard_core::State, text: &str) -> bool {
+    let vm = if let Ok(id) = text.parse()
+        && let Some(vm) = state.vms.get(&id)
+    {
+        Some(vm)
+    } else {
+        text.parse().ok().and_then(|name| state.vm_named(&name))
+    };
+    if vm.is_some_and(|vm| vm.desired.deleting) {
+        return true;
+    }
+
+    let Ok(disk) = text.parse::<DiskId>() else {
+        return false;
+    };
+    let Some(replicas) = state.storage.replicas.get(&disk) else {
+        return false;
+    };
+    replicas
+        .values()
+        .any(|replica| *replica == Replica::Retired)
+}
+
+/// Returns true if the cluster still has the VM or volume of a disk.
+fn exists(server: &Server, disk: DiskId) -> bool {
+    server.inner.raft.read(|state| state.original_of(disk)) != Original::Deleted
 }
 
 /// Restores the entry among these that a request means.
@@ -250,9 +273,9 @@ pub(super) async fn restore_from(
     request: &RestoreFromTrash,
 ) -> Result<RestoredView, Fault> {
     let raft = &server.inner.raft;
-    let exists = |disk| raft.read(|state| state.original_of(disk)) != Original::Deleted;
-    let (entry, disk) =
-        choose(view, &request.entry, exists).ok_or_else(|| no_entry(&request.entry, view))?;
+
+    let (entry, disk) = choose(view, &request.entry, |disk| exists(server, disk))
+        .ok_or_else(|| no_entry(&request.entry, view))?;
 
     let items = server
         .inner
@@ -260,8 +283,10 @@ pub(super) async fn restore_from(
         .queries
         .choose_at(entry.node, entry.id)
         .await;
-    let items = items
-        .map_err(|error| conflict(format!("read the trash of node {}: {error}", entry.node)))?;
+    let items = items.map_err(|error| TrashFault::Unreadable {
+        node: entry.node,
+        reason: error.to_string(),
+    })?;
     let item = items.iter().find(|item| item.disk == disk);
     let item = item.ok_or_else(|| no_entry(&request.entry, view))?;
 
@@ -272,11 +297,11 @@ pub(super) async fn restore_from(
     );
     let mut silent_node = None;
     let mut notes = Vec::new();
-    if exists(disk) && request.name.is_none() {
+    if exists(server, disk) && request.name.is_none() {
         restoration.volumes = items
             .iter()
-            .map(|it| it.disk)
-            .filter(|it| *it != disk)
+            .map(|item| item.disk)
+            .filter(|other| *other != disk)
             .collect();
         restoration.from = raft.read(|state| state.node_of_disk(disk));
         silent_node = check_present_node(server, &restoration).await?;
@@ -287,20 +312,16 @@ pub(super) async fn restore_from(
             check_replicas(server, &restoration, &stamps).await?;
         }
     } else {
-        let mut owner = item.owner.clone().ok_or_else(|| {
-            conflict(format!(
-                "the cluster has no record of this disk: import vms/trash/{}/{disk}/disk.qcow2 of node {} by hand",
-                entry.id, entry.node
-            ))
+        let mut owner = item.owner.clone().ok_or(TrashFault::DiskWithoutRecord {
+            node: entry.node,
+            entry: entry.id,
+            disk,
         })?;
-        if exists(disk) {
+        if exists(server, disk) {
             raft.read(|state| make_copy(state, &mut owner, entry))?;
-            restoration.disk = DiskId::of_vm(vm_commands::random_id()?);
+            restoration.disk = DiskId::of_vm(definition_command::random_id()?);
         } else if raft.read(|state| state.node_of_disk(disk)).is_some() {
-            return Err(conflict(format!(
-                "{} is still being deleted: try again in a moment",
-                owner.name()
-            )));
+            return Err(TrashFault::StillBeingDeleted(owner.name()).into());
         }
         let name = request.name.as_deref();
         let mut owner = raft.read(|state| new_owner(state, owner, name, entry, disk))?;
@@ -322,7 +343,7 @@ pub(super) async fn restore_from(
         .clone()
         .or_else(|| raft.read(|state| state.owner_of(disk)));
     let mut answer = RestoredView::new(
-        TrashedDisk::new(disk, owner.map(|it| it.name()).as_ref()),
+        TrashedDisk::new(disk, owner.map(|owner| owner.name()).as_ref()),
         entry.node,
         item.content_at,
     );
@@ -375,11 +396,14 @@ async fn check_present_node(
     if !server.answers_for(node, restoration.disk).await {
         return Ok(Some(node));
     }
-    let check = |state: &blixard_core::State| match state.disk_group(restoration.disk) {
-        Some(group) => state.check_at_rest(&group),
-        None => Ok(()),
-    };
-    server.inner.raft.read(check).map_err(conflict)?;
+    let checked = server
+        .inner
+        .raft
+        .read(|state| match state.disk_group(restoration.disk) {
+            Some(group) => state.check_at_rest(&group),
+            None => Ok(()),
+        });
+    checked.map_err(|reason| TrashFault::CannotBeRestored { reason })?;
     Ok(None)
 }
 
@@ -394,9 +418,9 @@ async fn check_replicas(
         return Ok(());
     };
     let nodes = raft.read(|state| state.replicas_of(&group).into_keys().collect());
-    let answers = replicas::ask_for_points(server, &group, nodes).await;
+    let answers = ask_for_points(server, &group, nodes).await;
     raft.read(|state| state.check_stamped_entry_is_newest(&group, restoration, stamps, &answers))
-        .map_err(conflict)
+        .map_err(|reason| TrashFault::CannotBeRestored { reason }.into())
 }
 
 /// Turns the owner of a disk that a restore or an update has replaced into another VM, because its own still exists.
@@ -410,9 +434,7 @@ fn make_copy(
             vm.forget_other_copies();
             Ok(())
         }
-        _ => Err(conflict(
-            "only a deleted VM or volume, or the replaced disk of a VM, can get another name; clone this one before its restore".to_owned(),
-        )),
+        _ => Err(TrashFault::CannotBeRenamed.into()),
     }
 }
 
@@ -442,19 +464,14 @@ fn new_owner(
                 let new = name.parse::<VolumeName>().map_err(Fault::bad_request)?;
                 definition.name = new.in_project(&project);
                 if definition.name.project() != project.as_str() {
-                    return Err(conflict(format!(
-                        "the volume stays in project {project}: choose a name without a dot"
-                    )));
+                    return Err(TrashFault::OtherProject(project).into());
                 }
             }
             state.volume_named(&definition.name).is_ok()
         }
     };
     if is_taken {
-        return Err(conflict(format!(
-            "another {} exists: choose a free name with --name",
-            owner.name()
-        )));
+        return Err(TrashFault::NameTaken(owner.name()).into());
     }
     Ok(owner)
 }
@@ -467,12 +484,15 @@ fn adapt(
     disk: DiskId,
 ) -> Result<(), Fault> {
     let definition = &mut vm.definition;
-    let image = state.images.get(&vm.image).ok_or_else(|| {
-        conflict(format!(
-            "image {} was deleted: import it again; node {} may have its disk as vms/trash/{}/{disk}.image",
-            definition.image, entry.node, entry.id
-        ))
-    })?;
+    let image = state
+        .images
+        .get(&vm.image)
+        .ok_or_else(|| TrashFault::ImageNotFound {
+            image: definition.image.clone(),
+            node: entry.node,
+            entry: entry.id,
+            disk,
+        })?;
     definition.image = state
         .name_of_image_in(definition.name.project(), image)
         .clone();
@@ -480,7 +500,7 @@ fn adapt(
     definition.volumes.retain(|name| {
         state
             .volume_named(name)
-            .is_ok_and(|(_, it)| it.vm.is_none())
+            .is_ok_and(|(_, volume)| volume.vm.is_none())
     });
     for drive in &mut definition.hardware.cds {
         drive

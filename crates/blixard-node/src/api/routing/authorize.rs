@@ -4,16 +4,16 @@
 use axum::extract::{FromRequestParts, RawPathParams, Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
+use blixard_api::Fault;
 use blixard_api::headers::CLIENT_HEADER;
-use blixard_api::{Fault, FaultKind};
 use blixard_core::{ClientRole, EndpointId, PolicyName, ProjectName, Rejection, VmId};
 use blixard_runtime::clock;
 use blixard_transport::http::Caller;
 use http::request::Parts;
 
 use super::route::Scope;
+use crate::api::faults::{AccessFault, VmFault};
 use crate::api::messages::access::Access;
-use crate::api::services::vm_lookup;
 use crate::api::state::Server;
 
 /// Beginnings of the paths that continue with the name of a VM, volume or policy.
@@ -29,7 +29,7 @@ pub(super) type Requirement = (Server, ClientRole, Scope);
 
 fn caller_of(request: &Request) -> Result<EndpointId, Fault> {
     let caller = request.extensions().get::<Caller>();
-    let caller = caller.ok_or_else(|| Fault::new(FaultKind::Forbidden, "the caller is unknown"))?;
+    let caller = caller.ok_or(AccessFault::UnknownCaller)?;
     Ok(caller.0)
 }
 
@@ -40,8 +40,10 @@ pub(super) async fn qualify_path(
     next: Next,
 ) -> Result<Response, Fault> {
     let uri = request.uri();
-    let split = |start: &'static str| Some((start, uri.path().strip_prefix(start)?));
-    let Some((start, rest)) = NAMED_PATHS.into_iter().find_map(split) else {
+    let mut starts = NAMED_PATHS.into_iter();
+    let Some((start, rest)) =
+        starts.find_map(|start| Some((start, uri.path().strip_prefix(start)?)))
+    else {
         return Ok(next.run(request).await);
     };
     let caller = caller_of(&request)?;
@@ -54,7 +56,10 @@ pub(super) async fn qualify_path(
     let (name, rest) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let has_project = name.contains('.') || name.to_ascii_lowercase().contains("%2e");
     if !has_project && !name.is_empty() && !access.home().is_default() {
-        let query = uri.query().map(|it| format!("?{it}")).unwrap_or_default();
+        let query = uri
+            .query()
+            .map(|query| format!("?{query}"))
+            .unwrap_or_default();
         let qualified = format!("{start}{name}.{}{rest}{query}", access.home());
         *request.uri_mut() = qualified.parse().map_err(Fault::bad_request)?;
     }
@@ -141,22 +146,22 @@ fn check(
             (Scope::Listed | Scope::Open, _) if access.rights().highest() >= Some(*least) => {}
             (Scope::Listed, _) => access.check_project(access.home().as_str())?,
             (Scope::Named, Some(("name", name))) => {
-                drop(access.vm(&name.parse().map_err(Fault::bad_request)?)?)
+                access.vm(&name.parse().map_err(Fault::bad_request)?)?;
             }
             (Scope::Named, Some(("volume", name))) => {
                 access.volume(&name.parse().map_err(Fault::bad_request)?)?;
             }
             (Scope::Named, Some(("policy", name))) => {
                 let name: PolicyName = name.parse().map_err(Fault::bad_request)?;
-                let missing = || Rejection::UnknownPolicy(name.clone()).into();
-                access.check_named(name.project(), missing)?;
+                access.check_named(name.project(), || {
+                    Rejection::UnknownPolicy(name.clone()).into()
+                })?;
             }
             (Scope::Named, Some(("id", id))) => {
                 let vm = id.parse().ok().and_then(|id: VmId| state.vms.get(&id));
-                let name = vm
-                    .map(|vm| vm.name.as_str())
-                    .ok_or_else(vm_lookup::deleted)?;
-                access.check_named(ProjectName::of_name(name), vm_lookup::deleted)?;
+                let vm = vm.ok_or(VmFault::Deleted)?;
+                let project = ProjectName::of_name(vm.name.as_str());
+                access.check_named(project, || VmFault::Deleted.into())?;
             }
             _ => return Err(refusal.into()),
         }

@@ -17,7 +17,8 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::api::services::relay::relay;
+use crate::api::faults::MemberFault;
+use crate::api::services::console_relay::relay;
 use crate::api::state::Server;
 use crate::api::state::tunnels::is_tunnel;
 use blixard_api::headers::CLIENT_HEADER;
@@ -133,11 +134,9 @@ async fn read(answer: http::Response<Incoming>) -> Result<Bytes, Fault> {
         .to_bytes())
 }
 
-fn no_answer(node: NodeId, why: impl Display) -> Fault {
-    Fault::new(
-        FaultKind::Unavailable,
-        format!("node {node} does not answer: {why}"),
-    )
+fn no_answer(node: NodeId, reason: impl Display) -> Fault {
+    let reason = reason.to_string();
+    MemberFault::IsSilent { node, reason }.into()
 }
 
 /// Sends a request to a node for a client.
@@ -215,8 +214,10 @@ async fn if_answering(server: &Server, node: NodeId, endpoint: EndpointId) -> Op
     if node == server.inner.me {
         return Some(node);
     }
-    let answer = tokio::time::timeout(STATUS_TIMEOUT, group(server, endpoint)).await;
-    matches!(answer, Ok(Ok(_))).then_some(node)
+    match tokio::time::timeout(STATUS_TIMEOUT, group(server, endpoint)).await {
+        Ok(Ok(_)) => Some(node),
+        Ok(Err(_)) | Err(_) => None,
+    }
 }
 
 async fn query_part<T: DeserializeOwned>(
@@ -268,9 +269,11 @@ pub(crate) async fn forward(
     mut request: Request<RawBody>,
 ) -> Result<Response, Fault> {
     let client = hyper::upgrade::on(&mut request);
-    let slot = is_tunnel(&request)
-        .then(|| server.inner.tunnels.slot())
-        .transpose()?;
+    let slot = if is_tunnel(&request) {
+        Some(server.inner.tunnels.slot()?)
+    } else {
+        None
+    };
     let mut answer = if slot.is_some() {
         let connection = server
             .inner

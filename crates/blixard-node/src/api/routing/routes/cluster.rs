@@ -5,7 +5,8 @@ use blixard_core::ClientRole::{Admin, Viewer};
 use blixard_core::NodeId;
 use http::Method;
 
-use crate::api::handlers::{cluster, labels, leadership, recovery, tokens};
+use crate::api::handlers::cluster::{self, leadership, recovery};
+use crate::api::handlers::member::{label, removal, token};
 use crate::api::messages::openapi::json;
 use crate::api::routing::route::Scope::Open;
 use crate::api::routing::route::{Route, route};
@@ -68,7 +69,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::POST,
             "/v1/cluster/leave",
-            cluster::leave,
+            removal::leave,
             "Remove the node that serves the request from the cluster.",
             json::<NodeId>,
         ),
@@ -76,7 +77,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::POST,
             "/v1/nodes/{node}/remove",
-            cluster::remove,
+            removal::remove,
             "Remove a node from the cluster.",
             json::<()>,
         ),
@@ -84,7 +85,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::POST,
             "/v1/nodes/{node}/labels",
-            labels::change,
+            label::change,
             "Assign labels to a node, or remove some.",
             json::<()>,
         ),
@@ -92,7 +93,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/cluster/names",
-            labels::names,
+            label::names,
             "List the names of the nodes, as the queried node knows them.",
             json::<Vec<NodeNameView>>,
         )
@@ -101,7 +102,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::GET,
             "/v1/tokens",
-            tokens::list,
+            token::list,
             "List the join tokens.",
             json::<Vec<TokenView>>,
         ),
@@ -109,7 +110,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::POST,
             "/v1/tokens",
-            tokens::create,
+            token::create,
             "Create a join token.",
             json::<CreatedToken>,
         ),
@@ -117,7 +118,7 @@ pub(super) fn routes() -> Vec<Route> {
             Admin,
             Method::DELETE,
             "/v1/tokens/{token}",
-            tokens::revoke,
+            token::revoke,
             "Revoke a join token.",
             json::<()>,
         ),
@@ -125,7 +126,7 @@ pub(super) fn routes() -> Vec<Route> {
             Viewer,
             Method::GET,
             "/v1/nodes/{node}/losses",
-            cluster::losses,
+            removal::losses,
             "Say what the forced removal of a node would give up.",
             json::<Vec<String>>,
         ),
