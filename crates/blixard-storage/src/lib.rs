@@ -4,12 +4,12 @@
 //! moves the data.
 //!
 //! ```text
-//! points/            snapshots, backups, restores, clones and exports
-//! attachments/       serves snapshots and backups to guests as read-only disks
-//! volumes.rs         creates volumes, and takes them from guests
-//! replicas/          updates, serves, promotes and deletes replicas
-//! moves/             both sides of the move of a VM
-//! pools/             watches the pools, and moves disks between them
+//! point/             snapshots, backups, restores, clones and exports
+//! attachment/        serves snapshots and backups to guests as read-only disks
+//! volume.rs          creates volumes, and takes them from guests
+//! replica/           updates, serves, promotes and deletes replicas
+//! migration/         both sides of the move of a VM
+//! pool/              watches the pools, and moves disks between them
 //! queries.rs         questions to any node about its replicas, moves and trash
 //! server.rs          answers other nodes
 //! wire/              the messages between nodes, and their streams
@@ -21,20 +21,20 @@
 //!
 //! This crate is a part of `blixard-node`, which re-exports the items that other programs may rely on.
 
-mod attachments;
+mod attachment;
 mod context;
 mod failure;
 mod ids;
-mod moves;
-mod points;
-mod pools;
+mod migration;
+mod point;
+mod pool;
 mod queries;
+mod replica;
 mod replica_files;
-mod replicas;
 mod server;
 mod space;
 mod stamps;
-mod volumes;
+mod volume;
 mod wire;
 
 use std::collections::BTreeSet;
@@ -47,15 +47,15 @@ use blixard_core::{DiskId, DiskStep, OperationId, State, VmId};
 use blixard_runtime::tasks;
 use blixard_transport::Handler;
 
-pub use attachments::Attachments;
+pub use attachment::Attachments;
 use context::Context;
 pub use context::{Activity, Runner, StorageServices};
 pub use failure::driver_error;
-use moves::Migrations;
-pub use points::{PointWorker, pacing};
-pub use pools::PoolWorker;
+use migration::Migrations;
+pub use point::{PointWorker, pacing};
+pub use pool::PoolWorker;
 pub use queries::Queries;
-use replicas::{Receivers, ReplicaCopier, collect, discard, promote, salvage};
+use replica::{Receivers, ReplicaCopier, collect, discard, promote, salvage};
 use server::Server;
 pub use wire::Status;
 #[doc(hidden)]
@@ -161,8 +161,8 @@ impl Storage {
         let report = match duty {
             DiskStep::Replicate(group) => return self.copier.update(group).await,
             DiskStep::Watch(group) => match self.receivers.watch(group).await {},
-            DiskStep::Create(volume) => volumes::create(context, volume).await?,
-            DiskStep::Release(volume, vm) => volumes::release(context, volume, vm).await?,
+            DiskStep::Create(volume) => volume::create(context, volume).await?,
+            DiskStep::Release(volume, vm) => volume::release(context, volume, vm).await?,
             DiskStep::Promote(group) => promote::attempt(context, group, failures).await?,
             DiskStep::Delete(disk) => discard::delete(context, disk).await?,
             DiskStep::Salvage(id) => salvage::salvage(context, id, failures).await?,

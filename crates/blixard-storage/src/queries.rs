@@ -14,7 +14,7 @@ use blixard_core::{CopyAge, DiskId, EntryId, NodeId, RunHardware, VmId};
 use blixard_hypervisor::Place;
 
 use crate::context::{Activity, Context};
-use crate::replicas::Receivers;
+use crate::replica::Receivers;
 use crate::wire::{Request, Status};
 
 /// Time in which a node has to list its trash, to delete entries, and to describe a guest.

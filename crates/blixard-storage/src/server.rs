@@ -10,11 +10,11 @@ use blixard_runtime::tasks;
 use blixard_transport::Connection;
 use tokio::task::JoinSet;
 
-use crate::attachments;
+use crate::attachment;
 use crate::context::Context;
-use crate::moves::Departures;
+use crate::migration::Departures;
 use crate::queries::Queries;
-use crate::replicas::{Receivers, source};
+use crate::replica::{Receivers, source};
 use crate::wire::flow::{AnswerStreams, Channels};
 use crate::wire::{self, Asker, Request};
 
@@ -88,7 +88,7 @@ impl Server {
                 source::send_objects(context, vm, objects, asker, streams).await
             }
             Request::SnapshotPart { vm, point, part } => {
-                attachments::source::send_part(context, vm, point, part, asker, streams).await
+                attachment::source::send_part(context, vm, point, part, asker, streams).await
             }
 
             Request::Hardware { vm } => {

@@ -18,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::context::Context;
-use crate::points::replica_receiver;
+use crate::point::replica_receiver;
 use crate::wire::{News, Request, Status};
 
 /// Interval at which the ages of a group's replicas are checked.

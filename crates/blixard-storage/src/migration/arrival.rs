@@ -15,8 +15,8 @@ use super::convergence::Convergence;
 use super::memory::{ANSWER_TIMEOUT, IncomingGuest, describe_guest};
 use crate::context::{Activity, Context};
 use crate::failure::driver_error;
-use crate::points::replica_receiver;
-use crate::replicas::{ReplicaCopier, promote};
+use crate::point::replica_receiver;
+use crate::replica::{ReplicaCopier, promote};
 use crate::wire::Request;
 
 /// Interval at which the old node is asked whether it is alive.

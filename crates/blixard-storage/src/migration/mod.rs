@@ -25,7 +25,7 @@ use blixard_core::{DiskId, State, VmId};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::context::Context;
-use crate::replicas::ReplicaCopier;
+use crate::replica::ReplicaCopier;
 pub(crate) use departure::Departures;
 
 /// The moves of one node. Clones share their state.

@@ -7,7 +7,7 @@ use blixard_core::{NodeId, PointId, State, StorageReport, VmId};
 use blixard_repository::{Progress, VmStore};
 
 use crate::context::Context;
-use crate::points::PointWorker;
+use crate::point::PointWorker;
 
 pub(crate) async fn collect(
     context: &Arc<Context>,

@@ -18,7 +18,7 @@ use super::receivers::{Receivers, served_group};
 use crate::context::{Context, SCRATCH_RESERVE_BYTES};
 use crate::failure::driver_error;
 use crate::ids::random_id;
-use crate::points::{receivers_of, replica_receiver};
+use crate::point::{receivers_of, replica_receiver};
 use crate::wire::flow::{AnswerStreams, Outgoing};
 use crate::wire::{self, Asker, ChunkHash, Held, StampedPoint};
 
