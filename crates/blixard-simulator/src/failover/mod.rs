@@ -6,7 +6,7 @@
 //! holder.rs     the node's side of the lease, and its orders to guards
 //! worker.rs     the product's runner, and the requests between nodes
 //! replicas.rs   the product's steps of replicas, on disks whose content is only a mark
-//! moves.rs      the product's steps of moves, on guests whose memory is a count of steps
+//! migrations.rs the product's steps of moves, on guests whose memory is a count of steps
 //! faults.rs     random faults, and faults at the moment of a fence
 //! ```
 //!
@@ -14,7 +14,7 @@
 
 mod faults;
 mod holder;
-mod moves;
+mod migrations;
 mod replicas;
 mod worker;
 
@@ -101,8 +101,8 @@ pub(crate) async fn run(world: &Arc<World>, time: Duration) {
         SimRuntime::spawn(faults::run(world.clone())),
         SimRuntime::spawn(change_vms(world.clone())),
     ];
-    if moves::are_wanted(world) {
-        tasks.push(SimRuntime::spawn(moves::request(world.clone(), VMS)));
+    if migrations::are_wanted(world) {
+        tasks.push(SimRuntime::spawn(migrations::request(world.clone(), VMS)));
     }
     SimRuntime::sleep(time).await;
     world.end_faults();
