@@ -37,26 +37,26 @@ pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
 /// Space that other work leaves. It needs some only for what a running guest overwrites meanwhile.
 pub(crate) const SCRATCH_RESERVE_BYTES: u64 = 32 << 20;
 
-/// Runner of the tasks of a node.
+/// Runner of the steps of a node.
 pub type Runner = blixard_consensus::runner::Runner<Activity>;
 
-/// What a task is doing.
+/// Present activity of a step.
 #[derive(Clone)]
 pub enum Activity {
-    /// It moves data.
+    /// The step copies data.
     Copying(Progress),
-    /// It waits, for this reason.
+    /// The step waits, for this reason.
     Delayed(String),
-    /// It is at a step that has a name of its own.
+    /// The step is in a phase that has a name of its own.
     Step {
-        /// The step, for people.
+        /// Name of the phase, for people.
         step: String,
-        /// Bytes of it that are done.
+        /// Bytes of the phase that are done.
         bytes_done: u64,
-        /// All its bytes; 0 if they are not known.
+        /// All bytes of the phase; 0 if they are not known.
         bytes_total: u64,
     },
-    /// It brings a VM to this node.
+    /// The step migrates a VM to this node.
     Arriving(MigrationProgress),
 }
 
@@ -64,7 +64,7 @@ pub enum Activity {
 pub struct StorageServices {
     /// This node's member of the Raft group.
     pub raft: Raft,
-    /// Runner of its tasks.
+    /// Runner of the node's steps.
     pub runner: Runner,
     /// Endpoint for the connections to other nodes.
     pub transport: Transport,
@@ -195,8 +195,10 @@ impl Context {
         (progress, guard)
     }
 
-    /// Returns the image below the copy of a disk that has a stamp. Returns none if the state no longer has the disk, or if
-    /// this node has no use for that image any more. It blocks.
+    /// Returns the image below the copy of a disk that has a stamp. It blocks.
+    ///
+    /// `Some(None)` is a copy without an image, such as that of a volume. `None` is a copy that is of no use: the state
+    /// no longer has the disk, or this node cannot get the earlier image below the copy.
     pub(crate) fn base_of(
         &self,
         runtime: &Handle,
@@ -230,12 +232,12 @@ impl Context {
         Ok(VmStore::of_snapshots(folder))
     }
 
-    /// Returns that store in a VM's own folder.
+    /// Returns the store of the snapshots in a VM's own folder.
     pub(crate) fn snapshots_of(&self, vm: VmId) -> io::Result<VmStore> {
         self.snapshots_in(&self.vms.join(vm.to_string()))
     }
 
-    /// Returns that store in the replica of a group.
+    /// Returns the store of the snapshots in the replica of a group.
     pub(crate) fn snapshots_in_replica(&self, group: DiskId) -> io::Result<VmStore> {
         self.snapshots_in(&self.files.folder(Place::Replicas, group))
     }
@@ -257,22 +259,22 @@ impl Context {
         Ok(None)
     }
 
-    /// Returns that store for a new snapshot. The first one goes to the pool of the disk.
+    /// Returns the store for a new snapshot in a folder. The first snapshot goes to the pool of the disk.
     pub(crate) fn snapshots_to_write(&self, folder: &Path, disk: DiskId) -> io::Result<VmStore> {
         let path = folder.join(SNAPSHOTS_FOLDER);
         if !self.pools.exists(&path)? && folder.exists() {
             // The link of a lost store is in the way.
             self.pools.files.release(&path)?;
-            let make = |real: &Path| DirBuilder::new().mode(0o700).create(real);
-            self.pools
-                .files
-                .create(&path, &self.pools.folder_for_copy(disk), make)?;
+            let pool = self.pools.folder_for_copy(disk);
+            self.pools.files.create(&path, &pool, |real| {
+                DirBuilder::new().mode(0o700).create(real)
+            })?;
             File::open(folder)?.sync_all()?;
         }
         Ok(VmStore::of_snapshots(folder))
     }
 
-    /// Returns that store in a VM's own folder.
+    /// Returns the store for a new snapshot in a VM's own folder.
     pub(crate) fn own_snapshots_to_write(&self, vm: VmId) -> io::Result<VmStore> {
         self.snapshots_to_write(&self.vms.join(vm.to_string()), DiskId::of_vm(vm))
     }
@@ -291,7 +293,7 @@ impl Context {
         .await
     }
 
-    /// Returns that point, if it can be read now.
+    /// Returns the point of this node's replica of a group, if it can be read now.
     pub(crate) async fn own_point(self: &Arc<Self>, group: &DiskGroup) -> Option<PointInfo> {
         Some(self.own_replica(group).await.ok()??.info)
     }
@@ -307,7 +309,7 @@ impl Context {
     pub(crate) fn folder_of(&self, vm: VmId) -> io::Result<Option<OldFolder>> {
         let name = vm.to_string();
         let all = self.driver.list().map_err(io::Error::other)?;
-        let Some(found) = all.into_iter().find(|it| it.vm == name) else {
+        let Some(found) = all.into_iter().find(|folder| folder.vm == name) else {
             return Ok(None);
         };
         let guest = match found.state {
@@ -327,12 +329,11 @@ impl Context {
 
     /// Returns true if a node answers a question about a group in time.
     pub(crate) async fn answers(&self, node: NodeId, group: DiskId, limit: Duration) -> bool {
+        if node == self.me {
+            return true;
+        }
         let request = Request::Status { group };
-        node == self.me
-            || self
-                .peers
-                .ask::<Status>(node, &request, limit)
-                .await
-                .is_ok()
+        let answer = self.peers.ask::<Status>(node, &request, limit).await;
+        answer.is_ok()
     }
 }

@@ -18,7 +18,7 @@ pub fn driver_error(error: GuestError) -> io::Error {
 }
 
 /// Returns false for an error that each further attempt would have too.
-pub(crate) fn may_pass(error: &io::Error) -> bool {
+pub(crate) fn is_transient(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, InvalidInput, StorageFull, Unsupported};
     !matches!(
         error.kind(),

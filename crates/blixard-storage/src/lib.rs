@@ -1,6 +1,6 @@
-//! Carries out the work of a node on disks: snapshots, backups, volumes, replicas and moves.
+//! Carries out the work of a node on disks: snapshots, backups, volumes, replicas and migrations.
 //!
-//! The runner of `blixard-consensus` starts the tasks, and `steps/` of `blixard-core` decides their order. This crate
+//! The runner of `blixard-consensus` starts the steps, and `steps/` of `blixard-core` decides their order. This crate
 //! moves the data.
 //!
 //! ```text
@@ -8,9 +8,9 @@
 //! attachment/        serves snapshots and backups to guests as read-only disks
 //! volume.rs          creates volumes, and takes them from guests
 //! replica/           updates, serves, promotes and deletes replicas
-//! migration/         both sides of the move of a VM
+//! migration/         both sides of the migration of a VM
 //! pool/              watches the pools, and moves disks between them
-//! queries.rs         questions to any node about its replicas, moves and trash
+//! queries.rs         questions to any node about its replicas, migrations and trash
 //! server.rs          answers other nodes
 //! wire/              the messages between nodes, and their streams
 //! replica_files.rs   records and journals of replicas
@@ -69,17 +69,17 @@ pub struct Storage {
     pub points: PointWorker,
     /// Snapshots and backups that guests read.
     pub attachments: Attachments,
-    /// The pools, and the moves between them.
+    /// The pools, and the relocation of disks between them.
     pub pools: PoolWorker,
     /// Questions to any node.
     pub queries: Queries,
     copier: ReplicaCopier,
     receivers: Receivers,
-    moves: Migrations,
+    migrations: Migrations,
 }
 
 impl Storage {
-    /// Connects the parts. They do nothing before the runner starts their tasks.
+    /// Connects the parts. They do nothing before the runner starts their steps.
     pub fn new(services: StorageServices) -> Self {
         let sockets = services.attachments.clone();
         let context = Arc::new(Context::new(services));
@@ -90,25 +90,25 @@ impl Storage {
             attachments: Attachments::new(context.clone(), sockets),
             pools: PoolWorker::new(context.clone()),
             queries: Queries::new(context.clone(), receivers.clone()),
-            moves: Migrations::new(context.clone(), copier.clone()),
+            migrations: Migrations::new(context.clone(), copier.clone()),
             copier,
             receivers,
             context,
         }
     }
 
-    /// Returns the handler of the protocol for replicas, moves and the trash.
+    /// Returns the handler of the protocol for replicas, migrations and the trash.
     pub fn handler(&self) -> Handler {
         let server = Server {
             context: self.context.clone(),
             queries: self.queries.clone(),
             receivers: self.receivers.clone(),
-            departures: self.moves.departures(),
+            departures: self.migrations.departures(),
         };
         blixard_transport::handler(move |connection| server.clone().serve(connection))
     }
 
-    /// Deals with what an earlier process has left. Call this before the first task.
+    /// Cleans up after an earlier process of this node. Call this before the first step.
     pub async fn recover(&self) {
         self.points.end_points_of_earlier_process().await;
         let context = self.context.clone();
@@ -116,20 +116,20 @@ impl Storage {
         if let Ok(Err(error)) = removed {
             tracing::warn!(%error, "cannot delete the incomplete journals of replicas");
         }
-        self.moves.note_unfinished().await;
+        self.migrations.note_unfinished().await;
         self.attachments.note_earlier();
     }
 
-    /// Returns all tasks of this node.
+    /// Returns all steps of this node.
     pub fn tasks(&self, state: &State) -> BTreeSet<NodeStep> {
         self.receivers.forget_others(state);
-        let mut tasks = state.tasks_of(self.context.me);
-        tasks.extend(self.moves.tasks(state));
-        tasks.extend(self.attachments.tasks());
-        tasks
+        let mut steps = state.tasks_of(self.context.me);
+        steps.extend(self.migrations.steps(state));
+        steps.extend(self.attachments.steps());
+        steps
     }
 
-    /// Makes an attempt at the job of a VM, after this number of failed ones.
+    /// Makes an attempt at the job of a VM, after `failures` failed attempts.
     pub async fn attempt_job(
         &self,
         vm: VmId,
@@ -150,15 +150,15 @@ impl Storage {
         stamps::update(&self.context, disk).await
     }
 
-    /// Follows the move or suspension of a VM to its end.
+    /// Follows the migration or suspension of a VM to its end.
     pub async fn follow_move(&self, vm: VmId) -> io::Result<Repeat> {
-        self.moves.follow(vm).await
+        self.migrations.follow(vm).await
     }
 
-    /// Makes an attempt at the work on a volume or replica, after this number of failed ones.
-    pub async fn attempt_duty(&self, duty: DiskStep, failures: u32) -> io::Result<Repeat> {
+    /// Makes an attempt at the work on a volume or replica, after `failures` failed attempts.
+    pub async fn attempt_duty(&self, step: DiskStep, failures: u32) -> io::Result<Repeat> {
         let context = &self.context;
-        let report = match duty {
+        let report = match step {
             DiskStep::Replicate(group) => return self.copier.update(group).await,
             DiskStep::Watch(group) => match self.receivers.watch(group).await {},
             DiskStep::Create(volume) => volume::create(context, volume).await?,
@@ -174,7 +174,7 @@ impl Storage {
             _ => return Err(io::Error::other("this node does not know the work")),
         };
         if let Some(report) = report {
-            // The state lists the duty until it has this report.
+            // The state lists the step until it has this report.
             context.runner.report(report).await;
         }
         Ok(Repeat::Later)
@@ -192,7 +192,7 @@ impl Storage {
         flag.store(is_handing_over, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// Waits until the whole replicas of a VM on nodes that answer have a point from after this call.
+    /// Waits until the in-sync replicas of a VM on nodes that answer have a point from after this call.
     pub async fn refresh_replicas(&self, vm: VmId) {
         self.receivers.refresh(vm).await;
     }

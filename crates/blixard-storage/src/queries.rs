@@ -1,4 +1,4 @@
-//! Questions about replicas, moves and the trash. Each goes to the node that it names, which may be this one.
+//! Questions about replicas, migrations and the trash. Each goes to the node that it names, which may be this one.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -67,7 +67,7 @@ impl Queries {
         answer.await.unwrap_or(false)
     }
 
-    /// Asks the new node of a move for its progress.
+    /// Asks the new node of a migration for its progress.
     pub async fn move_progress(
         &self,
         vm: VmId,
@@ -163,7 +163,7 @@ impl Queries {
             let request = Request::EmptyTrash { items };
             return context.peers.ask(node, &request, DELETE_TIMEOUT).await;
         }
-        // The node must know of each restore that has been ordered.
+        // The node must know of each restore that has been requested.
         context.raft.barrier().await.map_err(io::Error::other)?;
         context
             .blocking(move |context| context.trash.delete(&items))

@@ -97,7 +97,8 @@ impl Journal {
         self.file.flush()?;
         self.file.get_ref().sync_all()?;
         fs::rename(&self.path, &self.ready)?;
-        sync_parent(&self.ready).map(|()| self.ready.clone())
+        sync_parent(&self.ready)?;
+        Ok(self.ready.clone())
     }
 }
 
@@ -119,25 +120,33 @@ pub(crate) struct ReplicaFiles {
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {
-    path.parent()
-        .map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+    match path.parent() {
+        Some(parent) => File::open(parent)?.sync_all(),
+        None => Ok(()),
+    }
+}
+
+/// Deletes a file, so that no power loss brings it back.
+fn remove_durably(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)?;
+    sync_parent(path)
 }
 
 fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    result.map(Some).or_else(|error| {
-        if error.kind() == io::ErrorKind::NotFound {
-            Ok(None)
-        } else {
-            Err(error)
-        }
-    })
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
-/// Reads the record in the folder of a disk. A damaged one, or one without its disk, counts as none.
+/// Reads the record in the folder of a disk. A damaged record, or a record without its disk, counts as none.
 pub(crate) fn record_in(folder: &Path) -> io::Result<Option<Record>> {
     let has_disk = has_entry(&folder.join(DISK_FILE))?;
-    let json = unless_missing(fs::read(folder.join(RECORD_FILE)))?.filter(|_| has_disk);
-    Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
+    match unless_missing(fs::read(folder.join(RECORD_FILE)))? {
+        Some(json) if has_disk => Ok(serde_json::from_slice(&json).ok()),
+        _ => Ok(None),
+    }
 }
 
 fn write_record_in(folder: &Path, record: Record) -> io::Result<()> {
@@ -147,7 +156,10 @@ fn write_record_in(folder: &Path, record: Record) -> io::Result<()> {
 
 fn remove_record_in(folder: &Path) -> io::Result<()> {
     let path = folder.join(RECORD_FILE);
-    unless_missing(fs::remove_file(&path))?.map_or(Ok(()), |()| sync_parent(&path))
+    if unless_missing(fs::remove_file(&path))?.is_some() {
+        sync_parent(&path)?;
+    }
+    Ok(())
 }
 
 impl ReplicaFiles {
@@ -340,21 +352,25 @@ impl ReplicaFiles {
     }
 
     fn journals(&self, ending: &str) -> io::Result<Vec<PathBuf>> {
-        let entries = unless_missing(fs::read_dir(
-            Place::Replicas.folder(&self.root).join(JOURNALS),
-        ))?;
-        let paths: Vec<PathBuf> = entries
-            .into_iter()
-            .flatten()
-            .map(|entry| Ok(entry?.path()))
-            .collect::<io::Result<_>>()?;
-        Ok(paths
-            .into_iter()
-            .filter(|path| path.extension().is_some_and(|own| own == ending))
-            .collect())
+        let folder = Place::Replicas.folder(&self.root).join(JOURNALS);
+        let Some(entries) = unless_missing(fs::read_dir(folder))? else {
+            return Ok(Vec::new());
+        };
+        let mut paths = Vec::new();
+        for entry in entries {
+            let path = entry?.path();
+            if path
+                .extension()
+                .is_some_and(|extension| extension == ending)
+            {
+                paths.push(path);
+            }
+        }
+        Ok(paths)
     }
 
-    /// Returns the complete journals that have one of these disks. A damaged one fails only the disk that it is named after.
+    /// Returns the complete journals that have one of these disks. A damaged journal fails only the disk that
+    /// it is named after.
     fn ready_journals(&self, disks: &[DiskId]) -> io::Result<Vec<(PathBuf, JournalHead)>> {
         let mut found = Vec::new();
         for path in self.journals(READY)? {
@@ -374,7 +390,8 @@ impl ReplicaFiles {
         Ok(found)
     }
 
-    /// Deletes the damaged journals of these disks. One may have been applied in part, so the disks lose their point.
+    /// Deletes the damaged journals of these disks. Such a journal may have been applied in part, so the disks
+    /// lose their point.
     pub(crate) fn give_up_damaged_journals(&self, disks: &[DiskId]) -> io::Result<()> {
         for path in self.journals(READY)? {
             if first_disk_of(&path).is_some_and(|disk| disks.contains(&disk))
@@ -382,7 +399,7 @@ impl ReplicaFiles {
             {
                 tracing::warn!(path = %path.display(), %error, "a journal is damaged; comparing its replica anew");
                 disks.iter().try_for_each(|disk| self.remove_point(*disk))?;
-                fs::remove_file(&path).and_then(|()| sync_parent(&path))?;
+                remove_durably(&path)?;
             }
         }
         Ok(())
@@ -439,9 +456,11 @@ impl ReplicaFiles {
             return Ok(());
         }
         let _recovery = self.recovery.lock();
-        self.ready_journals(disks)?
-            .iter()
-            .try_for_each(|(path, _)| self.apply(path, base_of))
+        // Another caller may have applied a journal during the wait for the lock.
+        for (path, _) in self.ready_journals(disks)? {
+            self.apply(&path, base_of)?;
+        }
+        Ok(())
     }
 
     /// Applies a complete journal to those of its disks that still exist, and deletes it. It can be repeated.
@@ -449,19 +468,19 @@ impl ReplicaFiles {
         let mut file = BufReader::new(File::open(path)?);
         let head: JournalHead = read_message(&mut file)?;
         if !self.is_applicable(&head)? {
-            fs::remove_file(path).and_then(|()| sync_parent(path))?;
+            remove_durably(path)?;
             return Err(io::Error::other(
                 "the replica has returned with other content, and is compared anew",
             ));
         }
+
         let mut existing = Vec::new();
-        for (disk, volume) in head
-            .disks
-            .iter()
-            .filter(|(disk, _)| self.has_content(*disk))
-        {
-            let base = base_of(*disk, stamp_of(&head.stamps, *disk))?;
-            existing.extend(base.map(|base| (*disk, volume, base)));
+        for (disk, volume) in &head.disks {
+            if self.has_content(*disk)
+                && let Some(base) = base_of(*disk, stamp_of(&head.stamps, *disk))?
+            {
+                existing.push((*disk, volume, base));
+            }
         }
 
         let mut next = || {
@@ -491,12 +510,16 @@ impl ReplicaFiles {
                         .map_err(driver_error)?;
                 }
             }
+            // The next disk follows the frames that were not written.
             content.try_for_each(|piece| piece.map(drop))?;
         }
 
+        // The disks get their new point only after the content of all of them is written.
         for (disk, volume, _) in &existing {
-            for file in FirmwareFile::ALL.iter().filter(|_| volume.is_none()) {
-                self.write_firmware(*disk, *file, firmware.get(file).map(Vec::as_slice))?;
+            if volume.is_none() {
+                for file in FirmwareFile::ALL {
+                    self.write_firmware(*disk, *file, firmware.get(file).map(Vec::as_slice))?;
+                }
             }
             let folder = self.folder(Place::Replicas, *disk);
             match stamp_of(&head.stamps, *disk) {
@@ -509,7 +532,7 @@ impl ReplicaFiles {
             }
         }
         // A journal that came back after a power loss would overwrite a later point.
-        fs::remove_file(path).and_then(|()| sync_parent(path))
+        remove_durably(path)
     }
 
     fn write_firmware(
@@ -519,20 +542,24 @@ impl ReplicaFiles {
         content: Option<&[u8]>,
     ) -> io::Result<()> {
         let path = self.folder(Place::Replicas, disk).join(file.name());
-        match content {
-            _ if unless_missing(fs::read(&path))?.as_deref() == content => Ok(()),
-            // The hypervisor of a guest that is moving here has the file open. The journal repeats an interrupted write.
-            Some(content)
-                if path
-                    .metadata()
-                    .is_ok_and(|facts| facts.len() == content.len() as u64) =>
-            {
-                let mut file = File::options().write(true).open(&path)?;
-                file.write_all(content).and_then(|()| file.sync_data())
-            }
-            Some(content) => write_private(&path, content).map_err(io::Error::other),
-            None => fs::remove_file(path),
+        if unless_missing(fs::read(&path))?.as_deref() == content {
+            return Ok(());
         }
+        let Some(content) = content else {
+            return fs::remove_file(path);
+        };
+        let has_same_size = path
+            .metadata()
+            .is_ok_and(|facts| facts.len() == content.len() as u64);
+        if !has_same_size {
+            return write_private(&path, content).map_err(io::Error::other);
+        }
+
+        // The file is written in place, because the hypervisor of a guest that is migrating here has it open. The
+        // journal repeats an interrupted write.
+        let mut file = File::options().write(true).open(&path)?;
+        file.write_all(content)?;
+        file.sync_data()
     }
 
     /// Returns the point that a replica has last got. It touches no pool.
@@ -566,13 +593,13 @@ impl ReplicaFiles {
         };
         self.trash.discard_stored(Place::Replicas, disk, disposal)?;
 
-        let unused = self
-            .ready_journals(&[disk])?
-            .into_iter()
-            .filter(|(_, head)| !head.disks.iter().any(|(disk, _)| self.has_content(*disk)));
-        unused
-            .into_iter()
-            .try_for_each(|(path, _)| fs::remove_file(path))
+        // A journal stays as long as one of its disks has a file.
+        for (path, head) in self.ready_journals(&[disk])? {
+            if !head.disks.iter().any(|(disk, _)| self.has_content(*disk)) {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -581,22 +608,20 @@ pub(crate) fn content_until_next_disk<'a>(
     next: &'a mut dyn FnMut() -> io::Result<Option<Piece>>,
     following: &'a mut Option<Piece>,
 ) -> impl Iterator<Item = io::Result<Piece>> {
-    let content = move || match next().transpose()? {
-        Ok(disk @ Piece::Disk { .. }) => following.replace(disk).and(None),
+    let content = std::iter::from_fn(move || match next().transpose()? {
+        Ok(disk @ Piece::Disk { .. }) => {
+            *following = Some(disk);
+            None
+        }
         other => Some(other),
-    };
-    std::iter::from_fn(content).fuse()
+    });
+    content.fuse()
 }
 
 /// Returns the disk that a journal is named after. Those of release 0.3.0 have only their mark.
 fn first_disk_of(journal: &Path) -> Option<DiskId> {
-    journal
-        .file_name()?
-        .to_str()?
-        .split('.')
-        .next()?
-        .parse()
-        .ok()
+    let name = journal.file_name()?.to_str()?;
+    name.split('.').next()?.parse().ok()
 }
 
 /// Reads a whole journal, to find damage.

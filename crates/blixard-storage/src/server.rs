@@ -1,11 +1,11 @@
-//! Answers the requests of other nodes about replicas, moves and the trash. Only members get an answer.
+//! Answers the requests of other nodes about replicas, migrations and the trash. Only members get an answer.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::steps::NodeStep;
-use blixard_core::{DiskId, DiskStep, EndpointId, NodeId, State};
+use blixard_core::{DiskId, DiskStep, EndpointId, NodeId};
 use blixard_runtime::tasks;
 use blixard_transport::Connection;
 use tokio::task::JoinSet;
@@ -142,8 +142,10 @@ impl Server {
     /// Ends the wait for the next point of a group, if its own node asks for that.
     fn hurry_replica(&self, group: DiskId, asking: NodeId) {
         let context = &self.context;
-        let source_of = |state: &State| Some(state.replica_source(group, context.me)?.node);
-        if context.raft.read(source_of) == Some(asking) {
+        let source = context
+            .raft
+            .read(|state| state.replica_source(group, context.me));
+        if source.is_some_and(|source| source.node == asking) {
             context
                 .runner
                 .hurry(NodeStep::Disk(DiskStep::Replicate(group)));

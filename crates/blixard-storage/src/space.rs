@@ -27,7 +27,7 @@ impl Space {
             let present = state
                 .pools
                 .location(me, *disk)
-                .and_then(|it| it.pool.clone());
+                .and_then(|location| location.pool.clone());
             let name = present
                 .or_else(|| state.pool_of_disk(*disk))
                 .unwrap_or_default();
@@ -39,11 +39,11 @@ impl Space {
     /// Adds a pool. The work itself reports one that is unavailable.
     pub(crate) fn add(&mut self, state: &State, name: &PoolName) {
         self.has_disk_in_root |= name.is_default();
-        let pool = state
-            .pools
-            .get(self.me, name)
-            .filter(|it| it.status.problem.is_none());
-        if let Some(pool) = pool.filter(|_| self.pools.iter().all(|(known, _)| known != name)) {
+        let is_listed = self.pools.iter().any(|(listed, _)| listed == name);
+        if !is_listed
+            && let Some(pool) = state.pools.get(self.me, name)
+            && pool.status.problem.is_none()
+        {
             self.pools.push((name.clone(), pool.folder().into()));
         }
     }
@@ -78,30 +78,36 @@ impl Space {
         Ok(())
     }
 
+    /// Names a pool, or the node for its data directory, in an error.
+    fn owner_name(&self, pool: Option<&PoolName>) -> String {
+        match pool {
+            Some(name) => format!("pool {name} of node {}", self.me),
+            None => format!("node {}", self.me),
+        }
+    }
+
     fn check_one(
         &self,
         folder: &Path,
         pool: Option<&PoolName>,
         needed_bytes: u64,
     ) -> io::Result<()> {
-        let me = self.me;
-        let owner = || match pool {
-            Some(name) => format!("pool {name} of node {me}"),
-            None => format!("node {me}"),
-        };
         let space = nix::sys::statvfs::statvfs(folder);
-        let space = space
-            .map_err(|error| io::Error::other(format!("the disk of {} fails: {error}", owner())))?;
-        if space
+        let space = space.map_err(|error| {
+            io::Error::other(format!(
+                "the disk of {} fails: {error}",
+                self.owner_name(pool)
+            ))
+        })?;
+        let free_bytes = space
             .blocks_available()
-            .saturating_mul(space.fragment_size())
-            >= needed_bytes
-        {
+            .saturating_mul(space.fragment_size());
+        if free_bytes >= needed_bytes {
             return Ok(());
         }
         let text = format!(
             "{} has less than {} MiB of free space: delete snapshots, VMs or images there",
-            owner(),
+            self.owner_name(pool),
             needed_bytes >> 20
         );
         Err(io::Error::new(io::ErrorKind::StorageFull, text))

@@ -25,7 +25,7 @@ struct Fetch {
 }
 
 pub(super) struct ChunkCache<Key> {
-    /// The last used one is at the end.
+    /// The most recently used fetch is at the end.
     fetches: Mutex<VecDeque<(Key, Arc<Fetch>)>>,
     threads: Arc<Semaphore>,
 }
@@ -72,7 +72,12 @@ impl<Key: PartialEq> ChunkCache<Key> {
         let threads = self.threads.clone();
         let task = tasks::spawn_tied(async move {
             let permit = threads.acquire_owned().await;
-            let read = tasks::blocking(move || (read(), permit).0).await.flatten();
+            let read = tasks::blocking(move || {
+                // The thread keeps the permit until the read ends, even if this task is dropped.
+                let _permit = permit;
+                read()
+            });
+            let read = read.await.flatten();
             // No reader may be left.
             let _ = send.send(read.map(Arc::new).map_err(|error| error.to_string()));
         });

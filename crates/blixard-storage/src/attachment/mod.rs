@@ -24,7 +24,7 @@ use blixard_agent::nbd::{create_folder, remove_folder};
 use blixard_api::{AttachmentState, AttachmentView};
 use blixard_consensus::runner::Repeat;
 use blixard_core::steps::{NodeStep, reason_of};
-use blixard_core::{Attachment, GuestAttachments, GuestStart, PointId, VmId};
+use blixard_core::{Attachment, GuestAttachments, GuestStart, VmId};
 use blixard_hypervisor::ServedDisks;
 use blixard_runtime::tasks;
 use parking_lot::{Mutex, MutexGuard};
@@ -35,12 +35,12 @@ use crate::failure::driver_error;
 use server::PointServer;
 use source::Source;
 
-/// Interval at which a guest is compared with the state, apart from the changes of that.
+/// Interval at which a guest is compared with the state, even if the state has not changed.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 /// Time for which one attempt waits until a point is open. A source that hangs must not delay the other attachments.
 const OPEN_WAIT: Duration = Duration::from_secs(1);
 
-/// What this node does for one attachment.
+/// State of one attachment on this node.
 struct Served {
     attachment: Attachment,
     /// The thread that opens its point, between two attempts.
@@ -77,19 +77,18 @@ impl Attachments {
 
     /// Finds the guests that an earlier process has served. Their attachments may have ended meanwhile.
     pub(crate) fn note_earlier(&self) {
-        for entry in std::fs::read_dir(&self.root)
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
+        let Ok(folders) = std::fs::read_dir(&self.root) else {
+            return;
+        };
+        for entry in folders.flatten() {
             if let Ok(vm) = entry.file_name().to_string_lossy().parse() {
                 self.guests().entry(vm).or_default();
             }
         }
     }
 
-    /// Returns the tasks that have to go on after the state has stopped listing them.
-    pub(crate) fn tasks(&self) -> BTreeSet<NodeStep> {
+    /// Returns the steps that have to go on after the state has stopped listing them.
+    pub(crate) fn steps(&self) -> BTreeSet<NodeStep> {
         let guests = self.guests();
         guests.keys().copied().map(NodeStep::Attachments).collect()
     }
@@ -98,25 +97,29 @@ impl Attachments {
     fn wanted(&self, vm: VmId) -> Option<GuestAttachments> {
         self.context.raft.read(|state| {
             let placement = state.vms.get(&vm)?.placement?;
-            let attachments = state.attachments_of(vm)?;
-            (placement.node == self.context.me).then(|| attachments.clone())
+            if placement.node != self.context.me {
+                return None;
+            }
+            state.attachments_of(vm).cloned()
         })
     }
 
     /// Describes the attachments of a VM, also those that its guest is about to lose.
     pub fn views(&self, vm: VmId) -> Vec<AttachmentView> {
         let wanted = self.wanted(vm);
-        let start = wanted.as_ref().map(|it| it.start);
-        let view_of = |attachment: &Attachment| {
-            let raft = &self.context.raft;
-            raft.read(|state| AttachmentView::new(state, attachment))
-        };
-        let mut views = Vec::from_iter(wanted.iter().flat_map(|it| &it.points).map(view_of));
+        let start = wanted.as_ref().map(|wanted| wanted.start);
+        let mut views = Vec::new();
+        if let Some(wanted) = &wanted {
+            views.extend(wanted.points.iter().map(|point| self.view_of(point)));
+        }
 
         // The lock of the guests is taken while the state is read, so it must not be held before that.
         let mut detaching = Vec::new();
         for served in self.guests().get(&vm).into_iter().flatten() {
-            let Some(view) = views.iter_mut().find(|it| it.id == served.attachment.id) else {
+            let Some(view) = views
+                .iter_mut()
+                .find(|view| view.id == served.attachment.id)
+            else {
                 detaching.push((served.attachment.clone(), served.failure.clone()));
                 continue;
             };
@@ -126,16 +129,23 @@ impl Attachments {
             view.failure.clone_from(&served.failure);
             if let Some(server) = &served.server {
                 view.fetched_bytes = server.fetched_bytes();
-                view.failure = view.failure.take().or_else(|| server.failure());
+                if view.failure.is_none() {
+                    view.failure = server.failure();
+                }
             }
         }
         for (attachment, failure) in detaching {
-            let mut view = view_of(&attachment);
+            let mut view = self.view_of(&attachment);
             view.state = AttachmentState::Detaching;
             view.failure = failure;
             views.push(view);
         }
         views
+    }
+
+    fn view_of(&self, attachment: &Attachment) -> AttachmentView {
+        let raft = &self.context.raft;
+        raft.read(|state| AttachmentView::new(state, attachment))
     }
 
     /// Gives the guest of a VM exactly the attachments of the state.
@@ -175,10 +185,13 @@ impl Attachments {
         Ok(Repeat::After(wait))
     }
 
+    /// Edits the state of an attachment, which it adds if necessary.
     fn edit<T>(&self, vm: VmId, attachment: &Attachment, edit: impl FnOnce(&mut Served) -> T) -> T {
         let mut guests = self.guests();
         let all = guests.entry(vm).or_default();
-        let known = all.iter().position(|it| it.attachment.id == attachment.id);
+        let known = all
+            .iter()
+            .position(|served| served.attachment.id == attachment.id);
         let position = known.unwrap_or_else(|| {
             all.push(Served {
                 attachment: attachment.clone(),
@@ -202,15 +215,17 @@ impl Attachments {
         vm: VmId,
         attachment: &Attachment,
     ) -> io::Result<Option<Arc<PointServer>>> {
-        if let Some(server) = self.edit(vm, attachment, |it| it.server.clone()) {
+        if let Some(server) = self.edit(vm, attachment, |served| served.server.clone()) {
             return Ok(Some(server));
         }
-        let begun = self.edit(vm, attachment, |it| it.opening.take());
+
+        // The point may take longer to open than one attempt waits. The next attempt then continues the wait.
+        let begun = self.edit(vm, attachment, |served| served.opening.take());
         let mut opening = begun.unwrap_or_else(|| {
             tasks::spawn(source::open(self.context.clone(), vm, attachment.clone()))
         });
         let Ok(opened) = tokio::time::timeout(OPEN_WAIT, &mut opening).await else {
-            self.edit(vm, attachment, |it| it.opening = Some(opening));
+            self.edit(vm, attachment, |served| served.opening = Some(opening));
             return Ok(None);
         };
         let source = opened??;
@@ -220,7 +235,9 @@ impl Attachments {
         create_folder(&self.root, 0o700)?;
         create_folder(&folder, 0o711)?;
         let server = Arc::new(PointServer::start(&folder, attachment, source)?);
-        self.edit(vm, attachment, |it| it.server = Some(server.clone()));
+        self.edit(vm, attachment, |served| {
+            served.server = Some(server.clone())
+        });
         Ok(Some(server))
     }
 
@@ -230,26 +247,27 @@ impl Attachments {
             folder: self.folder_of(vm),
             disks: server.disks.clone(),
         };
-        let plug = move |context: &Context| {
-            let plugged = context.driver.attach_served(&vm.to_string(), &disks);
-            plugged.map_err(driver_error)
-        };
-        self.context.blocking(plug).await
+        self.context
+            .blocking(move |context| {
+                let plugged = context.driver.attach_served(&vm.to_string(), &disks);
+                plugged.map_err(driver_error)
+            })
+            .await
     }
 
     /// Takes all other disks from the guest, and then stops their servers.
     async fn detach_others(&self, vm: VmId, kept: &[Attachment]) -> io::Result<()> {
         let disks = kept.iter().flat_map(Attachment::disks);
         let serials = Vec::from_iter(disks.map(|(serial, _)| serial));
-        let unplug = move |context: &Context| {
+        let unplugging = self.context.blocking(move |context| {
             let unplugged = context.driver.detach_served(&vm.to_string(), &serials);
             unplugged.map_err(driver_error)
-        };
-        let unplugged = self.context.blocking(unplug).await;
+        });
+        let unplugged = unplugging.await;
 
-        let is_kept = |id: PointId| kept.iter().any(|it| it.id == id);
+        // After a failure the guest may still have the disks, so their servers stay.
         self.guests().entry(vm).or_default().retain_mut(|served| {
-            if is_kept(served.attachment.id) {
+            if kept.iter().any(|kept| kept.id == served.attachment.id) {
                 return true;
             }
             served.plugged_into = None;
@@ -259,7 +277,7 @@ impl Attachments {
         unplugged
     }
 
-    /// Ends the task of a VM whose guest has no served disks.
+    /// Ends the step of a VM whose guest has no served disks.
     fn forget(&self, vm: VmId) -> io::Result<()> {
         remove_folder(&self.folder_of(vm))?;
         self.guests().remove(&vm);

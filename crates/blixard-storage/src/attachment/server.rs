@@ -33,10 +33,10 @@ enum Export {
 struct Reader {
     id: PointId,
     source: Source,
-    /// Clusters by the number of their export, and their own.
+    /// Clusters, by the number of their export and their number in it.
     cache: ChunkCache<(usize, u64)>,
     exports: Vec<Export>,
-    /// Error of the last read, unless that has succeeded.
+    /// Error of the last read, if that read has failed.
     failure: Mutex<Option<String>>,
 }
 
@@ -57,7 +57,7 @@ impl PointServer {
         let mut exports = Vec::new();
         let mut files = Vec::new();
         for (serial, volume) in attachment.disks() {
-            let file = PointFile::disk(volume.map(|it| it.as_str()));
+            let file = PointFile::disk(volume.map(|name| name.as_str()));
             let image = ChunkImage::new(source.point.bytes_of(&file)?);
             let image = image.ok_or_else(|| io::Error::other("a disk has an impossible size"))?;
             let socket = format!("{serial}.sock");
@@ -65,7 +65,10 @@ impl PointServer {
             exports.push(Export::Disk(file, image));
 
             let mut base = None;
-            if let Some((file, format)) = source.base.filter(|_| volume.is_none()) {
+            // Only the VM's own disk has an image below it.
+            if volume.is_none()
+                && let Some((file, format)) = source.base
+            {
                 let socket = format!("{serial}.image");
                 files.push((socket.clone(), file.part.bytes));
                 exports.push(Export::Base);
@@ -103,7 +106,7 @@ impl PointServer {
         self.reader.source.fetched_bytes()
     }
 
-    /// Returns the error of the last read, unless that has succeeded.
+    /// Returns the error of the last read, if that read has failed.
     pub(super) fn failure(&self) -> Option<String> {
         self.reader.failure.lock().clone()
     }
@@ -120,9 +123,10 @@ impl Drop for PointServer {
 
 impl Reader {
     async fn answer(self: Arc<Self>, export: usize, range: Range<u64>) -> Option<Vec<u8>> {
-        let late = |_| Err(format!("no answer within {} s", READ_TIMEOUT.as_secs()));
-        let read = tokio::time::timeout(READ_TIMEOUT, self.read(export, range)).await;
-        let read = read.unwrap_or_else(late);
+        let read = match tokio::time::timeout(READ_TIMEOUT, self.read(export, range)).await {
+            Ok(read) => read,
+            Err(_) => Err(format!("no answer within {} s", READ_TIMEOUT.as_secs())),
+        };
 
         let mut failure = self.failure.lock();
         // A guest repeats a read that fails, so only the first failure is logged.
@@ -139,8 +143,8 @@ impl Reader {
         let numbers = range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES);
         let clusters = numbers.clone().map(|number| {
             let reader = self.clone();
-            let fetch = move || reader.cluster(export, number);
-            self.cache.get((export, number), fetch)
+            self.cache
+                .get((export, number), move || reader.cluster(export, number))
         });
         let clusters = try_join_all(clusters).await?;
 
@@ -150,11 +154,8 @@ impl Reader {
             let start = range.start.saturating_sub(first) as usize;
             let end = (range.end - first).min(CHUNK_BYTES) as usize;
             let length = content.len() + end - start;
-            content.extend_from_slice(
-                cluster
-                    .get(start..end.min(cluster.len()))
-                    .unwrap_or_default(),
-            );
+            let stored = cluster.get(start..end.min(cluster.len()));
+            content.extend_from_slice(stored.unwrap_or_default());
             // The rest of a short cluster has zeros.
             content.resize(length, 0);
         }

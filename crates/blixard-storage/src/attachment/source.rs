@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use blixard_core::{Attachment, AttachmentSource, PointId, State, TargetName, VmId};
+use blixard_core::{Attachment, AttachmentSource, NodeId, PointId, State, TargetName, VmId};
 use blixard_disks::{CHUNK_BYTES, DiskFormat, qcow2};
 use blixard_repository::{ImageFile, OpenPoint, PointFile, Progress, Repository};
 use blixard_runtime::tasks;
@@ -42,51 +42,56 @@ pub(super) async fn open(
     reader: VmId,
     attachment: Attachment,
 ) -> io::Result<Source> {
+    tasks::blocking(move || open_blocking(&context, reader, attachment)).await?
+}
+
+fn open_blocking(
+    context: &Arc<Context>,
+    reader: VmId,
+    attachment: Attachment,
+) -> io::Result<Source> {
     let id = attachment.id;
     let fetched_bytes = Arc::<AtomicU64>::default();
-    let open = move || {
-        let mut snapshot = None;
-        let point = match attachment.source {
-            AttachmentSource::Backup(target) => {
-                let opened = open_backup(&context, reader, &target, id, fetched_bytes.clone());
-                opened.map_err(|error| io::Error::other(format!("target {target}: {error}")))?
-            }
-            AttachmentSource::Snapshot(vm) => {
-                let reader = SnapshotReader {
-                    context: context.clone(),
-                    vm,
-                    point: id,
-                    fetched_bytes: fetched_bytes.clone(),
-                };
-                snapshot = Some(reader.clone());
-                let fetch = move |object| reader.read(SnapshotPart::Object(object));
-                context.snapshots_of(vm)?.open_point(id, fetch)?
-            }
-            _ => {
-                return Err(io::Error::other(
-                    "this node does not know the kind of the point",
-                ));
-            }
-        };
-
-        let base = point
-            .manifest
-            .vm
-            .base_file()
-            .map(|(file, format)| match format {
-                blixard_core::DiskFormat::Raw => (file, DiskFormat::Raw),
-                blixard_core::DiskFormat::Qcow2 => (file, DiskFormat::Qcow2),
-            });
-        let source = Source {
-            base,
-            point,
-            snapshot,
-            fetched_bytes,
-        };
-        source.check_base()?;
-        Ok(source)
+    let mut snapshot = None;
+    let point = match attachment.source {
+        AttachmentSource::Backup(target) => {
+            let opened = open_backup(context, reader, &target, id, fetched_bytes.clone());
+            opened.map_err(|error| io::Error::other(format!("target {target}: {error}")))?
+        }
+        AttachmentSource::Snapshot(vm) => {
+            let reader = SnapshotReader {
+                context: context.clone(),
+                vm,
+                point: id,
+                fetched_bytes: fetched_bytes.clone(),
+            };
+            snapshot = Some(reader.clone());
+            let store = context.snapshots_of(vm)?;
+            store.open_point(id, move |object| reader.read(SnapshotPart::Object(object)))?
+        }
+        _ => {
+            return Err(io::Error::other(
+                "this node does not know the kind of the point",
+            ));
+        }
     };
-    tasks::blocking(open).await?
+
+    let base = point
+        .manifest
+        .vm
+        .base_file()
+        .map(|(file, format)| match format {
+            blixard_core::DiskFormat::Raw => (file, DiskFormat::Raw),
+            blixard_core::DiskFormat::Qcow2 => (file, DiskFormat::Qcow2),
+        });
+    let source = Source {
+        base,
+        point,
+        snapshot,
+        fetched_bytes,
+    };
+    source.check_base()?;
+    Ok(source)
 }
 
 fn open_backup(
@@ -98,29 +103,33 @@ fn open_backup(
 ) -> io::Result<OpenPoint> {
     let target = context.raft.read(|state| state.target(target).cloned());
     let repository = Repository::open_read_only(&target.map_err(io::Error::other)?)?;
-    let deleted = || io::Error::other("it does not have the backup");
-    let store = repository.find(id)?.ok_or_else(deleted)?.store;
-    let stored = store.clone();
-    let fetch = move |object| counted(&fetched_bytes, stored.stored(object));
-    let point = store.open_point(id, fetch)?;
+    let store = repository.find(id)?.ok_or_else(backup_not_found)?.store;
+    let objects = store.clone();
+    let point = store.open_point(id, move |object| {
+        counted(&fetched_bytes, objects.stored(object))
+    })?;
 
-    // A folder may be another one on each node.
+    // The path of a target may lead to another folder on each node, so this node checks the project of the backup.
     let project = point.manifest.vm.name.project();
-    let is_own = |state: &State| {
-        state
-            .vms
-            .get(&reader)
-            .is_some_and(|vm| vm.name.project() == project)
-    };
-    if !context.raft.read(is_own) {
-        return Err(deleted());
+    let is_in_project = context.raft.read(|state| {
+        let vm = state.vms.get(&reader);
+        vm.is_some_and(|vm| vm.name.project() == project)
+    });
+    if !is_in_project {
+        return Err(backup_not_found());
     }
     Ok(point)
 }
 
+fn backup_not_found() -> io::Error {
+    io::Error::other("it does not have the backup")
+}
+
+/// Adds the length of fetched content to a total, and passes the result on.
 fn counted(total: &AtomicU64, fetched: io::Result<Vec<u8>>) -> io::Result<Vec<u8>> {
-    let bytes = fetched.as_ref().map_or(0, Vec::len);
-    total.fetch_add(bytes as u64, Ordering::Relaxed);
+    if let Ok(content) = &fetched {
+        total.fetch_add(content.len() as u64, Ordering::Relaxed);
+    }
     fetched
 }
 
@@ -153,8 +162,9 @@ impl SnapshotReader {
     /// Returns a part of the snapshot. It blocks.
     fn read(&self, part: SnapshotPart) -> io::Result<Vec<u8>> {
         let Self { context, vm, .. } = self;
-        let node_of = |state: &State| Some(state.vms.get(vm)?.placement?.node);
-        let node = context.raft.read(node_of);
+        let node = context
+            .raft
+            .read(|state| Some(state.vms.get(vm)?.placement?.node));
         let node = node.ok_or_else(|| io::Error::other("the VM of the snapshot has no node"))?;
         if node == context.me {
             return counted(
@@ -164,9 +174,11 @@ impl SnapshotReader {
         }
 
         let deadline = Instant::now() + FETCH_TIMEOUT;
-        let progress = Progress::new(move || match Instant::now() < deadline {
-            true => Ok(()),
-            false => Err(io::Error::other(format!("node {node} answers too slowly"))),
+        let progress = Progress::new(move || {
+            if Instant::now() >= deadline {
+                return Err(io::Error::other(format!("node {node} answers too slowly")));
+            }
+            Ok(())
         });
         let session = tasks::bulk().block_on(context.peers.session(node, progress))?;
         let request = Request::SnapshotPart {
@@ -197,13 +209,12 @@ fn read_own(
         SnapshotPart::Object(object) => return context.snapshots_of(vm)?.stored(object),
         SnapshotPart::Image(number) => number,
     };
-    let image_of = |state: &State| {
+    let image = context.raft.read(|state| {
         let mut snapshots = state.points_of(vm).snapshots.iter();
         let snapshot = snapshots.find(|snapshot| snapshot.point.id == point)?;
         let image = state.image_below(state.vms.get(&vm)?, snapshot.point.own_stamp());
         Some(state.images.get(&image)?.manifest.disk()?.part)
-    };
-    let image = context.raft.read(image_of);
+    });
     let image = image.ok_or_else(|| io::Error::other("the snapshot was deleted"))?;
 
     let mut file = File::open(context.images.place(image.hash))?;
@@ -211,6 +222,39 @@ fn read_own(
     let mut content = Vec::new();
     file.take(CHUNK_BYTES).read_to_end(&mut content)?;
     Ok(content)
+}
+
+/// Returns true if a VM has a snapshot, and a guest on a node has that snapshot attached.
+fn is_attached_on(state: &State, vm: VmId, point: PointId, node: NodeId) -> bool {
+    let snapshots = &state.points_of(vm).snapshots;
+    let mut placements = state
+        .vms_reading(point)
+        .filter_map(|reader| reader.placement);
+    snapshots.iter().any(|snapshot| snapshot.point.id == point)
+        && placements.any(|placement| placement.node == node)
+}
+
+/// Reads a part of a snapshot for another node, if a guest there has the snapshot attached.
+async fn read_for(
+    context: &Arc<Context>,
+    node: NodeId,
+    vm: VmId,
+    point: PointId,
+    part: SnapshotPart,
+) -> io::Result<Vec<u8>> {
+    let raft = &context.raft;
+    if !raft.read(|state| is_attached_on(state, vm, point, node)) {
+        // The other node may have applied the attachment first.
+        raft.barrier().await.map_err(io::Error::other)?;
+    }
+    if !raft.read(|state| is_attached_on(state, vm, point, node)) {
+        return Err(io::Error::other(
+            "the snapshot is lost, or no longer attached",
+        ));
+    }
+    context
+        .blocking(move |context| read_own(context, vm, point, part))
+        .await
 }
 
 /// Sends a part of a snapshot to the node of a guest that has it attached.
@@ -222,25 +266,7 @@ pub(crate) async fn send_part(
     asker: Asker,
     mut streams: AnswerStreams,
 ) -> io::Result<()> {
-    let read = async {
-        let is_attached = |state: &State| {
-            let mut snapshots = state.points_of(vm).snapshots.iter();
-            let mut readers = state.vms_reading(point).filter_map(|it| it.placement);
-            snapshots.any(|it| it.point.id == point) && readers.any(|at| at.node == asker.node)
-        };
-        if !context.raft.read(is_attached) {
-            // The other node may have applied the attachment first.
-            context.raft.barrier().await.map_err(io::Error::other)?;
-        }
-        if !context.raft.read(is_attached) {
-            return Err(io::Error::other(
-                "the snapshot is lost, or no longer attached",
-            ));
-        }
-        let read = context.blocking(move |context| read_own(context, vm, point, part));
-        read.await
-    };
-    let content = read.await;
+    let content = read_for(context, asker.node, vm, point, part).await;
     streams.begin(content.as_ref().map(drop)).await?;
     let content = content?;
 

@@ -1,4 +1,4 @@
-//! The new node of a move: carries out the steps of [`Arrival`].
+//! The new node of a migration: carries out the steps of [`Arrival`].
 
 use std::io;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use blixard_api::{MigrationActivity, MigrationProgress, TrashReason};
 use blixard_consensus::AppliedWatch;
 use blixard_core::steps::{Arrival, ArrivalResult, ArrivalStep, NodeStep};
 use blixard_core::{DiskId, Migration, PointMark, VmId};
-use blixard_hypervisor::{Departure, GuestError, Migrator, Place};
+use blixard_hypervisor::{Departure, GuestError, Place};
 
 use super::convergence::Convergence;
 use super::memory::{ANSWER_TIMEOUT, IncomingGuest, describe_guest};
@@ -24,7 +24,7 @@ const ASK_EVERY: Duration = Duration::from_secs(1);
 /// Least time between two points while the memory is copied.
 const POINT_EVERY: Duration = Duration::from_millis(500);
 
-/// One move to this node.
+/// One migration to this node.
 #[derive(Clone, Copy)]
 struct NewNode<'a> {
     context: &'a Arc<Context>,
@@ -33,14 +33,14 @@ struct NewNode<'a> {
     migration: Migration,
 }
 
-/// What the steps of a move have in memory.
-struct Held {
+/// State that the steps of a migration share.
+struct ArrivalState {
     applied: AppliedWatch,
     guest: Option<IncomingGuest>,
     paused_at: Option<Instant>,
 }
 
-impl Held {
+impl ArrivalState {
     fn guest(&mut self) -> &mut IncomingGuest {
         self.guest
             .as_mut()
@@ -48,7 +48,7 @@ impl Held {
     }
 }
 
-/// Takes the steps of a move until it has ended.
+/// Takes the steps of a migration until it has ended.
 pub(super) async fn arrive(
     context: &Arc<Context>,
     copier: &ReplicaCopier,
@@ -61,7 +61,7 @@ pub(super) async fn arrive(
         vm,
         migration,
     };
-    let mut held = Held {
+    let mut shared = ArrivalState {
         applied: context.raft.watch(),
         guest: None,
         paused_at: None,
@@ -72,7 +72,7 @@ pub(super) async fn arrive(
     node.show(MigrationActivity::Disks);
 
     loop {
-        held.applied.notice();
+        shared.applied.notice();
         let step = context
             .raft
             .read(|state| arrival.next(state, context.runner.now_ms()));
@@ -80,23 +80,24 @@ pub(super) async fn arrive(
             return;
         }
         if !arrival.needs_old_node() {
-            held.guest = None;
+            shared.guest = None;
         }
 
         let is_proposal = matches!(step, ArrivalStep::Propose(_));
         let result = tokio::select! {
-            result = node.take(step, &mut held) => result,
+            result = node.take(step, &mut shared) => result,
             () = &mut silence, if arrival.needs_old_node() => {
                 arrival.give_up();
                 continue;
             }
         };
-        // An earlier failure cancels the move, and is then its result.
+        // An earlier failure cancels the migration, and is then its result.
         if let Err(error) = &result
             && !is_proposal
             && !arrival.needs_old_node()
         {
-            if !std::mem::replace(&mut has_warned, true) {
+            if !has_warned {
+                has_warned = true;
                 tracing::warn!(%vm, %error, "cannot take a VM over; retrying");
             }
             node.change_progress(|progress| progress.warning = Some(error.to_string()));
@@ -111,7 +112,7 @@ pub(super) async fn arrive(
 }
 
 impl NewNode<'_> {
-    async fn take(self, step: ArrivalStep, held: &mut Held) -> io::Result<ArrivalResult> {
+    async fn take(self, step: ArrivalStep, shared: &mut ArrivalState) -> io::Result<ArrivalResult> {
         let Self {
             context,
             copier,
@@ -121,13 +122,13 @@ impl NewNode<'_> {
         match step {
             ArrivalStep::AwaitImage => {
                 self.show(MigrationActivity::Image);
-                held.applied.changed().await;
+                shared.applied.changed().await;
             }
             ArrivalStep::AwaitShutdown => {
                 self.show(MigrationActivity::Shutdown);
-                held.applied.changed().await;
+                shared.applied.changed().await;
             }
-            ArrivalStep::AwaitState | ArrivalStep::CleanUp => held.applied.changed().await,
+            ArrivalStep::AwaitState | ArrivalStep::CleanUp => shared.applied.changed().await,
             ArrivalStep::Sleep(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
             ArrivalStep::CheckGuest => drop(describe_guest(context, vm, migration).await?),
             ArrivalStep::CopyDisks(source) => {
@@ -140,11 +141,11 @@ impl NewNode<'_> {
                 });
             }
             ArrivalStep::ReceiveGuest => {
-                held.guest = Some(IncomingGuest::receive(context, vm, migration).await?)
+                shared.guest = Some(IncomingGuest::receive(context, vm, migration).await?)
             }
-            ArrivalStep::AwaitPause => held.guest().during(self.await_pause()).await?,
+            ArrivalStep::AwaitPause => shared.guest().during(self.await_pause()).await?,
             ArrivalStep::CopyLastWrites(source) => {
-                let point = held
+                let point = shared
                     .guest()
                     .during(copier.copy_last_writes(*source))
                     .await?;
@@ -153,7 +154,7 @@ impl NewNode<'_> {
                     has_snapshots: true,
                 });
             }
-            ArrivalStep::HoldGuest => held.paused_at = Some(held.guest().complete().await?),
+            ArrivalStep::HoldGuest => shared.paused_at = Some(shared.guest().complete().await?),
             ArrivalStep::Propose(step) => {
                 let outcome = context
                     .runner
@@ -169,7 +170,7 @@ impl NewNode<'_> {
             ArrivalStep::PromoteFolder => self.promote_folder().await?,
             ArrivalStep::Resume(mark) => {
                 self.resume(mark).await?;
-                let pause_ms = held.paused_at.map(|at| at.elapsed().as_millis() as u64);
+                let pause_ms = shared.paused_at.map(|at| at.elapsed().as_millis() as u64);
                 return Ok(ArrivalResult::Resumed(pause_ms));
             }
             ArrivalStep::Report(report) => {
@@ -213,7 +214,9 @@ impl NewNode<'_> {
                 heard_at = Instant::now();
             }
             let source = self.copier.source_of(DiskId::of_vm(self.vm));
-            if let Some(source) = source.filter(|source| !source.is_listed_as_whole) {
+            if let Some(source) = source
+                && !source.is_listed_as_whole
+            {
                 self.copier.send_heartbeat(&source, None).await;
             }
         }
@@ -243,7 +246,9 @@ impl NewNode<'_> {
             self.change_progress(|progress| {
                 progress.bytes_done = seen.total_bytes.saturating_sub(seen.remaining_bytes);
                 progress.bytes_total = seen.total_bytes;
-                progress.warning = warning.or(progress.warning.take());
+                if warning.is_some() {
+                    progress.warning = warning;
+                }
             });
 
             if point_at.elapsed() >= POINT_EVERY
@@ -265,29 +270,28 @@ impl NewNode<'_> {
         let described = context.agent.describe_disks(self.vm).await;
         let mut launch = described.map_err(io::Error::other)?;
         launch.arrival = Some(self.migration.id.to_string());
-        let promote = move |context: &Context| {
-            let in_the_way = Disposal::new(TrashReason::Forgotten);
-            context
-                .trash
-                .promote(disk, Some(&launch), in_the_way)
-                .map_err(driver_error)
-        };
-        context.with_locks(&[disk], promote).await
+        context
+            .with_locks(&[disk], move |context| {
+                let in_the_way = Disposal::new(TrashReason::Forgotten);
+                let promoted = context.trash.promote(disk, Some(&launch), in_the_way);
+                promoted.map_err(driver_error)
+            })
+            .await
     }
 
     async fn resume(self, mark: Option<PointMark>) -> io::Result<()> {
         let name = self.vm.to_string();
         let mark = mark.map(|mark| mark.to_string());
         let receiver = replica_receiver(self.migration.from.node);
-        let resume = move |migrator: &dyn Migrator| {
+        let is_resumed = self.context.with_migrator(move |migrator| {
             let tracking = mark.as_deref().map(|mark| (receiver.as_str(), mark));
             match migrator.take_over(&name, tracking) {
                 // The agent reports the end of the guest, and restarts it.
                 Err(GuestError::NotRunning) => Ok(true),
                 resumed => resumed,
             }
-        };
-        if !self.context.with_migrator(resume).await? {
+        });
+        if !is_resumed.await? {
             return Err(io::Error::other(
                 "the guest waits for the lease of its new node",
             ));

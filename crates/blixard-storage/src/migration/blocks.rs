@@ -19,7 +19,8 @@ pub(super) fn pack(mut stream: impl Read, mut blocks: impl Write) -> io::Result<
     blocks.flush()
 }
 
-/// Copies blocks until they end or are damaged, which the hypervisor notices itself. Fails if that has stopped reading.
+/// Copies blocks until they end or are damaged, which the hypervisor notices itself. Fails if the hypervisor has
+/// stopped reading.
 pub(super) fn unpack(mut blocks: impl Read, mut hypervisor: impl Write) -> io::Result<()> {
     let mut buffer = vec![0; BLOCK_BYTES];
     let mut decompressor = zstd::bulk::Decompressor::new()?;

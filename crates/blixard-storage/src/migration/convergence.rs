@@ -10,6 +10,8 @@ const MEASURED_AFTER: Duration = Duration::from_secs(3);
 /// Time for which later passes over the memory may fail to get shorter.
 const STAGNATION_MAX: Duration = Duration::from_secs(20);
 
+const MIB: f64 = 1024.0 * 1024.0;
+
 /// Course of the copy of one guest.
 pub(super) struct Convergence {
     begun: Instant,
@@ -34,18 +36,18 @@ impl Convergence {
     pub(super) fn judge(&mut self, seen: Departure, now: Instant) -> io::Result<Option<String>> {
         let last = std::mem::replace(&mut self.last, seen);
         let elapsed = now - self.begun;
-        let link = seen.sent_bytes as f64 / elapsed.as_secs_f64().max(0.001);
-        let dirty = seen.dirty_bytes_per_s as f64;
+        let link_bytes_per_s = seen.sent_bytes as f64 / elapsed.as_secs_f64().max(0.001);
+        let dirty_bytes_per_s = seen.dirty_bytes_per_s as f64;
         let rates = format!(
             "the guest changes {:.1} MiB/s of memory, and the link copies {:.1}",
-            dirty / 1048576.0,
-            link / 1048576.0
+            dirty_bytes_per_s / MIB,
+            link_bytes_per_s / MIB
         );
 
         let is_new_pass = seen.pass > last.pass.max(1);
-        if is_new_pass && seen.remaining_bytes < self.least_bytes / 10 * 9
-            || seen.throttle_percent > last.throttle_percent
-        {
+        let has_shrunk = is_new_pass && seen.remaining_bytes < self.least_bytes / 10 * 9;
+        let is_throttled_more = seen.throttle_percent > last.throttle_percent;
+        if has_shrunk || is_throttled_more {
             self.least_bytes = self.least_bytes.min(seen.remaining_bytes);
             self.improved_at = now;
         } else if is_new_pass && now - self.improved_at > STAGNATION_MAX {
@@ -53,9 +55,15 @@ impl Convergence {
                 "the move does not converge: {rates}; try again later, or with --cold"
             )));
         }
-        let is_too_fast = elapsed >= MEASURED_AFTER && (dirty > link || seen.throttle_percent > 0);
-        Ok(is_too_fast
-            .then(|| format!("the move may not converge: {rates}; the guest will be slowed down")))
+
+        let is_too_fast = elapsed >= MEASURED_AFTER
+            && (dirty_bytes_per_s > link_bytes_per_s || seen.throttle_percent > 0);
+        if !is_too_fast {
+            return Ok(None);
+        }
+        Ok(Some(format!(
+            "the move may not converge: {rates}; the guest will be slowed down"
+        )))
     }
 }
 
@@ -63,8 +71,8 @@ impl Convergence {
 mod tests {
     use super::*;
 
-    /// Judges a move that sends 10 MiB/s and begins a pass each second. Returns the seconds of its first warning and of
-    /// its failure.
+    /// Judges a migration that sends 10 MiB/s and begins a pass each second. Returns the seconds of its first warning
+    /// and of its failure.
     fn verdicts(
         dirty_mib_per_s: u64,
         remaining_mib: impl Fn(u64) -> u64,
@@ -87,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_whose_passes_get_no_shorter_is_given_up() {
+    fn a_migration_whose_passes_get_no_shorter_is_given_up() {
         assert_eq!(verdicts(50, |_| 100), (Some(3), Some(23)));
         assert_eq!(
             verdicts(5, |second| (1 << 20) >> (second / 4)),

@@ -1,4 +1,4 @@
-//! The old node of a move: answers the new one, and carries out the steps of [`DepartureWatch`].
+//! The old node of a migration: answers the new node, and carries out the steps of [`DepartureWatch`].
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use blixard_api::MigrationProgress;
 use blixard_core::steps::{DepartureStep, DepartureWatch, FollowedMigrations, SILENCE_MS_MAX};
 use blixard_core::{DiskId, Migration, NodeId, OperationId, RunHardware, State, VmId};
-use blixard_hypervisor::{Departure, GuestDescription, Migrator};
+use blixard_hypervisor::{Departure, GuestDescription};
 use blixard_repository::Progress;
 use blixard_runtime::tasks;
 use parking_lot::{Mutex, MutexGuard};
@@ -22,16 +22,16 @@ use crate::context::Context;
 use crate::wire::flow::AnswerStreams;
 use crate::wire::{Asker, Request};
 
-/// Time for which this node may lag behind the one that asks.
+/// Time for which this node may lag behind the node that asks.
 const LAG_MAX: Duration = Duration::from_secs(10);
 /// Interval at which the new node is asked whether it is alive, and the time limit of its answer.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 const ASK_TIMEOUT: Duration = Duration::from_millis(SILENCE_MS_MAX / 4);
-/// Interval at which the deadlines of a move are checked.
+/// Interval at which the deadlines of a migration are checked.
 const WATCH_EVERY: Duration = Duration::from_millis(250);
 /// Time for which an answer waits for the pause of the guest.
 const ANSWER_AFTER: Duration = Duration::from_millis(250);
-/// Intervals at which the pause is checked: while more than some memory is left, and then.
+/// Intervals at which the pause is checked: slowly at first, and fast once little memory is left.
 const SLOW_POLL: Duration = Duration::from_millis(20);
 const FAST_POLL: Duration = Duration::from_millis(5);
 const FAST_POLL_BELOW_BYTES: u64 = 64 << 20;
@@ -44,6 +44,12 @@ impl Drop for MemoryStream {
         // The hypervisor may have closed it already.
         let _ = self.0.shutdown(Shutdown::Both);
     }
+}
+
+/// Returns true if the state has a migration, in progress or as the last one of its VM.
+fn knows_migration(state: &State, vm: VmId, id: OperationId) -> bool {
+    let last = state.moves.ended.get(&vm);
+    last.is_some_and(|ended| ended.id == id.into()) || state.migration(vm, id.into()).is_some()
 }
 
 /// Guest that is being sent.
@@ -75,7 +81,7 @@ impl Departures {
         self.leaving.lock()
     }
 
-    /// Ends the stream of a VM, unless its move goes on. Returns that move.
+    /// Ends the stream of a VM, unless its migration goes on. Returns the id of that migration.
     pub(super) fn close_ended_stream(&self, vm: VmId) -> Option<OperationId> {
         let Context { raft, me, .. } = &*self.context;
         let id = self.leaving().get(&vm)?.id;
@@ -86,11 +92,19 @@ impl Departures {
         None
     }
 
+    /// Returns the time at which the new node of a migration has asked for the rest of the guest.
+    fn held_ms(&self, vm: VmId, id: OperationId) -> Option<u64> {
+        match self.leaving().get(&vm) {
+            Some(leaving) if leaving.id == id => leaving.held_ms,
+            _ => None,
+        }
+    }
+
     fn close_stream(&self, id: OperationId) {
         self.leaving().retain(|_, leaving| leaving.id != id);
     }
 
-    /// Cancels a move whose new node is silent or slow. Returns when the move has ended.
+    /// Cancels a migration whose new node is silent or slow. Returns when the migration has ended.
     pub(super) async fn watch(&self, vm: VmId, migration: Migration) {
         let Context { raft, runner, .. } = &*self.context;
         let id = OperationId::from(migration.id);
@@ -99,11 +113,7 @@ impl Departures {
         let take_steps = async {
             loop {
                 watch.heard(heard_ms.load(Ordering::Relaxed));
-                let held_ms = self
-                    .leaving()
-                    .get(&vm)
-                    .filter(|it| it.id == id)
-                    .and_then(|it| it.held_ms);
+                let held_ms = self.held_ms(vm, id);
                 match raft.read(|state| watch.next(state, held_ms, runner.now_ms())) {
                     DepartureStep::Wait => tokio::time::sleep(WATCH_EVERY).await,
                     DepartureStep::CloseStream => self.close_stream(id),
@@ -124,18 +134,15 @@ impl Departures {
         loop {
             tokio::time::sleep(ASK_EVERY).await;
             let request = Request::Arrival { vm };
-            if peers
-                .ask::<MigrationProgress>(node, &request, ASK_TIMEOUT)
-                .await
-                .is_ok()
-            {
+            let answer = peers.ask::<MigrationProgress>(node, &request, ASK_TIMEOUT);
+            if answer.await.is_ok() {
                 heard_ms.store(runner.now_ms(), Ordering::Relaxed);
             }
         }
     }
 
-    /// Checks that a guest of this node is moving live to the node that asks.
-    async fn check_move(&self, vm: VmId, id: OperationId, asking: NodeId) -> io::Result<()> {
+    /// Checks that a guest of this node is migrating live to the node that asks.
+    async fn check_migration(&self, vm: VmId, id: OperationId, asking: NodeId) -> io::Result<()> {
         let Context {
             raft,
             runner,
@@ -143,16 +150,9 @@ impl Departures {
             me,
             ..
         } = &*self.context;
-        let is_known = |state: &State| {
-            let has_ended = state
-                .moves
-                .ended
-                .get(&vm)
-                .is_some_and(|it| it.id == id.into());
-            has_ended || state.migration(vm, id.into()).is_some()
-        };
+        let is_known = runner.until(|state| knows_migration(state, vm, id));
         // The check below fails if the time is over.
-        let _ = tokio::time::timeout(LAG_MAX, runner.until(is_known)).await;
+        let _ = tokio::time::timeout(LAG_MAX, is_known).await;
         let holder = agent.lease_holder();
         let checked = raft.read(|state| state.check_sending(vm, id, *me, asking, holder));
         checked.map_err(io::Error::other)
@@ -164,7 +164,7 @@ impl Departures {
         id: OperationId,
         asking: NodeId,
     ) -> io::Result<(RunHardware, GuestDescription)> {
-        self.check_move(vm, id, asking).await?;
+        self.check_migration(vm, id, asking).await?;
         self.context
             .with_migrator(move |migrator| migrator.describe(&vm.to_string()))
             .await
@@ -188,12 +188,12 @@ impl Departures {
             .peers
             .link(asker.peer, Progress::new(|| Ok(())));
         let outgoing = streams.rest(link);
-        let send = move || {
+        tasks::blocking(move || {
             // The closure owns the whole value, whose drop ends the stream.
             let stream = stream;
             blocks::pack(&stream.0, outgoing)
-        };
-        tasks::blocking(send).await?
+        })
+        .await?
     }
 
     async fn begin_sending(
@@ -205,8 +205,8 @@ impl Departures {
     ) -> io::Result<MemoryStream> {
         let context = &self.context;
         let _locks = context.lock(&[DiskId::of_vm(vm)]).await;
-        self.check_move(vm, id, asking).await?;
-        // The move may end before the runner has seen it, and the guest would then stay paused.
+        self.check_migration(vm, id, asking).await?;
+        // The migration may end before the runner has seen it, and the guest would then stay paused.
         self.followed.lock().note(vm);
         context.runner.wake();
 
@@ -228,17 +228,20 @@ impl Departures {
         id: OperationId,
         asking: NodeId,
     ) -> io::Result<Departure> {
-        self.check_move(vm, id, asking).await?;
+        self.check_migration(vm, id, asking).await?;
         let deadline = Instant::now() + ANSWER_AFTER;
-        let await_pause = move |migrator: &dyn Migrator| loop {
-            let seen = migrator.departure(&vm.to_string())?;
-            if seen.is_paused || Instant::now() >= deadline {
-                return Ok(seen);
-            }
-            let is_near = seen.remaining_bytes <= FAST_POLL_BELOW_BYTES;
-            std::thread::sleep(if is_near { FAST_POLL } else { SLOW_POLL });
-        };
-        self.context.with_migrator(await_pause).await
+        self.context
+            .with_migrator(move |migrator| {
+                loop {
+                    let seen = migrator.departure(&vm.to_string())?;
+                    if seen.is_paused || Instant::now() >= deadline {
+                        return Ok(seen);
+                    }
+                    let is_near = seen.remaining_bytes <= FAST_POLL_BELOW_BYTES;
+                    std::thread::sleep(if is_near { FAST_POLL } else { SLOW_POLL });
+                }
+            })
+            .await
     }
 
     /// Sends the rest of a paused guest. Returns the time for which it has been paused, and the time that this has taken.
@@ -257,7 +260,7 @@ impl Departures {
         let context = &self.context;
         let asked_ms = context.runner.now_ms();
         let _locks = context.lock(&[DiskId::of_vm(vm)]).await;
-        self.check_move(vm, id, asking).await?;
+        self.check_migration(vm, id, asking).await?;
         match self.leaving().get_mut(&vm) {
             Some(leaving) if leaving.id == id => leaving.held_ms = Some(asked_ms),
             _ => return Err(io::Error::other("the move has ended")),

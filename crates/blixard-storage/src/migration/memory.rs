@@ -1,11 +1,11 @@
-//! The new node of a live move: a hypervisor that gets the memory of a guest from the old node.
+//! The new node of a live migration: a hypervisor that gets the memory of a guest from the old node.
 
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::steps::SILENCE_MS_MAX;
-use blixard_core::{DiskId, Migration, RunHardware, State, VmId};
+use blixard_core::{DiskId, Migration, RunHardware, VmId};
 use blixard_hypervisor::GuestDescription;
 use blixard_repository::Progress;
 use blixard_runtime::tasks;
@@ -35,8 +35,11 @@ pub(super) async fn describe_guest(
         .ask_until_reached(migration.from.node, &request, ANSWER_TIMEOUT);
     let (hardware, guest): (RunHardware, GuestDescription) = answer.await?;
 
-    let check = |state: &State| Some(state.check_hardware(state.vms.get(&vm)?, &hardware, me));
-    if let Some(Err(reason)) = context.raft.read(check) {
+    let checked = context.raft.read(|state| {
+        let vm = state.vms.get(&vm)?;
+        Some(state.check_hardware(vm, &hardware, me))
+    });
+    if let Some(Err(reason)) = checked {
         return Err(io::Error::other(format!("node {me} {reason}")));
     }
     Ok(guest)
@@ -47,7 +50,7 @@ pub(super) struct IncomingGuest {
     context: Arc<Context>,
     vm: VmId,
     migration: Migration,
-    /// Passes the stream to the hypervisor. Returns true if that has stopped reading.
+    /// Passes the stream to the hypervisor. Returns true if the hypervisor has stopped reading.
     feeding: Option<BoxFuture<'static, bool>>,
     _cancel_on_drop: DropGuard,
 }
@@ -67,14 +70,15 @@ impl IncomingGuest {
             .await;
         let launch = launch.map_err(|error| io::Error::other(format!("{error:#}")))?;
         let described = guest.clone();
-        let start = move |context: &Context| {
-            let started = context.driver.migrator().receive(&launch, &described);
-            started.map_err(|error| {
-                let error = anyhow::Error::from(error);
-                io::Error::other(format!("node {me} cannot start it: {error:#}"))
+        let hypervisor = context
+            .with_locks(&[DiskId::of_vm(vm)], move |context| {
+                let started = context.driver.migrator().receive(&launch, &described);
+                started.map_err(|error| {
+                    let error = anyhow::Error::from(error);
+                    io::Error::other(format!("node {me} cannot start it: {error:#}"))
+                })
             })
-        };
-        let hypervisor = context.with_locks(&[DiskId::of_vm(vm)], start).await?;
+            .await?;
 
         let cancel = CancellationToken::new();
         let cancel_on_drop = cancel.clone().drop_guard();
@@ -94,7 +98,7 @@ impl IncomingGuest {
 
         let feeding = async {
             let fed = tasks::blocking(move || blocks::unpack(stream, hypervisor)).await;
-            fed.is_ok_and(|fed| fed.is_err())
+            matches!(fed, Ok(Err(_)))
         };
         Ok(Self {
             context: context.clone(),
@@ -138,6 +142,8 @@ impl IncomingGuest {
             .peers
             .ask(self.migration.from.node, &request, ANSWER_TIMEOUT);
         let (paused_for, worked_for): (Duration, Duration) = self.during(answer).await?;
+
+        // The pause has also lasted while the answer was on its way, which is about half of the round trip.
         let way_back = asked_at.elapsed().saturating_sub(worked_for) / 2;
         let paused_at = Instant::now().checked_sub(paused_for + way_back);
 
@@ -151,7 +157,8 @@ impl IncomingGuest {
         let loaded = self
             .context
             .with_migrator(move |migrator| migrator.await_loaded(&name));
-        let rejected = |error| io::Error::other(format!("node {me} rejects the guest: {error}"));
-        loaded.await.map_err(rejected)
+        loaded
+            .await
+            .map_err(|error| io::Error::other(format!("node {me} rejects the guest: {error}")))
     }
 }

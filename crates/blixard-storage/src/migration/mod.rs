@@ -1,10 +1,10 @@
-//! Carries out this node's part in the moves of VMs.
+//! Carries out this node's part in the migrations of VMs.
 //!
 //! ```text
-//! mod.rs           follows each move to its end, and removes what it has left
+//! mod.rs           follows each migration to its end, and removes what it has left
 //! arrival.rs       the new node: copies the disks, and takes the VM over
 //! memory.rs        the new node: receives a running guest
-//! convergence.rs   judges whether the copy of its memory will end
+//! convergence.rs   judges whether the copy of the guest's memory will end
 //! departure.rs     the old node: sends the guest
 //! blocks.rs        compresses the memory on its way
 //! ```
@@ -21,14 +21,14 @@ use std::time::Duration;
 
 use blixard_consensus::runner::Repeat;
 use blixard_core::steps::{FollowedMigrations, MigrationRole, NodeStep};
-use blixard_core::{DiskId, State, VmId};
+use blixard_core::{DiskId, OperationId, State, VmId};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::context::Context;
 use crate::replica::ReplicaCopier;
 pub(crate) use departure::Departures;
 
-/// The moves of one node. Clones share their state.
+/// The migrations of one node. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Migrations {
     context: Arc<Context>,
@@ -68,23 +68,23 @@ impl Migrations {
         }
     }
 
-    pub(crate) fn tasks(&self, state: &State) -> Vec<NodeStep> {
+    pub(crate) fn steps(&self, state: &State) -> Vec<NodeStep> {
         self.followed().tasks(state, self.context.me).collect()
     }
 
-    /// Follows one move of a VM, or its suspension, and cleans up after it.
+    /// Follows one migration of a VM, or its suspension, and cleans up after it.
     pub(crate) async fn follow(&self, vm: VmId) -> io::Result<Repeat> {
         let Context {
             raft, runner, me, ..
         } = &*self.context;
-        let ended = |id| runner.until(move |state| !state.takes_part_in(vm, id, *me));
+
         match raft.read(|state| self.followed().next_role(state, vm, *me)) {
             Some(MigrationRole::NewNode(migration)) => tokio::select! {
-                () = ended(migration.id.into()) => {}
+                () = self.await_end(vm, migration.id.into()) => {}
                 () = arrival::arrive(&self.context, &self.copier, vm, migration) => {}
             },
             Some(MigrationRole::OldNode(migration)) => tokio::select! {
-                () = ended(migration.id.into()) => {}
+                () = self.await_end(vm, migration.id.into()) => {}
                 () = self.departures.watch(vm, migration) => {}
             },
             Some(role @ MigrationRole::Suspended) => {
@@ -105,7 +105,16 @@ impl Migrations {
         Ok(Repeat::Later)
     }
 
-    /// Ends a guest that has not arrived, resumes one that has not left, and deletes saved memory that no start needs.
+    /// Waits until this node no longer takes part in a migration.
+    async fn await_end(&self, vm: VmId, id: OperationId) {
+        let Context { runner, me, .. } = &*self.context;
+        runner
+            .until(|state| !state.takes_part_in(vm, id, *me))
+            .await;
+    }
+
+    /// Ends a guest that has not arrived, resumes a guest that has not left, and deletes saved memory that no start
+    /// needs.
     async fn clean_up(&self, vm: VmId) -> io::Result<()> {
         let context = &self.context;
         // A request that holds the lock may be waiting for the stream, so that is closed first.

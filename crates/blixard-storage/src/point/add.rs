@@ -28,21 +28,16 @@ impl PointWorker {
         let launches = vec![launch.map_err(io::Error::other)?];
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
-        let turn = self
-            .turn(
-                vec![vm],
-                Needs {
-                    is_background: false,
-                    uses_disks: true,
-                    reserve_bytes: RESERVE_BYTES,
-                },
-                cancel,
-            )
-            .await;
+        let needs = Needs {
+            is_background: false,
+            uses_disks: true,
+            reserve_bytes: RESERVE_BYTES,
+        };
+        let turn = self.turn(vec![vm], needs, cancel).await;
 
         let context = self.context.clone();
         let runtime = tokio::runtime::Handle::current();
-        let add = move || {
+        tasks::blocking(move || {
             // The closure owns the whole turn, so that the disk stays locked until the work ends.
             let turn = turn;
             let store = context.own_snapshots_to_write(vm)?;
@@ -56,21 +51,24 @@ impl PointWorker {
                 image,
                 progress: &turn.progress,
             };
-            let added = store.manifest(id).map(drop).or_else(|_| {
-                work.make_point(&store, temporary, None)
-                    .and_then(|_| copy(&store, &turn.progress))
-            });
+            let added = match store.manifest(id) {
+                Ok(_) => Ok(()),
+                Err(_) => work
+                    .make_point(&store, temporary, None)
+                    .and_then(|_| copy(&store, &turn.progress)),
+            };
 
             store.delete(&[temporary])?;
-            if added
-                .as_ref()
-                .err()
-                .is_none_or(|error| error.kind() == io::ErrorKind::StorageFull)
-            {
+            // After other failures the chunks stay, so that the next attempt does not fetch them again.
+            let frees_chunks = match &added {
+                Ok(()) => true,
+                Err(error) => error.kind() == io::ErrorKind::StorageFull,
+            };
+            if frees_chunks {
                 store.free_space(&Progress::new(|| Ok(())))?;
             }
             added
-        };
-        tasks::blocking(add).await?
+        })
+        .await?
     }
 }

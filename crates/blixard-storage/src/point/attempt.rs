@@ -15,7 +15,7 @@ use super::PointWorker;
 use super::turn::Needs;
 use super::work::Work;
 use crate::context::{Activity, Context};
-use crate::failure::may_pass;
+use crate::failure::is_transient;
 
 /// Interval at which a job checks a condition that it waits for.
 const POLL: Duration = Duration::from_millis(500);
@@ -31,7 +31,7 @@ enum Outcome {
 }
 
 impl PointWorker {
-    /// Makes an attempt at a job, after this number of failed ones.
+    /// Makes an attempt at a job, after `failures` failed attempts.
     pub(crate) async fn attempt_job(
         &self,
         vm: VmId,
@@ -49,7 +49,7 @@ impl PointWorker {
             }
             Outcome::Ended(Ok(result)) => result,
             Outcome::Ended(Err(error)) => {
-                if may_pass(&error) && !NodeStep::Job(vm, id).gives_up_after(failures + 1) {
+                if is_transient(&error) && !NodeStep::Job(vm, id).gives_up_after(failures + 1) {
                     self.show_delay(vm, &job, &format!("retrying: {}", reason_of(&error)));
                     return Err(error);
                 }
@@ -68,16 +68,21 @@ impl PointWorker {
         if let Err(rejection) = self.context.runner.insist(change).await {
             tracing::debug!(%rejection, "the cluster has rejected the end of a job");
         }
-        // After an accepted report, the runner drops this task.
+        // After an accepted report, the runner drops this step.
         Ok(Repeat::After(REJECTED_WAIT))
     }
 
     /// Returns a job, if it is the one that its VM needs now.
     fn next_job(&self, vm: VmId, id: OperationId) -> Option<Job> {
         self.context.raft.read(|state| {
-            state.vms.get(&vm).filter(|vm| !vm.desired.deleting)?;
+            if state.vms.get(&vm)?.desired.deleting {
+                return None;
+            }
             let job = state.points_of(vm).next_job()?;
-            (job.id == id.into()).then(|| job.clone())
+            if job.id != id.into() {
+                return None;
+            }
+            Some(job.clone())
         })
     }
 
@@ -115,7 +120,7 @@ impl PointWorker {
         let is_interrupted = turn.is_interrupted.clone();
         let runtime = tokio::runtime::Handle::current();
         let job = job.clone();
-        let work = move |context: &Context| {
+        let running = self.context.blocking(move |context| {
             // The thread keeps the whole turn until it ends.
             let turn = turn;
             let progress = &turn.progress;
@@ -128,14 +133,14 @@ impl PointWorker {
                 progress,
             }
             .run(&job)
-        };
-        match self.context.blocking(work).await {
+        });
+        match running.await {
             Err(_) if is_interrupted.load(Ordering::Relaxed) => Outcome::Interrupted,
             result => Outcome::Ended(result),
         }
     }
 
-    /// Describes VMs once their images are complete. Leaves out one that was deleted. Fails if the wait has no end.
+    /// Describes VMs once their images are complete. Leaves out a VM that was deleted. Fails if the wait has no end.
     async fn wait_for_disks(
         &self,
         vm: VmId,
@@ -183,9 +188,9 @@ impl PointWorker {
     }
 
     fn show(&self, vm: VmId, job: &Job, activity: Activity) {
-        let task = NodeStep::Job(vm, job.id.into());
+        let step = NodeStep::Job(vm, job.id.into());
         self.context
             .runner
-            .show(task, |shown| *shown = Some(activity));
+            .show(step, |shown| *shown = Some(activity));
     }
 }

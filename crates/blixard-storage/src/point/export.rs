@@ -62,7 +62,7 @@ impl PointWorker {
             let turn = self
                 .turn(Vec::new(), Needs::EXPORT, CancellationToken::new())
                 .await;
-            let read = move || {
+            return tasks::blocking(move || {
                 // The closure owns the whole turn, so that it lasts until the export ends.
                 let turn = turn;
                 let store = context.snapshots_of(vm)?;
@@ -72,8 +72,8 @@ impl PointWorker {
                     &turn.progress,
                 )?;
                 pieces.try_for_each(|piece| send(&runtime, &frames, &piece?, &turn.progress))
-            };
-            return tasks::blocking(read).await?;
+            })
+            .await?;
         }
 
         let mut launch = context
@@ -81,32 +81,37 @@ impl PointWorker {
             .describe_disks(vm)
             .await
             .map_err(|delay| io::Error::other(format!("{delay}: try again later")))?;
+        // The point gets only the disk that the client has asked for.
         launch
             .volumes
             .retain(|own| Some(&own.serial) == volume.as_ref());
-        launch.disks.retain(|_| volume.is_none());
+        if volume.is_some() {
+            launch.disks.clear();
+        }
+
         let turn = self
             .turn(vec![vm], Needs::EXPORT, CancellationToken::new())
             .await;
-        let read = move || {
+        let read = tasks::blocking(move || {
             let turn = turn;
             context.driver.read_point(&launch, None, &mut |piece| {
                 send(&runtime, &frames, &piece, &turn.progress)
             })
-        };
-        tasks::blocking(read).await?.map(drop).map_err(driver_error)
+        });
+        read.await?.map(drop).map_err(driver_error)
     }
 }
 
+/// Sends a piece to the client, unless the export has to end or the client reads nothing. It blocks.
 fn send(runtime: &Handle, frames: &Frames, piece: &Piece, progress: &Progress) -> io::Result<()> {
     let deadline = Instant::now() + CLIENT_TIMEOUT;
     while Instant::now() < deadline {
         progress.advance(0)?;
-        if let Ok(slot) =
-            runtime.block_on(async { tokio::time::timeout(CHECK_EVERY, frames.reserve()).await })
-        {
-            slot.map_err(io::Error::other)?
-                .send(Ok(stream::encode(piece)?.into()));
+        let reserved =
+            runtime.block_on(async { tokio::time::timeout(CHECK_EVERY, frames.reserve()).await });
+        if let Ok(slot) = reserved {
+            let slot = slot.map_err(io::Error::other)?;
+            slot.send(Ok(stream::encode(piece)?.into()));
             return Ok(());
         }
     }

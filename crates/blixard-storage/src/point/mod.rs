@@ -30,7 +30,7 @@ use std::time::Duration;
 use blixard_api::ProgressView;
 use blixard_consensus::runner::Repeat;
 use blixard_core::steps::NodeStep;
-use blixard_core::{Change, Job, NodeId, OperationId, PointId, State, VmId};
+use blixard_core::{Change, Job, NodeId, OperationId, PointId, VmId};
 use blixard_runtime::{clock, tasks};
 use tokio::sync::Semaphore;
 
@@ -75,7 +75,7 @@ impl Activity {
                 view.bytes_done = *bytes_done;
                 view.bytes_total = *bytes_total;
             }
-            // A move has a view of its own.
+            // A migration has a view of its own.
             Self::Arriving(_) => {}
         }
         view
@@ -94,12 +94,14 @@ impl PointWorker {
     /// Returns the progress of the job on which this node works for a VM.
     pub fn progress(&self, vm: VmId) -> ProgressView {
         let Context { raft, runner, .. } = &*self.context;
-        let next_job = |state: &State| Some(OperationId::from(state.points_of(vm).next_job()?.id));
-        let Some(id) = raft.read(next_job) else {
+        let Some(job) = raft.read(|state| Some(state.points_of(vm).next_job()?.id)) else {
             return ProgressView::default();
         };
-        let activity = runner.activity(NodeStep::Job(vm, id));
-        activity.map(|it| it.view(id)).unwrap_or_default()
+        let id = OperationId::from(job);
+        match runner.activity(NodeStep::Job(vm, id)) {
+            Some(activity) => activity.view(id),
+            None => ProgressView::default(),
+        }
     }
 
     /// Adds one job that the schedule of a VM asks for. `has_copy` tells if a replica of a VM has a snapshot.
@@ -113,14 +115,18 @@ impl PointWorker {
         let job_id = random_id()?;
         let due = raft.read(|state| {
             let now = clock::now();
-            let mut vms = state.vms_on(*me).filter(|vm| !vm.desired.deleting);
-            vms.find_map(|vm| {
-                let has_copy = |node, id| has_copy(vm.id, node, id);
+            for vm in state.vms_on(*me).filter(|vm| !vm.desired.deleting) {
                 // The snapshot comes first, because it waits for a backup that has begun.
-                let snapshot = state.plan_snapshot(vm, job_id, now, &has_copy);
-                let backup = || Some(Job::new(job_id, state.plan_backup(vm, now)?));
-                Some((vm.id, snapshot.or_else(backup)?))
-            })
+                let snapshot =
+                    state.plan_snapshot(vm, job_id, now, &|node, id| has_copy(vm.id, node, id));
+                if let Some(job) = snapshot {
+                    return Some((vm.id, job));
+                }
+                if let Some(backup) = state.plan_backup(vm, now) {
+                    return Some((vm.id, Job::new(job_id, backup)));
+                }
+            }
+            None
         });
         let Some((id, job)) = due else {
             return Ok(Repeat::After(SCHEDULE_TICK));
@@ -135,14 +141,14 @@ impl PointWorker {
     /// Frees the scratch files that a killed node has left in running hypervisors. They would grow with each write.
     pub(crate) async fn end_points_of_earlier_process(&self) {
         let driver = self.context.driver.clone();
-        let end_all = move || {
+        let ended = tasks::blocking(move || {
             for found in driver.list().unwrap_or_default() {
                 if let Err(error) = driver.end_point(&found.vm) {
                     tracing::warn!(vm = found.vm, %error, "cannot end a point of an earlier process");
                 }
             }
-        };
+        });
         // This fails only while the node shuts down.
-        let _ = tasks::blocking(end_all).await;
+        let _ = ended.await;
     }
 }

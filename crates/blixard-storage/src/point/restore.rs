@@ -35,12 +35,12 @@ impl Work<'_> {
         self.replace_disks(job, origins, &mut pieces)?;
 
         // Another VM is a new instance for cloud-init, which installs that VM's own authority.
-        let login = if is_own { manifest.vm.login } else { None };
-        Ok(JobResult::Restored(login.map(|login| {
-            self.context
-                .raft
-                .read(|state| login_authority::from_point(state, self.vm, login))
-        })))
+        let mut login = None;
+        if is_own && let Some(of_point) = manifest.vm.login {
+            let raft = &self.context.raft;
+            login = Some(raft.read(|state| login_authority::from_point(state, self.vm, of_point)));
+        }
+        Ok(JobResult::Restored(login))
     }
 
     /// Gives the VM an own disk that has nothing but its image.
@@ -89,14 +89,12 @@ impl Work<'_> {
                 // The restore replaces the disk at the end of the pieces, so only a valid point may have an end.
                 let _ = send.send(read.map(|_| None).map_err(driver_error));
             });
-            let next = move || {
-                received
-                    .recv()
-                    .map_err(io::Error::other)
-                    .flatten()
-                    .transpose()
-            };
-            self.replace_disks(job, &[], &mut std::iter::from_fn(next))
+            // This thread owns the receiver, so a restore that fails also ends the reader.
+            let mut pieces = std::iter::from_fn(move || match received.recv() {
+                Ok(piece) => piece.transpose(),
+                Err(error) => Some(Err(io::Error::other(error))),
+            });
+            self.replace_disks(job, &[], &mut pieces)
         })?;
         Ok(JobResult::Restored(None))
     }

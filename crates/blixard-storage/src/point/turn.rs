@@ -13,7 +13,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
 use super::PointWorker;
-use crate::context::{RESERVE_BYTES, SCRATCH_RESERVE_BYTES};
+use crate::context::{Context, RESERVE_BYTES, SCRATCH_RESERVE_BYTES};
 
 /// Kind of the work on some disks.
 #[derive(Clone, Copy)]
@@ -33,17 +33,26 @@ impl Needs {
         reserve_bytes: SCRATCH_RESERVE_BYTES,
     };
 
-    pub(super) fn of(task: &JobKind) -> Self {
-        let reserve_bytes = match task {
+    pub(super) fn of(kind: &JobKind) -> Self {
+        let reserve_bytes = match kind {
             JobKind::Snapshot(_) | JobKind::Restore(_) => RESERVE_BYTES,
             JobKind::DeleteSnapshot(_) | JobKind::DeleteBackup(..) | JobKind::VerifyBackups(_) => 0,
             _ => SCRATCH_RESERVE_BYTES,
         };
         Self {
-            is_background: task.is_background(),
-            uses_disks: !matches!(task, JobKind::VerifyBackups(_)),
+            is_background: kind.is_background(),
+            uses_disks: !matches!(kind, JobKind::VerifyBackups(_)),
             reserve_bytes,
         }
+    }
+
+    /// Returns true if this work has to end, because other work needs the disks of a VM.
+    fn must_yield(self, context: &Context, vm: VmId) -> bool {
+        if !self.uses_disks {
+            return false;
+        }
+        let is_wanted_by_job = context.runner.locks().is_wanted(DiskLock::Job(vm));
+        (self.is_background && is_wanted_by_job) || context.agent.needs_disk(vm)
     }
 }
 
@@ -89,21 +98,17 @@ impl PointWorker {
         let space = self.context.space_of(&disks);
         let context = self.context.clone();
         let flag = is_interrupted.clone();
-        let check = move || {
-            let is_wanted = |vm: &VmId| {
-                let has_user = context.runner.locks().is_wanted(DiskLock::Job(*vm));
-                (needs.is_background && has_user) || context.agent.needs_disk(*vm)
-            };
-            if cancel.is_cancelled() || (needs.uses_disks && vms.iter().any(is_wanted)) {
+        let progress = Progress::new(move || {
+            if cancel.is_cancelled() || vms.iter().any(|vm| needs.must_yield(&context, *vm)) {
                 flag.store(true, Ordering::Relaxed);
                 return Err(io::Error::other(
                     "the VM was started, killed or deleted meanwhile",
                 ));
             }
             space.check(needs.reserve_bytes)
-        };
+        });
         Turn {
-            progress: Progress::new(check),
+            progress,
             is_interrupted,
             _permit: permit,
             _locks: locks,

@@ -38,15 +38,12 @@ pub(crate) fn replica_receiver(node: NodeId) -> String {
 
 /// Returns the names of all receivers of a group's points.
 pub(crate) fn receivers_of(state: &State, group: DiskId) -> Vec<String> {
-    let replicas = state
-        .disk_group(group)
-        .map(|group| state.replicas_of(&group))
-        .unwrap_or_default();
-    replicas
-        .into_keys()
-        .map(replica_receiver)
-        .chain([BACKUPS, SNAPSHOTS].map(str::to_owned))
-        .collect()
+    let mut receivers = Vec::new();
+    if let Some(group) = state.disk_group(group) {
+        receivers.extend(state.replicas_of(&group).into_keys().map(replica_receiver));
+    }
+    receivers.extend([BACKUPS, SNAPSHOTS].map(str::to_owned));
+    receivers
 }
 
 /// Returns the disks of a launch, each volume with its serial number.
@@ -166,12 +163,12 @@ impl Work<'_> {
         })
     }
 
-    /// Makes the point of a task, or a temporary snapshot.
+    /// Makes the point of a job, or a temporary snapshot.
     pub(super) fn make_point(
         &self,
         store: &VmStore,
         id: PointId,
-        task: Option<&JobKind>,
+        kind: Option<&JobKind>,
     ) -> io::Result<Point> {
         // An earlier attempt may have ended between the manifest and its report.
         if let Ok(manifest) = store.manifest(id) {
@@ -181,11 +178,14 @@ impl Work<'_> {
         let launch = self.launch_of(self.vm)?;
         let subject = self.subject()?;
         let mark = random_id()?;
-        let is_backup = task.and_then(JobKind::target).is_some();
-        let image_files = subject.image_files().into_iter().filter(|_| is_backup);
-        let image: Vec<_> = image_files
-            .map(|file| (file, self.context.images.place(file.part.hash)))
-            .collect();
+        let is_backup = kind.and_then(JobKind::target).is_some();
+        // Only a backup includes the image.
+        let mut image = Vec::new();
+        if is_backup {
+            for file in subject.image_files() {
+                image.push((file, self.context.images.place(file.part.hash)));
+            }
+        }
 
         let manifest = store.write(&image, self.progress, |since, sink| {
             let mut tracking = Tracking::new(
@@ -197,6 +197,7 @@ impl Work<'_> {
                 .raft
                 .read(|state| receivers_of(state, DiskId::of_vm(self.vm)));
             tracking.since = since;
+
             self.progress.advance(0)?;
             let disks = disks_of(launch)?;
             let ids = Vec::from_iter(disks.iter().map(|(id, _)| *id));
@@ -223,13 +224,12 @@ impl Work<'_> {
             }
             let mut point = Point::new(id, instant.unwrap_or_else(clock::now), consistency);
             for (disk, serial) in disks {
-                let stamp = stamp_of(&pending.stamps, disk).cloned();
-                point
-                    .stamps
-                    .extend(stamp.map(|stamp| PointStamp::new(serial, stamp)));
+                if let Some(stamp) = stamp_of(&pending.stamps, disk) {
+                    point.stamps.push(PointStamp::new(serial, stamp.clone()));
+                }
             }
             let mut manifest = PointManifest::new(point, mark, subject);
-            manifest.is_scheduled = matches!(task, Some(JobKind::ScheduledBackup(_)));
+            manifest.is_scheduled = matches!(kind, Some(JobKind::ScheduledBackup(_)));
             Ok(manifest)
         })?;
 
@@ -239,7 +239,7 @@ impl Work<'_> {
             ..
         } = manifest.point;
         let read_bytes = self.progress.bytes().0;
-        tracing::info!(vm = %self.vm, task = task.map(tracing::field::display), %id, data_bytes, read_bytes, added_bytes, "made a point");
+        tracing::info!(vm = %self.vm, task = kind.map(tracing::field::display), %id, data_bytes, read_bytes, added_bytes, "made a point");
         Ok(manifest.point)
     }
 
@@ -250,15 +250,10 @@ impl Work<'_> {
         tracking: &Tracking,
         sink: Sink<'_>,
     ) -> Result<GuestActivity, GuestError> {
-        let Context { raft, driver, .. } = self.context;
-        let is_unmade = || {
-            let is_new =
-                |state: &State| Some(state.is_before_first_start(state.vms.get(&self.vm)?));
-            raft.read(is_new) == Some(true) && !driver.has_disk(&launch.vm)
-        };
-        let own_bytes = launch.disks.first().and_then(|disk| disk.bytes);
-        let Some(bytes) = own_bytes.filter(|_| is_unmade()) else {
-            return driver.read_point(launch, Some(tracking), sink);
+        let driver = &self.context.driver;
+        let bytes = match launch.disks.first().and_then(|disk| disk.bytes) {
+            Some(bytes) if self.has_no_disk_yet(launch) => bytes,
+            _ => return driver.read_point(launch, Some(tracking), sink),
         };
 
         sink(Piece::Disk {
@@ -270,10 +265,20 @@ impl Work<'_> {
         let mut volumes = launch.clone();
         volumes.disks.clear();
         let activity = driver.read_point(&volumes, Some(tracking), sink)?;
-        if !is_unmade() {
+        if !self.has_no_disk_yet(launch) {
             return Err(io::Error::other("the VM was started meanwhile").into());
         }
         Ok(activity)
+    }
+
+    /// Returns true if the VM has never started, so that its own disk has no file.
+    fn has_no_disk_yet(&self, launch: &Launch) -> bool {
+        let Context { raft, driver, .. } = self.context;
+        let is_new = raft.read(|state| {
+            let vm = state.vms.get(&self.vm);
+            vm.is_some_and(|vm| state.is_before_first_start(vm))
+        });
+        is_new && !driver.has_disk(&launch.vm)
     }
 
     fn delete(&self, store: &VmStore, points: &[PointId]) -> io::Result<JobResult> {

@@ -41,8 +41,9 @@ fn disks_in(pool: &Path) -> io::Result<Vec<FoundDisk>> {
         let Some(description) = Description::read(&folder) else {
             continue;
         };
-        let name = folder.file_name().and_then(|name| name.to_str());
-        let Some(name) = name else { continue };
+        let Some(name) = folder.file_name().and_then(|name| name.to_str()) else {
+            continue;
+        };
         if !folder.join(DISK_FILE).is_file() {
             continue;
         }

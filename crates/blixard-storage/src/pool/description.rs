@@ -13,7 +13,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use blixard_agent::login_authority;
-use blixard_core::{ClusterId, CopyKind, DiskId, DiskOwner, State};
+use blixard_core::{ClusterId, CopyKind, DiskId, DiskOwner};
 use blixard_hypervisor::FirmwareFile;
 use serde::{Deserialize, Serialize};
 
@@ -66,20 +66,20 @@ fn write_if_changed(path: &Path, content: &[u8]) -> io::Result<()> {
     fs::rename(temporary, path)
 }
 
-/// Brings the description of one of this node's copies up to date, if that is in a pool.
+/// Brings the description of one of this node's copies up to date, if the copy is in a pool.
 pub(super) fn update(context: &Context, disk: DiskId, kind: CopyKind) -> io::Result<()> {
     let parts = Parts::of(&context.vms, disk, kind);
     let Some(folder) = folder_in_pool(context, &parts.disk) else {
         return Ok(());
     };
-    let read = |state: &State| {
+    let known = context.raft.read(|state| {
         Some((
             state.cluster?,
             state.owner_of(disk)?,
             state.group_id_of(disk),
         ))
-    };
-    let Some((cluster, mut owner, first)) = context.raft.read(read) else {
+    });
+    let Some((cluster, mut owner, first)) = known else {
         return Ok(());
     };
     // A replica counts only from its first stamp on. Until then, it may be a part of a first copy.

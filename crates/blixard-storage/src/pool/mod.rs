@@ -88,7 +88,10 @@ struct Parts {
 
 impl Parts {
     fn of(root: &Path, disk: DiskId, kind: CopyKind) -> Self {
-        let parent = place_of(kind).map_or_else(|| root.to_owned(), |place| place.folder(root));
+        let parent = match place_of(kind) {
+            Some(place) => place.folder(root),
+            None => root.to_owned(),
+        };
         let folder = parent.join(disk.to_string());
         Self {
             disk: folder.join(DISK_FILE),

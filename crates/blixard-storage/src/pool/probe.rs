@@ -44,11 +44,13 @@ impl<T: Send + 'static> Call<T> {
         let thread = std::thread::Builder::new().name("pool".to_owned());
         // The next round tries again.
         thread.spawn(move || drop(send.send(work()))).ok()?;
-        let result = tokio::time::timeout(ANSWER_WAIT, &mut running).await;
-        if result.is_err() {
-            self.0 = Some((Instant::now(), running));
+        match tokio::time::timeout(ANSWER_WAIT, &mut running).await {
+            Ok(result) => result.ok(),
+            Err(_) => {
+                self.0 = Some((Instant::now(), running));
+                None
+            }
         }
-        result.ok()?.ok()
     }
 
     fn hangs(&self) -> bool {
@@ -76,8 +78,10 @@ pub(super) struct Probe {
 }
 
 fn examine(folder: &Path, files: Vec<PathBuf>, tests_write: bool) -> Findings {
-    let is_missing = |file: &PathBuf| matches!(std::fs::exists(file), Ok(false));
-    let lost = files.into_iter().filter(is_missing).collect();
+    let lost = files
+        .into_iter()
+        .filter(|file| matches!(std::fs::exists(file), Ok(false)))
+        .collect();
     // The folder is checked after its files, so that those of a pool which is unmounted meanwhile do not count as lost.
     let space = pools::space_of(folder).and_then(|space| {
         if tests_write {
@@ -93,18 +97,16 @@ fn examine(folder: &Path, files: Vec<PathBuf>, tests_write: bool) -> Findings {
 }
 
 impl Probe {
-    /// Asks a pool that should have these files. An empty one gets no test writes, so that its disk can spin down.
+    /// Asks a pool that should have these files. An empty pool gets no test writes, so that its disk can spin down.
     pub(super) async fn update(&mut self, folder: &Path, files: Vec<PathBuf>) {
-        let is_due = self
-            .written_at
-            .is_none_or(|at| at.elapsed() > WRITE_TEST_EVERY && !files.is_empty());
+        let is_due = match self.written_at {
+            Some(at) => at.elapsed() > WRITE_TEST_EVERY && !files.is_empty(),
+            None => true,
+        };
         let tests_write = is_due || matches!(self.answer, Some(Err(_)));
         let folder = folder.to_owned();
-        let Some(findings) = self
-            .call
-            .run(move || examine(&folder, files, tests_write))
-            .await
-        else {
+        let call = self.call.run(move || examine(&folder, files, tests_write));
+        let Some(findings) = call.await else {
             if self.call.hangs() {
                 self.answer = Some(Err(format!(
                     "it has not answered for {} s",
@@ -129,7 +131,7 @@ impl Probe {
         self.lost.contains(file)
     }
 
-    /// Returns the condition of the pool. One that fails keeps its last sizes.
+    /// Returns the condition of the pool. A pool that fails keeps its last sizes.
     pub(super) fn status(&self, last: &PoolStatus) -> PoolStatus {
         let mut status = last.clone();
         match &self.answer {

@@ -40,7 +40,7 @@ fn has_to_move(part: &Path, to: &PoolFolder) -> io::Result<bool> {
     Ok(has_entry(part)? && present != *to)
 }
 
-/// Keeps the permit of an attempt for as long as that makes progress. Its pool may hang for ever.
+/// Keeps the permit of an attempt for as long as the attempt makes progress. Its pool may hang for ever.
 async fn hold_until_stall(
     permit: SemaphorePermit<'_>,
     mut copied: watch::Receiver<u64>,
@@ -94,42 +94,39 @@ impl PoolWorker {
         copied: CopiedBytes,
     ) -> io::Result<()> {
         // Snapshots and backups wait, and so does another disk of the same guest.
-        let of_vm = relocation
-            .vm
-            .into_iter()
-            .flat_map(|vm| [DiskLock::Job(vm), DiskLock::BackgroundJob(vm)]);
-        let locks = self
-            .context
-            .runner
-            .locks()
-            .take(Vec::from_iter(of_vm.chain([DiskLock::Folders(disk)])))
-            .await;
+        let mut subjects = Vec::new();
+        if let Some(vm) = relocation.vm {
+            subjects.extend([DiskLock::Job(vm), DiskLock::BackgroundJob(vm)]);
+        }
+        subjects.push(DiskLock::Folders(disk));
+        let locks = self.context.runner.locks().take(subjects).await;
 
-        // The runner drops this future when the task has ended, which the thread would not notice otherwise.
+        // The runner drops this future when the step has ended, which the thread would not notice otherwise.
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
         let worker = self.clone();
-        let work = move |_: &Context| {
-            let _locks = locks;
-            let mut attempt = Attempt {
-                to: relocation.to.clone(),
-                percent: None,
-                failure: None,
-            };
-            // The last failure stays visible until the new attempt makes progress.
-            worker.attempts().entry(disk).or_insert(attempt.clone());
-            let result = worker.move_copy(disk, &relocation, base, &cancel, &copied);
-            match &result {
-                Err(error) if error.kind() != io::ErrorKind::Interrupted => {
-                    attempt.failure = Some(reason_of(error));
-                    worker.attempts().insert(disk, attempt);
+        self.context
+            .blocking(move |_| {
+                let _locks = locks;
+                let mut attempt = Attempt {
+                    to: relocation.to.clone(),
+                    percent: None,
+                    failure: None,
+                };
+                // The last failure stays visible until the new attempt makes progress.
+                worker.attempts().entry(disk).or_insert(attempt.clone());
+                let result = worker.move_copy(disk, &relocation, base, &cancel, &copied);
+                match &result {
+                    Err(error) if error.kind() != io::ErrorKind::Interrupted => {
+                        attempt.failure = Some(reason_of(error));
+                        worker.attempts().insert(disk, attempt);
+                    }
+                    _ => drop(worker.attempts().remove(&disk)),
                 }
-                _ => drop(worker.attempts().remove(&disk)),
-            }
-            worker.shared.changed.notify_one();
-            result
-        };
-        self.context.blocking(work).await
+                worker.shared.changed.notify_one();
+                result
+            })
+            .await
     }
 
     fn move_copy(
@@ -150,10 +147,12 @@ impl PoolWorker {
         }
         let mut space = context.space_of(&[]);
         raft.read(|state| space.add(state, &relocation.to));
-        let go_on = |done_bytes: u64, percent: u64| {
+
+        // Shows the progress, and fails if the attempt has to end.
+        let checkpoint = |done_bytes: u64, percent: u64| {
             copied.send_if_modified(|last| std::mem::replace(last, done_bytes) != done_bytes);
             if cancel.is_cancelled()
-                || raft.read(|it| it.relocation_of(disk, *me)).as_ref() != Some(relocation)
+                || raft.read(|state| state.relocation_of(disk, *me)).as_ref() != Some(relocation)
             {
                 return Err(interrupted("the disk is needed elsewhere"));
             }
@@ -174,19 +173,20 @@ impl PoolWorker {
             pools.exists(&parts.disk)?;
             let bytes = parts.disk.metadata()?.blocks() * 512;
             space.make_room(&context.trash, RESERVE_BYTES, bytes)?;
-            go_on(0, 0)?;
+            checkpoint(0, 0)?;
 
             let begun = Instant::now();
-            let order = DiskMove {
+            let request = DiskMove {
                 disk: disk.to_string(),
                 place: place_of(relocation.kind),
                 vm: relocation.vm.map(|vm| vm.to_string()),
                 base,
                 to: to.clone(),
             };
-            let mut report =
-                |done: u64, total: u64| go_on(done, done.saturating_mul(100) / total.max(1));
-            match context.driver.move_disk(&order, &mut report) {
+            let moved = context.driver.move_disk(&request, &mut |done, total| {
+                checkpoint(done, done.saturating_mul(100) / total.max(1))
+            });
+            match moved {
                 Err(GuestError::NotRunning) => return Err(interrupted("the guest has ended")),
                 Err(GuestError::Failed(error)) if is_end_of_guest(&error) => {
                     return Err(interrupted("the guest has ended"));
@@ -203,7 +203,7 @@ impl PoolWorker {
             }
             pools
                 .files
-                .move_folder(&parts.snapshots, &to, &mut |done, _| go_on(done, 99))?;
+                .move_folder(&parts.snapshots, &to, &mut |done, _| checkpoint(done, 99))?;
         }
         Ok(())
     }

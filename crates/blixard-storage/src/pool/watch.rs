@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use blixard_agent::pools::pool_at;
 use blixard_core::limits::LOCATIONS_PER_REPORT_MAX;
-use blixard_core::{Change, DiskId, DiskLocation, PoolChange, PoolName, State};
+use blixard_core::{Change, CopyKind, DiskId, DiskLocation, NodeId, PoolChange, PoolName, State};
 use blixard_hypervisor::pools::{has_entry, pool_of};
 
 use super::probe::{Call, Probe};
@@ -15,7 +15,7 @@ use super::{Parts, PoolWorker};
 use crate::context::Context;
 use crate::failure::driver_error;
 
-/// Time between two rounds of a node with pools, and of one without. The latter may have files in a removed pool.
+/// Time between two rounds of a node with pools, and of a node without, which may still have files in a removed pool.
 const ROUND_EVERY: Duration = Duration::from_secs(2);
 const IDLE_ROUND_EVERY: Duration = Duration::from_secs(60);
 
@@ -59,15 +59,36 @@ impl Part {
         }
         Ok(has_entry(path)?.then_some(Self::InRoot))
     }
+
+    /// Returns the name of the part's pool, unless the node no longer has that pool.
+    fn pool_name(&self, state: &State, node: NodeId) -> Option<PoolName> {
+        match self {
+            Self::InRoot => Some(PoolName::default()),
+            Self::InPool { pool, .. } => Some(pool_at(state, node, pool)?.definition.name.clone()),
+        }
+    }
+}
+
+fn copies_on_this_node(context: &Context) -> Vec<(DiskId, CopyKind)> {
+    context
+        .raft
+        .read(|state| Vec::from_iter(state.copies_on(context.me)))
+}
+
+/// Returns true if a node has a pool, or a disk that the state locates in a pool.
+fn has_pools(state: &State, node: NodeId) -> bool {
+    state.pools.of(node).next().is_some() || state.pools.located_on(node).next().is_some()
+}
+
+/// Returns true if periodic work has never run, or not within its interval.
+fn is_due(last: Option<Instant>, interval: Duration) -> bool {
+    last.is_none_or(|at| at.elapsed() > interval)
 }
 
 /// Reads the links of this node's copies. It touches no pool.
 fn find_copies(context: &Context) -> io::Result<BTreeMap<DiskId, FoundCopy>> {
-    let copies = context
-        .raft
-        .read(|state| Vec::from_iter(state.copies_on(context.me)));
     let mut found = BTreeMap::new();
-    for (disk, kind) in copies {
+    for (disk, kind) in copies_on_this_node(context) {
         let parts = Parts::of(&context.vms, disk, kind);
         let copy = FoundCopy {
             disk: Part::read(&parts.disk)?,
@@ -85,20 +106,16 @@ impl PoolWorker {
             raft, runner, me, ..
         } = &*self.context;
         runner.catch_up().await;
-        let has_pools = |state: &State| {
-            state.pools.of(*me).next().is_some() || state.pools.located_on(*me).next().is_some()
-        };
 
         let mut watch = Watch::default();
         let mut last_failure = None;
         loop {
-            let is_active = raft.read(has_pools);
-            let failure = self
-                .run_round(&mut watch, is_active)
-                .await
-                .err()
-                .map(|it| it.to_string());
-            if let Some(error) = failure.as_ref().filter(|_| failure != last_failure) {
+            let is_active = raft.read(|state| has_pools(state, *me));
+            let round = self.run_round(&mut watch, is_active).await;
+            let failure = round.err().map(|error| error.to_string());
+            if failure != last_failure
+                && let Some(error) = &failure
+            {
                 tracing::warn!(error, "cannot find the pools of the disks; retrying");
             }
             last_failure = failure;
@@ -106,7 +123,8 @@ impl PoolWorker {
             if is_active {
                 let _ = tokio::time::timeout(ROUND_EVERY, self.shared.changed.notified()).await;
             } else {
-                let _ = tokio::time::timeout(IDLE_ROUND_EVERY, runner.until(has_pools)).await;
+                let first_pool = runner.until(|state| has_pools(state, *me));
+                let _ = tokio::time::timeout(IDLE_ROUND_EVERY, first_pool).await;
             }
         }
     }
@@ -118,23 +136,22 @@ impl PoolWorker {
             copies = context.blocking(find_copies).await?;
         }
         let released = context
-            .blocking(|it| Ok(it.pools.files.pools_with_released()))
+            .blocking(|context| Ok(context.pools.files.pools_with_released()))
             .await?;
 
+        // The folder of each pool that is probed, with the files that the pool should have.
         let mut files = BTreeMap::from_iter(released.into_iter().map(|pool| (pool, Vec::new())));
         context.raft.read(|state| {
-            files.extend(
-                state
-                    .pools
-                    .of(context.me)
-                    .map(|it| (it.folder().into(), Vec::new())),
-            );
+            for pool in state.pools.of(context.me) {
+                files.insert(pool.folder().into(), Vec::new());
+            }
         });
         for copy in copies.values() {
             if let Some(Part::InPool { pool, target }) = &copy.disk {
                 files.entry(pool.clone()).or_default().push(target.clone());
             }
         }
+
         watch.pools.retain(|folder, _| files.contains_key(folder));
         for (folder, files) in files {
             let pool = watch.pools.entry(folder.clone()).or_default();
@@ -148,10 +165,10 @@ impl PoolWorker {
             }
         }
 
-        for change in context
+        let reports = context
             .raft
-            .read(|state| self.reports(state, watch, &copies))
-        {
+            .read(|state| self.reports(state, watch, &copies));
+        for change in reports {
             if let PoolChange::Report(_, id, status) = &change {
                 tracing::debug!(pool = %id, problem = ?status.problem, "the condition of a pool has changed");
             }
@@ -159,16 +176,12 @@ impl PoolWorker {
             context.runner.propose(Change::Pool(change)).await;
         }
 
-        if is_active && watch.tidied_at.is_none_or(|at| at.elapsed() > TIDY_EVERY) {
+        if is_active && is_due(watch.tidied_at, TIDY_EVERY) {
             watch.tidied_at = Some(Instant::now());
             let worker = self.clone();
             watch.tidying.run(move || worker.tidy()).await;
         }
-        if is_active
-            && watch
-                .described_at
-                .is_none_or(|at| at.elapsed() > DESCRIBE_EVERY)
-        {
+        if is_active && is_due(watch.described_at, DESCRIBE_EVERY) {
             watch.described_at = Some(Instant::now());
             let worker = self.clone();
             watch.describing.run(move || worker.describe()).await;
@@ -179,10 +192,7 @@ impl PoolWorker {
     /// Brings the descriptions of the disks in pools up to date. It blocks.
     fn describe(&self) {
         let context = &self.context;
-        let copies = context
-            .raft
-            .read(|state| Vec::from_iter(state.copies_on(context.me)));
-        for (disk, kind) in copies {
+        for (disk, kind) in copies_on_this_node(context) {
             // The next round tries again, and the probe reports a pool that fails.
             if let Err(error) = super::description::update(context, disk, kind) {
                 tracing::debug!(%disk, %error, "cannot describe a disk in its pool");
@@ -196,11 +206,8 @@ impl PoolWorker {
         if let Err(error) = context.driver.end_disk_moves().map_err(driver_error) {
             tracing::warn!(%error, "cannot clean up after an interrupted change of pool; retrying");
         }
-        let copies = context
-            .raft
-            .read(|state| Vec::from_iter(state.copies_on(context.me)));
-        for (disk, kind) in copies {
-            // The lock keeps a move from beginning meanwhile.
+        for (disk, kind) in copies_on_this_node(context) {
+            // The lock keeps a relocation from beginning meanwhile.
             let attempts = self.attempts();
             if !attempts.contains_key(&disk) {
                 let _ = context
@@ -211,7 +218,7 @@ impl PoolWorker {
         }
     }
 
-    /// Returns what the state does not know yet.
+    /// Returns the conditions of pools and the locations of disks that the state does not know yet.
     fn reports(
         &self,
         state: &State,
@@ -221,9 +228,11 @@ impl PoolWorker {
         let me = self.context.me;
         let mut reports = Vec::new();
         for pool in state.pools.of(me) {
-            let watched = watch.pools.get(Path::new(&pool.folder()));
-            let status = watched.map(|it| it.probe.status(&pool.status));
-            if let Some(status) = status.filter(|it| pool.status.is_outdated_by(it)) {
+            let Some(watched) = watch.pools.get(Path::new(&pool.folder())) else {
+                continue;
+            };
+            let status = watched.probe.status(&pool.status);
+            if pool.status.is_outdated_by(&status) {
                 reports.push(PoolChange::Report(me, pool.id, status));
             }
         }
@@ -237,7 +246,7 @@ impl PoolWorker {
         for disk in disks {
             let location = copies
                 .get(&disk)
-                .and_then(|it| self.location_of(state, watch, disk, it));
+                .and_then(|copy| self.location_of(state, watch, disk, copy));
             if state.is_new_location(me, disk, location.as_ref()) {
                 changed.push((disk, location));
             }
@@ -247,6 +256,7 @@ impl PoolWorker {
         reports
     }
 
+    /// Returns the pool of a copy. While its parts are in two pools, that is the pool which they have to leave.
     fn location_of(
         &self,
         state: &State,
@@ -254,32 +264,27 @@ impl PoolWorker {
         disk: DiskId,
         copy: &FoundCopy,
     ) -> Option<DiskLocation> {
-        let name_of = |part: &Part| match part {
-            Part::InRoot => Some(PoolName::default()),
-            Part::InPool { pool, .. } => {
-                pool_at(state, self.context.me, pool).map(|it| it.definition.name.clone())
-            }
-        };
+        let me = self.context.me;
+        // A pool that fails may return with the file, unless that pool has been removed.
         if let Some(part @ Part::InPool { pool, target }) = &copy.disk
             && let Some(WatchedPool { probe, .. }) = watch.pools.get(pool)
             && probe.lacks(target)
-            && (probe.works() || name_of(part).is_none())
+            && (probe.works() || part.pool_name(state, me).is_none())
         {
-            let mut location = DiskLocation::new(name_of(part));
+            let mut location = DiskLocation::new(part.pool_name(state, me));
             location.is_lost = true;
             return Some(location);
         }
 
         let wanted = state.pool_of_disk(disk);
-        let names = Vec::from_iter(copy.disk.iter().chain(&copy.snapshots).map(name_of));
+        let parts = copy.disk.iter().chain(&copy.snapshots);
+        let names = Vec::from_iter(parts.map(|part| part.pool_name(state, me)));
         let Some(elsewhere) = names.iter().find(|name| **name != wanted) else {
             return names.first().cloned().map(DiskLocation::new);
         };
         let mut location = DiskLocation::new(elsewhere.clone());
-        if let Some(attempt) = self
-            .attempts()
-            .get(&disk)
-            .filter(|it| Some(&it.to) == wanted.as_ref())
+        if let Some(attempt) = self.attempts().get(&disk)
+            && Some(&attempt.to) == wanted.as_ref()
         {
             location.percent = attempt.percent;
             location.failure.clone_from(&attempt.failure);

@@ -17,14 +17,14 @@ use super::receive::{self, Received};
 use crate::context::Context;
 use crate::ids::random_id;
 use crate::wire::client::Session;
-use crate::wire::{News, Request, StampedPoint};
+use crate::wire::{News, Request};
 
 /// Replicas of one node that get a whole disk at a time, and those that get changes. More would only share the same disk
 /// and link.
 const WHOLE_COPIES_MAX: usize = 2;
 const UPDATES_MAX: usize = 8;
-/// Interval at which a waiting or working replica looks for changes of its group.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Interval at which a waiting or working replica checks for changes of its group.
+const POLL_EVERY: Duration = Duration::from_millis(500);
 /// Interval at which a replica that works on one point for long tells the group's node that it is alive.
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(5);
 /// Kind of the error with which the copy of a snapshot makes way for the next point.
@@ -73,7 +73,7 @@ impl ReplicaCopier {
     /// Updates the replica of a group once, and returns the time until its next point.
     pub(crate) async fn update(&self, group: DiskId) -> io::Result<Repeat> {
         let Some(source) = self.source_of(group) else {
-            return Ok(Repeat::After(LOOK_EVERY));
+            return Ok(Repeat::After(POLL_EVERY));
         };
         let started = Instant::now();
         let delay = Delay::default();
@@ -95,13 +95,13 @@ impl ReplicaCopier {
         let mut told_at = Instant::now();
         while self
             .source_of(source.group.id)
-            .is_some_and(|it| it.continues(source))
+            .is_some_and(|present| present.continues(source))
         {
             if told_at.elapsed() >= HEARTBEAT_EVERY {
                 self.send_heartbeat(source, delay.get()).await;
                 told_at = Instant::now();
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_EVERY).await;
         }
     }
 
@@ -123,7 +123,9 @@ impl ReplicaCopier {
         let report = context
             .raft
             .read(|state| state.report_of_whole_replica(&source.group, context.me));
-        if let Some(report) = report.filter(|_| point.is_some()) {
+        if point.is_some()
+            && let Some(report) = report
+        {
             context.runner.report(report).await;
         }
 
@@ -149,7 +151,7 @@ impl ReplicaCopier {
             .await;
     }
 
-    /// Updates a replica for a move. Returns its point.
+    /// Updates a replica for a migration. Returns its point.
     pub(crate) async fn copy_once(&self, source: &ReplicaSource) -> io::Result<Option<PointInfo>> {
         self.round(source, &Delay::default()).await
     }
@@ -173,9 +175,10 @@ impl ReplicaCopier {
     async fn round(&self, source: &ReplicaSource, delay: &Delay) -> io::Result<Option<PointInfo>> {
         let context = &self.context;
         let point = context.own_replica(&source.group).await?;
-        let lacks_stamps = |point: &StampedPoint| point.stamps.len() < source.group.disks.len();
-        let needs_stamps =
-            context.raft.read(State::has_stamps) && point.as_ref().is_some_and(lacks_stamps);
+        let lacks_stamps = point
+            .as_ref()
+            .is_some_and(|point| point.stamps.len() < source.group.disks.len());
+        let needs_stamps = context.raft.read(State::has_stamps) && lacks_stamps;
         let round = CopyRound::new(context.me, source.clone(), point.map(|point| point.info))
             .with_missing_stamps(needs_stamps);
         self.take_steps(round, delay).await
@@ -202,7 +205,7 @@ impl ReplicaCopier {
                 CopyStep::AwaitImage => {
                     while context.agent.base_of(source.group.id).await.is_err() {
                         delay.set(Some("its node is fetching the VM's image"));
-                        tokio::time::sleep(LOOK_EVERY).await;
+                        tokio::time::sleep(POLL_EVERY).await;
                     }
                 }
                 CopyStep::Receive(mode) => {
@@ -219,15 +222,11 @@ impl ReplicaCopier {
                 }
                 CopyStep::Confirm(point) => {
                     delay.set(None);
-                    let point = Some(point);
-                    self.tell(
-                        &source,
-                        News {
-                            point,
-                            ..News::default()
-                        },
-                    )
-                    .await;
+                    let news = News {
+                        point: Some(point),
+                        ..News::default()
+                    };
+                    self.tell(&source, news).await;
                 }
                 CopyStep::TakeVolume(releases) => {
                     self.take_volume(source.group.id, releases).await?
@@ -247,9 +246,11 @@ impl ReplicaCopier {
         };
         delay.set(Some("other replicas of its node come first"));
         let turn = turns.acquire().await.ok();
-        delay.set(
-            (mode == ReceiveMode::Comparison).then_some("it is being compared with the disks"),
-        );
+        if mode == ReceiveMode::Comparison {
+            delay.set(Some("it is being compared with the disks"));
+        } else {
+            delay.set(None);
+        }
         turn
     }
 
@@ -294,11 +295,11 @@ impl ReplicaCopier {
     ) -> io::Result<()> {
         let context = &self.context;
         let group = source.group.id;
-        let list = move |context: &Context| {
+        let listed = context.blocking(move |context| {
             let store = context.snapshots_in_replica(group)?;
             Ok((store.points()?, store.points_with_lists()?))
-        };
-        let (present, mut unwanted) = context.blocking(list).await?;
+        });
+        let (present, mut unwanted) = listed.await?;
         unwanted.extend(&present);
         unwanted.retain(|id| !source.snapshots.contains(id) && !source.uncollected.contains(id));
         let mut missing = source.snapshots.clone();
@@ -310,7 +311,7 @@ impl ReplicaCopier {
         let locks = context.lock(&source.group.disk_ids()).await;
         let (progress, _cancel_on_drop) = context.guarded_progress(&[group]);
         let session = context.peers.session(source.node, progress).await?;
-        let copy = move |context: &Context| {
+        let copied = context.blocking(move |context| {
             let _locks = locks;
             let folder = context
                 .files
@@ -321,8 +322,8 @@ impl ReplicaCopier {
                 store.free_space(&Progress::new(|| Ok(())))?;
             }
             fetch_snapshots(&session, &store, vm, &missing, until)
-        };
-        context.blocking(copy).await?;
+        });
+        copied.await?;
         self.send_heartbeat(source, None).await;
         Ok(())
     }

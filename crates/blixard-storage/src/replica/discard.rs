@@ -7,7 +7,7 @@ use std::time::Duration;
 use blixard_agent::trash::Disposal;
 use blixard_api::TrashReason;
 use blixard_core::steps::{DeletionFacts, DeletionStep, OldGuest, VolumeFate};
-use blixard_core::{DiskId, Placement, Stamp, State, StorageReport};
+use blixard_core::{DiskId, Placement, StorageReport, VmId};
 use blixard_hypervisor::Place;
 use tokio::runtime::Handle;
 
@@ -17,6 +17,12 @@ use crate::context::Context;
 const ORIGINAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the folders are compared with the state.
 const STRAYS_EVERY: Duration = Duration::from_secs(10);
+
+/// Returns true if a replica has a point, or is in an unavailable pool. A damaged journal leaves it none. It blocks.
+fn may_have_point(context: &Context, disk: DiskId) -> bool {
+    let files = &context.files;
+    files.check_readable(&[disk]).is_err() || matches!(files.copy_of(disk), Ok(Some(_)))
+}
 
 /// Returns true if a replica has, or may have, a snapshot that its VM has lost. It blocks.
 fn has_sought_snapshot(context: &Context, disk: DiskId) -> bool {
@@ -36,18 +42,15 @@ fn has_sought_snapshot(context: &Context, disk: DiskId) -> bool {
     }
 }
 
-/// Carries out the order to delete a replica, unless it has become the last copy within reach.
+/// Deletes a dropped replica, unless the replica has become the last copy within reach.
 pub(crate) async fn delete(
     context: &Arc<Context>,
     disk: DiskId,
 ) -> io::Result<Option<StorageReport>> {
-    // A replica whose journal is damaged has no point. One in an unavailable pool may have.
-    let has_point = move |context: &Context| {
-        let files = &context.files;
-        Ok(files.check_readable(&[disk]).is_err() || matches!(files.copy_of(disk), Ok(Some(_))))
-    };
     let mut facts = DeletionFacts {
-        has_point: context.blocking(has_point).await?,
+        has_point: context
+            .blocking(move |context| Ok(may_have_point(context, disk)))
+            .await?,
         has_sought_snapshot: context
             .blocking(move |context| Ok(has_sought_snapshot(context, disk)))
             .await?,
@@ -68,27 +71,28 @@ pub(crate) async fn delete(
     }
 
     let runtime = Handle::current();
-    let work = move |context: &Context| {
-        // The order may have changed during the wait for the lock.
-        let step = context
-            .raft
-            .read(|state| state.plan_deletion(disk, context.me, facts));
-        let DeletionStep::Discard { volume, report } = step else {
-            return Ok(None);
-        };
-        discard_replica(context, &runtime, disk)?;
-        if let Some(fate) = volume {
-            let reason = match fate {
-                VolumeFate::Deleted => TrashReason::Deleted,
-                VolumeFate::Moved => TrashReason::Dropped,
+    context
+        .with_locks(&[disk], move |context| {
+            // The plan may have changed during the wait for the lock.
+            let step = context
+                .raft
+                .read(|state| state.plan_deletion(disk, context.me, facts));
+            let DeletionStep::Discard { volume, report } = step else {
+                return Ok(None);
             };
-            context
-                .trash
-                .discard_stored(Place::Volumes, disk, Disposal::new(reason))?;
-        }
-        Ok(Some(report))
-    };
-    context.with_locks(&[disk], work).await
+            discard_replica(context, &runtime, disk)?;
+            if let Some(fate) = volume {
+                let reason = match fate {
+                    VolumeFate::Deleted => TrashReason::Deleted,
+                    VolumeFate::Moved => TrashReason::Dropped,
+                };
+                context
+                    .trash
+                    .discard_stored(Place::Volumes, disk, Disposal::new(reason))?;
+            }
+            Ok(Some(report))
+        })
+        .await
 }
 
 fn discard_replica(context: &Context, runtime: &Handle, disk: DiskId) -> io::Result<()> {
@@ -96,11 +100,14 @@ fn discard_replica(context: &Context, runtime: &Handle, disk: DiskId) -> io::Res
 
     // A crash may have left a point in a journal. Until that is applied, the replica has no point, and the trash would
     // delete it like a part of a first copy.
-    let base_of = |other, stamp: Option<&Stamp>| match context.base_of(runtime, other, stamp)? {
-        None if other == disk => Err(io::Error::other("the cluster no longer has its disk")),
-        base => Ok(base),
-    };
-    let reason = match context.files.recover(&[disk], &base_of) {
+    let recovered = context.files.recover(&[disk], &|other, stamp| {
+        let base = context.base_of(runtime, other, stamp)?;
+        if base.is_none() && other == disk {
+            return Err(io::Error::other("the cluster no longer has its disk"));
+        }
+        Ok(base)
+    });
+    let reason = match recovered {
         Ok(()) => TrashReason::Dropped,
         Err(error) => {
             tracing::warn!(%disk, %error, "cannot apply the last point of a dropped replica");
@@ -119,7 +126,9 @@ pub(crate) async fn discard_strays(context: Arc<Context>) {
     loop {
         let failure = discard_strays_once(&context).await.err();
         let failure = failure.map(|error| error.to_string());
-        if let Some(error) = failure.as_ref().filter(|_| failure != last_failure) {
+        if failure != last_failure
+            && let Some(error) = &failure
+        {
             tracing::warn!(error, "cannot move a stray folder to the trash; retrying");
         }
         last_failure = failure;
@@ -138,52 +147,74 @@ async fn discard_strays_once(context: &Arc<Context>) -> io::Result<()> {
         .await?;
 
     for (vm, epoch) in context.agent.stray_vms() {
-        let made_for = Placement { node: me, epoch };
-        let is_known = move |state: &State| state.knows_vm_folder(vm, made_for);
-        let discard = move |context: &Context| match context.folder_of(vm)? {
-            Some(folder) if folder.guest != OldGuest::Running => {
-                context.trash.discard_vm(vm, TrashReason::Forgotten)
-            }
-            // The agent ends the guest first.
-            _ => Ok(()),
-        };
-        discard_stray(context, DiskId::of_vm(vm), is_known, discard).await?;
+        discard_if_unknown(context, Folder::Vm(vm, Placement { node: me, epoch })).await?;
     }
 
-    for (place, disk) in context
-        .blocking(|context| Ok(context.files.stored_disks()))
-        .await?
-    {
-        let is_known = move |state: &State| match place {
-            Place::Replicas => state.knows_replica(disk, me),
-            _ => state.knows_folder(disk, me),
-        };
-        let discard = move |context: &Context| match place {
-            Place::Replicas => context.files.discard(disk, TrashReason::Forgotten),
-            _ => context
-                .trash
-                .discard_stored(place, disk, Disposal::new(TrashReason::Forgotten)),
-        };
-        discard_stray(context, disk, is_known, discard).await?;
+    let stored = context.blocking(|context| Ok(context.files.stored_disks()));
+    for (place, disk) in stored.await? {
+        discard_if_unknown(context, Folder::Stored(place, disk)).await?;
     }
     Ok(())
 }
 
-/// Runs `discard` with the lock of a disk, unless the state knows the folder by then.
-async fn discard_stray(
-    context: &Arc<Context>,
-    disk: DiskId,
-    is_known: impl Fn(&State) -> bool + Copy + Send + 'static,
-    discard: impl FnOnce(&Context) -> io::Result<()> + Send + 'static,
-) -> io::Result<()> {
-    if context.raft.read(is_known) {
+/// Gives a folder to the trash, unless the state knows the folder.
+async fn discard_if_unknown(context: &Arc<Context>, folder: Folder) -> io::Result<()> {
+    if folder.is_known(context) {
         return Ok(());
     }
-    let work = move |context: &Context| {
-        if context.raft.read(is_known) {
-            return Ok(());
+    context
+        .with_locks(&[folder.disk()], move |context| {
+            // The state may have changed during the wait for the lock.
+            if folder.is_known(context) {
+                return Ok(());
+            }
+            folder.discard(context)
+        })
+        .await
+}
+
+/// Folder on this node that may be a stray.
+#[derive(Clone, Copy)]
+enum Folder {
+    /// Folder of a VM, with the placement for which it was made.
+    Vm(VmId, Placement),
+    /// Folder of a volume or replica.
+    Stored(Place, DiskId),
+}
+
+impl Folder {
+    fn disk(self) -> DiskId {
+        match self {
+            Self::Vm(vm, _) => DiskId::of_vm(vm),
+            Self::Stored(_, disk) => disk,
         }
-        discard(context)
-    };
-    context.with_locks(&[disk], work).await
+    }
+
+    fn is_known(self, context: &Context) -> bool {
+        context.raft.read(|state| match self {
+            Self::Vm(vm, made_for) => state.knows_vm_folder(vm, made_for),
+            Self::Stored(Place::Replicas, disk) => state.knows_replica(disk, context.me),
+            Self::Stored(_, disk) => state.knows_folder(disk, context.me),
+        })
+    }
+
+    /// Gives the folder to the trash. It blocks.
+    fn discard(self, context: &Context) -> io::Result<()> {
+        let reason = TrashReason::Forgotten;
+        match self {
+            Self::Vm(vm, _) => match context.folder_of(vm)? {
+                Some(folder) if folder.guest != OldGuest::Running => {
+                    context.trash.discard_vm(vm, reason)
+                }
+                // The agent ends the guest first.
+                _ => Ok(()),
+            },
+            Self::Stored(Place::Replicas, disk) => context.files.discard(disk, reason),
+            Self::Stored(place, disk) => {
+                context
+                    .trash
+                    .discard_stored(place, disk, Disposal::new(reason))
+            }
+        }
+    }
 }

@@ -6,7 +6,7 @@
 //! source.rs      sends points and snapshots of this node's disks
 //! receivers.rs   knows how old their replicas are, and reports those that fall behind
 //! promote.rs     turns replicas, and entries of the trash, into disks
-//! salvage.rs     turns the disks that a failover or move has left behind into a replica
+//! salvage.rs     turns the disks that a failover or migration has left behind into a replica
 //! collect.rs     fetches the snapshots that a failover has left on another node
 //! discard.rs     gives dropped replicas and stray folders to the trash
 //! ```

@@ -8,7 +8,7 @@ use blixard_agent::{login_authority, stamps};
 use blixard_api::TrashReason;
 use blixard_core::copies::{FoundStamps, StampFile};
 use blixard_core::steps::{PendingPromotion, PointInfo, PromotionFacts};
-use blixard_core::{DiskId, DiskOwner, ImageId, PointId, PointMark, State, StorageReport, VmId};
+use blixard_core::{DiskId, DiskOwner, ImageId, PointId, PointMark, StorageReport, VmId};
 use blixard_hypervisor::{Launch, Place, stamp_file};
 use tokio::runtime::Handle;
 
@@ -19,17 +19,20 @@ use crate::replica_files::{self, Record};
 /// Failed attempts after which the status of a VM shows the reason. The first ones may wait for an earlier guest.
 const QUIET_FAILURES: u32 = 5;
 
-/// Makes one attempt at a promotion, after this number of failed ones.
+/// Makes one attempt at a promotion, after `failures` failed attempts.
 pub(crate) async fn attempt(
     context: &Arc<Context>,
     group: DiskId,
     failures: u32,
 ) -> io::Result<Option<StorageReport>> {
     let result = promote(context, group).await;
-    let failure = result.as_ref().err().filter(|_| failures >= QUIET_FAILURES);
+    let shown_failure = match &result {
+        Err(error) if failures >= QUIET_FAILURES => Some(error.to_string()),
+        _ => None,
+    };
     context
         .agent
-        .note_promotion(group.owning_vm(), failure.map(ToString::to_string));
+        .note_promotion(group.owning_vm(), shown_failure);
     Ok(result?.map(|(report, _)| report))
 }
 
@@ -50,13 +53,18 @@ pub(crate) async fn promote(
     if let Some(vm) = vm {
         report_image(context, vm, id).await?;
         let described = context.agent.describe_disks(vm).await;
-        launch.insert(described.map_err(io::Error::other)?).arrival = Some(id.to_string());
+        let mut described = described.map_err(io::Error::other)?;
+        described.arrival = Some(id.to_string());
+        launch = Some(described);
     }
 
     let runtime = Handle::current();
     let disks = pending.disks.clone();
-    let work = move |context: &Context| promote_disks(context, &runtime, &pending, launch.as_ref());
-    let point = context.with_locks(&disks, work).await?;
+    let point = context
+        .with_locks(&disks, move |context| {
+            promote_disks(context, &runtime, &pending, launch.as_ref())
+        })
+        .await?;
 
     let mut snapshots = Vec::new();
     let mut login = None;
@@ -68,14 +76,12 @@ pub(crate) async fn promote(
             .raft
             .read(|state| Some(login_authority::from_point(state, vm, point.login?)));
     }
-    Ok(Some((
-        StorageReport::Promoted {
-            id,
-            snapshots,
-            login,
-        },
-        point.mark,
-    )))
+    let report = StorageReport::Promoted {
+        id,
+        snapshots,
+        login,
+    };
+    Ok(Some((report, point.mark)))
 }
 
 /// Gives a container the image of the copy that it continues from. Its present image may be lost with its node.
@@ -85,11 +91,11 @@ async fn report_image(context: &Arc<Context>, vm: VmId, work: PointId) -> io::Re
         return Ok(());
     };
     // A copy whose image was deleted is promoted too. Its stamp then keeps the guest from starting.
-    let is_settled = |state: &State| {
+    let needs_report = context.raft.read(|state| {
         let vm = state.vms.get(&vm);
-        vm.is_none_or(|vm| vm.image() == image || state.check_can_use_image(vm, image).is_err())
-    };
-    if context.raft.read(is_settled) {
+        vm.is_some_and(|vm| vm.image() != image && state.check_can_use_image(vm, image).is_ok())
+    });
+    if !needs_report {
         return Ok(());
     }
 
@@ -139,6 +145,11 @@ fn keep_listed_snapshots(context: &Context, vm: VmId) -> io::Result<Vec<PointId>
     Ok(fates.listed)
 }
 
+/// Returns the launch of a VM if a disk is that VM's own disk, and none for a volume.
+fn launch_with_own_disk(launch: Option<&Launch>, disk: DiskId) -> Option<&Launch> {
+    launch.filter(|launch| launch.vm == disk.to_string())
+}
+
 /// Moves the folders of replicas to those of their disks. Returns their point.
 fn promote_disks(
     context: &Context,
@@ -160,16 +171,15 @@ fn promote_disks(
         occasion: Some(pending.id),
         ..Disposal::new(reason)
     };
-    let launch_of = |disk: DiskId| launch.filter(|launch| launch.vm == disk.to_string());
 
     let mut facts = Vec::new();
     for disk in pending.disks.iter().copied() {
-        let folder = match launch_of(disk) {
+        let folder = match launch_with_own_disk(launch, disk) {
             Some(launch) => context.vms.join(&launch.vm),
             None => files.folder(Place::Volumes, disk),
         };
-        let promoted =
-            replica_files::record_in(&folder)?.filter(|it| it.promotion == Some(pending.id));
+        let promoted = replica_files::record_in(&folder)?
+            .filter(|record| record.promotion == Some(pending.id));
         facts.push(PromotionFacts {
             disk,
             promoted: promoted.map(|record| record.point),
@@ -177,16 +187,20 @@ fn promote_disks(
         });
     }
 
-    let plan = pending.plan(&facts).map_err(|error| {
-        // `blixard vm recover` then offers the other copies.
-        let raft = &context.raft;
-        if let Some(report) =
-            raft.read(|state| state.report_of_lost_point(&pending.disks, context.me))
-        {
-            runtime.block_on(context.runner.report(report));
+    let plan = match pending.plan(&facts) {
+        Ok(plan) => plan,
+        Err(error) => {
+            // After this report, `blixard vm recover` offers the other copies.
+            let report = context
+                .raft
+                .read(|state| state.report_of_lost_point(&pending.disks, context.me));
+            if let Some(report) = report {
+                runtime.block_on(context.runner.report(report));
+            }
+            return Err(io::Error::other(error));
         }
-        io::Error::other(error)
-    })?;
+    };
+
     let _lock = context.stamps.lock(&plan.disks);
     for disk in plan.disks {
         begin_branch(context, disk, pending.id, plan.point, is_from_trash)?;
@@ -196,7 +210,9 @@ fn promote_disks(
             promotion: Some(pending.id),
         };
         files.write_record(disk, record)?;
-        let promoted = context.trash.promote(disk, launch_of(disk), in_the_way);
+        let promoted = context
+            .trash
+            .promote(disk, launch_with_own_disk(launch, disk), in_the_way);
         promoted.map_err(driver_error)?;
     }
     Ok(plan.point)
@@ -272,7 +288,7 @@ fn take_from_trash(
 
         // The folder of the placement just before has the snapshots that the VM has made since the entry.
         let mut keeps_snapshots = false;
-        if let Some(launch) = launch.filter(|launch| launch.vm == item.disk.to_string()) {
+        if let Some(launch) = launch_with_own_disk(launch, item.disk) {
             let present = context.folder_of(item.disk.owning_vm())?;
             keeps_snapshots = present.is_some_and(|folder| folder.epoch + 1 == launch.epoch);
         }

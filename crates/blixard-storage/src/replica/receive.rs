@@ -1,5 +1,5 @@
-//! Writes one point to a replica. A disk that has a point gets the new content by way of a journal, and another one
-//! directly.
+//! Writes one point to a replica. A disk that has a point gets the new content by way of a journal. A disk without
+//! a point is written directly.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -45,9 +45,9 @@ struct IncomingDisk {
     has_point: bool,
     /// True if the source has got its hashes.
     has_hashes: bool,
-    /// Content that it has.
+    /// Stamp of the content that the disk has now.
     overwritten: Option<Stamp>,
-    /// Stamp that it gets.
+    /// Stamp that the disk gets.
     target: Option<Stamp>,
 }
 
@@ -61,8 +61,9 @@ pub(super) async fn receive(
     let (progress, _cancel_on_drop) = context.guarded_progress(&source.group.disk_ids());
     let session = context.peers.session(source.node, progress).await?;
     let group = source.group.clone();
-    let work = move |context: &Context| receive_point(context, &group, &session, compares, locks);
-    context.blocking(work).await
+    context
+        .blocking(move |context| receive_point(context, &group, &session, compares, locks))
+        .await
 }
 
 impl Received {
@@ -76,15 +77,16 @@ impl Received {
         context: &Arc<Context>,
         promised_bytes: Arc<AtomicU64>,
     ) -> io::Result<()> {
-        let work = move |context: &Context| {
-            let mut received = self;
-            let growth_bytes = received.growth_bytes;
-            let others_bytes = promised_bytes.fetch_add(growth_bytes, Ordering::Relaxed);
-            let applied = received.apply(context, growth_bytes + others_bytes);
-            promised_bytes.fetch_sub(growth_bytes, Ordering::Relaxed);
-            applied
-        };
-        context.blocking(work).await
+        context
+            .blocking(move |context| {
+                let mut received = self;
+                let growth_bytes = received.growth_bytes;
+                let others_bytes = promised_bytes.fetch_add(growth_bytes, Ordering::Relaxed);
+                let applied = received.apply(context, growth_bytes + others_bytes);
+                promised_bytes.fetch_sub(growth_bytes, Ordering::Relaxed);
+                applied
+            })
+            .await
     }
 
     fn apply(&mut self, context: &Context, needed_bytes: u64) -> io::Result<()> {
@@ -309,15 +311,14 @@ fn hashes_of(
     progress: &Progress,
 ) -> io::Result<Vec<(u64, ChunkHash)>> {
     let mut hashes = Vec::new();
-    let mut add = |piece| {
+    let read = context.driver.read_stored(disk, None, &mut |piece| {
         match piece {
             Piece::Data(chunk, content) => hashes.push((chunk, wire::hash_of(&content))),
             Piece::Zeros(chunk) => hashes.push((chunk, wire::hash_of(&[]))),
             _ => {}
         }
         progress.advance(0)
-    };
-    let read = context.driver.read_stored(disk, None, &mut add);
+    });
     read.map_err(driver_error)?;
     Ok(hashes)
 }
@@ -338,17 +339,17 @@ fn write_directly(
     let files = &context.files;
     let target = disk.target.as_ref();
     let has_file = target.is_some_and(|target| files.has_content(target.disk()));
-    if let Some(target) = target
-        && has_file
-    {
+
+    // An existing file gets its mark before the first write. A new file gets it once the driver has created the file.
+    if has_file && let Some(target) = target {
         files.begin_change(target)?;
     }
     let written = context.driver.write_stored(&disk.file, content);
     written.map_err(driver_error)?;
-    match target {
-        Some(target) if !has_file => files.begin_change(target),
-        _ => Ok(()),
+    if !has_file && let Some(target) = target {
+        files.begin_change(target)?;
     }
+    Ok(())
 }
 
 /// Writes the frames of a point. Returns the bytes by which the journal may let the files grow, or none if the source

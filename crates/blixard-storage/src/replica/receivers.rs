@@ -1,4 +1,4 @@
-//! What this node knows of the replicas of its own VMs and volumes. It is in memory, and the next confirmation of a
+//! Tracks the replicas of this node's own VMs and volumes. The state is only in memory, and the next confirmation of a
 //! replica restores it.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -31,7 +31,7 @@ const BEHIND_MARGIN_MS: u64 = 10_000;
 /// Points of a replica whose instants the source remembers. The news of a point may arrive after the next has begun.
 const SENT_POINTS_MAX: usize = 2;
 
-/// What this node knows of a replica. Its times are those since the boot, so that no change of the clock affects them.
+/// State of one replica. Its times are those since the boot, so that no change of the clock affects them.
 struct Receiver {
     news: News,
     /// The last points that this node has sent, each with its instant.
@@ -122,8 +122,8 @@ pub(super) fn served_group(
     me: NodeId,
     asking: NodeId,
 ) -> io::Result<DiskGroup> {
-    let unknown = || io::Error::other(format!("node {me} does not know of this replica yet"));
-    state.served_group(id, me, asking).ok_or_else(unknown)
+    let group = state.served_group(id, me, asking);
+    group.ok_or_else(|| io::Error::other(format!("node {me} does not know of this replica yet")))
 }
 
 impl Receivers {
@@ -139,10 +139,8 @@ impl Receivers {
     }
 
     fn with<T>(&self, group: DiskId, node: NodeId, act: impl FnOnce(&mut Receiver) -> T) -> T {
-        act(self
-            .known()
-            .entry((group, node))
-            .or_insert_with(Receiver::new))
+        let mut known = self.known();
+        act(known.entry((group, node)).or_insert_with(Receiver::new))
     }
 
     /// Forgets the replicas that the state no longer has.
@@ -180,8 +178,9 @@ impl Receivers {
             if !news.has_failed {
                 receiver.heard_ms = now_ms();
             }
-            let mark_of = |news: &News| news.point.map(|point| point.mark);
-            if mark_of(&news) != mark_of(&receiver.news) {
+            let mark = news.point.map(|point| point.mark);
+            let earlier_mark = receiver.news.point.map(|point| point.mark);
+            if mark != earlier_mark {
                 receiver.change_point(news.point);
             }
             receiver.news = news;
@@ -192,34 +191,47 @@ impl Receivers {
     /// Returns true if the replica of a VM has last told that it has a snapshot.
     pub(crate) fn has_snapshot(&self, vm: VmId, node: NodeId, snapshot: PointId) -> bool {
         let known = self.known();
-        let receiver = known.get(&(DiskId::of_vm(vm), node));
-        let snapshots = receiver.and_then(|it| it.news.snapshots.as_ref());
-        snapshots.is_some_and(|all| all.contains(&snapshot))
+        let Some(receiver) = known.get(&(DiskId::of_vm(vm), node)) else {
+            return false;
+        };
+        let snapshots = receiver.news.snapshots.as_ref();
+        snapshots.is_some_and(|snapshots| snapshots.contains(&snapshot))
     }
 
-    /// Waits until the whole replicas of a VM on nodes that answer have a point from after this call.
+    /// Waits until the in-sync replicas of a VM on nodes that answer have a point from after this call.
     pub(crate) async fn refresh(&self, vm: VmId) {
-        let Context { raft, peers, .. } = &*self.context;
         let group = DiskId::of_vm(vm);
         let asked_ms = now_ms();
-        let wait_for = async |node| {
-            while self.with(group, node, |receiver| receiver.point_ms) <= Some(asked_ms) {
-                let request = Request::Refresh { group };
-                if peers.ask::<()>(node, &request, WATCH_EVERY).await.is_err() {
-                    return;
-                }
-                tokio::time::sleep(REFRESH_EVERY).await;
+        let nodes = self
+            .context
+            .raft
+            .read(|state| state.vms.get(&vm).map(|vm| state.whole_replicas(vm)));
+        let refreshes = nodes
+            .into_iter()
+            .flatten()
+            .map(|node| self.await_point_after(group, node, asked_ms));
+        futures::future::join_all(refreshes).await;
+    }
+
+    /// Asks a replica for points until it has a point from after an instant, or its node does not answer.
+    async fn await_point_after(&self, group: DiskId, node: NodeId, instant_ms: u64) {
+        while self.with(group, node, |receiver| receiver.point_ms) <= Some(instant_ms) {
+            let request = Request::Refresh { group };
+            let answer = self.context.peers.ask::<()>(node, &request, WATCH_EVERY);
+            if answer.await.is_err() {
+                return;
             }
-        };
-        let nodes = raft.read(|state| state.vms.get(&vm).map(|vm| state.whole_replicas(vm)));
-        futures::future::join_all(nodes.into_iter().flatten().map(wait_for)).await;
+            tokio::time::sleep(REFRESH_EVERY).await;
+        }
     }
 
     /// Returns what this node knows of the replicas of a group.
     pub(crate) async fn status(&self, id: DiskId) -> Status {
         let context = &self.context;
-        let find = |state: &State| Some((Listed::of(state, id)?, state.group_for_failover(id)?));
-        let Some((listed, for_failover)) = context.raft.read(find) else {
+        let found = context
+            .raft
+            .read(|state| Some((Listed::of(state, id)?, state.group_for_failover(id)?)));
+        let Some((listed, for_failover)) = found else {
             return Status::default();
         };
 
@@ -257,21 +269,22 @@ impl Receivers {
             receiver.news.clone()
         });
         view.delay = news.delay;
-        let lacked =
-            |state: &State| state.snapshots_lacked(&listed.group, news.snapshots.as_deref());
-        view.lacking_snapshots = context.raft.read(lacked).len();
+        let lacked = context
+            .raft
+            .read(|state| state.snapshots_lacked(&listed.group, news.snapshots.as_deref()));
+        view.lacking_snapshots = lacked.len();
 
         view.bytes_at_risk = match news.point {
             Some(point) if point.is_current(listed.version) => Some(0),
             Some(point) => {
-                let count = move |context: &Context| {
+                let changed_bytes = context.blocking(move |context| {
                     let receiver = replica_receiver(node);
                     let mark = point.mark.to_string();
                     Ok(context
                         .driver
                         .changed_bytes(&id.to_string(), &receiver, &mark))
-                };
-                context.blocking(count).await.ok().flatten()
+                });
+                changed_bytes.await.ok().flatten()
             }
             None => None,
         };
@@ -289,23 +302,22 @@ impl Receivers {
             let Some(listed) = context.raft.read(|state| Listed::of(state, group)) else {
                 continue;
             };
-            for (replica, state) in &listed.replicas {
-                let is_behind = self.is_behind(&listed, *replica, *state, started_ms);
-                if is_behind != state.is_behind() {
-                    let replica = *replica;
-                    context
-                        .runner
-                        .report(StorageReport::Lag {
-                            group,
-                            replica,
-                            is_behind,
-                        })
-                        .await;
+            for (node, replica) in &listed.replicas {
+                let is_behind = self.is_behind(&listed, *node, *replica, started_ms);
+                if is_behind != replica.is_behind() {
+                    let report = StorageReport::Lag {
+                        group,
+                        replica: *node,
+                        is_behind,
+                    };
+                    context.runner.report(report).await;
                 }
             }
         }
     }
 
+    /// Returns true if a replica is behind. A replica falls behind at twice the RPO and a margin, and catches up only
+    /// within the RPO.
     fn is_behind(
         &self,
         listed: &Listed,

@@ -20,7 +20,7 @@ use crate::context::Context;
 use crate::failure::driver_error;
 use crate::ids::random_id;
 
-/// Time for which the old node waits for the stamps of the new one, which may show that no snapshot is needed.
+/// Time for which the old node waits for the stamps of the new node, which may show that no snapshot is needed.
 const STAMPS_WAIT_MAX: Duration = Duration::from_secs(10);
 const STAMPS_POLL: Duration = Duration::from_millis(100);
 
@@ -60,8 +60,8 @@ pub(crate) async fn salvage(
                         error.kind(),
                         io::ErrorKind::StorageFull | io::ErrorKind::Unsupported
                     );
-                    let task = NodeStep::Disk(DiskStep::Salvage(id));
-                    if is_lasting || task.gives_up_after(failures + 1) {
+                    let step = NodeStep::Disk(DiskStep::Salvage(id));
+                    if is_lasting || step.gives_up_after(failures + 1) {
                         return Ok(Some(SalvageStep::failure(id, error)));
                     }
                     return Err(error);
@@ -101,21 +101,25 @@ fn stamps_of(context: &Context, salvage: &Salvage) -> io::Result<Option<Vec<Poin
     Ok(Some(all))
 }
 
+fn point_in(store: &VmStore, id: PointId) -> Option<Point> {
+    Some(store.manifest(id).ok()?.point)
+}
+
 fn facts_of(context: &Context, id: PointId, salvage: &Salvage) -> io::Result<SalvageFacts> {
     let vm = salvage.vm;
     let is_saved = salvage.saved.is_some();
     let stamps = stamps_of(context, salvage)?;
     let disk = DiskId::of_vm(vm);
-    // The snapshot moves with the VM's folder, which may move in either direction between two looks.
+    // The snapshot moves with the VM's folder, which may move in either direction between two reads.
     let own = context.snapshots_of(vm)?;
     let stores = [own.clone(), context.snapshots_in_replica(disk)?, own];
-    let point_in = |store: &VmStore| Some(store.manifest(id).ok()?.point);
-    let mut snapshot = stores.iter().find_map(point_in);
-    if snapshot.is_none() && is_saved {
-        snapshot = context
-            .trashed_snapshot(vm, id)?
-            .as_ref()
-            .and_then(point_in);
+
+    let mut snapshot = stores.iter().find_map(|store| point_in(store, id));
+    if snapshot.is_none()
+        && is_saved
+        && let Some(store) = context.trashed_snapshot(vm, id)?
+    {
+        snapshot = point_in(&store, id);
     }
     Ok(SalvageFacts {
         snapshot,
@@ -131,7 +135,7 @@ fn facts_of(context: &Context, id: PointId, salvage: &Salvage) -> io::Result<Sal
     })
 }
 
-/// Turns the files that a move has left into a replica, once the agent has ended their guest.
+/// Turns the files that a migration has left into a replica, once the agent has ended their guest.
 pub(crate) async fn vacate(context: &Arc<Context>, id: PointId) -> io::Result<()> {
     let Some(left) = context
         .raft
@@ -142,16 +146,17 @@ pub(crate) async fn vacate(context: &Arc<Context>, id: PointId) -> io::Result<()
     let mut disks = left.disks;
     disks.push(DiskId::of_vm(left.vm));
 
-    let work = move |context: &Context| {
+    let is_demoted = context.with_locks(&disks, move |context| {
         // An earlier attempt may have been reported while this one waited for the locks.
         let folder = context.folder_of(left.vm)?;
         let Some(demotion) = context.raft.read(|state| state.plan_vacating(id, folder)) else {
             return Ok(false);
         };
-        demote(context, &demotion).map(|()| true)
-    };
-    if context.with_locks(&disks, work).await? {
-        // The state lists the duty until it has this report.
+        demote(context, &demotion)?;
+        Ok(true)
+    });
+    if is_demoted.await? {
+        // The state lists the step until it has this report.
         context
             .runner
             .propose(Change::Move(MigrationChange::Vacated(id)))
@@ -213,25 +218,26 @@ async fn save(
     let (progress, _cancel_on_drop) = context.guarded_progress(&disks);
     let mut point = Point::new(id, at.min(clock::now()), Consistency::Crash);
     let salvage = salvage.clone();
-    let write = move |context: &Context| {
-        point.stamps = stamps_of(context, &salvage)?.unwrap_or_default();
-        let store = context.own_snapshots_to_write(vm)?;
-        let written = store.write(&[], &progress, |_, sink| {
-            context
-                .driver
-                .read_point(&launch, None, sink)
-                .map_err(driver_error)?;
-            Ok(PointManifest::new(point, random_id()?, subject))
-        });
-        if written.is_err() {
-            // What remains takes only space.
-            let _ = store
-                .delete(&[id])
-                .and_then(|()| store.free_space(&Progress::new(|| Ok(()))));
-        }
-        Ok(written?.point)
-    };
-    context.with_locks(&disks, write).await
+    context
+        .with_locks(&disks, move |context| {
+            point.stamps = stamps_of(context, &salvage)?.unwrap_or_default();
+            let store = context.own_snapshots_to_write(vm)?;
+            let written = store.write(&[], &progress, |_, sink| {
+                context
+                    .driver
+                    .read_point(&launch, None, sink)
+                    .map_err(driver_error)?;
+                Ok(PointManifest::new(point, random_id()?, subject))
+            });
+            if written.is_err() {
+                // What remains takes only space.
+                let _ = store
+                    .delete(&[id])
+                    .and_then(|()| store.free_space(&Progress::new(|| Ok(()))));
+            }
+            Ok(written?.point)
+        })
+        .await
 }
 
 /// Describes the VM of the old disks, whose own disk has this stamp. Returns the image below that disk too.

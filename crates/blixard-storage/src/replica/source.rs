@@ -79,7 +79,7 @@ fn folder_for(context: &Context, state: &State, vm: VmId, asking: NodeId) -> io:
     let own = context.vms.join(vm.to_string());
     let disk = DiskId::of_vm(vm);
     let placement = state.vms.get(&vm).and_then(|vm| vm.placement);
-    let has_vm = placement.is_some_and(|at| at.node == asking);
+    let has_vm = placement.is_some_and(|placement| placement.node == asking);
     if !has_vm || state.uncollected_snapshots(vm, context.me).is_empty() {
         served_group(state, disk, context.me, asking)?;
         return Ok(own);
@@ -88,7 +88,7 @@ fn folder_for(context: &Context, state: &State, vm: VmId, asking: NodeId) -> io:
     // The folder of a VM whose last writes could not be saved has not become a replica.
     let has_replica = state
         .replica(disk, context.me)
-        .is_some_and(|it| it.is_whole());
+        .is_some_and(|replica| replica.is_whole());
     if !has_replica && own.exists() {
         return Ok(own);
     }
@@ -128,20 +128,21 @@ pub(crate) async fn send_point(
     receivers.set_progress(group, node, Some(progress.clone()));
     let mut outgoing = streams.rest(context.peers.link(asker.peer, progress.clone()));
     let receivers = receivers.clone();
-    let send = move |context: &Context| {
-        let _turn = turn;
-        let mut is_cut = false;
-        let read = read_point(context, &mut planned, &progress, &mut outgoing, &mut is_cut);
-        receivers.set_progress(group, node, None);
+    context
+        .blocking(move |context| {
+            let _turn = turn;
+            let mut is_cut = false;
+            let read = read_point(context, &mut planned, &progress, &mut outgoing, &mut is_cut);
+            receivers.set_progress(group, node, None);
 
-        // After a frame that was sent in part, the last frame could be taken for content.
-        if is_cut {
-            return read;
-        }
-        outgoing.write_all(&stream::encode_end(&read))?;
-        outgoing.flush()
-    };
-    context.blocking(send).await
+            // After a frame that was sent in part, the last frame could be taken for content.
+            if is_cut {
+                return read;
+            }
+            outgoing.write_all(&stream::encode_end(&read))?;
+            outgoing.flush()
+        })
+        .await
 }
 
 async fn plan_point(
@@ -171,7 +172,9 @@ async fn plan_point(
         let described = context.agent.describe_disks(vm).await;
         let launch = launch.insert(described.map_err(io::Error::other)?);
         let ids = Vec::from_iter(wanted.disks.iter().map(DiskId::to_string));
-        launch.disks.retain(|_| wanted.disks.contains(&id));
+        if !wanted.disks.contains(&id) {
+            launch.disks.clear();
+        }
         launch.volumes.retain(|volume| ids.contains(&volume.id));
     }
 
@@ -211,20 +214,28 @@ fn interruptible_progress(context: &Arc<Context>, planned: &Planned) -> Progress
     let version = planned.info.version;
     let space = context.space_of(&planned.group.disk_ids());
     Progress::new(move || {
-        let mut is_wanted = vm.is_some_and(|vm| context.agent.needs_disk(vm));
-        if version.is_some() {
-            is_wanted |= vm.is_some_and(|vm| context.runner.locks().is_wanted(DiskLock::Job(vm)));
+        let is_wanted_by_agent = vm.is_some_and(|vm| context.agent.needs_disk(vm));
+        // Only disks at rest have a version.
+        let is_wanted_at_rest = version.is_some() && {
+            let locks = context.runner.locks();
+            let has_job = vm.is_some_and(|vm| locks.is_wanted(DiskLock::Job(vm)));
             // A volume that a VM of this node gets is no longer a group.
-            is_wanted |= context
+            let present_version = context
                 .raft
-                .read(|state| state.version_at_rest(&state.disk_group(id)?))
-                != version;
-        }
-        if is_wanted {
+                .read(|state| state.version_at_rest(&state.disk_group(id)?));
+            has_job || present_version != version
+        };
+        if is_wanted_by_agent || is_wanted_at_rest {
             return Err(io::Error::other("other work needs the disks"));
         }
         space.check(SCRATCH_RESERVE_BYTES)
     })
+}
+
+/// Returns true if the hashes of a replica's disk show that a chunk has this content already.
+fn has_chunk(hashes: Option<&BTreeMap<u64, ChunkHash>>, chunk: u64, content: &[u8]) -> bool {
+    let hash = hashes.and_then(|hashes| hashes.get(&chunk));
+    hash.is_some_and(|hash| *hash == wire::hash_of(content))
 }
 
 /// Sends the frames of a point. Sets `is_cut` if an error has cut a frame off.
@@ -239,14 +250,13 @@ fn read_point(
     let mut sink = |piece: Piece| {
         planned.pending.fix()?;
         progress.count(&piece)?;
-        let is_known = |chunk: &u64, content: &[u8]| {
-            let hash = known.and_then(|known| known.get(chunk));
-            hash.is_some_and(|hash| *hash == wire::hash_of(content))
-        };
+
         // An empty part stands for a chunk that the replica has.
         let piece = match &piece {
-            Piece::Data(chunk, content) if is_known(chunk, content) => Piece::Part(0, Vec::new()),
-            Piece::Zeros(chunk) if is_known(chunk, &[]) => Piece::Part(0, Vec::new()),
+            Piece::Data(chunk, content) if has_chunk(known, *chunk, content) => {
+                Piece::Part(0, Vec::new())
+            }
+            Piece::Zeros(chunk) if has_chunk(known, *chunk, &[]) => Piece::Part(0, Vec::new()),
             Piece::Disk { volume, .. } => {
                 known = planned.hashes.get(volume);
                 piece

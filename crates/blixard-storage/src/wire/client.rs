@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use blixard_blobs::Limits;
 use blixard_consensus::Raft;
-use blixard_core::{EndpointId, NodeId, State, VmId};
+use blixard_core::{EndpointId, NodeId, VmId};
 use blixard_repository::{Object, Progress};
 use blixard_runtime::{backoff, tasks};
 use blixard_transport::{Connection, Protocol, Transport};
@@ -62,7 +62,10 @@ impl Peers {
         let deadline = Instant::now() + limit;
         let mut answer = self.ask(node, request, limit).await;
         let mut failures = 0;
-        while answer.as_ref().is_err_and(|it| it.kind() == UNREACHABLE) {
+        while answer
+            .as_ref()
+            .is_err_and(|error| error.kind() == UNREACHABLE)
+        {
             failures += 1;
             let repeated = async {
                 let wait = backoff::after(failures, REPEAT_AFTER_MIN, REPEAT_AFTER_MAX);
@@ -108,8 +111,10 @@ impl Peers {
     }
 
     async fn connect(&self, node: NodeId) -> io::Result<(EndpointId, Connection)> {
-        let endpoint_of = |state: &State| Some(state.nodes.get(&node)?.endpoint);
-        let Some(peer) = self.raft.read(endpoint_of) else {
+        let Some(peer) = self
+            .raft
+            .read(|state| Some(state.nodes.get(&node)?.endpoint))
+        else {
             return Err(io::Error::other(format!("node {node} was removed")));
         };
         match self.transport.connect(peer, Protocol::Replicas).await {

@@ -28,7 +28,7 @@ use super::{Request, counted, lost};
 /// Bytes that may be sent before the first grant. They all take the stream of the request.
 const CREDIT_BYTES_FIRST: u64 = 256 << 10;
 /// Bounds for the bytes that may be granted and not yet read. In between, they are what was read in some round trips:
-/// a guest that moves stays paused until the queue is empty.
+/// a guest that migrates stays paused until the queue is empty.
 const WINDOW_BYTES_MIN: u64 = 1 << 20;
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
 const WINDOW_ROUND_TRIPS: u32 = 6;
@@ -76,14 +76,12 @@ impl Link {
 fn channel_at(position: u64) -> (usize, usize) {
     let step = position / STEP_BYTES as u64;
     let within = position % STEP_BYTES as u64;
-    (
-        if position < CREDIT_BYTES_FIRST {
-            0
-        } else {
-            (step % CHANNELS as u64) as usize
-        },
-        STEP_BYTES - within as usize,
-    )
+    let channel = if position < CREDIT_BYTES_FIRST {
+        0
+    } else {
+        (step % CHANNELS as u64) as usize
+    };
+    (channel, STEP_BYTES - within as usize)
 }
 
 type ChannelOffers = BTreeMap<u64, mpsc::Sender<(usize, SendStream)>>;
@@ -98,10 +96,9 @@ impl Channels {
     }
 
     pub(crate) fn offer(&self, of: u64, number: usize, stream: SendStream) {
-        if let Some(answer) = self
-            .lock()
-            .get(&of)
-            .filter(|_| (1..CHANNELS).contains(&number))
+        // Channel 0 is the stream of the request itself.
+        if (1..CHANNELS).contains(&number)
+            && let Some(answer) = self.lock().get(&of)
         {
             // The answer may have ended.
             let _ = answer.try_send((number, stream));
@@ -237,7 +234,8 @@ impl Channel {
                     Ok(Some(_)) => io::Error::other("the other node sends more than it may"),
                     Err(error) => lost(error),
                 };
-                return drop(queue.send(Err(error)));
+                let _ = queue.send(Err(error));
+                return;
             }
         };
         Self {
@@ -363,11 +361,12 @@ impl Read for Incoming {
                 Ok(next) => Some(next),
                 Err(_) => self.link.wait(arrived.recv())?,
             };
-            *unread = next.unwrap_or_else(|| {
-                Err(io::Error::other(
+            let Some(next) = next else {
+                return Err(io::Error::other(
                     "the other node has ended its answer early",
-                ))
-            })?;
+                ));
+            };
+            *unread = next?;
         }
 
         let length = buffer.len().min(unread.len()).min(room);

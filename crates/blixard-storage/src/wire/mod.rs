@@ -41,25 +41,25 @@ pub(crate) enum Request {
     Channel { of: u64, number: usize },
     /// Asks a VM's node for the hardware of its guest, and for its round trips to other nodes.
     Hardware { vm: VmId },
-    /// Asks the new node of a move for its progress.
+    /// Asks the new node of a migration for its progress.
     Arrival { vm: VmId },
-    /// Asks the old node of the live move with this id for the hardware and the description of its guest.
+    /// Asks the old node of the live migration with this id for the hardware and the description of its guest.
     Guest { vm: VmId, id: OperationId },
-    /// Asks it to send that guest. The answer is `null`, and then QEMU's stream.
+    /// Asks the old node to send that guest. The answer is `null`, and then QEMU's stream.
     Memory {
         vm: VmId,
         id: OperationId,
         guest: Box<blixard_hypervisor::GuestDescription>,
     },
-    /// Asks it for the progress of that stream.
+    /// Asks the old node for the progress of that stream.
     Departure { vm: VmId, id: OperationId },
-    /// Asks it for the rest of its paused guest. The answer has the durations of the pause and of this step.
+    /// Asks the old node for the rest of its paused guest. The answer has the durations of the pause and of this step.
     Complete { vm: VmId, id: OperationId },
     /// Asks a node for the entries of its trash.
     Trash {},
-    /// Asks it for the records of one entry, which it then keeps for a restore.
+    /// Asks a node for the records of one entry, which it then keeps for a restore.
     ChooseEntry { entry: EntryId },
-    /// Asks it to delete disks of its trash, each named with its entry. The answer is `null`.
+    /// Asks a node to delete disks of its trash, each named with its entry. The answer is `null`.
     EmptyTrash { items: Vec<(EntryId, DiskId)> },
     /// Asks a node for the disks of which it has an intact copy in any folder.
     Copies {},
@@ -139,6 +139,7 @@ impl Status {
     }
 }
 
+/// Report of a replica to the node of its group.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct News {
     /// The point that all its disks have.
@@ -202,10 +203,14 @@ pub(crate) fn read_message<T: DeserializeOwned>(reader: &mut impl Read) -> io::R
 }
 
 fn checked_length(length: [u8; 4], bytes_max: u64) -> io::Result<usize> {
-    let length = Some(u32::from_be_bytes(length)).filter(|length| u64::from(*length) <= bytes_max);
-    length
-        .map(|length| length as usize)
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a message is too long"))
+    let length = u32::from_be_bytes(length);
+    if u64::from(length) > bytes_max {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "a message is too long",
+        ));
+    }
+    Ok(length as usize)
 }
 
 /// Encodes the first message of an answer.
