@@ -5,17 +5,20 @@ use blixard_core::{LoginGeneration, PointLogin, State, Vm, VmId};
 
 /// Returns the secret that signs logins to a VM's guest, unless its user has turned them off.
 pub fn trusted(state: &State, vm: &Vm) -> Option<LoginGeneration> {
-    state
-        .trusted_login(vm.id)
-        .filter(|_| state.definition(vm).first_boot.login)
+    if !state.definition(vm).first_boot.login {
+        return None;
+    }
+    state.trusted_login(vm.id)
 }
 
 /// Returns the private key of a VM's authority.
 pub fn key(login: LoginGeneration, vm: VmId) -> ssh::Key {
-    let given = Some(&login.secret.0)
-        .filter(|_| login.is_key_of_vm)
-        .and_then(ssh::Key::from_private);
-    given.unwrap_or_else(|| ssh::Key::of_authority(&[&login.secret.0[..], &vm.0].concat()))
+    if login.is_key_of_vm
+        && let Some(key) = ssh::Key::from_private(&login.secret.0)
+    {
+        return key;
+    }
+    ssh::Key::of_authority(&[&login.secret.0[..], &vm.0].concat())
 }
 
 /// Returns the authority of a VM's guest in the form that a point stores.
@@ -31,10 +34,13 @@ pub fn in_form_of_point(login: PointLogin, vm: VmId) -> PointLogin {
 
 /// Returns the authority of a point as the cluster's current secret, if it follows from that.
 pub fn from_point(state: &State, vm: VmId, stored: PointLogin) -> PointLogin {
-    let current = state
-        .current_login()
-        .filter(|current| key(*current, vm).public_key() == key(stored.trusted, vm).public_key());
-    PointLogin::new(current.unwrap_or(stored.trusted), stored.is_exclusive)
+    let mut trusted = stored.trusted;
+    if let Some(current) = state.current_login()
+        && key(current, vm).public_key() == key(stored.trusted, vm).public_key()
+    {
+        trusted = current;
+    }
+    PointLogin::new(trusted, stored.is_exclusive)
 }
 
 /// Returns the public key as it stands in the guest's `authorized_keys`.

@@ -93,7 +93,9 @@ impl NodePools {
 
     /// Returns the path with the content of a file or folder, unless that is in a pool which is unavailable.
     pub fn readable(&self, path: &Path) -> Option<PathBuf> {
-        self.exists(path).ok().filter(|exists| *exists)?;
+        if !self.exists(path).ok()? {
+            return None;
+        }
         std::fs::canonicalize(path).ok()
     }
 }

@@ -18,7 +18,7 @@ impl Agent {
         self.describe_disks_on(id, image).await
     }
 
-    /// Does the same for a root disk that lies on an image which the VM may not have yet.
+    /// Describes a VM of this node whose root disk lies on an image which the VM may not have yet.
     pub async fn describe_disks_on(
         &self,
         id: VmId,
@@ -44,7 +44,7 @@ impl Agent {
         raft.read(|state| Some(state.vms.get(&id)?.image()))
     }
 
-    fn manifest_of(&self, image: ImageId) -> Option<Manifest> {
+    pub(super) fn manifest_of(&self, image: ImageId) -> Option<Manifest> {
         let raft = &self.inner.raft;
         raft.read(|state| Some(state.images.get(&image)?.manifest.clone()))
     }
@@ -102,7 +102,7 @@ impl Agent {
         }
     }
 
-    /// Does the same for a copy of a VM's own disk that lies on an earlier or later image.
+    /// Returns the image below a copy of a VM's own disk that lies on an earlier or later image.
     pub async fn base_on(
         &self,
         id: VmId,
@@ -127,7 +127,7 @@ impl Agent {
         self.open_stamps_of(vm, disks).await
     }
 
-    /// Does the same for some of its disks.
+    /// Marks some disks of a VM as open.
     pub(super) async fn open_stamps_of(&self, vm: VmId, disks: Vec<DiskId>) -> anyhow::Result<()> {
         let raft = &self.inner.raft;
         if !raft.read(State::has_stamps) {
@@ -136,7 +136,8 @@ impl Agent {
         let stamps = self.inner.stamps.clone();
         let opened = tasks::blocking(move || stamps.open(&disks)).await??;
 
-        // Any other guest starts without a majority too. For this one, a closed stamp proves that a failover loses nothing.
+        // An unprotected guest starts even without a majority. The cluster must learn of the start of a protected
+        // guest, because it takes a closed stamp as proof that a failover loses nothing.
         if !raft.read(|state| state.availability.protections.contains_key(&vm)) {
             return Ok(());
         }
@@ -161,15 +162,11 @@ impl Agent {
         };
     }
 
-    /// Returns true if an order for a VM would have to wait while its stopped disk is open.
+    /// Returns true if a step for a VM would have to wait while its stopped disk is open.
     pub fn needs_disk(&self, vm: VmId) -> bool {
-        let order = self
-            .agent_state()
-            .orders
-            .get(&vm)
-            .map(|running| running.order);
+        let kind = self.agent_state().steps.get(&vm).map(|step| step.kind);
         matches!(
-            order,
+            kind,
             Some(AgentStepKind::Launch | AgentStepKind::Kill | AgentStepKind::Remove)
         )
     }

@@ -8,7 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use blixard_core::{Cached, Change, Image, ImageId, LocalImage, LocalView, Manifest, UnixMs, VmId};
+use blixard_core::{
+    Cached, Change, Image, ImageId, LocalImage, LocalView, Manifest, NodeId, State, UnixMs, VmId,
+};
 
 use super::Agent;
 use super::execute::RunningStep;
@@ -43,6 +45,56 @@ pub enum FreeSpaceError {
     NotConfirmed(String),
 }
 
+impl CachedImage {
+    fn new(image: ImageId, copy: Cached, eviction: Result<usize, String>) -> Self {
+        Self {
+            image,
+            used_at: copy.used_at,
+            is_pinned: copy.is_pinned,
+            eviction,
+        }
+    }
+}
+
+/// Returns true if a node has no use for an image, and another node has a copy.
+fn is_spare_on(state: &State, node: NodeId, image: &Image) -> bool {
+    let is_prefetched = state
+        .prefetches_of(image.id)
+        .any(|(other, prefetch)| other == node && !prefetch.is_refused);
+    let is_used = state.vms_on(node).any(|vm| state.uses_image(vm, image.id));
+    state.copies_elsewhere(image.id, node) > 0
+        && !is_used
+        && !is_prefetched
+        && !image.wanted.contains(&node)
+}
+
+/// Returns true if a VM uses an image, or may do so because the state does not know the VM.
+fn may_use_image(state: &State, vm: VmId, image: ImageId) -> bool {
+    state
+        .vms
+        .get(&vm)
+        .is_none_or(|vm| state.uses_image(vm, image))
+}
+
+/// Returns the disk space that some transfers still need.
+fn missing_bytes(transfers: &[TransferStatus]) -> u64 {
+    let each = transfers.iter().map(|status| status.progress.room_bytes());
+    each.fold(0, u64::saturating_add)
+}
+
+/// Returns the disk space that some transfers still need, without each transfer that would exceed a limit.
+fn missing_bytes_within(transfers: &[TransferStatus], limit_bytes: u64) -> u64 {
+    let mut total_bytes: u64 = 0;
+    for status in transfers {
+        if let Some(sum) = total_bytes.checked_add(status.progress.room_bytes())
+            && sum <= limit_bytes
+        {
+            total_bytes = sum;
+        }
+    }
+    total_bytes
+}
+
 impl Agent {
     /// Returns the disk usage of images on this node.
     pub async fn cache_usage(&self) -> Usage {
@@ -51,42 +103,34 @@ impl Agent {
 
     /// Returns the complete images on this node, in the order of eviction.
     pub fn cached(&self) -> Vec<CachedImage> {
-        let cached = self.copies();
-        let plan =
-            |state: &blixard_core::State| state.plan_releases(self.inner.me, &cached, clock::now());
-        let (first, mut kept) = self.inner.raft.read(plan);
-        let of = |image: ImageId, eviction| {
-            let Cached { used_at, is_pinned } = cached[&image];
-            CachedImage {
-                image,
-                used_at,
-                is_pinned,
-                eviction,
+        let copies = self.copies();
+        let (evictable, mut kept) = self
+            .inner
+            .raft
+            .read(|state| state.plan_releases(self.inner.me, &copies, clock::now()));
+
+        let mut all = Vec::new();
+        for (position, image) in (1..).zip(&evictable) {
+            all.push(CachedImage::new(*image, copies[image], Ok(position)));
+        }
+        for (image, copy) in &copies {
+            if let Some(reason) = kept.remove(image) {
+                all.push(CachedImage::new(*image, *copy, Err(reason.to_string())));
             }
-        };
-        let going = (1..)
-            .zip(&first)
-            .map(|(position, image)| of(*image, Ok(position)));
-        let mut all: Vec<CachedImage> = going.collect();
-        all.extend(
-            cached
-                .keys()
-                .filter_map(|image| Some(of(*image, Err(kept.remove(image)?.to_string())))),
-        );
+        }
         all
     }
 
     fn copies(&self) -> BTreeMap<ImageId, Cached> {
         let complete = self.agent_state().complete.clone();
         let uses = self.inner.images.uses();
-        let copy = |image: ImageId| Cached {
-            used_at: uses.used_at(image).unwrap_or(clock::now()),
-            is_pinned: uses.is_pinned(image),
-        };
-        complete
-            .into_iter()
-            .map(|image| (image, copy(image)))
-            .collect()
+        let mut copies = BTreeMap::new();
+        for image in complete {
+            let used_at = uses.used_at(image).unwrap_or(clock::now());
+            let is_pinned = uses.is_pinned(image);
+            copies.insert(image, Cached { used_at, is_pinned });
+        }
+        copies
     }
 
     /// Pins or unpins an image on this node. A pinned image is never evicted, and is fetched if it is missing.
@@ -134,20 +178,10 @@ impl Agent {
         };
         let me = self.inner.me;
         self.inner.raft.read(|state| {
-            let is_spare = |image: &&Image| {
-                let is_ahead = state
-                    .prefetches_of(image.id)
-                    .any(|(node, ahead)| node == me && !ahead.is_refused);
-                let is_used = state.vms_on(me).any(|vm| state.uses_image(vm, image.id));
-                state.copies_elsewhere(image.id, me) > 0
-                    && !is_used
-                    && !is_ahead
-                    && !image.wanted.contains(&me)
-            };
             let found = partial
                 .iter()
                 .filter_map(|image| state.images.get(image))
-                .filter(is_spare);
+                .filter(|image| is_spare_on(state, me, image));
             found
                 .map(|image| (image.id, image.manifest.clone()))
                 .collect()
@@ -166,8 +200,9 @@ impl Agent {
             let Err(no_room) = self.cache_usage().await.room_for(needed_bytes) else {
                 return Ok(());
             };
-            if !std::mem::replace(&mut has_collected, true) {
-                // Garbage and the trash are removed before any image that a vm might use.
+            if !has_collected {
+                has_collected = true;
+                // Garbage and the trash are removed before any image that a VM might use.
                 self.make_room_in_trash(needed_bytes).await;
                 self.inner.images.collect().await;
                 continue;
@@ -180,15 +215,13 @@ impl Agent {
                 self.inner.images.collect().await;
                 continue;
             }
-            let is_open =
-                |cached: &CachedImage| cached.eviction.is_ok() && !refused.contains(&cached.image);
-            let next = self
-                .cached()
-                .into_iter()
-                .find(is_open)
-                .filter(|_| !self.agent_state().has_strays);
-            let Some(CachedImage { image, .. }) = next else {
-                return Err(no_room.into());
+            let mut candidates = self.cached().into_iter();
+            let next = candidates
+                .find(|cached| cached.eviction.is_ok() && !refused.contains(&cached.image));
+            let image = match next {
+                // A stray VM may use any image.
+                Some(cached) if !self.agent_state().has_strays => cached.image,
+                _ => return Err(no_room.into()),
             };
             refused.insert(image);
             self.release(image).await?;
@@ -209,15 +242,13 @@ impl Agent {
             by_age.push((self.inner.images.written_at(&manifest).await, image));
         }
         by_age.sort();
-        let _lock = self.inner.ordering.lock().await;
+        let _lock = self.inner.changing_images.lock().await;
         // Another task may have requested one of these images in the meantime.
-        let is_left = |(_, image): &(_, ImageId)| {
-            self.inner
-                .transfers
-                .status(*image)
-                .is_none_or(|status| status.is_expired)
-        };
-        let Some((_, image)) = by_age.into_iter().find(is_left) else {
+        let oldest = by_age.into_iter().find(|(_, image)| {
+            let status = self.inner.transfers.status(*image);
+            status.is_none_or(|status| status.is_expired)
+        });
+        let Some((_, image)) = oldest else {
             return Ok(false);
         };
         self.remove(image).await?;
@@ -272,22 +303,15 @@ impl Agent {
         Ok(())
     }
 
-    /// Marks an image as being evicted, so that no vm is launched from it. Returns none when a launch from it is in
+    /// Marks an image as being evicted, so that no VM is launched from it. Returns none when a launch from it is in
     /// progress, or when it is marked already.
     fn start_eviction(&self, image: ImageId) -> Option<EvictionGuard> {
-        let of_image = |state: &blixard_core::State, vm: &VmId| {
-            state
-                .vms
-                .get(vm)
-                .is_none_or(|vm| state.uses_image(vm, image))
-        };
         self.inner.raft.read(|state| {
             let mut agent_state = self.agent_state();
-            let mut launching = agent_state
-                .orders
-                .iter()
-                .filter(|(_, order)| order.launching.is_some());
-            if launching.any(|(vm, _)| of_image(state, vm)) || !agent_state.evicting.insert(image) {
+            let mut steps = agent_state.steps.iter();
+            let is_in_launch = steps
+                .any(|(vm, step)| step.launching.is_some() && may_use_image(state, *vm, image));
+            if is_in_launch || !agent_state.evicting.insert(image) {
                 return None;
             }
             Some(EvictionGuard {
@@ -297,7 +321,7 @@ impl Agent {
         })
     }
 
-    /// Registers a launch, which protects the vm's image from eviction. Returns false when the image is being evicted,
+    /// Registers a launch, which protects the VM's image from eviction. Returns false when the image is being evicted,
     /// or when this node starts no more guests. Counts in the metrics whether the image was present or had to be
     /// fetched.
     pub(super) fn register_launch(&self, vm: VmId, launch: RunningStep) -> bool {
@@ -311,7 +335,7 @@ impl Agent {
         {
             return false;
         }
-        agent_state.orders.insert(vm, launch);
+        agent_state.steps.insert(vm, launch);
         let was_missed = image.is_some_and(|image| agent_state.missed.remove(&image));
         let found = if was_missed { "fetched" } else { "here" };
         self.inner
@@ -324,19 +348,29 @@ impl Agent {
 
     /// Records which images are in use, and frees disk space for running transfers.
     pub(super) async fn maintain_cache(&self, local: &LocalView) -> anyhow::Result<()> {
-        let is_due = {
-            let mut agent_state = self.agent_state();
-            let is_due = agent_state
-                .cache_checked_at
-                .is_none_or(|seen| seen.elapsed() >= CHECK_EVERY);
-            if is_due {
-                agent_state.cache_checked_at = Some(Instant::now());
-            }
-            is_due
-        };
-        if !is_due {
+        if !self.begin_cache_check() {
             return Ok(());
         }
+        self.record_uses(local).await;
+
+        let usage = self.cache_usage().await;
+        self.publish_usage(usage);
+        self.make_room_for_transfers(usage).await;
+        Ok(())
+    }
+
+    /// Returns true, and records the time, if the next check of the cache is due.
+    fn begin_cache_check(&self) -> bool {
+        let checked_at = &mut self.agent_state().cache_checked_at;
+        if checked_at.is_some_and(|at| at.elapsed() < CHECK_EVERY) {
+            return false;
+        }
+        *checked_at = Some(Instant::now());
+        true
+    }
+
+    /// Saves the time of use for the images of this node's VMs and for new images, and forgets deleted images.
+    async fn record_uses(&self, local: &LocalView) {
         let uses = self.inner.images.uses();
         let whole = local
             .images
@@ -364,7 +398,9 @@ impl Agent {
                 "failed to save the last uses of images; retrying"
             );
         }
-        let usage = self.cache_usage().await;
+    }
+
+    fn publish_usage(&self, usage: Usage) {
         self.inner
             .metrics
             .cache_used_bytes
@@ -373,21 +409,20 @@ impl Agent {
             .max_bytes
             .map_or(-1, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
         self.inner.metrics.cache_max_bytes.set(max_bytes);
+    }
+
+    /// Frees disk space for the transfers that are not paused. Evictions run in the background.
+    async fn make_room_for_transfers(&self, usage: Usage) {
         let coming = self
             .inner
             .transfers
             .list()
             .into_iter()
             .filter(|(_, status)| status.state != TransferState::Paused);
-        let (ahead, needed): (Vec<TransferStatus>, _) = coming
+        let (prefetches, needed): (Vec<TransferStatus>, _) = coming
             .map(|(_, status)| status)
             .partition(|status| status.priority == Priority::Prefetch);
-        let missing = |of: &[TransferStatus]| {
-            of.iter()
-                .map(|it| it.progress.room_bytes())
-                .fold(0, u64::saturating_add)
-        };
-        let mut needed_bytes = missing(&needed);
+        let mut needed_bytes = missing_bytes(&needed);
         if needed_bytes > 0 {
             self.make_room_in_trash(needed_bytes).await;
         }
@@ -397,19 +432,11 @@ impl Agent {
             let available_bytes = usage
                 .left_bytes()
                 .saturating_add(self.evictable_bytes().await);
-            let take = |sum: u64, bytes: u64| {
-                sum.checked_add(bytes)
-                    .filter(|sum| *sum <= available_bytes)
-                    .unwrap_or(sum)
-            };
-            needed_bytes = needed
-                .iter()
-                .map(|it| it.progress.room_bytes())
-                .fold(0, take);
+            needed_bytes = missing_bytes_within(&needed, available_bytes);
         }
         // Nothing is evicted for prefetches. They are dropped themselves when space is needed.
         let lacks_space = usage
-            .room_for(needed_bytes.saturating_add(missing(&ahead)))
+            .room_for(needed_bytes.saturating_add(missing_bytes(&prefetches)))
             .is_err();
         if lacks_space && !needed.is_empty() && self.drop_prefetches().await {
             self.inner.transfers.retry_for_space();
@@ -428,7 +455,6 @@ impl Agent {
                 }
             });
         }
-        Ok(())
     }
 }
 

@@ -9,8 +9,8 @@ use blixard_core::{
     Change, Device, DeviceChange, DeviceDefinition, DeviceName, NodeId, PciAddress, PciGroup,
     State, Vm, VmDefinition, VmId,
 };
-use blixard_hypervisor::GuestError;
 use blixard_hypervisor::passthrough::HostDevices;
+use blixard_hypervisor::{GuestError, VmDriver};
 
 use super::Agent;
 
@@ -33,7 +33,9 @@ pub(super) fn pci_groups(
     for name in &definition.hardware.devices {
         let device = state.devices.get(me, name);
         let device = device.with_context(|| format!("node {me} has no device {name}"))?;
-        groups.extend(device.is_pci().then(|| device.group.clone()));
+        if device.is_pci() {
+            groups.push(device.group.clone());
+        }
     }
     Ok(groups)
 }
@@ -46,27 +48,83 @@ fn usb_devices(state: &State, me: NodeId, vm: &Vm) -> Vec<DeviceDefinition> {
         .iter()
         .filter_map(|name| state.devices.get(me, name));
     named
-        .filter(|it| !it.is_pci())
-        .map(|it| it.definition.clone())
+        .filter(|device| !device.is_pci())
+        .map(|device| device.definition.clone())
         .collect()
 }
 
-/// Returns the named devices of a node, each with the VM that lists it and has a guest, or is to get one.
-fn named_devices(state: &State, me: NodeId) -> Vec<(Device, Option<VmId>)> {
-    let with_user = |device: &Device| {
-        let vm = state.vm_with_device(me, &device.definition.name);
-        let active = vm.filter(|vm| vm.should_run() || vm.may_have_guest());
-        (device.clone(), active.map(|vm| vm.id))
-    };
-    state.devices.of(me).map(with_user).collect()
+/// Device of this host that has a name in the cluster.
+struct NamedDevice {
+    device: Device,
+    /// VM that lists the device, if that VM has a guest or is to get one.
+    user: Option<VmId>,
+}
+
+fn named_devices(state: &State, me: NodeId) -> Vec<NamedDevice> {
+    let mut named = Vec::new();
+    for device in state.devices.of(me) {
+        let user = match state.vm_with_device(me, &device.definition.name) {
+            Some(vm) if vm.should_run() || vm.may_have_guest() => Some(vm.id),
+            _ => None,
+        };
+        named.push(NamedDevice {
+            device: device.clone(),
+            user,
+        });
+    }
+    named
+}
+
+/// Returns the USB devices that guests should have, each with its VM.
+fn used_usb_devices(named: &[NamedDevice]) -> Vec<(DeviceDefinition, VmId)> {
+    let mut used = Vec::new();
+    for NamedDevice { device, user } in named {
+        if !device.is_pci()
+            && let Some(vm) = user
+        {
+            used.push((device.definition.clone(), *vm));
+        }
+    }
+    used
+}
+
+/// Returns the problems of all named devices, unless the cluster knows exactly these. It blocks.
+fn changed_problems(
+    driver: &dyn VmDriver,
+    named: &[NamedDevice],
+    usb_failures: &BTreeMap<DeviceName, String>,
+) -> Option<BTreeMap<DeviceName, String>> {
+    let has_usb = named.iter().any(|named| !named.device.is_pci());
+    let usb_obstacle = if has_usb { driver.usb_obstacle() } else { None };
+
+    let mut problems = BTreeMap::new();
+    let mut has_changed = false;
+    for NamedDevice { device, .. } in named {
+        let name = &device.definition.name;
+        let mut problem = if !device.is_pci() && usb_obstacle.is_some() {
+            usb_obstacle.clone()
+        } else {
+            let of_host = HostDevices::default().problem_of(device);
+            of_host.or(usb_failures.get(name).cloned())
+        };
+        if let Some(text) = &mut problem {
+            text.truncate(text.floor_char_boundary(REASON_BYTES_MAX));
+            problems.insert(name.clone(), text.clone());
+        }
+        has_changed |= problem != device.problem;
+    }
+    has_changed.then_some(problems)
 }
 
 impl Agent {
     /// Gives a running guest the USB devices of its VM, as far as they are plugged in.
     pub(super) async fn plug_usb_devices(&self, vm: VmId) -> Result<(), GuestError> {
-        let read = |state: &State| Some(usb_devices(state, self.inner.me, state.vms.get(&vm)?));
-        let devices = self.inner.raft.read(read).ok_or(GuestError::NotRunning)?;
-        let names = Vec::from_iter(devices.iter().map(|it| it.name.clone()));
+        let devices = self
+            .inner
+            .raft
+            .read(|state| Some(usb_devices(state, self.inner.me, state.vms.get(&vm)?)));
+        let devices = devices.ok_or(GuestError::NotRunning)?;
+        let names = Vec::from_iter(devices.iter().map(|device| device.name.clone()));
         let result = self
             .blocking(move |driver| driver.set_usb_devices(&vm.to_string(), &devices))
             .await;
@@ -89,7 +147,7 @@ impl Agent {
         result.map(drop)
     }
 
-    /// Looks after the named devices of this host. Never returns.
+    /// Watches the named devices of this host. Never returns.
     pub async fn watch_devices(self) {
         let raft = &self.inner.raft;
         let me = self.inner.me;
@@ -98,44 +156,32 @@ impl Agent {
             tokio::time::sleep(CHECK_EVERY).await;
         }
 
-        let mut applied = raft.watch();
         let mut plugged = (Vec::new(), Vec::new());
         let mut plugged_at = Instant::now();
         let mut last_failure = None;
         loop {
             let named = raft.read(|state| named_devices(state, me));
-            let failure = self
-                .return_pci_devices(&named)
-                .await
-                .err()
-                .map(|it| it.to_string());
-            if let Some(error) = failure.as_ref().filter(|_| failure != last_failure) {
+            let returned = self.return_pci_devices(&named).await;
+            let failure = returned.err().map(|error| error.to_string());
+            if failure != last_failure
+                && let Some(error) = &failure
+            {
                 tracing::warn!(error, "cannot give a PCI device back to the host; retrying");
             }
             last_failure = failure;
 
             if named.is_empty() {
-                let is_named = async {
-                    applied.notice();
-                    while raft.read(|state| state.devices.of(me).next().is_none()) {
-                        applied.changed().await;
-                        applied.notice();
-                    }
-                };
-                let _ = tokio::time::timeout(IDLE_CHECK_EVERY, is_named).await;
+                let first_device = self.await_state(|state| state.devices.of(me).next().is_some());
+                let _ = tokio::time::timeout(IDLE_CHECK_EVERY, first_device).await;
                 continue;
             }
 
-            let used = named.iter().filter(|(device, _)| !device.is_pci());
-            let used =
-                Vec::from_iter(used.filter_map(|(it, vm)| Some((it.definition.clone(), (*vm)?))));
-            let present = (
-                used,
-                self.blocking(|_| HostDevices::default().usb_numbers())
-                    .await,
-            );
+            // The guests get their devices again when either the assignments or the host's USB devices have changed.
+            let usb_numbers = self.blocking(|_| HostDevices::default().usb_numbers());
+            let present = (used_usb_devices(&named), usb_numbers.await);
             let has_failed = !self.agent_state().usb_failures.is_empty();
-            if present != plugged || has_failed && plugged_at.elapsed() > RETRY_EVERY {
+            let is_retry_due = has_failed && plugged_at.elapsed() > RETRY_EVERY;
+            if present != plugged || is_retry_due {
                 for vm in BTreeSet::from_iter(present.0.iter().map(|(_, vm)| *vm)) {
                     // The report below has the reason of a failure.
                     let _ = self.plug_usb_devices(vm).await;
@@ -149,46 +195,27 @@ impl Agent {
     }
 
     /// A device stays with VFIO between two boots of its guest, or the host would find the guest's disks on it.
-    async fn return_pci_devices(&self, named: &[(Device, Option<VmId>)]) -> std::io::Result<()> {
-        let used = named.iter().filter(|(_, vm)| vm.is_some());
-        let kept: BTreeSet<PciAddress> =
-            used.flat_map(|(it, _)| it.group.keys().cloned()).collect();
+    async fn return_pci_devices(&self, named: &[NamedDevice]) -> std::io::Result<()> {
+        let used = named.iter().filter(|named| named.user.is_some());
+        let kept: BTreeSet<PciAddress> = used
+            .flat_map(|named| named.device.group.keys().cloned())
+            .collect();
         self.blocking(move |driver| driver.return_pci_devices(&kept))
             .await
     }
 
-    async fn report_devices(&self, named: Vec<(Device, Option<VmId>)>) {
+    async fn report_devices(&self, named: Vec<NamedDevice>) {
         let failures = {
-            let is_used = |name: &DeviceName| {
+            let failures = &mut self.agent_state().usb_failures;
+            failures.retain(|name, _| {
                 named
                     .iter()
-                    .any(|(it, vm)| it.definition.name == *name && vm.is_some())
-            };
-            let failures = &mut self.agent_state().usb_failures;
-            failures.retain(|name, _| is_used(name));
+                    .any(|named| named.device.definition.name == *name && named.user.is_some())
+            });
             failures.clone()
         };
-        let changed = move |driver: &dyn blixard_hypervisor::VmDriver| {
-            let has_usb = named.iter().any(|(device, _)| !device.is_pci());
-            let usb_obstacle = if has_usb { driver.usb_obstacle() } else { None };
-            let mut problems = BTreeMap::new();
-            let mut has_changed = false;
-            for (device, _) in &named {
-                let name = &device.definition.name;
-                let problem = usb_obstacle
-                    .clone()
-                    .filter(|_| !device.is_pci())
-                    .or_else(|| HostDevices::default().problem_of(device))
-                    .or(failures.get(name).cloned());
-                let problem =
-                    problem.map(|it| it[..it.floor_char_boundary(REASON_BYTES_MAX)].to_owned());
-                has_changed |= problem != device.problem;
-                problems.extend(problem.map(|it| (name.clone(), it)));
-            }
-            has_changed.then_some(problems)
-        };
-
-        if let Some(problems) = self.blocking(changed).await {
+        let changed = self.blocking(move |driver| changed_problems(driver, &named, &failures));
+        if let Some(problems) = changed.await {
             let node = self.inner.me;
             let change = Change::Device(DeviceChange::Report(node, problems));
             // After a failure, the next round reports again.

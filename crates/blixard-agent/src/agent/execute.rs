@@ -1,4 +1,4 @@
-//! Executes plans. Each order for a vm runs in a task of its own, and each vm has only one at a time.
+//! Executes plans. Each step for a VM runs in a task of its own, and each VM has only one step at a time.
 
 use std::time::{Duration, Instant};
 
@@ -16,22 +16,23 @@ use blixard_runtime::metrics::{observe, outcome};
 use blixard_runtime::trace;
 use blixard_runtime::{clock, tasks};
 
-/// Time before a vm gets the same order again. The last one failed, or the host's full disk did not record its effect.
-const ORDER_RETRY_WAIT: Duration = Duration::from_secs(5);
+/// Time before a VM gets the same step again. The last attempt failed, or the host's full disk did not record its
+/// effect.
+const STEP_RETRY_WAIT: Duration = Duration::from_secs(5);
 
 /// Most reports in one request to the leader.
 const REPORTS_AT_ONCE: usize = 256;
 
-/// Order in progress. For a launch, `launching` holds epoch, run and restarts.
+/// Step in progress. Only a launch has `launching`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RunningStep {
-    pub(super) order: AgentStepKind,
-    pub(super) launching: Option<(u64, u64, u32)>,
+    pub(super) kind: AgentStepKind,
+    pub(super) launching: Option<LaunchNumbers>,
 }
 
-/// Returns the metric label of an order.
-fn metric_label(order: AgentStepKind) -> &'static str {
-    match order {
+/// Returns the metric label of a step.
+fn metric_label(kind: AgentStepKind) -> &'static str {
+    match kind {
         AgentStepKind::Prepare => "prepare",
         AgentStepKind::Launch => "launch",
         AgentStepKind::Stop => "stop",
@@ -42,7 +43,7 @@ fn metric_label(order: AgentStepKind) -> &'static str {
 }
 
 /// Returns true if the same launch may succeed later: the host was slow, or lacked memory, space or a port.
-fn may_pass(error: &anyhow::Error) -> bool {
+fn is_transient(error: &anyhow::Error) -> bool {
     let has_old_disk = error
         .downcast_ref::<std::io::Error>()
         .is_some_and(|error| error.kind() == std::io::ErrorKind::InvalidData);
@@ -54,14 +55,14 @@ fn may_pass(error: &anyhow::Error) -> bool {
 }
 
 impl Agent {
-    /// Executes the actions of a plan. Slow actions run in the background.
-    pub(super) async fn execute(&self, actions: Vec<AgentStep>) {
+    /// Executes the steps of a plan. Slow steps run in the background.
+    pub(super) async fn execute(&self, steps: Vec<AgentStep>) {
         self.agent_state()
-            .last_orders
-            .retain(|_, (_, at)| at.elapsed() < ORDER_RETRY_WAIT);
+            .last_steps
+            .retain(|_, (_, at)| at.elapsed() < STEP_RETRY_WAIT);
         let mut reports = Vec::new();
-        for action in actions {
-            match action {
+        for step in steps {
+            match step {
                 AgentStep::FetchImage { image, need } => {
                     let priority = match need {
                         Need::Copy => Priority::Copy,
@@ -82,110 +83,87 @@ impl Agent {
                     epoch,
                     run,
                     restarts,
-                } => self.launch(vm, epoch, run, restarts),
+                } => self.launch(
+                    vm,
+                    LaunchNumbers {
+                        epoch,
+                        run,
+                        restarts,
+                    },
+                ),
                 AgentStep::Settle { vm } => self.settle(vm),
-                AgentStep::Stop { vm, timeout_ms } => {
-                    let raft = &self.inner.raft;
-                    let suspended_run = raft.read(|state| state.moves.suspended.get(&vm).copied());
-                    let timeout = Duration::from_millis(timeout_ms);
-                    self.order(vm, AgentStepKind::Stop, None, async move |agent| {
-                        if let Some(run) = suspended_run
-                            && !agent.has_resumed(vm, run).await
-                        {
-                            return agent.suspend(vm, run).await;
-                        }
-                        tracing::info!(%vm, timeout_ms, "stopping a vm");
-                        Ok(agent
-                            .blocking(move |driver| driver.stop(&vm.to_string(), timeout))
-                            .await?)
-                    });
-                }
-                AgentStep::Kill { vm } => {
-                    self.order(vm, AgentStepKind::Kill, None, async move |agent| {
-                        tracing::info!(%vm, "killing a vm");
-                        Ok(agent
-                            .blocking(move |driver| driver.kill(&vm.to_string()))
-                            .await?)
-                    })
-                }
-                AgentStep::Remove { vm } => {
-                    self.order(vm, AgentStepKind::Remove, None, async move |agent| {
-                        tracing::info!(%vm, "removing all files of a vm");
-                        agent.agent_state().launch_failures.remove(&vm);
-                        let trash = agent.inner.trash.clone();
-                        let discard = move || trash.discard_vm(vm, TrashReason::Deleted);
-                        Ok(blixard_runtime::tasks::blocking(discard).await??)
-                    })
-                }
+                AgentStep::Stop { vm, timeout_ms } => self.stop(vm, timeout_ms),
+                AgentStep::Kill { vm } => self.kill(vm),
+                AgentStep::Remove { vm } => self.remove_vm(vm),
                 AgentStep::Propose(change) => reports.push(change),
             }
         }
         self.report(reports);
     }
 
-    /// Starts an order in the background. Until it has ended, the vm counts as busy. Does nothing if the vm has just
-    /// received the same order: a later round repeats it.
-    pub(super) fn order<F, Fut>(
+    /// Shuts a guest down, or suspends it if the state asks for that.
+    fn stop(&self, vm: VmId, timeout_ms: u64) {
+        let raft = &self.inner.raft;
+        let suspended_run = raft.read(|state| state.moves.suspended.get(&vm).copied());
+        let timeout = Duration::from_millis(timeout_ms);
+        self.start_step(vm, AgentStepKind::Stop, None, async move |agent| {
+            if let Some(run) = suspended_run
+                && !agent.has_resumed(vm, run).await
+            {
+                return agent.suspend(vm, run).await;
+            }
+            tracing::info!(%vm, timeout_ms, "stopping a vm");
+            let stopped = agent.blocking(move |driver| driver.stop(&vm.to_string(), timeout));
+            Ok(stopped.await?)
+        });
+    }
+
+    fn kill(&self, vm: VmId) {
+        self.start_step(vm, AgentStepKind::Kill, None, async move |agent| {
+            tracing::info!(%vm, "killing a vm");
+            let killed = agent.blocking(move |driver| driver.kill(&vm.to_string()));
+            Ok(killed.await?)
+        });
+    }
+
+    fn remove_vm(&self, vm: VmId) {
+        self.start_step(vm, AgentStepKind::Remove, None, async move |agent| {
+            tracing::info!(%vm, "removing all files of a vm");
+            agent.agent_state().launch_failures.remove(&vm);
+            let trash = agent.inner.trash.clone();
+            let discarded = tasks::blocking(move || trash.discard_vm(vm, TrashReason::Deleted));
+            Ok(discarded.await??)
+        });
+    }
+
+    /// Starts a step in the background. Until the step has ended, the VM counts as busy. Does nothing if the VM has
+    /// just had the same step: a later round repeats it.
+    pub(super) fn start_step<F, Fut>(
         &self,
         vm: VmId,
-        order: AgentStepKind,
-        launching: Option<(u64, u64, u32)>,
-        action: F,
+        kind: AgentStepKind,
+        launching: Option<LaunchNumbers>,
+        work: F,
     ) where
         F: FnOnce(Self) -> Fut,
         Fut: Future<Output = anyhow::Result<()>> + Send + 'static,
     {
-        if !self.agent_state().may_order(vm, order, Instant::now()) {
+        if !self.agent_state().may_start(vm, kind, Instant::now()) {
             return;
         }
-        self.agent_state()
-            .orders
-            .insert(vm, RunningStep { order, launching });
-        let task = tasks::spawn(action(self.clone()));
+        let step = RunningStep { kind, launching };
+        self.agent_state().steps.insert(vm, step);
+
+        // A second task waits for the work, so that the step ends even after a panic.
+        let task = tasks::spawn(work(self.clone()));
         let agent = self.clone();
         tasks::spawn(async move {
-            let failure = match task.await {
-                Ok(Ok(())) => None,
-                Ok(Err(error)) => Some(error),
-                Err(error) => Some(anyhow::anyhow!("the order panicked: {error}")),
+            let result = match task.await {
+                Ok(result) => result,
+                Err(error) => Err(anyhow::anyhow!("the order panicked: {error}")),
             };
-            {
-                let mut agent_state = agent.agent_state();
-                agent_state.orders.remove(&vm);
-                if let Some(error) = failure {
-                    let reason = format!("{error:#}");
-                    agent
-                        .inner
-                        .metrics
-                        .order_failures
-                        .get_or_create(&[("order", metric_label(order).into())])
-                        .inc();
-                    tracing::warn!(%vm, ?order, reason, "an order failed");
-                    if let Some((epoch, run, restarts)) = launching {
-                        let before = agent_state
-                            .launch_failures
-                            .get(&vm)
-                            .filter(|before| before.run == run);
-                        let failures = before
-                            .and_then(|before| before.host_failures)
-                            .unwrap_or(0)
-                            .saturating_add(1);
-                        let host_failures = may_pass(&error).then_some(failures);
-                        let failure = LaunchFailure {
-                            epoch,
-                            run,
-                            restarts,
-                            reason,
-                            at: clock::now(),
-                            host_failures,
-                        };
-                        agent_state.launch_failures.insert(vm, failure);
-                    }
-                } else if launching.is_some() {
-                    agent_state.launch_failures.remove(&vm);
-                }
-            }
-            match order {
+            agent.end_step(vm, step, result);
+            match kind {
                 // The server of the guest's image can end too.
                 AgentStepKind::Settle => agent.wake(),
                 _ => agent.wake_for([vm]),
@@ -193,49 +171,90 @@ impl Agent {
         });
     }
 
-    fn launch(&self, vm: VmId, epoch: u64, run: u64, restarts: u32) {
-        let launch = || info_span!(target: trace::TARGET, "launch", %vm, epoch, run);
-        let span = trace::under(self.inner.raft.trace_of(vm), launch);
-        let action = async move |agent: Self| {
-            let launch = agent
-                .describe_run(
-                    vm,
-                    LaunchNumbers {
-                        epoch,
-                        run,
-                        restarts,
-                    },
-                )
-                .await?;
-            agent.open_stamps(vm).await?;
-            tracing::info!(%vm, name = %launch.name, epoch, run, restarts, "launching a vm");
-            let metrics = agent.inner.metrics.clone();
-            let start = Instant::now();
-            let launch = agent.blocking(move |driver| driver.start(&launch));
-            let launched = launch
-                .instrument(trace::here(|| info_span!(target: trace::TARGET, "driver")))
-                .await;
-            metrics
-                .launches
-                .get_or_create(&outcome(launched.is_ok()))
-                .inc();
-            launched?;
-            observe(&metrics.launch_times, start.elapsed());
-            Ok(())
+    /// Records the result of a step. One lock covers all of it, so no round sees an idle VM without its launch failure.
+    fn end_step(&self, vm: VmId, step: RunningStep, result: anyhow::Result<()>) {
+        let mut agent_state = self.agent_state();
+        agent_state.steps.remove(&vm);
+        let Err(error) = result else {
+            if step.launching.is_some() {
+                agent_state.launch_failures.remove(&vm);
+            }
+            return;
         };
-        let launching = Some((epoch, run, restarts));
-        if !self.register_launch(
-            vm,
-            RunningStep {
-                order: AgentStepKind::Launch,
-                launching,
-            },
-        ) {
+
+        let reason = format!("{error:#}");
+        let labels = [("order", metric_label(step.kind).into())];
+        self.inner
+            .metrics
+            .order_failures
+            .get_or_create(&labels)
+            .inc();
+        tracing::warn!(%vm, order = ?step.kind, reason, "an order failed");
+
+        let Some(LaunchNumbers {
+            epoch,
+            run,
+            restarts,
+        }) = step.launching
+        else {
+            return;
+        };
+        let earlier_failures = match agent_state.launch_failures.get(&vm) {
+            Some(earlier) if earlier.run == run => earlier.host_failures.unwrap_or(0),
+            _ => 0,
+        };
+        let host_failures = is_transient(&error).then_some(earlier_failures.saturating_add(1));
+        let failure = LaunchFailure {
+            epoch,
+            run,
+            restarts,
+            reason,
+            at: clock::now(),
+            host_failures,
+        };
+        agent_state.launch_failures.insert(vm, failure);
+    }
+
+    fn launch(&self, vm: VmId, numbers: LaunchNumbers) {
+        let LaunchNumbers { epoch, run, .. } = numbers;
+        let span = trace::under(
+            self.inner.raft.trace_of(vm),
+            || info_span!(target: trace::TARGET, "launch", %vm, epoch, run),
+        );
+        let kind = AgentStepKind::Launch;
+        let launching = Some(numbers);
+        if !self.register_launch(vm, RunningStep { kind, launching }) {
             return;
         }
-        self.order(vm, AgentStepKind::Launch, launching, move |agent| {
-            async move { action(agent).await }.instrument(span)
+        self.start_step(vm, kind, launching, move |agent| {
+            agent.start_guest(vm, numbers).instrument(span)
         });
+    }
+
+    async fn start_guest(self, vm: VmId, numbers: LaunchNumbers) -> anyhow::Result<()> {
+        let LaunchNumbers {
+            epoch,
+            run,
+            restarts,
+        } = numbers;
+        let launch = self.describe_run(vm, numbers).await?;
+        self.open_stamps(vm).await?;
+
+        tracing::info!(%vm, name = %launch.name, epoch, run, restarts, "launching a vm");
+        let start = Instant::now();
+        let launched = self
+            .blocking(move |driver| driver.start(&launch))
+            .instrument(trace::here(|| info_span!(target: trace::TARGET, "driver")))
+            .await;
+
+        let metrics = &self.inner.metrics;
+        metrics
+            .launches
+            .get_or_create(&outcome(launched.is_ok()))
+            .inc();
+        launched?;
+        observe(&metrics.launch_times, start.elapsed());
+        Ok(())
     }
 
     pub(super) async fn fetch(&self, image: ImageId, priority: Priority) {
@@ -246,7 +265,7 @@ impl Agent {
         let Some((manifest, sources)) = found else {
             return;
         };
-        let _lock = self.inner.ordering.lock().await;
+        let _lock = self.inner.changing_images.lock().await;
         // The image is registered before its first byte arrives, because the data could otherwise be collected as
         // garbage.
         if let Err(error) = self.inner.images.keep(image, &manifest).await {
@@ -289,7 +308,7 @@ impl Agent {
 
     /// Drops an image that is not in the catalog, unless an import of it has started since the observation.
     async fn drop_unknown(&self, image: ImageId) {
-        let _lock = self.inner.ordering.lock().await;
+        let _lock = self.inner.changing_images.lock().await;
         let is_known = self
             .inner
             .raft
@@ -334,11 +353,11 @@ impl Agent {
                     .iter()
                     .filter(|change| !agent.agent_state().is_outdated(change));
                 let commands: Vec<_> = current
-                    .map(|it| Command {
+                    .map(|change| Command {
                         request: None,
                         at,
                         by,
-                        change: it.clone(),
+                        change: change.clone(),
                     })
                     .collect();
                 match agent.inner.raft.propose_all(&commands).await {
@@ -361,16 +380,17 @@ impl Agent {
 }
 
 impl AgentState {
-    /// Records an order and returns true, unless it repeats the vm's last order too early. Launches may always be
+    /// Records a step and returns true, unless it repeats the VM's last step too early. Launches may always be
     /// repeated, because the plan delays them.
-    fn may_order(&mut self, vm: VmId, order: AgentStepKind, now: Instant) -> bool {
-        let is_repeated = |(last, at): &(AgentStepKind, Instant)| {
-            *last == order && now.duration_since(*at) < ORDER_RETRY_WAIT
-        };
-        if order != AgentStepKind::Launch && self.last_orders.get(&vm).is_some_and(is_repeated) {
+    fn may_start(&mut self, vm: VmId, kind: AgentStepKind, now: Instant) -> bool {
+        if kind != AgentStepKind::Launch
+            && let Some((last_kind, at)) = self.last_steps.get(&vm)
+            && *last_kind == kind
+            && now.duration_since(*at) < STEP_RETRY_WAIT
+        {
             return false;
         }
-        self.last_orders.insert(vm, (order, now));
+        self.last_steps.insert(vm, (kind, now));
         true
     }
 
@@ -406,13 +426,13 @@ mod tests {
     use blixard_consensus::testing;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_failed_order_is_not_repeated_immediately() {
+    async fn a_failed_step_is_not_repeated_immediately() {
         let node = TestNode::start().await;
         let raft = testing::single_leader(&node.dir.join("raft"), &node.transport).await;
         let agent = agent(&node, raft);
         let vm = VmId([1; 16]);
         let mut started = Vec::new();
-        for order in [
+        for kind in [
             AgentStepKind::Stop,
             AgentStepKind::Stop,
             AgentStepKind::Kill,
@@ -421,8 +441,8 @@ mod tests {
             AgentStepKind::Launch,
             AgentStepKind::Kill,
         ] {
-            agent.order(vm, order, None, |_| {
-                started.push(order);
+            agent.start_step(vm, kind, None, |_| {
+                started.push(kind);
                 std::future::ready(Err(anyhow::anyhow!("the guard does not answer")))
             });
         }
@@ -436,10 +456,10 @@ mod tests {
                 AgentStepKind::Kill
             ]
         );
-        assert!(agent.agent_state().may_order(
+        assert!(agent.agent_state().may_start(
             vm,
             AgentStepKind::Kill,
-            Instant::now() + ORDER_RETRY_WAIT
+            Instant::now() + STEP_RETRY_WAIT
         ));
     }
 

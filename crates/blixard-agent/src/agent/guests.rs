@@ -1,4 +1,4 @@
-//! Keeps running guests and the cluster in step: applies changed ports and sizes, and reports what the agents in the
+//! Keeps running guests and the cluster in sync: applies changed ports and sizes, and reports what the agents in the
 //! guests say. Also opens tunnels into guests.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ const VISIT_EVERY_AT_FIRST: Duration = Duration::from_secs(2);
 const FIRST_BOOT_MAX: Duration = Duration::from_secs(300);
 /// Time between later visits.
 const VISIT_EVERY: Duration = Duration::from_secs(60);
-/// The same for a container with a health check.
+/// Time between the visits of a container with a health check.
 const VISIT_EVERY_WITH_CHECK: Duration = Duration::from_secs(5);
 /// Time without an answer after which such a container is unhealthy. Its agent refuses while a point is made.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -32,18 +32,38 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 const CHECK_EVERY: Duration = Duration::from_secs(600);
 /// Least time between two rounds, so that a burst of changes causes only a few.
 const ROUND_WAIT_MIN: Duration = Duration::from_millis(250);
-/// Guests that are visited at once. One that does not answer takes a place for some seconds.
+/// Guests that are visited at once. A guest that does not answer takes a slot for some seconds.
 const VISITS_MAX: usize = 8;
 
 /// Launch of a guest, and the parts of its spec that can change while it runs.
-type Wanted = (
-    Observed,
-    Vec<PublishedPort>,
-    u64,
-    GuestSize,
-    Vec<Volume>,
-    Hardware,
-);
+#[derive(PartialEq)]
+struct Wanted {
+    observed: Observed,
+    ports: Vec<PublishedPort>,
+    disk_mib: u64,
+    size: GuestSize,
+    volumes: Vec<Volume>,
+    hardware: Hardware,
+}
+
+impl Wanted {
+    /// Returns none unless the guest of the VM runs.
+    fn of(state: &State, vm: &Vm) -> Option<Self> {
+        let observed = vm.observed.as_ref()?;
+        if observed.phase != Phase::Running {
+            return None;
+        }
+        let definition = state.definition(vm);
+        Some(Self {
+            observed: observed.clone(),
+            ports: definition.ports().copied().collect(),
+            disk_mib: definition.disk_mib(),
+            size: definition.size(),
+            volumes: listed_volumes(state, vm.id),
+            hardware: definition.hardware.clone(),
+        })
+    }
+}
 
 /// Schedule of the visits of one guest.
 struct Visits {
@@ -90,7 +110,8 @@ impl Agent {
         loop {
             applied.notice();
             self.inner.raft.read_with_index(|state, index| {
-                if scheduled_index.replace(index) != Some(index) {
+                if scheduled_index != Some(index) {
+                    scheduled_index = Some(index);
                     update(&mut schedule, self.running_guests(state));
                 }
             });
@@ -110,25 +131,9 @@ impl Agent {
     }
 
     fn running_guests(&self, state: &State) -> BTreeMap<VmId, Wanted> {
-        let wanted = |vm: &Vm| {
-            let observed = vm
-                .observed
-                .clone()
-                .filter(|observed| observed.phase == Phase::Running)?;
-            let definition = state.definition(vm);
-            Some((
-                vm.id,
-                (
-                    observed,
-                    definition.ports().copied().collect(),
-                    definition.disk_mib(),
-                    definition.size(),
-                    listed_volumes(state, vm.id),
-                    definition.hardware.clone(),
-                ),
-            ))
-        };
-        state.vms_on(self.inner.me).filter_map(wanted).collect()
+        let vms = state.vms_on(self.inner.me);
+        vms.filter_map(|vm| Some((vm.id, Wanted::of(state, vm)?)))
+            .collect()
     }
 
     /// Gives a guest what its VM wants, and records whether it has all of that.
@@ -151,19 +156,23 @@ impl Agent {
 
     /// Reports the health that a guest has given, or its long silence.
     async fn follow_health(&self, vm: VmId, given: Option<WorkloadHealth>, visits: &mut Visits) {
-        let has_result = |state: &State| state.runs.reports.get(&vm)?.health;
-        let health = match given {
-            Some(health) => {
-                visits.health_seen_at = Some(Instant::now());
-                health
-            }
-            None if self.inner.raft.read(has_result).is_none() => return,
-            None if visits.health_seen_at.get_or_insert(visits.first).elapsed() < SILENCE_MAX => {
-                return;
-            }
-            None => WorkloadHealth::Unhealthy,
-        };
-        self.report_health(vm, health).await;
+        if let Some(health) = given {
+            visits.health_seen_at = Some(Instant::now());
+            return self.report_health(vm, health).await;
+        }
+
+        // Silence counts only for a guest whose health the cluster has recorded before.
+        let recorded = self
+            .inner
+            .raft
+            .read(|state| state.runs.reports.get(&vm)?.health);
+        if recorded.is_none() {
+            return;
+        }
+        let seen_at = visits.health_seen_at.get_or_insert(visits.first);
+        if seen_at.elapsed() >= SILENCE_MAX {
+            self.report_health(vm, WorkloadHealth::Unhealthy).await;
+        }
     }
 
     async fn visit(&self, vm: VmId, visits: &mut Visits) {
@@ -174,9 +183,10 @@ impl Agent {
         if !is_complete || !visits.has_final_run_report {
             visits.has_final_run_report = self.report_run(vm).await;
         }
-        let adjusted = match is_complete {
-            true => Ok(()),
-            false => self.bring_up_to_date(vm, visits).await,
+        let adjusted = if is_complete {
+            Ok(())
+        } else {
+            self.bring_up_to_date(vm, visits).await
         };
         let facts = self
             .blocking(move |driver| driver.guest_facts(&vm.to_string()))
@@ -188,15 +198,11 @@ impl Agent {
         let health = facts.as_ref().and_then(|facts| facts.health);
         self.follow_health(vm, health, visits).await;
         let report = facts.map(report_of);
-        let is_configured = |report: &GuestReport| {
-            report
-                .cloud_init
-                .as_ref()
-                .is_some_and(|init| init.is_finished)
-        };
+
         // A guest that has outlived a restart of its node does not boot again.
-        let has_run_for = Duration::from_millis(clock::now().since_ms(visits.wanted.0.since));
-        let is_done = report.as_ref().is_some_and(is_configured)
+        let has_run_for =
+            Duration::from_millis(clock::now().since_ms(visits.wanted.observed.since));
+        let is_done = report.as_ref().is_some_and(has_finished_cloud_init)
             || health.is_some_and(|health| health != WorkloadHealth::Starting)
             || has_run_for.max(visits.first.elapsed()) > FIRST_BOOT_MAX;
         let is_slow = match adjusted {
@@ -205,23 +211,28 @@ impl Agent {
             Err(_) => visits.first.elapsed() > FIRST_BOOT_MAX,
             Ok(()) => is_done,
         };
-        visits.next = Instant::now()
-            + match (is_slow, visits.health_seen_at) {
-                (false, _) => VISIT_EVERY_AT_FIRST,
-                (true, Some(_)) => VISIT_EVERY_WITH_CHECK,
-                (true, None) => VISIT_EVERY,
-            };
-        let is_news = |report: &GuestReport| {
-            self.inner.raft.read(|state| {
-                state.level >= FeatureLevel::SECOND && state.guests.get(&vm) != Some(report)
-            })
+        let wait = match (is_slow, visits.health_seen_at) {
+            (false, _) => VISIT_EVERY_AT_FIRST,
+            (true, Some(_)) => VISIT_EVERY_WITH_CHECK,
+            (true, None) => VISIT_EVERY,
         };
-        if let Some(report) = report.filter(is_news) {
-            let node = self.inner.me;
-            let run = visits.wanted.0.run;
+        visits.next = Instant::now() + wait;
+
+        if let Some(report) = report {
+            self.report_guest(vm, visits.wanted.observed.run, report)
+                .await;
+        }
+    }
+
+    /// Tells the cluster what the agent in a guest says, unless the cluster knows that.
+    async fn report_guest(&self, vm: VmId, run: u64, report: GuestReport) {
+        let is_news = self.inner.raft.read(|state| {
+            state.level >= FeatureLevel::SECOND && state.guests.get(&vm) != Some(&report)
+        });
+        if is_news {
             let change = Change::ReportGuest {
                 id: vm,
-                node,
+                node: self.inner.me,
                 run,
                 report,
             };
@@ -230,7 +241,8 @@ impl Agent {
         }
     }
 
-    /// Gives a running guest the ports, the disks, their limits, the CDs and the USB devices that the replica has for its vm.
+    /// Gives a running guest the ports, the disks, their limits, the CDs and the USB devices that the replica has for
+    /// its VM.
     pub async fn adjust(&self, vm: VmId) -> Result<(), GuestError> {
         let devices = self.inner.raft.read(|state| {
             let definition = state.definition(state.vms.get(&vm)?);
@@ -258,7 +270,7 @@ impl Agent {
         results.into_iter().collect()
     }
 
-    /// Gives a running guest the processors and memory that the replica has for its vm. They are already reserved.
+    /// Gives a running guest the vCPUs and memory that the replica has for its VM. They are already reserved.
     pub async fn grow(&self, vm: VmId) -> Result<(), GuestError> {
         let size = self
             .inner
@@ -288,12 +300,21 @@ impl Agent {
     }
 }
 
-/// Cuts the facts of a guest down to the limits of the state.
-fn report_of(facts: GuestFacts) -> GuestReport {
-    let is_useful = |address: &IpAddr| match address {
+fn has_finished_cloud_init(report: &GuestReport) -> bool {
+    let cloud_init = report.cloud_init.as_ref();
+    cloud_init.is_some_and(|cloud_init| cloud_init.is_finished)
+}
+
+/// Returns false for an address that is of use only inside the guest or on its link.
+fn is_reachable(address: &IpAddr) -> bool {
+    match address {
         IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
         IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
-    };
+    }
+}
+
+/// Cuts the facts of a guest down to the limits of the state.
+fn report_of(facts: GuestFacts) -> GuestReport {
     let error = facts.configuration_error.map(|error| {
         let line = error.replace(char::is_control, " ");
         line[..line.floor_char_boundary(REASON_BYTES_MAX)].to_owned()
@@ -303,7 +324,7 @@ fn report_of(facts: GuestFacts) -> GuestReport {
         addresses: facts
             .addresses
             .into_iter()
-            .filter(is_useful)
+            .filter(is_reachable)
             .take(GUEST_ADDRESSES_MAX)
             .collect(),
         cloud_init: facts

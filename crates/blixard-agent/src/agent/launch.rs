@@ -1,4 +1,4 @@
-//! Converts a vm of the replicated state into a launch for the driver.
+//! Converts a VM of the replicated state into a launch for the driver.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use crate::login_authority;
 use crate::pools;
 use blixard_blobs::Images;
 
-/// Numbers that identify a launch of a vm.
+/// Numbers that identify a launch of a VM.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LaunchNumbers {
     pub(super) epoch: u64,
@@ -67,36 +67,6 @@ pub(super) async fn image_files(
     manifest: &Manifest,
 ) -> anyhow::Result<ImageFiles> {
     let is_lazy = definition.is_lazy(manifest) && !images.is_complete(manifest).await;
-    let path = async |part: &Part| {
-        images
-            .path(part.hash)
-            .await
-            .context("find the image's file")
-    };
-    let disk = async |disk: &DiskPart| {
-        let format = disk_format(disk);
-        if !is_lazy {
-            return anyhow::Ok(BaseDisk {
-                path: path(&disk.part).await?,
-                format,
-                lazy: None,
-            });
-        }
-        let server = disks
-            .serve(vm, disk.part)
-            .context("serve the disk of the incomplete image")?;
-        let patience_s = u32::try_from(disks.read_timeout().as_secs()).unwrap_or(u32::MAX);
-        let lazy = LazyBase {
-            server,
-            virtual_bytes: disk.virtual_bytes,
-            patience_s,
-        };
-        Ok(BaseDisk {
-            path: images.place(disk.part.hash),
-            format,
-            lazy: Some(lazy),
-        })
-    };
 
     let mut files = ImageFiles {
         kernel: None,
@@ -110,15 +80,55 @@ pub(super) async fn image_files(
     } = manifest
     {
         let initrd = match initrd {
-            Some(initrd) => Some(path(initrd).await?),
+            Some(initrd) => Some(stored_path(images, initrd).await?),
             None => None,
         };
-        files.kernel = Some(Kernel::new(path(kernel).await?, initrd, cmdline));
+        files.kernel = Some(Kernel::new(
+            stored_path(images, kernel).await?,
+            initrd,
+            cmdline,
+        ));
     }
-    if let Some(part) = manifest.disk() {
-        files.disk = Some(disk(&part).await?);
+    if let Some(disk) = manifest.disk() {
+        files.disk = Some(if is_lazy {
+            serve_lazily(images, disks, vm, &disk)?
+        } else {
+            BaseDisk {
+                path: stored_path(images, &disk.part).await?,
+                format: disk_format(&disk),
+                lazy: None,
+            }
+        });
     }
     Ok(files)
+}
+
+async fn stored_path(images: &Images, part: &Part) -> anyhow::Result<PathBuf> {
+    let path = images.path(part.hash).await;
+    path.context("find the image's file")
+}
+
+/// Starts a server for the disk of an incomplete image, and describes that disk.
+fn serve_lazily(
+    images: &Images,
+    disks: &LazyDisks,
+    vm: VmId,
+    disk: &DiskPart,
+) -> anyhow::Result<BaseDisk> {
+    let server = disks
+        .serve(vm, disk.part)
+        .context("serve the disk of the incomplete image")?;
+    let patience_s = u32::try_from(disks.read_timeout().as_secs()).unwrap_or(u32::MAX);
+    let lazy = LazyBase {
+        server,
+        virtual_bytes: disk.virtual_bytes,
+        patience_s,
+    };
+    Ok(BaseDisk {
+        path: images.place(disk.part.hash),
+        format: disk_format(disk),
+        lazy: Some(lazy),
+    })
 }
 
 /// Describes a run of a VM. Returns none if the state no longer has the VM.
@@ -192,7 +202,10 @@ pub(super) fn listed_volumes(state: &State, vm: VmId) -> Vec<hypervisor::Volume>
             .iter()
             .position(|name| *name == volume.definition.name)
     });
-    volumes.into_iter().map(|it| volume_of(state, it)).collect()
+    volumes
+        .into_iter()
+        .map(|volume| volume_of(state, volume))
+        .collect()
 }
 
 pub(super) fn volume_of(state: &State, (id, volume): (DiskId, &Volume)) -> hypervisor::Volume {
@@ -202,15 +215,15 @@ pub(super) fn volume_of(state: &State, (id, volume): (DiskId, &Volume)) -> hyper
     described
 }
 
-/// Rejects a vm that no driver would launch, before it is created.
+/// Rejects a VM that no driver would launch, before it is created.
 ///
 /// # Errors
 /// Fails with the name of the invalid field.
 pub fn check(vm: &Vm, definition: &VmDefinition, manifest: &Manifest) -> Result<(), SpecError> {
     // The real paths are only known at the launch.
-    let path = || PathBuf::from("/image");
+    let path = PathBuf::from("/image");
     let disk = manifest.disk().map(|disk| BaseDisk {
-        path: path(),
+        path: path.clone(),
         format: disk_format(&disk),
         lazy: None,
     });
@@ -219,8 +232,8 @@ pub fn check(vm: &Vm, definition: &VmDefinition, manifest: &Manifest) -> Result<
         Manifest::Kernel {
             initrd, cmdline, ..
         } => Some(Kernel::new(
-            path(),
-            initrd.as_ref().map(|_| path()),
+            path.clone(),
+            initrd.as_ref().map(|_| path.clone()),
             cmdline,
         )),
     };
@@ -239,7 +252,10 @@ fn launch_of(vm: &Vm, definition: &VmDefinition, files: ImageFiles, is_cdrom: bo
     );
     let wanted = &definition.hardware;
     launch.hardware = blixard_hypervisor::LaunchHardware::of(wanted);
-    launch.uuid = Some(wanted.uuid.map_or_else(|| system_uuid(id), |uuid| uuid.0));
+    launch.uuid = match wanted.uuid {
+        Some(uuid) => Some(uuid.0),
+        None => Some(system_uuid(id)),
+    };
     launch.kernel = files.kernel;
 
     let (base, cdrom) = if is_cdrom {
@@ -347,7 +363,9 @@ fn system_uuid(id: VmId) -> [u8; 16] {
     uuid[8] = uuid[8] & 0x3f | 0x80;
     // cloud-init takes a UUID that begins with "ec2", in either byte order, for one of Amazon's cloud.
     for at in [0, 3] {
-        uuid[at] += u8::from(uuid[at] == 0xec);
+        if uuid[at] == 0xec {
+            uuid[at] = 0xed;
+        }
     }
     uuid
 }

@@ -1,4 +1,4 @@
-//! Lazy vms, which boot before their image is complete on this host.
+//! Lazy VMs, which boot before their image is complete on this host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use super::Agent;
 use blixard_blobs::{BlobError, PriorityGuard};
 use blixard_runtime::tasks::{TaskGuard, spawn_tied};
 
-/// Interval at which the data for a boot is checked. It is short, because a user may be waiting for the vm.
+/// Interval at which the data for a boot is checked. It is short, because a user may be waiting for the VM.
 const BOOT_CHECK_EVERY: Duration = Duration::from_millis(50);
 /// Time before a failed check is repeated. Each check hashes the parts that could not be sealed.
 const BOOT_CHECK_RETRY_WAIT: Duration = Duration::from_secs(5);
@@ -20,7 +20,7 @@ const BOOT_CHECK_RETRY_WAIT: Duration = Duration::from_secs(5);
 /// server.
 const SETTLE_RETRY_WAIT: Duration = Duration::from_secs(10);
 
-/// Image for which a lazy vm is waiting: requests the data that the boot needs, and wakes the agent when it has
+/// Image for which a lazy VM is waiting: requests the data that the boot needs, and wakes the agent when it has
 /// arrived.
 pub(super) struct PendingBoot {
     _wanted: Vec<PriorityGuard>,
@@ -33,7 +33,7 @@ pub(super) struct ReadAhead {
     _wanted: PriorityGuard,
 }
 
-/// Returns the manifest of an image from which a lazy vm of this node should run.
+/// Returns the manifest of an image from which a lazy VM of this node should run.
 fn booted_lazily(state: &State, me: NodeId, image: ImageId) -> Option<&Manifest> {
     let manifest = &state.images.get(&image)?.manifest;
     let mut local = state.vms_on(me);
@@ -55,35 +55,29 @@ fn next_check(is_bootable: Result<bool, BlobError>) -> Option<Duration> {
 }
 
 impl Agent {
-    /// Prioritises the ranges of an image that a boot is known to read, if a lazy vm boots from the image on this node.
+    /// Prioritises the ranges of an image that a boot is known to read, if a lazy VM boots from the image on this node.
     pub(super) fn prioritise_boot_ranges(&self, image: ImageId) {
         let found = self.inner.raft.read(|state| {
-            let manifest = booted_lazily(state, self.inner.me, image)?;
-            let disk = manifest.disk()?;
-            let record = state.boots.get(&image)?;
-            // Lock order: the replicated state before `AgentState`.
-            let is_known = self
-                .agent_state()
-                .ahead
-                .get(&image)
-                .is_some_and(|ahead| ahead.record == *record);
-            Some((!is_known).then(|| (disk.part.hash, record.clone())))
+            let disk = booted_lazily(state, self.inner.me, image)?.disk()?;
+            Some((disk.part.hash, state.boots.get(&image)?.clone()))
         });
-        match found {
-            None => drop(self.agent_state().ahead.remove(&image)),
-            Some(None) => {}
-            Some(Some((disk, record))) => {
-                tracing::info!(image = %image.short(), bytes = record.bytes(), "fetching the ranges of its boot first");
-                let wanted = self.inner.images.prioritize_ranges(disk, &record.ranges);
-                self.agent_state().ahead.insert(
-                    image,
-                    ReadAhead {
-                        record,
-                        _wanted: wanted,
-                    },
-                );
-            }
+        let Some((disk, record)) = found else {
+            self.agent_state().ahead.remove(&image);
+            return;
+        };
+        if let Some(ahead) = self.agent_state().ahead.get(&image)
+            && ahead.record == record
+        {
+            return;
         }
+
+        tracing::info!(image = %image.short(), bytes = record.bytes(), "fetching the ranges of its boot first");
+        let wanted = self.inner.images.prioritize_ranges(disk, &record.ranges);
+        let ahead = ReadAhead {
+            record,
+            _wanted: wanted,
+        };
+        self.agent_state().ahead.insert(image, ahead);
     }
 
     /// Returns the boot records that were measured on this node and that the cluster still lacks.
@@ -99,9 +93,8 @@ impl Agent {
                 let Some(disk) = image.manifest.disk() else {
                     continue;
                 };
-                if let Some(record) = seen
-                    .get(&disk.part.hash)
-                    .filter(|record| state.wants_boot(image.id, record))
+                if let Some(record) = seen.get(&disk.part.hash)
+                    && state.wants_boot(image.id, record)
                 {
                     boots.insert(image.id, record.clone());
                     blobs.insert(disk.part.hash);
@@ -115,7 +108,7 @@ impl Agent {
         boots
     }
 
-    /// Returns true when a lazy vm can start from an image that is still being fetched. Otherwise it requests the
+    /// Returns true when a lazy VM can start from an image that is still being fetched. Otherwise it requests the
     /// missing data ahead of the rest.
     pub(super) async fn check_bootable(&self, image: ImageId) -> bool {
         let manifest = self
@@ -176,19 +169,17 @@ impl Agent {
         }
     }
 
-    /// Stops serving disks to vms that no longer read them.
+    /// Stops serving disks to VMs that no longer read them.
     pub(super) fn close_unused_disks(&self, local: &LocalView, launching: &BTreeSet<VmId>) {
-        // A vm with a damaged record may still be running.
-        let may_read = |vm: VmId| {
+        self.inner.disks.keep_only(|vm| {
+            // A VM with a damaged record may still be running.
             let state = local.vms.get(&vm).map(|vm| &vm.state);
-            matches!(
+            let may_run = matches!(
                 state,
                 Some(LocalVmState::Busy { .. } | LocalVmState::Damaged { .. })
-            ) || launching.contains(&vm)
-        };
-        self.inner
-            .disks
-            .keep_only(|vm| local.lazy.contains(&vm) || may_read(vm));
+            );
+            local.lazy.contains(&vm) || may_run || launching.contains(&vm)
+        });
         self.agent_state()
             .settled
             .retain(|vm, _| local.lazy.contains(vm));
@@ -201,7 +192,7 @@ impl Agent {
             return;
         }
         self.agent_state().settled.insert(vm, Instant::now());
-        self.order(vm, AgentStepKind::Settle, None, async move |agent| {
+        self.start_step(vm, AgentStepKind::Settle, None, async move |agent| {
             agent
                 .blocking(move |driver| driver.settle(&vm.to_string()))
                 .await?;

@@ -11,10 +11,8 @@ impl Agent {
     /// Returns the file of an image that is a disk or CD. Fails unless it is complete on this host.
     pub async fn complete_disk(&self, image: ImageId) -> anyhow::Result<BaseDisk> {
         let found = self.inner.raft.read(|state| {
-            state
-                .images
-                .get(&image)
-                .map(|it| (it.name.clone(), it.manifest.clone()))
+            let image = state.images.get(&image)?;
+            Some((image.name.clone(), image.manifest.clone()))
         });
         let Some((name, manifest @ Manifest::Disk(disk))) = found else {
             anyhow::bail!("the image was deleted")
@@ -45,12 +43,13 @@ impl Agent {
         let images = self.inner.raft.read(|state| {
             let vm = state.vms.get(&vm)?;
             let drives = &state.definition(vm).hardware.cds;
-            let own = (implied && drives.is_empty() && state.boot_mode(vm).cdrom)
-                .then_some(Some(vm.image()));
+            if implied && drives.is_empty() && state.boot_mode(vm).cdrom {
+                return Some(vec![Some(vm.image())]);
+            }
             let listed = drives
                 .iter()
                 .map(|drive| Some(state.image_in(vm.name.project(), drive.image.as_ref()?)?.id));
-            Some(Vec::from_iter(listed.chain(own)))
+            Some(Vec::from_iter(listed))
         });
         let mut cds = Vec::new();
         for image in images.context("the vm no longer exists")? {

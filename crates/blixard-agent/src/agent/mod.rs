@@ -1,14 +1,14 @@
-//! Agent of a node: observes the host, compares it with the replicated state, and acts. Its steps are observe,
-//! reconcile, execute, report.
+//! Agent of a node: observes the host, compares it with the replicated state, and acts. Each round observes,
+//! reconciles, executes and reports.
 //!
-//! This module owns the hypervisor driver and this node's part in vms and images. It decides nothing: every plan comes
-//! from [`blixard_core::reconcile`]. It reads the node's own replica, so no other node sends it orders. It proposes
+//! This module owns the hypervisor driver and this node's part in VMs and images. It decides nothing: every plan comes
+//! from [`blixard_core::reconcile`]. It reads the node's own replica, so no other node sends it commands. It proposes
 //! reports only when its observations differ from the state. Before it acts, the node must have caught up with the
-//! cluster once in this process: an outdated replica lacks newer vms, and the agent would kill them. Its task ends
+//! cluster once in this process: an outdated replica lacks newer VMs, and the agent would kill them. Its task ends
 //! with the node, but guests keep running.
 //!
 //! ```text
-//!  state changed | a guest ended | an order is done | a transfer changed | a timer expired
+//!  state changed | a guest ended | a step has ended | a transfer changed | a timer expired
 //!        \______________|________________|__________________|________________/
 //!                                    observe -> reconcile -> execute
 //! ```
@@ -85,12 +85,13 @@ struct Inner {
     /// Held while space is freed. The next caller may find that there is enough.
     freeing_space: tokio::sync::Mutex<()>,
     /// Held while a fetch is started, or a partial image is removed, because each could break the other.
-    ordering: tokio::sync::Mutex<()>,
+    changing_images: tokio::sync::Mutex<()>,
     /// Held while an image is verified. Only one is read at a time, because that takes the whole throughput of a disk.
     verifying: Arc<tokio::sync::Mutex<()>>,
     /// Held while reports are proposed. Only one batch is in progress, so that no report is proposed twice.
     reporting: Arc<tokio::sync::Mutex<()>>,
-    /// Held from a look at a VM's volumes until its guest has them, so that a released volume is not given to it again.
+    /// Held from the read of a VM's volumes until its guest has them, so that a released volume is not given to it
+    /// again.
     plugging: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -99,19 +100,20 @@ struct Inner {
 struct AgentState {
     /// True when this node starts no more guests.
     has_stopped_launches: bool,
-    /// What the next round has to look at, apart from the changes in the log.
+    /// Changes that the next round has to check, apart from the changes in the log.
     changes: rounds::Changes,
-    orders: BTreeMap<VmId, execute::RunningStep>,
-    /// Last order to each vm, with its time. Old ones are removed.
-    last_orders: BTreeMap<VmId, (AgentStepKind, Instant)>,
+    /// Step in progress for each VM.
+    steps: BTreeMap<VmId, execute::RunningStep>,
+    /// Last step of each VM, with the time of its start. Old steps are removed.
+    last_steps: BTreeMap<VmId, (AgentStepKind, Instant)>,
     launch_failures: BTreeMap<VmId, observe::LaunchFailure>,
     /// Images that are being imported or pulled here, with the number of these operations.
     importing: BTreeMap<ImageId, usize>,
     /// Images that are being evicted.
     evicting: BTreeSet<ImageId>,
-    /// Images that vms had to wait for, until these vms are launched.
+    /// Images that VMs had to wait for, until these VMs are launched.
     missed: BTreeSet<ImageId>,
-    /// True when vms exist here that the replicated state does not know. Their images are unknown, so no image can be
+    /// True when VMs exist here that the replicated state does not know. Their images are unknown, so no image can be
     /// evicted.
     has_strays: bool,
     /// VMs with files here that were not placed here at the last round.
@@ -133,17 +135,17 @@ struct AgentState {
     has_counted_adopted: bool,
     /// Guests that were asked to stop, with the time at which this process first saw that.
     stopping: BTreeMap<VmId, UnixMs>,
-    /// Images whose first data lazy vms are waiting for.
+    /// Images whose first data lazy VMs are waiting for.
     booting: BTreeMap<ImageId, lazy_boot::PendingBoot>,
-    /// Ranges that are fetched first for lazy vms, by image. They come from a measured boot.
+    /// Ranges that are fetched first for lazy VMs, by image. They come from a measured boot.
     ahead: BTreeMap<ImageId, lazy_boot::ReadAhead>,
-    /// True once the reason was logged why this host cannot start lazy vms.
+    /// True once the reason was logged why this host cannot start lazy VMs.
     has_logged_no_lazy_boot: bool,
     /// Time of the last attempt to switch each guest to its image file.
     settled: BTreeMap<VmId, Instant>,
     /// USB devices that the guests of their VMs could not get, with the reason.
     usb_failures: BTreeMap<blixard_core::DeviceName, String>,
-    /// Time for which each vm has been in its state.
+    /// Time for which each VM has been in its state.
     ages: Ages,
 }
 
@@ -167,7 +169,7 @@ pub struct AgentServices {
     pub network: GuestNetwork,
 }
 
-/// Facts about a vm that only this node knows.
+/// Facts about a VM that only this node knows.
 #[derive(Debug, Clone)]
 pub struct LiveVm {
     /// Transfer of the VM's image.
@@ -212,7 +214,7 @@ impl Agent {
             begun: Instant::now(),
             agent_state: Mutex::default(),
             freeing_space: Default::default(),
-            ordering: Default::default(),
+            changing_images: Default::default(),
             verifying: Arc::default(),
             reporting: Arc::default(),
             plugging: Arc::default(),
@@ -222,31 +224,42 @@ impl Agent {
         }
     }
 
+    /// Locks the work in progress. Code that also reads the replicated state begins that read first.
     fn agent_state(&self) -> parking_lot::MutexGuard<'_, AgentState> {
         self.inner.agent_state.lock()
     }
 
     /// Waits between two rounds of a loop over this node's VMs.
     async fn pause(&self, at_least: Duration) {
-        blixard_runtime::tasks::pause(
-            at_least,
-            self.inner
-                .raft
-                .read(|state| state.count_vms_on(self.inner.me)),
-        )
-        .await;
+        let vms = self
+            .inner
+            .raft
+            .read(|state| state.count_vms_on(self.inner.me));
+        blixard_runtime::tasks::pause(at_least, vms).await;
     }
 
     /// Prevents new launches, and returns when no launch is in progress. Then the driver lists every guest that runs.
     pub async fn stop_launches(&self) {
         self.agent_state().has_stopped_launches = true;
-        while self
-            .agent_state()
-            .orders
-            .values()
-            .any(|order| order.order == AgentStepKind::Launch)
-        {
+        while self.is_launching() {
             tokio::time::sleep(ROUND_WAIT_MIN).await;
+        }
+    }
+
+    fn is_launching(&self) -> bool {
+        let steps = &self.agent_state().steps;
+        steps
+            .values()
+            .any(|step| step.kind == AgentStepKind::Launch)
+    }
+
+    /// Waits until the replicated state meets a condition.
+    async fn await_state(&self, is_met: impl Fn(&blixard_core::State) -> bool) {
+        let mut applied = self.inner.raft.watch();
+        applied.notice();
+        while !self.inner.raft.read(&is_met) {
+            applied.changed().await;
+            applied.notice();
         }
     }
 
@@ -300,12 +313,12 @@ impl Agent {
     pub async fn import(&self, image: ImageId, manifest: &Manifest) -> anyhow::Result<Importing> {
         let importing = self.importing(image);
         // An earlier copy of this image may be being dropped at this moment.
-        let _lock = self.inner.ordering.lock().await;
+        let _lock = self.inner.changing_images.lock().await;
         self.inner.images.keep(image, manifest).await?;
         Ok(importing)
     }
 
-    /// Returns the facts about a vm and its image that only this node knows.
+    /// Returns the facts about a VM and its image that only this node knows.
     pub async fn live(&self, vm: VmId, image: ImageId) -> LiveVm {
         let found = self.blocking(move |driver| observe::find_with_halt(driver, vm));
         let (found, halt) = found.await.unzip();
@@ -321,19 +334,19 @@ impl Agent {
         self.agent_state().stray_vms.clone()
     }
 
-    /// Connects to a vm's serial console.
+    /// Connects to a VM's serial console.
     pub async fn console(&self, vm: VmId) -> Result<UnixStream, ConsoleError> {
         self.blocking(move |driver| driver.console(&vm.to_string()))
             .await
     }
 
-    /// Returns the stored range of a vm's console log.
+    /// Returns the stored range of a VM's console log.
     pub async fn log_span(&self, vm: VmId) -> Result<LogSpan, LogError> {
         self.blocking(move |driver| driver.log_span(&vm.to_string()))
             .await
     }
 
-    /// Reads at most `bytes_max` bytes of a vm's console log.
+    /// Reads at most `bytes_max` bytes of a VM's console log.
     pub async fn read_log(
         &self,
         vm: VmId,
@@ -353,7 +366,9 @@ impl Agent {
             Ok(answer) => return answer,
             Err(error) => error.downcast::<tokio::task::JoinError>(),
         };
-        if let Ok(Ok(panic)) = failure.map(|failure| failure.try_into_panic()) {
+        if let Ok(failure) = failure
+            && let Ok(panic) = failure.try_into_panic()
+        {
             std::panic::resume_unwind(panic);
         }
         // The runtime is shutting down, and this task ends with it.
@@ -398,12 +413,14 @@ mod tests {
         let first = VmId([1; 16]);
         let second = VmId([2; 16]);
         let (start, started) = oneshot::channel::<()>();
-        agent.order(
-            first,
-            AgentStepKind::Launch,
-            Some((1, 1, 0)),
-            async move |_| Ok(started.await?),
-        );
+        let launching = Some(launch::LaunchNumbers {
+            epoch: 1,
+            run: 1,
+            restarts: 0,
+        });
+        agent.start_step(first, AgentStepKind::Launch, launching, async move |_| {
+            Ok(started.await?)
+        });
         let stopping = tokio::spawn({
             let agent = agent.clone();
             async move { agent.stop_launches().await }
@@ -412,12 +429,12 @@ mod tests {
             tokio::task::yield_now().await;
         }
         let launch = execute::RunningStep {
-            order: AgentStepKind::Launch,
-            launching: Some((1, 1, 0)),
+            kind: AgentStepKind::Launch,
+            launching,
         };
         assert!(!agent.register_launch(second, launch));
         assert_eq!(
-            agent.agent_state().orders.keys().collect::<Vec<_>>(),
+            agent.agent_state().steps.keys().collect::<Vec<_>>(),
             [&first]
         );
         assert!(!stopping.is_finished());

@@ -12,7 +12,7 @@ use super::{Agent, AgentState};
 use crate::transfers::{Priority, TransferState, TransferStatus};
 use blixard_runtime::clock;
 
-/// Launch that failed in this process. The driver keeps no record of a vm that never ran.
+/// Launch that failed in this process. The driver keeps no record of a VM that never ran.
 #[derive(Debug, Clone)]
 pub(super) struct LaunchFailure {
     pub(super) epoch: u64,
@@ -25,7 +25,7 @@ pub(super) struct LaunchFailure {
 }
 
 impl LaunchFailure {
-    /// Returns true if the vm's state on this host is newer than the failure. The restarts do not show that: they are
+    /// Returns true if the VM's state on this host is newer than the failure. The restarts do not show that: they are
     /// reset after a guest has run for long.
     fn is_outdated(&self, found: &LocalVm) -> bool {
         let seen = (found.epoch, found.run);
@@ -38,9 +38,10 @@ impl LaunchFailure {
 type WithHalt = (ObservedVm, Option<Halt>);
 
 fn with_halt(driver: &dyn VmDriver, found: ObservedVm) -> WithHalt {
-    let halt = matches!(found.state, VmState::Running(_))
-        .then(|| driver.halt(&found.vm))
-        .flatten();
+    let halt = match found.state {
+        VmState::Running(_) => driver.halt(&found.vm),
+        _ => None,
+    };
     (found, halt)
 }
 
@@ -62,8 +63,8 @@ fn existing_disks(driver: &dyn VmDriver, vms: Vec<VmId>) -> BTreeSet<DiskId> {
         .collect()
 }
 
-/// Converts a driver's state of a vm into the type of the plan. `stopping_since` is the time at which this process
-/// first saw the stop order.
+/// Converts a driver's state of a VM into the type of the plan. `stopping_since` is the time at which this process
+/// first saw the stop request.
 fn local_state(state: VmState, stopping_since: UnixMs) -> LocalVmState {
     match state {
         VmState::Starting => LocalVmState::Busy {
@@ -91,14 +92,14 @@ fn local_state(state: VmState, stopping_since: UnixMs) -> LocalVmState {
             ran_ms,
         } => {
             let rebooted = reason == ExitReason::GuestRebooted;
-            let ordered = matches!(
+            let is_stopped_by_host = matches!(
                 reason,
                 ExitReason::Stopped | ExitReason::Forced { .. } | ExitReason::Killed
             );
             LocalVmState::Exited {
                 clean: reason.is_intended(),
                 // After a restart of the host its guests start again, regardless of their restart policy.
-                requested: rebooted || ordered || reason == ExitReason::HostRestarted,
+                requested: rebooted || is_stopped_by_host || reason == ExitReason::HostRestarted,
                 reason: reason.to_string(),
                 at: UnixMs(at_ms),
                 ran_ms,
@@ -118,7 +119,7 @@ fn need(wanted: Priority) -> Option<Need> {
     }
 }
 
-/// Returns the reason why an image is not arriving, for the status of the vms that wait for it.
+/// Returns the reason why an image is not arriving, for the status of the VMs that wait for it.
 fn wait_reason(status: &TransferStatus) -> Option<String> {
     if status.state == TransferState::Paused {
         return Some(
@@ -152,10 +153,11 @@ impl Agent {
     /// Returns everything on this host that the plan for some VMs depends on.
     pub(super) async fn observe_vms(&self, vms: &BTreeSet<VmId>) -> anyhow::Result<LocalView> {
         let ids = vms.clone();
-        let find_all = move |driver: &dyn VmDriver| {
-            Vec::from_iter(ids.into_iter().filter_map(|vm| find_with_halt(driver, vm)))
-        };
-        let found = self.blocking(find_all).await;
+        let found = self
+            .blocking(move |driver| {
+                Vec::from_iter(ids.into_iter().filter_map(|vm| find_with_halt(driver, vm)))
+            })
+            .await;
         let mut view = self.view_of(found, |vm| vms.contains(vm)).await?;
         let ages = &mut self.agent_state().ages;
         ages.fill_in_for(vms, &mut view, clock::now(), self.steady_ms());
@@ -177,57 +179,7 @@ impl Agent {
             ..LocalView::default()
         };
         for (found, halt) in found {
-            let ObservedVm {
-                vm,
-                epoch,
-                run,
-                restarts,
-                state,
-                ..
-            } = found;
-            match vm.parse::<VmId>() {
-                Ok(id) => {
-                    // The guard carries out the stop order. The plan has the same deadline and forces the stop if the
-                    // guard fails to.
-                    let stopping_since = {
-                        let mut agent_state = self.agent_state();
-                        if matches!(&state, VmState::Running(running) if running.stopping) {
-                            *agent_state.stopping.entry(id).or_insert_with(clock::now)
-                        } else {
-                            agent_state.stopping.remove(&id);
-                            clock::now()
-                        }
-                    };
-                    if matches!(&state, VmState::Running(running) if running.lazy) {
-                        view.lazy.insert(id);
-                    }
-                    view.halted
-                        .extend(halt.map(|halt| (id, Halted::new(halt.reason, halt.is_temporary))));
-                    if let VmState::Exited {
-                        reason: ExitReason::GuardDied,
-                        ..
-                    } = state
-                    {
-                        view.lost_guards.insert(id);
-                    }
-                    let state = local_state(state, stopping_since);
-                    if matches!(state, LocalVmState::LaunchFailed { .. }) {
-                        // The record has no cause. If this process made the launch, it corrects that below.
-                        view.host_failures.insert(id, 1);
-                    }
-                    view.vms.insert(
-                        id,
-                        LocalVm {
-                            epoch,
-                            run,
-                            restarts,
-                            state,
-                            for_ms: 0,
-                        },
-                    );
-                }
-                Err(_) => tracing::debug!(vm, "ignoring a folder that belongs to no vm"),
-            }
+            self.observe_vm(&mut view, found, halt);
         }
         let vms: Vec<VmId> = view.vms.keys().copied().collect();
         view.disks = self.blocking(|driver| existing_disks(driver, vms)).await;
@@ -236,7 +188,7 @@ impl Agent {
             .context("check the images on this host")?;
         let mut agent_state = self.agent_state();
         view.promotion_failures = agent_state.promotion_failures.clone();
-        // A failed launch counts until the vm has a newer state.
+        // A failed launch counts until the VM has a newer state.
         agent_state.launch_failures.retain(|id, failure| {
             if !was_looked_for(id) {
                 return true;
@@ -266,19 +218,24 @@ impl Agent {
                         for_ms: 0,
                     },
                 );
-                view.host_failures.remove(id);
-                view.host_failures
-                    .extend(failure.host_failures.map(|failures| (*id, failures)));
+                match failure.host_failures {
+                    Some(failures) => view.host_failures.insert(*id, failures),
+                    None => view.host_failures.remove(id),
+                };
             }
             !is_outdated
         });
-        let orders = agent_state.orders.iter();
-        for (id, order) in orders.filter(|(id, _)| was_looked_for(id)) {
-            let known = view.vms.get(id);
-            let (epoch, run, restarts) = order
-                .launching
-                .unwrap_or_else(|| known.map_or((0, 0, 0), |vm| (vm.epoch, vm.run, vm.restarts)));
-            let state = LocalVmState::Busy { what: order.order };
+        // A VM with a step in progress counts as busy, whatever the driver has listed.
+        for (id, step) in &agent_state.steps {
+            if !was_looked_for(id) {
+                continue;
+            }
+            let (epoch, run, restarts) = match (step.launching, view.vms.get(id)) {
+                (Some(launch), _) => (launch.epoch, launch.run, launch.restarts),
+                (None, Some(vm)) => (vm.epoch, vm.run, vm.restarts),
+                (None, None) => (0, 0, 0),
+            };
+            let state = LocalVmState::Busy { what: step.kind };
             view.vms.insert(
                 *id,
                 LocalVm {
@@ -291,6 +248,65 @@ impl Agent {
             );
         }
         Ok(view)
+    }
+
+    /// Adds a VM that the driver has listed to a view.
+    fn observe_vm(&self, view: &mut LocalView, found: ObservedVm, halt: Option<Halt>) {
+        let ObservedVm {
+            vm,
+            epoch,
+            run,
+            restarts,
+            state,
+            ..
+        } = found;
+        let Ok(id) = vm.parse::<VmId>() else {
+            tracing::debug!(vm, "ignoring a folder that belongs to no vm");
+            return;
+        };
+
+        // The guard carries out the stop request. The plan has the same deadline and forces the stop if the guard
+        // fails to.
+        let stopping_since = {
+            let mut agent_state = self.agent_state();
+            if matches!(&state, VmState::Running(running) if running.stopping) {
+                *agent_state.stopping.entry(id).or_insert_with(clock::now)
+            } else {
+                agent_state.stopping.remove(&id);
+                clock::now()
+            }
+        };
+
+        if matches!(&state, VmState::Running(running) if running.lazy) {
+            view.lazy.insert(id);
+        }
+        if let Some(halt) = halt {
+            view.halted
+                .insert(id, Halted::new(halt.reason, halt.is_temporary));
+        }
+        if let VmState::Exited {
+            reason: ExitReason::GuardDied,
+            ..
+        } = state
+        {
+            view.lost_guards.insert(id);
+        }
+
+        let state = local_state(state, stopping_since);
+        if matches!(state, LocalVmState::LaunchFailed { .. }) {
+            // The record has no cause. If this process made the launch, `view_of` corrects the number.
+            view.host_failures.insert(id, 1);
+        }
+        view.vms.insert(
+            id,
+            LocalVm {
+                epoch,
+                run,
+                restarts,
+                state,
+                for_ms: 0,
+            },
+        );
     }
 
     async fn observe_images(&self, view: &mut LocalView) -> anyhow::Result<()> {
@@ -329,11 +345,7 @@ impl Agent {
                     })
                 }
                 _ => {
-                    let manifest = self
-                        .inner
-                        .raft
-                        .read(|state| state.images.get(&image).map(|i| i.manifest.clone()));
-                    match manifest {
+                    match self.manifest_of(image) {
                         Some(manifest) if self.inner.images.is_complete(&manifest).await => {
                             let mut agent_state = self.agent_state();
                             // A copy that is being evicted exists until its files are deleted, but must not be

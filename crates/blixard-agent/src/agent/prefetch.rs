@@ -1,4 +1,4 @@
-//! Prefetching: copies of images that are made before a vm needs them, with the lowest priority and only while there is
+//! Prefetching: copies of images that are made before a VM needs them, with the lowest priority and only while there is
 //! free space.
 
 use blixard_core::{Change, ImageId};
@@ -14,17 +14,15 @@ impl Agent {
         if self.inner.reporting.try_lock().is_err() {
             return;
         }
-        let manifest = self
-            .inner
-            .raft
-            .read(|state| state.images.get(&image).map(|image| image.manifest.clone()));
-        let Some(manifest) = manifest else { return };
+        let Some(manifest) = self.manifest_of(image) else {
+            return;
+        };
         let coming = self.inner.transfers.list().into_iter();
         // The index of a disk shows how much of it is zeros. Until the index has arrived, only its own size counts.
-        let first_bytes = manifest
-            .disk()
-            .and_then(|disk| disk.chunks)
-            .map_or(manifest.bytes(), |index| index.bytes);
+        let first_bytes = match manifest.disk().and_then(|disk| disk.chunks) {
+            Some(index) => index.bytes,
+            None => manifest.bytes(),
+        };
         let needed_bytes = coming
             .map(|(_, status)| status.progress.room_bytes())
             .fold(first_bytes, u64::saturating_add);
@@ -46,10 +44,10 @@ impl Agent {
     /// Drops the data of an image, unless it is wanted for another reason by now, or is being imported. Returns true if
     /// it was dropped.
     async fn drop_prefetch(&self, image: ImageId, why: &str) -> bool {
-        let _lock = self.inner.ordering.lock().await;
+        let _lock = self.inner.changing_images.lock().await;
         let status = self.inner.transfers.status(image);
-        let is_ahead = status.is_some_and(|status| status.priority == Priority::Prefetch);
-        if !is_ahead || self.agent_state().importing.contains_key(&image) {
+        let is_prefetch = status.is_some_and(|status| status.priority == Priority::Prefetch);
+        if !is_prefetch || self.agent_state().importing.contains_key(&image) {
             return false;
         }
         self.drop_image(image, why).await;
@@ -58,8 +56,8 @@ impl Agent {
 
     /// Drops the prefetches that failed for lack of space.
     pub(super) async fn drop_prefetches_without_space(&self) {
-        let no_room = |class: Option<FailureClass>| class == Some(FailureClass::NoSpace);
-        self.drop_matching_prefetches(no_room).await;
+        self.drop_matching_prefetches(|class| class == Some(FailureClass::NoSpace))
+            .await;
     }
 
     /// Drops all prefetches, because their space is needed. Returns true if there were any. The space is free after the
@@ -70,18 +68,14 @@ impl Agent {
 
     async fn drop_matching_prefetches(
         &self,
-        is_one: impl Fn(Option<FailureClass>) -> bool,
+        matches: impl Fn(Option<FailureClass>) -> bool,
     ) -> bool {
-        let ahead = self
-            .inner
-            .transfers
-            .list()
-            .into_iter()
-            .filter(|(_, status)| status.priority == Priority::Prefetch);
-        let ahead = ahead
-            .filter(|(_, status)| is_one(status.failure.as_ref().map(|failure| failure.class)));
         let mut refusals = Vec::new();
-        for (image, _) in ahead {
+        for (image, status) in self.inner.transfers.list() {
+            let failure = status.failure.map(|failure| failure.class);
+            if status.priority != Priority::Prefetch || !matches(failure) {
+                continue;
+            }
             if self
                 .drop_prefetch(image, "there is no disk space for a prefetched image")
                 .await

@@ -1,4 +1,4 @@
-//! Images that operators requested on this node although no vm and no copy needs them here. Also reports failed fetches
+//! Images that operators requested on this node although no VM and no copy needs them here. Also reports failed fetches
 //! to the cluster.
 
 use blixard_core::limits::REASON_BYTES_MAX;
@@ -7,6 +7,10 @@ use blixard_core::{Change, ImageId, LocalImage, LocalView, Note, UnixMs};
 use super::Agent;
 use crate::transfers::{Failure, FailureClass, Priority, TransferState};
 use blixard_runtime::{clock, tasks};
+
+fn is_fetching(local: &LocalView, image: &ImageId) -> bool {
+    matches!(local.images.get(image), Some(LocalImage::Fetching { .. }))
+}
 
 impl Agent {
     /// Fetches an image for an operator, optionally with a deadline. The request is saved until the image is complete
@@ -26,11 +30,15 @@ impl Agent {
     /// progress. A lack of disk space for a copy is [reported again](blixard_core::State::plan_space_reports), because
     /// another node gets the copy if it lasts.
     pub(super) fn report_failed_fetches(&self, local: &LocalView) {
-        let is_coming =
-            |image: &ImageId| matches!(local.images.get(image), Some(LocalImage::Fetching { .. }));
-        self.agent_state().failing.retain(is_coming);
+        self.agent_state()
+            .failing
+            .retain(|image| is_fetching(local, image));
         let mut lacking_space = Vec::new();
-        for image in local.images.keys().filter(|image| is_coming(image)) {
+        for image in local
+            .images
+            .keys()
+            .filter(|image| is_fetching(local, image))
+        {
             let Some(status) = self.inner.transfers.status(*image) else {
                 continue;
             };
@@ -86,7 +94,7 @@ impl Agent {
                 retrying,
             }));
         }
-        let is_here = |image: &ImageId| local.images.get(image) == Some(&LocalImage::Complete);
+
         let settings = self.inner.transfers.settings();
         for image in settings.requested {
             if !self
@@ -98,12 +106,13 @@ impl Agent {
                 self.inner.transfers.forget(image).await?;
                 continue;
             }
+            let is_complete = local.images.get(&image) == Some(&LocalImage::Complete);
             match self.inner.transfers.status(image) {
                 // The image arrived in another way after the request had expired.
-                Some(status) if is_here(&image) && status.is_expired => {
+                Some(status) if is_complete && status.is_expired => {
                     self.inner.transfers.forget(image).await?
                 }
-                _ if is_here(&image) => self.inner.transfers.settle(image).await?,
+                _ if is_complete => self.inner.transfers.settle(image).await?,
                 Some(status) if status.is_requested => {}
                 // The deadline has passed, and the fetch continues only because the cluster needs the image.
                 Some(_)

@@ -1,11 +1,11 @@
-//! The agent's loop. A round looks only at the VMs that have changed, if nothing else has. At intervals one looks at
-//! everything, so a change that nothing has announced is noticed too.
+//! The agent's loop. If only some VMs have changed, a round checks only those. A full round checks all VMs and images,
+//! also at intervals, so a change that nothing has announced is noticed too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::{LocalImage, LocalView, LocalVmState, Note, Plan, State, UnixMs, VmId};
+use blixard_core::{LocalImage, LocalView, LocalVmState, Note, Plan, UnixMs, VmId};
 use blixard_runtime::metrics::AGENT_LOOP;
 use blixard_runtime::{clock, tasks};
 
@@ -13,47 +13,52 @@ use super::Agent;
 
 /// Longest time between two rounds.
 const TICK: Duration = Duration::from_secs(5);
-/// Time between two looks at everything, for each VM of the node. It is at least a tick, and at most the maximum.
-const ALL_EVERY_PER_VM: Duration = Duration::from_millis(150);
-const ALL_EVERY_MAX: Duration = Duration::from_secs(30);
+/// Time between two full rounds, for each VM of the node. It is at least a tick, and at most the maximum.
+const FULL_ROUND_EVERY_PER_VM: Duration = Duration::from_millis(150);
+const FULL_ROUND_EVERY_MAX: Duration = Duration::from_secs(30);
 /// Time for which the thread that watches guests waits before it checks that the agent still exists.
 const DRIVER_WAIT: Duration = Duration::from_secs(1);
 /// Minimum time between two rounds, so that a burst of changes causes only a few.
 pub(super) const ROUND_WAIT_MIN: Duration = Duration::from_millis(20);
 
-/// What a round has to look at.
+/// Subjects that a round has to check.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
-    has_others: bool,
+    /// True if something else than these VMs has changed.
+    needs_full_round: bool,
     vms: BTreeSet<VmId>,
 }
 
 impl Changes {
     /// Adds a VM, or everything.
     fn add(&mut self, vm: Option<VmId>) {
-        self.has_others |= vm.is_none();
-        self.vms.extend(vm);
+        match vm {
+            Some(vm) => {
+                self.vms.insert(vm);
+            }
+            None => self.needs_full_round = true,
+        }
     }
 }
 
 impl Agent {
-    /// Returns the time at which a plan wants another look, or else that of the next look at everything.
+    /// Returns the time at which a plan wants another round, or else that of the next full round.
     fn due(&self, look_again_at: Option<UnixMs>) -> Instant {
         let me = self.inner.me;
         let vms = self.inner.raft.read(|state| state.count_vms_on(me));
-        let every = ALL_EVERY_PER_VM.saturating_mul(vms.try_into().unwrap_or(u32::MAX));
-        let every = every.clamp(TICK, ALL_EVERY_MAX);
+        let every = FULL_ROUND_EVERY_PER_VM.saturating_mul(vms.try_into().unwrap_or(u32::MAX));
+        let every = every.clamp(TICK, FULL_ROUND_EVERY_MAX);
         let wait = look_again_at.map(|at| Duration::from_millis(at.since_ms(clock::now())));
         Instant::now() + wait.unwrap_or(every).min(every)
     }
 
-    /// Starts a round that looks at everything.
+    /// Starts a full round.
     pub(super) fn wake(&self) {
         self.agent_state().changes.add(None);
         self.inner.wake.notify_one();
     }
 
-    /// Starts a round that looks at least at these VMs.
+    /// Starts a round that checks at least these VMs.
     pub(super) fn wake_for(&self, vms: impl IntoIterator<Item = VmId>) {
         self.agent_state().changes.vms.extend(vms);
         self.inner.wake.notify_one();
@@ -71,25 +76,26 @@ impl Agent {
         let mut applied = self.inner.raft.watch();
         let mut transfers = self.inner.transfers.changed();
         let mut seen_index = 0;
-        let mut all_due = Instant::now();
+        let mut full_round_due = Instant::now();
         loop {
             turns.inc();
             applied.notice();
             let begun = Instant::now();
             let mut changes = self.take_changes(&mut seen_index);
-            changes.has_others |= transfers.borrow_and_update().has_changed() || begun >= all_due;
-            if let Err(error) = self.run_round(changes, &mut all_due).await {
+            changes.needs_full_round |=
+                transfers.borrow_and_update().has_changed() || begun >= full_round_due;
+            if let Err(error) = self.run_round(changes, &mut full_round_due).await {
                 self.inner.metrics.agent_failures.inc();
                 tracing::warn!(
                     error = format!("{error:#}"),
                     "a round of the agent failed; retrying"
                 );
                 self.agent_state().changes.add(None);
-                all_due = self.due(None);
+                full_round_due = self.due(None);
             }
 
-            // While the state changes without a pause, rounds take at most a third of the time. One that has waited for
-            // something else than its VMs does not delay the next.
+            // While the state changes without a pause, rounds take at most a third of the time. A round that has waited
+            // for something else than its VMs does not delay the next.
             let _ = tokio::time::timeout(
                 ROUND_WAIT_MIN.max(begun.elapsed() * 2),
                 self.pause(ROUND_WAIT_MIN),
@@ -100,7 +106,7 @@ impl Agent {
                 () = applied.changed() => {}
                 _ = transfers.changed() => self.agent_state().changes.add(None),
                 () = self.inner.wake.notified() => {}
-                () = tokio::time::sleep_until(all_due.min(Instant::now() + TICK).into()) => {}
+                () = tokio::time::sleep_until(full_round_due.min(Instant::now() + TICK).into()) => {}
             }
         }
     }
@@ -110,35 +116,41 @@ impl Agent {
         let (index, changed) = self.inner.raft.changed_vms(*seen_index);
         *seen_index = index;
         let mut changes = std::mem::take(&mut self.agent_state().changes);
-        changes.has_others |= changed.is_none();
+        changes.needs_full_round |= changed.is_none();
 
         let strays = BTreeSet::from_iter(self.stray_vms().into_iter().map(|(vm, _)| vm));
-        let is_here = |state: &State, id: &VmId| {
-            let placement = state.vms.get(id).and_then(|vm| vm.placement);
-            placement.is_some_and(|at| at.node == self.inner.me) || strays.contains(id)
-        };
         self.inner.raft.read(|state| {
-            let changed = changed.into_iter().flatten();
-            changes.vms.extend(changed.filter(|id| is_here(state, id)));
+            for id in changed.into_iter().flatten() {
+                let placement = state.vms.get(&id).and_then(|vm| vm.placement);
+                let is_placed_here =
+                    placement.is_some_and(|placement| placement.node == self.inner.me);
+                if is_placed_here || strays.contains(&id) {
+                    changes.vms.insert(id);
+                }
+            }
         });
         changes
     }
 
-    /// Runs one round, and sets the time at which everything has to be looked at even without a change.
-    async fn run_round(&self, changes: Changes, all_due: &mut Instant) -> anyhow::Result<()> {
+    /// Runs one round, and sets the time at which a full round is due even without a change.
+    async fn run_round(
+        &self,
+        changes: Changes,
+        full_round_due: &mut Instant,
+    ) -> anyhow::Result<()> {
         self.inner.metrics.agent_rounds.inc();
-        if !changes.has_others
+        if !changes.needs_full_round
             && let Some(plan) = self.plan_for(&changes.vms).await?
         {
-            *all_due = self.due(plan.look_again_at).min(*all_due);
+            *full_round_due = self.due(plan.look_again_at).min(*full_round_due);
             self.carry_out(plan).await;
             return Ok(());
         }
-        *all_due = self.due(self.look_at_everything().await?);
+        *full_round_due = self.due(self.run_full_round().await?);
         Ok(())
     }
 
-    /// Plans for some VMs. Returns none if that needs a look at everything.
+    /// Plans for some VMs. Returns none if that needs a full round.
     async fn plan_for(&self, vms: &BTreeSet<VmId>) -> anyhow::Result<Option<Plan>> {
         if vms.is_empty() {
             return Ok(Some(Plan::default()));
@@ -151,15 +163,14 @@ impl Agent {
             stray_vms.extend(strays);
         }
         let me = self.inner.me;
-        let plan =
-            |state: &State| blixard_core::reconcile_vms(me, state, &local, vms, clock::now());
-        Ok(self.inner.raft.read(plan))
+        let raft = &self.inner.raft;
+        Ok(raft.read(|state| blixard_core::reconcile_vms(me, state, &local, vms, clock::now())))
     }
 
     /// Runs a round for all VMs and images. Returns the time at which the next one is due even without a change.
-    async fn look_at_everything(&self) -> anyhow::Result<Option<UnixMs>> {
-        // Read before the observation, which may miss vms that are being launched.
-        let launching: BTreeSet<VmId> = self.agent_state().orders.keys().copied().collect();
+    async fn run_full_round(&self) -> anyhow::Result<Option<UnixMs>> {
+        // Read before the observation, which may miss VMs that are being launched.
+        let launching: BTreeSet<VmId> = self.agent_state().steps.keys().copied().collect();
         let local = self.observe().await?;
         self.close_unused_disks(&local, &launching);
         if !std::mem::replace(&mut self.agent_state().has_counted_adopted, true) {
@@ -197,10 +208,10 @@ impl Agent {
         Ok(look_again_at)
     }
 
-    /// Executes a plan. An action may be left out or fail, so the next round looks at its subject again.
+    /// Executes a plan. A step may be left out or fail, so the next round checks its subject again.
     async fn carry_out(&self, plan: Plan) {
-        for action in &plan.actions {
-            self.agent_state().changes.add(action.only_vm());
+        for step in &plan.actions {
+            self.agent_state().changes.add(step.only_vm());
         }
         self.execute(plan.actions).await;
     }
@@ -223,7 +234,8 @@ impl Agent {
     fn wake_when_guests_end(&self) {
         let agent = Arc::downgrade(&self.inner);
         let driver = self.inner.driver.clone();
-        let waiting = move || {
+        let thread = std::thread::Builder::new().name("guests".into());
+        let spawned = thread.spawn(move || {
             loop {
                 let changed = driver.wait_change(DRIVER_WAIT);
                 let Some(inner) = agent.upgrade() else { return };
@@ -231,11 +243,8 @@ impl Agent {
                     Self { inner }.wake_for(changed.iter().filter_map(|vm| vm.parse().ok()));
                 }
             }
-        };
-        if let Err(error) = std::thread::Builder::new()
-            .name("guests".into())
-            .spawn(waiting)
-        {
+        });
+        if let Err(error) = spawned {
             tracing::warn!(%error, "cannot watch guests; checking them only at intervals");
         }
     }

@@ -1,4 +1,4 @@
-//! Completes the launch of a guest that starts on this host or moves to it, and suspends guests.
+//! Completes the launch of a guest that starts on this host or migrates to it, and suspends guests.
 
 use std::time::Duration;
 
@@ -27,6 +27,15 @@ fn check_pools(state: &State, me: NodeId, vm: VmId) -> anyhow::Result<()> {
     }
 }
 
+fn knows_cpu_of(state: &State, node: NodeId) -> bool {
+    let Some(hypervisor) = state.moves.hypervisors.get(&node) else {
+        return false;
+    };
+    // The record from before level 4 lacks the CPU's mitigations.
+    let needs_abilities = hypervisor.accelerator == "kvm" && state.level >= FeatureLevel::FOURTH;
+    !needs_abilities || hypervisor.abilities.is_some()
+}
+
 impl Agent {
     /// Describes a run with all that depends on this host, and prepares its network.
     pub(super) async fn describe_run(
@@ -43,9 +52,7 @@ impl Agent {
                 .map(|record| (record.image(), state.definition(record).into_owned()))
         });
         let (image, definition) = found.context(gone)?;
-        let manifest = inner
-            .raft
-            .read(|state| state.images.get(&image).map(|image| image.manifest.clone()));
+        let manifest = self.manifest_of(image);
         let manifest = manifest.context("the image is no longer in the catalog")?;
         let files = image_files(&inner.images, &inner.disks, vm, &definition, &manifest).await?;
 
@@ -59,17 +66,15 @@ impl Agent {
                 .availability
                 .protections
                 .get(&vm)
-                .map(|it| inner.permit.terms(it.number));
+                .map(|protection| inner.permit.terms(protection.number));
             launch.cpu_model = state.cpu_model_on(inner.me, &definition);
             launch.hardware.cpu_features = state.cpu_features_on(inner.me, state.vms.get(&vm)?);
             launch.hardware.rtc = state.level >= FeatureLevel::FOURTH;
             launch.hardware.usb_controller = state.level >= FeatureLevel::FOURTH;
-            launch.machine_type = state
-                .moves
-                .hypervisors
-                .get(&inner.me)
-                .and(state.shared_machine_type_for(state.architecture_of_image(image)))
-                .cloned();
+            if state.moves.hypervisors.contains_key(&inner.me) {
+                let architecture = state.architecture_of_image(image);
+                launch.machine_type = state.shared_machine_type_for(architecture).cloned();
+            }
             launch.suspends_with_host = definition.on_host_shutdown == OnHostShutdown::Suspend;
             launch.resumes_run = state.moves.suspended.get(&vm).copied();
             Some(launch)
@@ -80,36 +85,21 @@ impl Agent {
             .raft
             .read(|state| pci_groups(state, inner.me, &definition))?;
         launch.hardware.cds = self.cds(vm, false).await?;
-        if let (Some(router), Some(card)) = (
-            inner.network.prepare(vm).await?,
-            launch
-                .network_cards
-                .iter_mut()
-                .find(|card| card.lan.is_none()),
-        ) {
+        // With a router, the router publishes the ports, and not the hypervisor.
+        let router = inner.network.prepare(vm).await?;
+        let mut cards = launch.network_cards.iter_mut();
+        if let Some(router) = router
+            && let Some(card) = cards.find(|card| card.lan.is_none())
+        {
             card.router = Some(router);
             card.publish = Vec::new();
         }
         Ok(launch)
     }
 
-    /// Waits until the state has this host's processor. Without it, `cluster` would mean `host`.
+    /// Waits until the state has this host's CPU. Without it, `cluster` would mean `host`.
     async fn await_own_hypervisor(&self) -> anyhow::Result<()> {
-        let is_known = |state: &State| match state.moves.hypervisors.get(&self.inner.me) {
-            // The record from before level 4 lacks the processor's defences.
-            Some(own) if own.accelerator == "kvm" && state.level >= FeatureLevel::FOURTH => {
-                own.abilities.is_some()
-            }
-            own => own.is_some(),
-        };
-        let mut applied = self.inner.raft.watch();
-        let known = async {
-            applied.notice();
-            while !self.inner.raft.read(is_known) {
-                applied.changed().await;
-                applied.notice();
-            }
-        };
+        let known = self.await_state(|state| knows_cpu_of(state, self.inner.me));
         tokio::time::timeout(FIRST_REPORT_TIMEOUT, known)
             .await
             .context("this node has not reported its processor yet (see `blixard doctor`)")
@@ -121,7 +111,8 @@ impl Agent {
         read.await.ok()
     }
 
-    /// Tells the cluster the same, unless it knows. Returns true if it knew, and the guest cannot change the report.
+    /// Tells the cluster what a guest has got from this host, unless the cluster knows. Returns true if it knew, and
+    /// the guest cannot change the report.
     pub(super) async fn report_run(&self, id: VmId) -> bool {
         let Some(mut report) = self.run_report(id).await else {
             return false;
@@ -145,8 +136,11 @@ impl Agent {
     pub(super) async fn report_health(&self, id: VmId, health: WorkloadHealth) {
         let news = self.inner.raft.read(|state| {
             let mut report = state.runs.reports.get(&id).cloned().unwrap_or_default();
-            let is_new = report.health.replace(health) != Some(health);
-            (is_new && state.level >= FeatureLevel::FOURTH).then_some(report)
+            if report.health == Some(health) || state.level < FeatureLevel::FOURTH {
+                return None;
+            }
+            report.health = Some(health);
+            Some(report)
         });
         if let Some(report) = news {
             let node = self.inner.me;
@@ -155,7 +149,7 @@ impl Agent {
         }
     }
 
-    /// Describes the run of a guest that moves here.
+    /// Describes the run of a guest that migrates here.
     pub async fn describe_arrival(
         &self,
         vm: VmId,
@@ -179,7 +173,7 @@ impl Agent {
     /// Returns true if the guest that was suspended in a run has continued, which the cluster may not know yet.
     pub(super) async fn has_resumed(&self, vm: VmId, suspended_run: u64) -> bool {
         let found = self.blocking(move |driver| driver.find(&vm.to_string()));
-        found.await.is_some_and(|it| it.run > suspended_run)
+        found.await.is_some_and(|found| found.run > suspended_run)
     }
 
     /// Saves a guest, or tells the cluster why it runs on.
@@ -193,7 +187,7 @@ impl Agent {
         let reason = error.to_string().replace(char::is_control, " ");
         let reason = reason[..reason.floor_char_boundary(EVENT_REASON_BYTES_MAX)].to_owned();
         let change = Change::Move(MigrationChange::NotSuspended(vm, run, reason));
-        // A rejection means that a user has stopped the VM meanwhile. Without an answer, the order is repeated.
+        // A rejection means that a user has stopped the VM meanwhile. Without an answer, the step is repeated.
         let _ = self.propose(change).await?;
         Err(error.into())
     }

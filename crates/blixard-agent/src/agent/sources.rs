@@ -6,6 +6,10 @@ use blixard_core::{ImageId, Manifest, Node, NodeId, SITE_LABEL, State};
 
 use blixard_blobs::Holder;
 
+fn site_of(node: &Node) -> Option<&String> {
+    node.labels.get(SITE_LABEL)
+}
+
 /// Returns the manifest of an image and the other nodes that share it: those that hold it, and those that are fetching
 /// it, which serve the parts that they already have. Returns none when the image is not in the catalog.
 ///
@@ -32,8 +36,7 @@ pub(super) fn sources(
         .chain(ahead)
         .collect();
     nodes.remove(&me);
-    let site = |node: &Node| node.labels.get(SITE_LABEL).cloned();
-    let own_site = state.nodes.get(&me).and_then(site);
+    let own_site = state.nodes.get(&me).and_then(site_of);
     let sharing = nodes
         .iter()
         .filter_map(|node| state.nodes.get(node))
@@ -41,10 +44,10 @@ pub(super) fn sources(
     let holders = sharing.map(|node| Holder {
         endpoint: node.endpoint,
         is_whole: record.holders.contains(&node.id),
-        same_site: own_site
-            .as_ref()
-            .zip(site(node))
-            .map(|(own, other)| *own == other),
+        same_site: match (own_site, site_of(node)) {
+            (Some(own), Some(other)) => Some(own == other),
+            _ => None,
+        },
         catalog_secret: None,
     });
     Some((record.manifest.clone(), holders.collect()))

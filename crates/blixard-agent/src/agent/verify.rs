@@ -56,10 +56,8 @@ impl Agent {
         };
         let last = {
             let mut agent_state = self.agent_state();
-            if let Some(known) = agent_state
-                .verifications
-                .get(&image)
-                .filter(|known| known.state == VerifyState::Running)
+            if let Some(known) = agent_state.verifications.get(&image)
+                && known.state == VerifyState::Running
             {
                 return known.clone();
             }
@@ -94,11 +92,7 @@ impl Agent {
 
     async fn verify_parts(self, image: ImageId, was_damaged: bool) -> VerifyState {
         let _lock = self.inner.verifying.clone().lock_owned().await;
-        let manifest = self
-            .inner
-            .raft
-            .read(|state| state.images.get(&image).map(|image| image.manifest.clone()));
-        let Some(manifest) = manifest else {
+        let Some(manifest) = self.manifest_of(image) else {
             return VerifyState::Failed("the image was deleted before its verification".into());
         };
         let add_progress = |bytes: u64| {

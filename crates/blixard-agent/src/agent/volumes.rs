@@ -9,22 +9,27 @@ use super::launch::listed_volumes;
 
 /// Returns the volumes that a guest may write to, and whose stamps are not known to be open.
 fn unopened_volumes(state: &State, vm: VmId) -> Vec<DiskId> {
-    let is_open =
-        |disk| state.head_of(disk).is_some_and(Stamp::is_open) && !state.is_outdated(disk);
-    let volumes = state.ready_volumes(vm).map(|(disk, _)| disk);
-    volumes
-        .filter(|disk| state.use_of(*disk) == DiskUse::Open && !is_open(*disk))
-        .collect()
+    let mut unopened = Vec::new();
+    for (disk, _) in state.ready_volumes(vm) {
+        let is_known_open =
+            state.head_of(disk).is_some_and(Stamp::is_open) && !state.is_outdated(disk);
+        if state.use_of(disk) == DiskUse::Open && !is_known_open {
+            unopened.push(disk);
+        }
+    }
+    unopened
 }
 
 impl Agent {
     pub(super) async fn plug_volumes(&self, vm: VmId) -> Result<(), GuestError> {
-        let volumes = || self.inner.raft.read(|state| listed_volumes(state, vm));
-        if volumes().is_empty() {
+        let raft = &self.inner.raft;
+        if raft.read(|state| listed_volumes(state, vm)).is_empty() {
             return Ok(());
         }
+
+        // The list is read again under the lock, because a volume may have been released during the wait.
         let plugging = self.inner.plugging.clone().lock_owned().await;
-        let mut volumes = volumes();
+        let mut volumes = raft.read(|state| listed_volumes(state, vm));
 
         // A volume that is an old copy does not hold back the others.
         let mut refusal = Ok(());
@@ -60,14 +65,15 @@ impl Agent {
         is_forced: bool,
     ) -> Result<bool, GuestError> {
         // A launch in progress may have read the VM's volumes earlier.
-        if self.needs_disk(vm)
-            || !is_forced
-                && self
-                    .mounts(vm, volume)
-                    .await?
-                    .is_none_or(|paths| !paths.is_empty())
-        {
+        if self.needs_disk(vm) {
             return Ok(false);
+        }
+        if !is_forced {
+            let mounts = self.mounts(vm, volume).await?;
+            let may_be_mounted = mounts.is_none_or(|paths| !paths.is_empty());
+            if may_be_mounted {
+                return Ok(false);
+            }
         }
         let plugging = self.inner.plugging.clone().lock_owned().await;
         // The guest may have got the volume since it was asked, but cannot have mounted it in that time.
@@ -76,17 +82,14 @@ impl Agent {
                 .storage
                 .volumes
                 .get(&volume)
-                .is_some_and(|it| it.vm == Some(vm) && state.is_detaching(it))
+                .is_some_and(|volume| volume.vm == Some(vm) && state.is_detaching(volume))
         });
         self.blocking(move |driver| {
             let _plugging = plugging;
             if is_detaching {
-                driver
-                    .unplug_volume(&vm.to_string(), &volume.to_string())
-                    .map(|()| true)
-            } else {
-                Ok(false)
+                driver.unplug_volume(&vm.to_string(), &volume.to_string())?;
             }
+            Ok(is_detaching)
         })
         .await
     }

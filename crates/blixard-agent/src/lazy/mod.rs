@@ -1,17 +1,17 @@
 //! Disks of images that are still being fetched, served to hypervisors.
 //!
-//! The module owns a folder for each vm that reads its image while it is fetched. The folder contains a socket that
+//! The module owns a folder for each VM that reads its image while it is fetched. The folder contains a socket that
 //! serves the image's disk, and a record of the served blob. The module decides nothing: the
-//! agent determines which vm needs a disk and for how long, and `blixard-blobs` provides the content. A read waits
+//! agent determines which VM needs a disk and for how long, and `blixard-blobs` provides the content. A read waits
 //! until its bytes are present and verified, and is fetched before everything else. If the bytes do not arrive in time,
 //! the guest gets an error, never other bytes.
 //!
 //! Only the node's user can enter the parent folder. A guest's own user reaches its socket through a descriptor of the
-//! vm's folder, which its guard provides.
+//! VM's folder, which its guard provides.
 //!
 //! ```text
 //! serve --> served --(the node's process ends)--> record only --(next process: open)--> served
-//!              \------------------------ keep_only, without the vm --> (nothing) <--------/
+//!              \------------------------ keep_only, without the VM --> (nothing) <--------/
 //! ```
 //!
 //! The ranges that a guest reads while it boots are recorded (`record.rs`), and the agent reports them to the cluster.
@@ -24,7 +24,7 @@ mod record;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::Read;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -145,7 +145,7 @@ impl LazyDisks {
             let served = read_record(&entry.path().join(RECORD_FILE))
                 .and_then(|part| disks.start(vm, part, Recorder::disabled()));
             if let Err(error) = served {
-                // The agent requests the disk again before the next start of the vm. A guest that runs now gets read
+                // The agent requests the disk again before the next start of the VM. A guest that runs now gets read
                 // errors.
                 tracing::warn!(%vm, error = format!("{error:#}"), "failed to serve a disk again");
             }
@@ -157,7 +157,7 @@ impl LazyDisks {
         self.inner.served.lock()
     }
 
-    /// Serves a blob as the disk of a vm, from now on and after restarts. Returns the folder with its socket,
+    /// Serves a blob as the disk of a VM, from now on and after restarts. Returns the folder with its socket,
     /// [`LAZY_SOCKET`]. Changes nothing if the blob is already served.
     ///
     /// # Errors
@@ -206,7 +206,7 @@ impl LazyDisks {
         Ok(())
     }
 
-    /// Stops serving disks to the vms for which `is_kept` returns false, and removes their folders.
+    /// Stops serving disks to the VMs for which `is_kept` returns false, and removes their folders.
     pub(crate) fn keep_only(&self, is_kept: impl Fn(VmId) -> bool) {
         let mut served = self.served();
         let ended: Vec<VmId> = served.keys().copied().filter(|vm| !is_kept(*vm)).collect();
@@ -236,7 +236,7 @@ impl LazyDisks {
 
     fn save_boot(&self, blob: BlobHash, record: BootRecord) {
         let mut boot_records = self.inner.boot_records.lock();
-        // Several vms may boot from one blob. The record of a complete boot is the most useful one.
+        // Several VMs may boot from one blob. The record of a complete boot is the most useful one.
         if boot_records.get(&blob).is_none_or(|known| !known.is_whole) {
             boot_records.insert(blob, record);
         }
@@ -273,13 +273,12 @@ async fn read_range(
 }
 
 fn read_record(path: &Path) -> anyhow::Result<Part> {
-    let read = || -> anyhow::Result<Part> {
-        let mut text = Vec::new();
-        io::Read::read_to_end(
-            &mut io::Read::take(std::fs::File::open(path)?, RECORD_BYTES_MAX),
-            &mut text,
-        )?;
-        Ok(serde_json::from_slice(&text)?)
-    };
-    read().with_context(|| format!("read {}", path.display()))
+    decode_record(path).with_context(|| format!("read {}", path.display()))
+}
+
+fn decode_record(path: &Path) -> anyhow::Result<Part> {
+    let mut text = Vec::new();
+    let file = std::fs::File::open(path)?;
+    file.take(RECORD_BYTES_MAX).read_to_end(&mut text)?;
+    Ok(serde_json::from_slice(&text)?)
 }

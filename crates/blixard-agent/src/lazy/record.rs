@@ -106,7 +106,10 @@ impl Recorder {
             .drain(..)
             .map(|Range { start, end }| ByteRange { start, end })
             .collect();
-        (!ranges.is_empty()).then_some(BootRecord { ranges, is_whole })
+        if ranges.is_empty() {
+            return None;
+        }
+        Some(BootRecord { ranges, is_whole })
     }
 }
 
@@ -114,16 +117,17 @@ fn bytes(ranges: &[Range<u64>]) -> u64 {
     ranges.iter().map(|range| range.end - range.start).sum()
 }
 
+fn is_near(one: &Range<u64>, other: &Range<u64>) -> bool {
+    one.start <= other.end.saturating_add(GAP_BYTES)
+        && other.start <= one.end.saturating_add(GAP_BYTES)
+}
+
 /// Adds a range. Ranges that touch it, or nearly so, are merged with it at the position of the first of them. Returns
 /// `None` if a record has no space for it.
 fn merged(ranges: &[Range<u64>], mut new: Range<u64>) -> Option<Vec<Range<u64>>> {
-    // Each merged range may bring further ones near.
-    let is_near = |one: &Range<u64>, other: &Range<u64>| {
-        one.start <= other.end.saturating_add(GAP_BYTES)
-            && other.start <= one.end.saturating_add(GAP_BYTES)
-    };
     let mut rest: Vec<(usize, &Range<u64>)> = ranges.iter().enumerate().collect();
     let mut position = ranges.len();
+    // Each merged range may bring further ranges near.
     while let Some(at) = rest.iter().position(|(_, range)| is_near(range, &new)) {
         let (index, joined) = rest.remove(at);
         new = new.start.min(joined.start)..new.end.max(joined.end);
@@ -144,10 +148,10 @@ fn merge_closest(mut ranges: Vec<Range<u64>>) -> Option<Vec<Range<u64>>> {
     let mut order: Vec<usize> = (0..ranges.len()).collect();
     order.sort_by_key(|index| ranges[*index].start);
     let gap = |pair: &[usize]| ranges[pair[1]].start - ranges[pair[0]].end;
-    let pair = order
-        .windows(2)
-        .min_by_key(|pair| gap(pair))
-        .filter(|pair| gap(pair) <= GAP_BYTES_MAX)?;
+    let pair = order.windows(2).min_by_key(|pair| gap(pair))?;
+    if gap(pair) > GAP_BYTES_MAX {
+        return None;
+    }
     let first = pair[0].min(pair[1]);
     let second = pair[0].max(pair[1]);
     let joined = ranges[pair[0]].start..ranges[pair[1]].end;

@@ -243,7 +243,9 @@ pub(super) async fn reply(
 ) -> io::Result<()> {
     let mut head = [0; 16];
     head[..4].copy_from_slice(&REPLY_MAGIC.to_be_bytes());
-    head[4..8].copy_from_slice(&content.map_or_else(NbdError::number, |_| 0).to_be_bytes());
+    if let Err(error) = content {
+        head[4..8].copy_from_slice(&error.number().to_be_bytes());
+    }
     head[8..].copy_from_slice(&cookie.to_be_bytes());
     stream.write_all(&head).await?;
     if let Ok(content) = content {

@@ -10,7 +10,7 @@ use blixard_runtime::tasks;
 use blixard_transport::tunnel::Stream;
 use hyper::upgrade::OnUpgrade;
 
-use super::{GuestNetwork, lock};
+use super::GuestNetwork;
 
 impl GuestNetwork {
     /// Begins to carry the packets of a client that the state has placed here. That ends its earlier stream.
@@ -34,13 +34,11 @@ impl GuestNetwork {
         {
             anyhow::bail!("{reason}");
         }
-        let create = move || {
-            anyhow::Ok(
-                lock(inner.router.as_ref().context("it runs no real guests")?)
-                    .client_device(place.address)?,
-            )
-        };
-        let device = devices::watch(tasks::blocking(create).await??)?;
+        let created = tasks::blocking(move || {
+            let router = inner.router.as_ref().context("it runs no real guests")?;
+            anyhow::Ok(router.lock().client_device(place.address)?)
+        });
+        let device = devices::watch(created.await??)?;
         let network = self.clone();
         self.inner.metrics.client_connections.inc();
 
@@ -62,10 +60,11 @@ impl GuestNetwork {
         let mut applied = self.inner.raft.watch();
         loop {
             applied.notice();
-            if self.inner.raft.read(|state| {
+            let has_lost_place = self.inner.raft.read(|state| {
                 state.recorded_rights_of(key).highest() < Some(ClientRole::Operator)
                     || state.network.clients().get(&key) != Some(&place)
-            }) {
+            });
+            if has_lost_place {
                 return;
             }
             applied.changed().await;

@@ -16,6 +16,14 @@ pub struct RouterSettings {
     pub resolvers: Vec<String>,
 }
 
+/// Reads the address of a DNS server, whose port is 53 unless the text has one.
+fn parse_resolver(text: &str) -> Option<SocketAddr> {
+    match text.parse() {
+        Ok(address) => Some(address),
+        Err(_) => Some(SocketAddr::new(text.parse().ok()?, 53)),
+    }
+}
+
 impl RouterSettings {
     /// Checks that all addresses can be read.
     ///
@@ -35,15 +43,10 @@ impl RouterSettings {
     }
 
     pub(crate) fn resolver_addresses(&self) -> anyhow::Result<Vec<SocketAddr>> {
-        let parse = |text: &String| {
-            text.parse()
-                .or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 53)))
-                .ok()
-        };
         let expected = "router.resolvers: expected ADDRESS or ADDRESS:PORT, as in 192.168.1.1";
         self.resolvers
             .iter()
-            .map(|text| parse(text).context(expected))
+            .map(|text| parse_resolver(text).context(expected))
             .collect()
     }
 }

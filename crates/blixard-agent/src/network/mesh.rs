@@ -22,7 +22,6 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::lock;
 use super::routes::{Flow, Routes};
 
 /// Streams to one node: this many groups of sources, with as many streams each. A guest's flood fills only its group.
@@ -46,6 +45,9 @@ struct Inner {
     reader: Mutex<Option<JoinHandle<()>>>,
     clock: Clock,
 }
+
+/// A node, and the number of one of the streams to that node.
+type StreamKey = (EndpointId, u64);
 
 /// Queue of one stream.
 struct Queue {
@@ -72,7 +74,7 @@ impl Mesh {
     }
 
     pub(super) fn set_routes(&self, table: MeshRoutes) {
-        lock(&self.0.routes).table = table;
+        self.0.routes.lock().table = table;
     }
 
     /// Begins to carry the packets of a router's device.
@@ -81,14 +83,14 @@ impl Mesh {
         let _entered = runtime.enter();
         let device = blixard_router::devices::watch(device)?;
         *self.0.device.write() = Some(device.clone());
-        *lock(&self.0.reader) = Some(tasks::spawn(self.clone().read_device(device)));
+        *self.0.reader.lock() = Some(tasks::spawn(self.clone().read_device(device)));
         Ok(())
     }
 
     /// Closes the device. Blocks until that is done.
     pub(super) fn detach(&self) {
         *self.0.device.write() = None;
-        if let Some(reader) = lock(&self.0.reader).take() {
+        if let Some(reader) = self.0.reader.lock().take() {
             reader.abort();
             let _ = futures::executor::block_on(reader);
         }
@@ -110,7 +112,7 @@ impl Mesh {
     async fn read_device(self, device: Arc<AsyncFd<OwnedFd>>) {
         let hasher = RandomState::new();
         let space = Arc::new(Semaphore::new(QUEUES_BYTES));
-        let mut queues = HashMap::<(EndpointId, u64), Queue>::new();
+        let mut queues = HashMap::<StreamKey, Queue>::new();
         let mut writers = JoinSet::new();
         let mut frame = Frame::default();
         while frame.read_device(&device, self.0.clock).await.is_ok() {
@@ -118,48 +120,39 @@ impl Mesh {
                 continue;
             };
 
-            let receivers = lock(&self.0.routes).receivers(flow);
+            let receivers = self.0.routes.lock().receivers(flow);
             if receivers.is_empty() {
                 self.count_drop("no_route");
             }
-            let stream = hasher.hash_one(flow.source) % STREAMS_PER_GROUP * STREAMS_PER_GROUP
-                + hasher.hash_one(flow) % STREAMS_PER_GROUP;
+            let group = hasher.hash_one(flow.source) % STREAMS_PER_GROUP;
+            let stream = group * STREAMS_PER_GROUP + hasher.hash_one(flow) % STREAMS_PER_GROUP;
             for node in receivers {
-                if queues
-                    .get(&(node, stream))
-                    .is_none_or(|queue| queue.frames.is_closed())
-                {
-                    while let Some(Ok(ended)) = writers.try_join_next() {
-                        if queues
-                            .get(&ended)
-                            .is_some_and(|queue| queue.frames.is_closed())
-                        {
-                            queues.remove(&ended);
-                        }
-                    }
-                    let (frames, queued) = mpsc::unbounded_channel();
-                    let mesh = self.clone();
-                    queues.insert(
-                        (node, stream),
-                        Queue {
-                            frames,
-                            space: Arc::new(Semaphore::new(STREAM_QUEUE_BYTES)),
-                        },
-                    );
-                    tasks::spawn_in(&mut writers, async move {
-                        if mesh.write_stream(node, queued).await.is_err() {
-                            mesh.count_drop("unreachable");
-                        }
-                        (node, stream)
-                    });
+                let key = (node, stream);
+                if queues.get(&key).is_none_or(Queue::is_closed) {
+                    remove_ended_queues(&mut queues, &mut writers);
+                    queues.insert(key, self.start_writer(key, &mut writers));
                 }
-                if queues[&(node, stream)]
-                    .push(frame.bytes(), &space)
-                    .is_none()
-                {
+                if queues[&key].push(frame.bytes(), &space).is_none() {
                     self.count_drop("queue_full");
                 }
             }
+        }
+    }
+
+    /// Starts the task that writes one stream, and returns the queue of that stream.
+    fn start_writer(&self, key: StreamKey, writers: &mut JoinSet<StreamKey>) -> Queue {
+        let (frames, queued) = mpsc::unbounded_channel();
+        let (node, _) = key;
+        let mesh = self.clone();
+        tasks::spawn_in(writers, async move {
+            if mesh.write_stream(node, queued).await.is_err() {
+                mesh.count_drop("unreachable");
+            }
+            key
+        });
+        Queue {
+            frames,
+            space: Arc::new(Semaphore::new(STREAM_QUEUE_BYTES)),
         }
     }
 
@@ -188,9 +181,8 @@ impl Mesh {
             let mut frames = first.frame.clone();
             if frames.len() < BATCH_BYTES && !queue.is_empty() {
                 let mut batch = frames.to_vec();
-                while let Some(next) = (batch.len() < BATCH_BYTES)
-                    .then(|| queue.try_recv().ok())
-                    .flatten()
+                while batch.len() < BATCH_BYTES
+                    && let Ok(next) = queue.try_recv()
                 {
                     batch.extend_from_slice(&next.frame);
                 }
@@ -230,8 +222,8 @@ impl Mesh {
                 .guest_received_bytes
                 .inc_by(frame.bytes().len() as u64);
 
-            let lateness_ms = lock(&base).lateness_ms(sent_ms, now_ms);
-            if !Flow::of(frame.packet()).is_some_and(|flow| lock(&self.0.routes).accept(node, flow))
+            let lateness_ms = base.lock().lateness_ms(sent_ms, now_ms);
+            if !Flow::of(frame.packet()).is_some_and(|flow| self.0.routes.lock().accept(node, flow))
             {
                 self.count_drop("refused");
             } else if dropper.drops(lateness_ms, now_ms, || round_trip(&connection)) {
@@ -249,15 +241,27 @@ impl Mesh {
     }
 }
 
+fn remove_ended_queues(queues: &mut HashMap<StreamKey, Queue>, writers: &mut JoinSet<StreamKey>) {
+    while let Some(Ok(ended)) = writers.try_join_next() {
+        // The stream may have a new queue by now.
+        if queues.get(&ended).is_some_and(Queue::is_closed) {
+            queues.remove(&ended);
+        }
+    }
+}
+
 impl Queue {
+    fn is_closed(&self) -> bool {
+        self.frames.is_closed()
+    }
+
+    /// Queues a frame. Returns none if this queue or all queues together are full, or if the stream has ended.
     fn push(&self, frame: &[u8], all: &Arc<Semaphore>) -> Option<()> {
-        let take = |space: &Arc<Semaphore>| {
-            space
-                .clone()
-                .try_acquire_many_owned((frame.len() + PACKET_OVERHEAD_BYTES) as u32)
-                .ok()
-        };
-        let space = [take(&self.space)?, take(all)?];
+        let bytes = (frame.len() + PACKET_OVERHEAD_BYTES) as u32;
+        let space = [
+            self.space.clone().try_acquire_many_owned(bytes).ok()?,
+            all.clone().try_acquire_many_owned(bytes).ok()?,
+        ];
         self.frames
             .send(Queued {
                 frame: Bytes::copy_from_slice(frame),

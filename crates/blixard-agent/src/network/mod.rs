@@ -32,7 +32,7 @@ use blixard_runtime::metrics::Metrics;
 use blixard_runtime::{backoff, tasks};
 use blixard_transport::{Handler, Transport};
 pub use config::RouterSettings;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -92,8 +92,9 @@ struct Inner {
     metrics: Arc<Metrics>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
+fn is_running(vm: &Vm) -> bool {
+    let observed = vm.observed.as_ref();
+    observed.is_some_and(|observed| observed.phase == Phase::Running)
 }
 
 impl GuestNetwork {
@@ -153,7 +154,7 @@ impl GuestNetwork {
 
     /// Returns the result of the last round.
     pub fn status(&self) -> RouterStatus {
-        lock(&self.inner.status).clone()
+        self.inner.status.lock().clone()
     }
 
     /// Runs the tasks of the network. Never returns.
@@ -201,9 +202,9 @@ impl GuestNetwork {
                 state.network.address(vm),
             )
         });
-        let Some(card) = card.filter(|card| card.is_private() && self.inner.router.is_some())
-        else {
-            return Ok(None);
+        let card = match card {
+            Some(card) if card.is_private() && self.inner.router.is_some() => card,
+            _ => return Ok(None),
         };
         let status = self.update().await;
         match status.failure {
@@ -218,32 +219,25 @@ impl GuestNetwork {
             None => {}
         }
 
-        let is_own = |port| {
-            card.publish
+        // A port that the VM publishes on another node does not keep it from starting here.
+        for (listened, reason) in status.ports {
+            let is_local = card
+                .publish
                 .iter()
-                .any(|own| own.at.is_none() && own.port == port)
-        };
-        match status
-            .ports
-            .into_iter()
-            .find(|(it, _)| Some(it.guest) == address && is_own(it.port))
-        {
-            Some((_, reason)) => anyhow::bail!(reason),
-            None => Ok(Some(self.inner.folder.clone())),
+                .any(|own| own.at.is_none() && own.port == listened.port);
+            if Some(listened.guest) == address && is_local {
+                anyhow::bail!(reason);
+            }
         }
+        Ok(Some(self.inner.folder.clone()))
     }
 
     /// Returns the running VMs of this node that belong in the private network, but have got the user-mode network.
     pub async fn fallbacks(&self) -> Vec<VmName> {
         let mut running: BTreeMap<VmId, VmName> = self.inner.raft.read(|state| {
-            let runs = |vm: &&Vm| {
-                vm.observed
-                    .as_ref()
-                    .is_some_and(|observed| observed.phase == Phase::Running)
-            };
             let private = state
                 .vms_on(self.inner.me)
-                .filter(runs)
+                .filter(|vm| is_running(vm))
                 .filter(|vm| state.definition(vm).card().is_private());
             private.map(|vm| (vm.id, vm.name.clone())).collect()
         });
@@ -277,11 +271,9 @@ impl GuestNetwork {
     /// Replaces the router by one of this node's release. That resets the connections to and from the outside.
     pub async fn restart(&self) -> anyhow::Result<()> {
         let inner = self.inner.clone();
-        tasks::blocking(move || {
-            inner
-                .router
-                .as_ref()
-                .map_or(Ok(()), |router| lock(router).stop())
+        tasks::blocking(move || match &inner.router {
+            Some(router) => router.lock().stop(),
+            None => Ok(()),
         })
         .await??;
         match self.update().await.failure {
@@ -303,7 +295,7 @@ impl GuestNetwork {
         }
         let inner = self.inner.clone();
         let updated = tasks::blocking(move || {
-            let mut router = lock(inner.router.as_ref()?);
+            let mut router = inner.router.as_ref()?.lock();
             let (config, routes) = inner.raft.read(|state| state.network_of(inner.me))?;
             inner.mesh.set_routes(routes);
             let is_tested =
@@ -320,7 +312,7 @@ impl GuestNetwork {
                     .can_route
                     .send_if_modified(|known| known.replace(can_route) != Some(can_route));
             }
-            status.log_news(&std::mem::replace(&mut lock(&inner.status), status.clone()));
+            status.log_news(&std::mem::replace(&mut inner.status.lock(), status.clone()));
             Some(status)
         });
         match updated.await {

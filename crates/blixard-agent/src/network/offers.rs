@@ -6,7 +6,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::{Actor, Change, Command, LanDefinition, LanName, Network, State, Vm, VmId};
+use blixard_core::{Actor, Change, Command, LanDefinition, LanName, Network, VmId};
 use blixard_hypervisor::bridge::{Links, Problem};
 use blixard_hypervisor::router::bridge_ports;
 use blixard_runtime::{backoff, clock, tasks};
@@ -39,18 +39,22 @@ impl GuestNetwork {
         if defined.is_empty() {
             return Ok(Vec::new());
         }
-        let examine = move || {
+        let examined = tasks::blocking(move || {
             let links = Links::read()?;
-            let status = |lan: LanDefinition| LanStatus {
-                is_present: links.has(&lan.bridge),
-                usable: links
-                    .check(&lan.bridge, lan.vlan)
-                    .map(|()| links.problems(&lan.bridge, lan.vlan)),
-                lan,
-            };
-            Ok(defined.into_values().map(status).collect())
-        };
-        tasks::blocking(examine).await.map_err(io::Error::other)?
+            let mut statuses = Vec::new();
+            for lan in defined.into_values() {
+                let is_present = links.has(&lan.bridge);
+                let checked = links.check(&lan.bridge, lan.vlan);
+                let usable = checked.map(|()| links.problems(&lan.bridge, lan.vlan));
+                statuses.push(LanStatus {
+                    lan,
+                    is_present,
+                    usable,
+                });
+            }
+            Ok(statuses)
+        });
+        examined.await.map_err(io::Error::other)?
     }
 
     /// Follows the LANs of the state, and the devices of the host.
@@ -67,7 +71,11 @@ impl GuestNetwork {
             let round = async {
                 if surveyed.as_ref() != Some(&defined) {
                     // The subscription comes first, so that no change after the survey is missed.
-                    events = (!defined.is_empty()).then(subscribe).transpose()?;
+                    events = if defined.is_empty() {
+                        None
+                    } else {
+                        Some(subscribe()?)
+                    };
                     usable = self.survey(defined.clone()).await?;
                     surveyed = Some(defined);
                 }
@@ -108,15 +116,14 @@ impl GuestNetwork {
             return Ok(BTreeSet::new());
         }
         let guests: Vec<VmId> = self.inner.raft.read(|state| {
-            let is_in_lan = |vm: &&Vm| state.definition(vm).lan_cards().next().is_some();
             state
                 .vms_on(self.inner.me)
-                .filter(is_in_lan)
+                .filter(|vm| state.definition(vm).lan_cards().next().is_some())
                 .map(|vm| vm.id)
                 .collect()
         });
         let vms = self.inner.vms.clone();
-        let survey = move || {
+        tasks::blocking(move || {
             let links = Links::read()?;
             for vm in guests {
                 match bridge_ports(&vms, vm).and_then(|ports| links.reconnect(ports)) {
@@ -133,8 +140,8 @@ impl GuestNetwork {
                 .into_values()
                 .filter(|lan| links.check(&lan.bridge, lan.vlan).is_ok());
             Ok(usable.map(|lan| Network::Lan(lan.name)).collect())
-        };
-        tasks::blocking(survey).await?
+        })
+        .await?
     }
 
     async fn report(
@@ -144,23 +151,23 @@ impl GuestNetwork {
     ) -> anyhow::Result<()> {
         let node = self.inner.me;
         let raft = &self.inner.raft;
-        // A node without real guests has no router, and takes every VM.
-        let is_assumed = |state: &State| {
-            state.lans.is_offered(node, &Network::Private)
-                || self.inner.router.is_none() && state.needs_routers()
-        };
-        networks.extend(
-            can_route
-                .unwrap_or_else(|| raft.read(is_assumed))
-                .then_some(Network::Private),
-        );
-        if raft.read(|state| {
-            state
-                .lans
-                .offered
-                .get(&node)
-                .map_or(networks.is_empty(), |known| *known == networks)
-        }) {
+        // Until the router has been tried, the last report holds. A node without real guests has no router, and takes
+        // every VM.
+        let offers_private = can_route.unwrap_or_else(|| {
+            raft.read(|state| {
+                state.lans.is_offered(node, &Network::Private)
+                    || (self.inner.router.is_none() && state.needs_routers())
+            })
+        });
+        if offers_private {
+            networks.insert(Network::Private);
+        }
+
+        let is_known = raft.read(|state| match state.lans.offered.get(&node) {
+            Some(known) => *known == networks,
+            None => networks.is_empty(),
+        });
+        if is_known {
             return Ok(());
         }
         let change = Change::ReportNetworks { node, networks };
@@ -197,8 +204,8 @@ async fn devices_changed(events: Option<&AsyncFd<OwnedFd>>) {
     };
     // An error says that announcements were lost, which means a change too.
     let _ = events
-        .async_io(Interest::READABLE, |it| {
-            Ok(recv(it.as_raw_fd(), &mut [0], MsgFlags::empty())?)
+        .async_io(Interest::READABLE, |socket| {
+            Ok(recv(socket.as_raw_fd(), &mut [0], MsgFlags::empty())?)
         })
         .await;
 }

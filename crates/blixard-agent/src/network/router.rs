@@ -58,11 +58,8 @@ impl RouterStatus {
     }
 
     pub(super) fn log_news(&self, before: &Self) {
-        match self
-            .failure
-            .as_ref()
-            .filter(|_| self.failure != before.failure)
-        {
+        match &self.failure {
+            failure if *failure == before.failure => {}
             Some(StartError::Unsupported(reason)) => {
                 tracing::warn!(
                     reason,
@@ -136,7 +133,7 @@ impl RouterProcess {
                 failure: None,
                 ports,
                 guests,
-                watched: self.running.as_ref().map(|it| it.watched.clone()),
+                watched: self.running.as_ref().map(|running| running.watched.clone()),
             },
             Err(failure) => {
                 // After a time limit, an answer may still arrive on the connection.
@@ -165,10 +162,10 @@ impl RouterProcess {
 
     pub(super) fn stop(&mut self) -> io::Result<()> {
         self.unsupported = None;
-        let stopped = self
-            .running
-            .as_ref()
-            .map_or(Ok(()), |running| running.connection.stop());
+        let stopped = match &self.running {
+            Some(running) => running.connection.stop(),
+            None => Ok(()),
+        };
         self.disconnect();
         stopped
     }
@@ -220,16 +217,15 @@ impl RouterProcess {
             };
             self.running = Some(self.attach(connection).map_err(failed)?);
         }
-        self.running.as_mut().map_or(Ok(Vec::new()), |running| {
-            running.configure(setup).map_err(failed)
-        })
+        match &mut self.running {
+            Some(running) => running.configure(setup).map_err(failed),
+            None => Ok(Vec::new()),
+        }
     }
 
     fn start(&mut self, subnet: Subnet) -> Result<Connection, StartError> {
-        if let Some((_, error)) = self
-            .unsupported
-            .as_ref()
-            .filter(|(at, _)| at.elapsed() < UNSUPPORTED_FOR)
+        if let Some((at, error)) = &self.unsupported
+            && at.elapsed() < UNSUPPORTED_FOR
         {
             return Err(error.clone());
         }
@@ -309,6 +305,12 @@ fn cannot_publish(port: PublishedPort, error: &io::Error) -> String {
     )
 }
 
+/// Creates a socket for the family of an address, and returns both.
+fn open_socket(kind: Type, address: SocketAddr) -> io::Result<(Socket, SocketAddr)> {
+    let socket = Socket::new(Domain::for_address(address), kind, None)?;
+    Ok((socket, address))
+}
+
 /// Binds a port for the router, which has no capability for low ports. Without an address, it takes both families.
 fn bind(port: PublishedPort) -> io::Result<Socket> {
     let kind = if port.protocol == Protocol::Tcp {
@@ -316,13 +318,11 @@ fn bind(port: PublishedPort) -> io::Result<Socket> {
     } else {
         Type::DGRAM
     };
-    let open = |address: SocketAddr| {
-        Socket::new(Domain::for_address(address), kind, None).map(|it| (it, address))
-    };
+
     let (socket, address) = match port.host_address {
-        Some(address) => open((address, port.host_port).into())?,
-        None => open((Ipv6Addr::UNSPECIFIED, port.host_port).into())
-            .or_else(|_| open((Ipv4Addr::UNSPECIFIED, port.host_port).into()))?,
+        Some(address) => open_socket(kind, (address, port.host_port).into())?,
+        None => open_socket(kind, (Ipv6Addr::UNSPECIFIED, port.host_port).into())
+            .or_else(|_| open_socket(kind, (Ipv4Addr::UNSPECIFIED, port.host_port).into()))?,
     };
     if address.is_ipv6() {
         socket.set_only_v6(false)?;

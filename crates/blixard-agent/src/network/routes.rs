@@ -46,7 +46,11 @@ impl Flow {
 
     /// Returns the published ports that the source may be.
     fn source_ports(self) -> Option<RangeInclusive<(Ipv4Addr, Protocol, u16)>> {
-        let (first, last) = self.ports.map_or((0, u16::MAX), |(port, _)| (port, port));
+        let (first, last) = match self.ports {
+            Some((port, _)) => (port, port),
+            // A later fragment may belong to any port.
+            None => (0, u16::MAX),
+        };
         let protocol = self.protocol?;
         Some((self.source, protocol, first)..=(self.source, protocol, last))
     }
@@ -85,12 +89,8 @@ impl Routes {
     pub(super) fn accept(&mut self, node: EndpointId, flow: Flow) -> bool {
         let table = &self.table;
         if table.subnet.contains(flow.source) {
-            let is_reply = || {
-                flow.source_ports()
-                    .is_some_and(|ports| table.listened.range(ports).next().is_some())
-            };
-            let is_for_here = table.local.contains(&flow.destination)
-                || !table.subnet.contains(flow.destination) && is_reply();
+            let is_for_here =
+                table.local.contains(&flow.destination) || self.is_reply_to_outside(flow);
             return table.hosts.get(&flow.source) == Some(&node) && is_for_here;
         }
 
@@ -105,6 +105,15 @@ impl Routes {
         }
         self.senders[0].insert(flow, node);
         true
+    }
+
+    /// Returns true if a packet goes to the outside from a port for which this host listens.
+    fn is_reply_to_outside(&self, flow: Flow) -> bool {
+        if self.table.subnet.contains(flow.destination) {
+            return false;
+        }
+        let ports = flow.source_ports();
+        ports.is_some_and(|ports| self.table.listened.range(ports).next().is_some())
     }
 
     /// Returns the other nodes that listen for the source of a packet.

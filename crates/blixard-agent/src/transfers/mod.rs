@@ -54,13 +54,13 @@ use settings::FILE_KIND;
 /// Priority of a transfer, the lowest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// Copy that is fetched before a vm needs it, and may never be used.
+    /// Copy that is fetched before a VM needs it, and may never be used.
     Prefetch,
     /// Additional copy for safety, for which no user waits.
     Copy,
     /// Copy that an operator requested.
     Operator,
-    /// Copy that a vm on this node needs to start.
+    /// Copy that a VM on this node needs to start.
     Vm,
     /// Copy that a running guest on this node reads while it is fetched.
     Guest,
@@ -214,10 +214,9 @@ impl Transfers {
         let settings_file = KeptFile::open(file, &FILE_KIND)?;
         let settings: TransferSettings = settings_file.read();
         limits.set(None, settings.limits);
-        settings
-            .peers
-            .iter()
-            .for_each(|(peer, rates)| limits.set(Some(*peer), *rates));
+        for (peer, rates) in &settings.peers {
+            limits.set(Some(*peer), *rates);
+        }
         let fetch: Fetch =
             Arc::new(move |request| fetch(images.clone(), request, counted.clone()).boxed());
         Ok(Self::with(
@@ -289,10 +288,11 @@ impl Transfers {
         sources: Vec<Holder>,
         priority: Priority,
     ) {
-        let is_request = priority == Priority::Operator;
-        let deadline = is_request
-            .then(|| self.settings().deadlines.get(&image).copied())
-            .flatten();
+        // Only the request of an operator has a deadline.
+        let deadline = match priority {
+            Priority::Operator => self.settings().deadlines.get(&image).copied(),
+            _ => None,
+        };
         let is_new = {
             let mut queue = self.shared.queue();
             let is_new = queue.want(image, manifest, sources, priority);
@@ -300,7 +300,7 @@ impl Transfers {
             let has_deadline = queue
                 .status(image)
                 .is_some_and(|status| status.deadline.is_some());
-            if let Some(deadline) = deadline.filter(|_| !has_deadline) {
+            if !has_deadline && let Some(deadline) = deadline {
                 queue.set_deadline(image, instant_of(deadline));
             }
             is_new
@@ -319,12 +319,15 @@ impl Transfers {
         let is_last = self
             .status(image)
             .is_some_and(|status| !status.is_requested);
-        let change = |settings: &mut TransferSettings| {
-            if is_last {
-                settings.paused.remove(&image);
-            }
-        };
-        self.set(change, move |queue| queue.withdraw(image)).await
+        self.set(
+            |settings| {
+                if is_last {
+                    settings.paused.remove(&image);
+                }
+            },
+            move |queue| queue.withdraw(image),
+        )
+        .await
     }
 
     /// Ends all requests for an image that is no longer in the catalog. The image stays registered, with the content
@@ -336,12 +339,11 @@ impl Transfers {
         if self.shared.queue().forget(image) {
             self.shared.notify();
         }
-        let change = |settings: &mut TransferSettings| {
+        self.save(|settings| {
             settings.paused.remove(&image);
-            settings.requested.remove(&image);
-            settings.deadlines.remove(&image);
-        };
-        self.shared.settings_file.change(change, |_| ()).await
+            settings.remove_request(image);
+        })
+        .await
     }
 
     /// Records an operator's request for an image and its deadline, until [`Self::settle`]. The agent then wants the
@@ -350,16 +352,10 @@ impl Transfers {
     /// # Errors
     /// When the settings cannot be written; then nothing has changed.
     pub async fn request(&self, image: ImageId, deadline: Option<UnixMs>) -> anyhow::Result<()> {
-        let change = |settings: &mut TransferSettings| {
-            settings.requested.insert(image);
-            match deadline {
-                Some(deadline) => settings.deadlines.insert(image, deadline),
-                None => settings.deadlines.remove(&image),
-            };
-        };
-        self.set(change, move |queue| {
-            queue.set_deadline(image, deadline.and_then(instant_of))
-        })
+        self.set(
+            |settings| settings.add_request(image, deadline),
+            move |queue| queue.set_deadline(image, deadline.and_then(instant_of)),
+        )
         .await
     }
 
@@ -374,11 +370,7 @@ impl Transfers {
     /// # Errors
     /// When the settings cannot be written.
     pub(crate) async fn settle(&self, image: ImageId) -> anyhow::Result<()> {
-        let change = |settings: &mut TransferSettings| {
-            settings.requested.remove(&image);
-            settings.deadlines.remove(&image);
-        };
-        self.shared.settings_file.change(change, |_| ()).await
+        self.save(|settings| settings.remove_request(image)).await
     }
 
     /// Cancels an operator's request for an image. Returns `None` if the image is neither requested nor in the queue.
@@ -393,16 +385,16 @@ impl Transfers {
         }
         // Remove the pause as well if the cluster does not want the image.
         let is_last = status.is_none_or(|status| status.wanted.is_none());
-        let change = |settings: &mut TransferSettings| {
-            settings.deadlines.remove(&image);
-            settings.requested.remove(&image);
-            if is_last {
-                settings.paused.remove(&image);
-            }
-        };
-        self.set(change, move |queue| queue.cancel_request(image))
-            .await
-            .map(Some)
+        let cancelled = self.set(
+            |settings| {
+                settings.remove_request(image);
+                if is_last {
+                    settings.paused.remove(&image);
+                }
+            },
+            move |queue| queue.cancel_request(image),
+        );
+        Ok(Some(cancelled.await?))
     }
 
     /// Pauses the transfer of an image until it is resumed, also across restarts. Returns false if the image is not in
@@ -414,10 +406,13 @@ impl Transfers {
         if !self.shared.queue().knows(image) {
             return Ok(false);
         }
-        let change = |settings: &mut TransferSettings| {
-            settings.paused.insert(image);
-        };
-        self.set(change, move |queue| queue.pause(image)).await?;
+        self.set(
+            |settings| {
+                settings.paused.insert(image);
+            },
+            move |queue| queue.pause(image),
+        )
+        .await?;
         Ok(true)
     }
 
@@ -430,13 +425,16 @@ impl Transfers {
         let status = self.status(image);
         let mut is_known = status.is_some();
         let is_expired = status.is_some_and(|status| status.is_expired);
-        let change = |settings: &mut TransferSettings| {
-            is_known |= settings.paused.remove(&image);
-            if is_expired {
-                settings.deadlines.remove(&image);
-            }
-        };
-        self.set(change, move |queue| queue.resume(image)).await?;
+        self.set(
+            |settings| {
+                is_known |= settings.paused.remove(&image);
+                if is_expired {
+                    settings.deadlines.remove(&image);
+                }
+            },
+            move |queue| queue.resume(image),
+        )
+        .await?;
         Ok(is_known)
     }
 
@@ -475,16 +473,17 @@ impl Transfers {
     /// # Errors
     /// When the settings cannot be written; then nothing has changed.
     pub async fn limit(&self, peer: Option<EndpointId>, rates: Rates) -> anyhow::Result<()> {
-        let change = |settings: &mut TransferSettings| match peer {
-            None => settings.limits = rates,
-            Some(peer) if rates == Rates::default() => drop(settings.peers.remove(&peer)),
-            Some(peer) => drop(settings.peers.insert(peer, rates)),
-        };
         let limits = self.shared.limits.clone();
-        self.shared
-            .settings_file
-            .change(change, move |_| limits.set(peer, rates))
-            .await
+        let changed = self.shared.settings_file.change(
+            |settings| settings.set_limit(peer, rates),
+            move |_| limits.set(peer, rates),
+        );
+        changed.await
+    }
+
+    /// Writes a changed setting to disk that does not concern the queue.
+    async fn save(&self, change: impl FnOnce(&mut TransferSettings)) -> anyhow::Result<()> {
+        self.shared.settings_file.change(change, |_| ()).await
     }
 
     /// Writes a changed setting to disk, then applies it to the queue and notifies watchers.
@@ -494,12 +493,12 @@ impl Transfers {
         apply: impl FnOnce(&mut Queue) -> R + Send + 'static,
     ) -> anyhow::Result<R> {
         let shared = self.shared.clone();
-        let act = move |_: &TransferSettings| {
+        let changed = self.shared.settings_file.change(change, move |_| {
             let result = apply(&mut shared.queue());
             shared.notify();
             result
-        };
-        self.shared.settings_file.change(change, act).await
+        });
+        changed.await
     }
 
     /// Notifies when the settings change.

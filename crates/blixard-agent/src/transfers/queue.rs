@@ -65,8 +65,22 @@ impl Transfer {
 
     /// Returns true if the deadline has passed, and the cluster does not want the image.
     fn is_expired(&self) -> bool {
-        let class = self.failure.as_ref().map(|failure| failure.class);
-        matches!(self.state, State::Failed { .. }) && class == Some(FailureClass::Deadline)
+        self.has_failed_with(FailureClass::Deadline)
+    }
+
+    fn has_failed_with(&self, class: FailureClass) -> bool {
+        let failure = self.failure.as_ref();
+        matches!(self.state, State::Failed { .. })
+            && failure.is_some_and(|failure| failure.class == class)
+    }
+
+    /// Returns the key by which transfers take their turns, the lowest first.
+    fn rank(&self) -> (std::cmp::Reverse<Priority>, u64) {
+        (std::cmp::Reverse(self.priority()), self.position)
+    }
+
+    fn runs_attempt(&self, attempt: u64) -> bool {
+        self.attempt == attempt && self.is_running()
     }
 
     /// Queues an expired transfer again.
@@ -87,9 +101,7 @@ impl Transfer {
 
     /// Ends the current attempt, if there is one. The next attempt continues where it ended.
     fn requeue(&mut self) {
-        if let State::Running(task) = std::mem::replace(&mut self.state, State::Queued)
-            && let Some(task) = task
-        {
+        if let State::Running(Some(task)) = std::mem::replace(&mut self.state, State::Queued) {
             task.abort();
         }
     }
@@ -256,10 +268,8 @@ impl Queue {
     /// Pauses an image until it is resumed.
     pub(super) fn pause(&mut self, image: ImageId) {
         self.paused.insert(image);
-        if let Some(transfer) = self
-            .transfers
-            .get_mut(&image)
-            .filter(|transfer| transfer.is_running())
+        if let Some(transfer) = self.transfers.get_mut(&image)
+            && transfer.is_running()
         {
             transfer.requeue();
         }
@@ -268,10 +278,8 @@ impl Queue {
     /// Resumes an image. A failed transfer is retried at once.
     pub(super) fn resume(&mut self, image: ImageId) {
         self.paused.remove(&image);
-        if let Some(transfer) = self
-            .transfers
-            .get_mut(&image)
-            .filter(|transfer| !transfer.is_running())
+        if let Some(transfer) = self.transfers.get_mut(&image)
+            && !transfer.is_running()
         {
             transfer.requeue_expired();
             transfer.state = State::Queued;
@@ -280,14 +288,12 @@ impl Queue {
 
     /// Queues the transfers that failed for lack of disk space. Returns true if there were any.
     pub(super) fn retry_for_space(&mut self) -> bool {
-        let lacks_space = |transfer: &&mut Transfer| {
-            let class = transfer.failure.as_ref().map(|failure| failure.class);
-            matches!(transfer.state, State::Failed { .. }) && class == Some(FailureClass::NoSpace)
-        };
         let mut retried = false;
-        for transfer in self.transfers.values_mut().filter(lacks_space) {
-            transfer.state = State::Queued;
-            retried = true;
+        for transfer in self.transfers.values_mut() {
+            if transfer.has_failed_with(FailureClass::NoSpace) {
+                transfer.state = State::Queued;
+                retried = true;
+            }
         }
         retried
     }
@@ -328,11 +334,14 @@ impl Queue {
                 .map(|holder| holder.endpoint)
                 .collect(),
             failures: transfer.failures,
-            failure: transfer.failure.clone().filter(|_| !delivers),
+            failure: if delivers {
+                None
+            } else {
+                transfer.failure.clone()
+            },
         })
     }
 
-    /// Returns all transfers, in the order in which they are processed: the running ones first.
     /// Returns true while a transfer runs that a guest, a VM or a user waits for.
     pub(super) fn is_urgent(&self) -> bool {
         self.list().iter().any(|(_, status)| {
@@ -340,15 +349,10 @@ impl Queue {
         })
     }
 
+    /// Returns all transfers, in the order in which they are processed: the running transfers first.
     pub(super) fn list(&self) -> Vec<(ImageId, TransferStatus)> {
         let mut ids: Vec<_> = self.transfers.iter().collect();
-        ids.sort_by_key(|(_, transfer)| {
-            (
-                !transfer.is_running(),
-                std::cmp::Reverse(transfer.priority()),
-                transfer.position,
-            )
-        });
+        ids.sort_by_key(|(_, transfer)| (!transfer.is_running(), transfer.rank()));
         ids.into_iter()
             .filter_map(|(image, _)| Some((*image, self.status(*image)?)))
             .collect()
@@ -374,14 +378,12 @@ impl Queue {
 
     /// Starts the next transfer, if one is due and there is a slot for it. It counts as running from then on.
     pub(super) fn start(&mut self, now: Instant) -> Option<(u64, FetchRequest)> {
-        let rank =
-            |transfer: &Transfer| (std::cmp::Reverse(transfer.priority()), transfer.position);
         let due = self
             .transfers
             .iter()
             .filter(|(image, next)| next.is_due(now) && !self.paused.contains(image));
         let next = due
-            .min_by_key(|(_, next)| rank(next))
+            .min_by_key(|(_, next)| next.rank())
             .map(|(image, next)| (*image, next.priority()));
         let runs_needed = self
             .transfers
@@ -395,8 +397,10 @@ impl Queue {
                 .filter(|other| other.is_running() && !other.priority().is_needed());
             ahead.for_each(Transfer::requeue);
         }
-        let (image, priority) =
-            next.filter(|(_, priority)| priority.is_needed() || !runs_needed)?;
+        let (image, priority) = next?;
+        if runs_needed && !priority.is_needed() {
+            return None;
+        }
         let running = self
             .transfers
             .values()
@@ -406,7 +410,7 @@ impl Queue {
                 .transfers
                 .values_mut()
                 .filter(|other| other.is_running() && other.priority() < priority);
-            match less.max_by_key(|other| rank(other)) {
+            match less.max_by_key(|other| other.rank()) {
                 Some(other) => other.requeue(),
                 // A guest waits for this content, and would get read errors after a while, so it needs no slot.
                 None if priority == Priority::Guest => {}
@@ -440,14 +444,12 @@ impl Queue {
 
     /// Records the task of a transfer that was started.
     pub(super) fn started(&mut self, image: ImageId, attempt: u64, task: AbortHandle) {
-        let started = self
-            .transfers
-            .get_mut(&image)
-            .filter(|transfer| transfer.attempt == attempt);
-        match started.filter(|transfer| transfer.is_running()) {
-            Some(transfer) => transfer.state = State::Running(Some(task)),
+        match self.transfers.get_mut(&image) {
+            Some(transfer) if transfer.runs_attempt(attempt) => {
+                transfer.state = State::Running(Some(task))
+            }
             // The transfer was queued again or cancelled in the meantime.
-            None => task.abort(),
+            _ => task.abort(),
         }
     }
 
@@ -473,12 +475,9 @@ impl Queue {
         spread: u8,
     ) {
         let position = self.next_position();
-        let ended = self
-            .transfers
-            .get_mut(&image)
-            .filter(|transfer| transfer.attempt == attempt);
-        let Some(transfer) = ended.filter(|transfer| transfer.is_running()) else {
-            return;
+        let transfer = match self.transfers.get_mut(&image) {
+            Some(transfer) if transfer.runs_attempt(attempt) => transfer,
+            _ => return,
         };
         match result {
             Ok(()) => {

@@ -33,6 +33,35 @@ pub struct TransferSettings {
     pub(crate) deadlines: BTreeMap<ImageId, UnixMs>,
 }
 
+impl TransferSettings {
+    /// Records an operator's request. A repeated request replaces the deadline.
+    pub(super) fn add_request(&mut self, image: ImageId, deadline: Option<UnixMs>) {
+        self.requested.insert(image);
+        match deadline {
+            Some(deadline) => self.deadlines.insert(image, deadline),
+            None => self.deadlines.remove(&image),
+        };
+    }
+
+    pub(super) fn remove_request(&mut self, image: ImageId) {
+        self.requested.remove(&image);
+        self.deadlines.remove(&image);
+    }
+
+    /// Sets the limits of one peer, or without a peer those of the whole node.
+    pub(super) fn set_limit(&mut self, peer: Option<EndpointId>, rates: Rates) {
+        let Some(peer) = peer else {
+            self.limits = rates;
+            return;
+        };
+        if rates == Rates::default() {
+            self.peers.remove(&peer);
+        } else {
+            self.peers.insert(peer, rates);
+        }
+    }
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

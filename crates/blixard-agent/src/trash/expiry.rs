@@ -18,7 +18,7 @@ use super::{Item, Trash};
 /// Intervals at which the free space and the ages are checked, while the trash has entries.
 const SPACE_CHECK_EVERY: Duration = Duration::from_secs(2);
 const AGE_CHECK_EVERY: Duration = Duration::from_secs(60);
-/// Time for which an entry stays that a user has chosen for a restore. By then, the state has the order.
+/// Time for which an entry stays that a user has chosen for a restore. By then, the state has the restore.
 const CHOSEN_FOR: Duration = Duration::from_secs(120);
 /// Time after which the age of an item is saved. A reboot of the host loses the rest, so the item stays that much longer.
 const SAVE_AGE_EVERY_MS: u64 = 3_600_000;
@@ -35,7 +35,10 @@ impl Trash {
         for item in self.inner.store.items()? {
             by_entry.entry(item.entry).or_default().push(item);
         }
-        let mut entries: Vec<_> = by_entry.values().map(|it| self.describe(it)).collect();
+        let mut entries: Vec<_> = by_entry
+            .values()
+            .map(|items| self.describe(items))
+            .collect();
         entries.sort_by_key(|entry| entry.trashed_at);
         Ok(entries)
     }
@@ -142,15 +145,20 @@ impl Trash {
             self.inner.store.begin_deletion(key)?
         };
         tracing::info!(entry = %key.0, disk = %key.1, "deleting a disk of the trash");
-        folder.map_or(Ok(()), |folder| self.inner.store.delete_tree(&folder))?;
+        if let Some(folder) = folder {
+            self.inner.store.delete_tree(&folder)?;
+        }
         Ok(true)
     }
 
     /// Returns the free bytes of a pool or of the data directory, and all its bytes.
     fn space(&self, pool: Option<&Path>) -> io::Result<(u64, u64)> {
         let space = nix::sys::statvfs::statvfs(pool.unwrap_or(&self.inner.root))?;
-        let bytes_of = |blocks: u64| blocks.saturating_mul(space.fragment_size());
-        Ok((bytes_of(space.blocks_available()), bytes_of(space.blocks())))
+        let free_bytes = space
+            .blocks_available()
+            .saturating_mul(space.fragment_size());
+        let total_bytes = space.blocks().saturating_mul(space.fragment_size());
+        Ok((free_bytes, total_bytes))
     }
 
     /// Returns true if a pool or the data directory would be short of space after it has taken further bytes.
@@ -168,7 +176,7 @@ impl Trash {
         let mut pools = entry
             .disks
             .iter()
-            .map(|it| self.inner.store.pool_of((entry.id, it.id)));
+            .map(|disk| self.inner.store.pool_of((entry.id, disk.id)));
         entry.expires_at.is_some() && pools.any(|own| own.as_deref() == pool)
     }
 
@@ -185,9 +193,10 @@ impl Trash {
         if spare_bytes > 0 && self.space(pool)?.0.saturating_add(spare_bytes) >= bytes {
             self.expire(pool, bytes)?;
         }
-        pool.map_or(Ok(()), |pool| {
-            self.inner.store.pools.files.free_released(pool)
-        })
+        if let Some(pool) = pool {
+            self.inner.store.pools.files.free_released(pool)?;
+        }
+        Ok(())
     }
 
     /// Deletes the entries that are too old, and makes room. Returns true if entries are left.
@@ -204,8 +213,12 @@ impl Trash {
             let is_due = is_old || gives_way;
             has_entries |= !is_due || is_chosen();
 
+            if !is_due {
+                continue;
+            }
+
             let mut is_deleted = false;
-            for disk in entry.disks.iter().filter(|_| is_due) {
+            for disk in &entry.disks {
                 is_deleted |= self.delete_unless((entry.id, disk.id), is_chosen)?;
             }
             if gives_way && is_deleted {
@@ -229,16 +242,19 @@ impl Trash {
         let mut last_failure = None;
         for round in 0_u64.. {
             let trash = self.clone();
-            let expire = move || {
+            let expired = tasks::blocking(move || {
                 if round == 0 {
                     trash.inner.store.finish_deletions()?;
                 }
                 let has_entries = trash.expire(None, 0)?;
-                trash.save_ages().map(|()| has_entries)
-            };
-            let result = tasks::blocking(expire).await.flatten();
+                trash.save_ages()?;
+                Ok(has_entries)
+            });
+            let result = expired.await.flatten();
             let failure = result.as_ref().err().map(ToString::to_string);
-            if let Some(error) = failure.as_ref().filter(|_| failure != last_failure) {
+            if failure != last_failure
+                && let Some(error) = &failure
+            {
                 tracing::warn!(error, "cannot delete old entries of the trash; retrying");
             }
             last_failure = failure;

@@ -98,26 +98,25 @@ fn id_from(facts: &[u8]) -> EntryId {
 /// Returns false for a folder that has only records and logs.
 fn has_data(folder: &Path) -> bool {
     // A folder that cannot be read may have anything.
-    let has = |name: &&str| has_entry(&folder.join(name)).unwrap_or(true);
-    [DISK_FILE, SNAPSHOTS_FOLDER].iter().any(has)
+    [DISK_FILE, SNAPSHOTS_FOLDER]
+        .iter()
+        .any(|name| has_entry(&folder.join(name)).unwrap_or(true))
 }
 
 /// Returns the disk that a folder is named after. A time may follow its id.
 fn disk_of(folder: &Path) -> Option<DiskId> {
-    folder
-        .file_name()?
-        .to_str()?
-        .split('-')
-        .next()?
-        .parse()
-        .ok()
+    let name = folder.file_name()?.to_str()?;
+    name.split('-').next()?.parse().ok()
 }
 
 /// Returns the disks whose data is in the folders of a folder.
 fn disks_in(parent: &Path) -> io::Result<BTreeSet<DiskId>> {
     let mut folders = store::folders_in(parent)?;
     folders.retain(|folder| has_data(folder));
-    Ok(folders.iter().filter_map(|it| disk_of(it)).collect())
+    Ok(folders
+        .iter()
+        .filter_map(|folder| disk_of(folder))
+        .collect())
 }
 
 impl Trash {
@@ -230,10 +229,8 @@ impl Trash {
         if !self.is_purged(disk) {
             return Ok(());
         }
-        let items = self.inner.store.items()?.into_iter();
-        self.delete(&Vec::from_iter(
-            items.map(|it| it.key()).filter(|key| key.1 == disk),
-        ))
+        let keys = Vec::from_iter(self.items_with(&[disk])?.iter().map(Item::key));
+        self.delete(&keys)
     }
 
     /// Adds a folder to the trash. `take` moves it to the path that it gets.
@@ -256,15 +253,22 @@ impl Trash {
             .unwrap_or_else(clock::now);
         if let Some(DiskOwner::Vm(vm)) = &mut owner {
             // The record must not have the secret from which the keys of other VMs follow.
-            let login = disposal.point.map_or(vm.login, |(_, login)| login);
-            vm.login = login.map(|it| login_authority::in_form_of_point(it, disk.owning_vm()));
+            let login = match disposal.point {
+                Some((_, login)) => login,
+                None => vm.login,
+            };
+            vm.login =
+                login.map(|login| login_authority::in_form_of_point(login, disk.owning_vm()));
         }
         let item = Item {
             entry: disposal.entry()?,
             disk,
             reason: disposal.reason,
             trashed_at: clock::now(),
-            content_at: disposal.point.map_or(written_at, |(at, _)| at),
+            content_at: match disposal.point {
+                Some((at, _)) => at,
+                None => written_at,
+            },
             bytes: self.inner.store.bytes_below(folder),
             owner,
             kept: Some(KeptTime::new(clock::uptime())),
@@ -309,24 +313,32 @@ impl Trash {
         self.take_set_aside_as(None)
     }
 
-    /// Takes those folders. `known` describes the one of a disk that the caller has just replaced.
-    fn take_set_aside_as(&self, known: Option<(DiskId, Disposal)>) -> io::Result<()> {
-        let take = |folder: &Path, disposal: Disposal| {
-            let Some(disk) = disk_of(folder) else {
-                return Ok(());
-            };
-            let known = known.filter(|(own, _)| *own == disk);
-            let disposal = known.map_or(disposal, |(_, disposal)| disposal);
-            if !has_data(folder) {
-                return self.inner.store.delete_folder(folder);
-            }
-            self.add(disk, folder, disposal, |to| rename(folder, to))
+    /// Takes one folder that the driver has set aside. `known` overrides `disposal` if it names the folder's disk.
+    fn take_folder(
+        &self,
+        folder: &Path,
+        disposal: Disposal,
+        known: Option<(DiskId, Disposal)>,
+    ) -> io::Result<()> {
+        let Some(disk) = disk_of(folder) else {
+            return Ok(());
         };
+        if !has_data(folder) {
+            return self.inner.store.delete_folder(folder);
+        }
+        let disposal = match known {
+            Some((replaced, known)) if replaced == disk => known,
+            _ => disposal,
+        };
+        self.add(disk, folder, disposal, |to| rename(folder, to))
+    }
 
+    /// Takes the folders that the driver has set aside. `known` describes a disk that the caller has just replaced.
+    fn take_set_aside_as(&self, known: Option<(DiskId, Disposal)>) -> io::Result<()> {
         for folder in store::folders_in(&Place::SetAside.folder(&self.inner.root))? {
             let name = folder.file_name().unwrap_or_default().as_encoded_bytes();
             if !name.starts_with(REPLACED_PREFIX.as_bytes()) {
-                take(&folder, Disposal::new(TrashReason::Forgotten))?;
+                self.take_folder(&folder, Disposal::new(TrashReason::Forgotten), known)?;
                 continue;
             }
             let disposal = Disposal {
@@ -334,7 +346,7 @@ impl Trash {
                 ..Disposal::new(TrashReason::Replaced)
             };
             for disk in store::folders_in(&folder)? {
-                take(&disk, disposal)?;
+                self.take_folder(&disk, disposal, known)?;
             }
             fs::remove_dir(&folder)?;
         }
@@ -438,8 +450,9 @@ impl Trash {
         let snapshots = folder.join(SNAPSHOTS_FOLDER);
         if has_entry(&snapshots)? {
             let disposal = Disposal::new(TrashReason::Forgotten);
-            let take = |to: &Path| rename(&snapshots, &to.join(SNAPSHOTS_FOLDER));
-            self.add(item.disk, &folder, disposal, take)?;
+            self.add(item.disk, &folder, disposal, |to| {
+                rename(&snapshots, &to.join(SNAPSHOTS_FOLDER))
+            })?;
         }
         store.take(
             item.key(),

@@ -64,16 +64,19 @@ pub(super) struct Store {
     deletions: AtomicU64,
 }
 
-fn create_folder(path: &Path) -> io::Result<()> {
+fn create_parent(path: &Path) -> io::Result<()> {
+    let Some(parent) = path.parent() else {
+        return Ok(());
+    };
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(path)
+        .create(parent)
 }
 
 /// Renames durably, and creates the folder that gets the new name.
 pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    to.parent().map_or(Ok(()), create_folder)?;
+    create_parent(to)?;
     fs::rename(from, to)?;
     let new_parents = to.ancestors().skip(1).take(3);
     new_parents
@@ -113,25 +116,27 @@ impl Store {
 
     /// Returns the space that the files below a folder take in all pools, as far as they can be read.
     pub(super) fn bytes_below(&self, folder: &Path) -> u64 {
-        let bytes_of = |entry: fs::DirEntry| {
-            let mut path = entry.path();
-            if entry.file_type().ok()?.is_symlink() {
-                pool_of(&path)?;
-                path = self.pools.readable(&path)?;
-            }
-            let facts = fs::symlink_metadata(&path).ok()?;
-            Some(if facts.is_dir() {
-                self.bytes_below(&path)
-            } else {
-                facts.blocks() * 512
-            })
+        let Ok(entries) = fs::read_dir(folder) else {
+            return 0;
         };
-        fs::read_dir(folder)
-            .into_iter()
+        entries
             .flatten()
-            .flatten()
-            .filter_map(bytes_of)
+            .filter_map(|entry| self.bytes_of(&entry))
             .sum()
+    }
+
+    /// Returns the space that a file or folder takes. A link counts only if it leads into a pool that is available.
+    fn bytes_of(&self, entry: &fs::DirEntry) -> Option<u64> {
+        let mut path = entry.path();
+        if entry.file_type().ok()?.is_symlink() {
+            pool_of(&path)?;
+            path = self.pools.readable(&path)?;
+        }
+        let facts = fs::symlink_metadata(&path).ok()?;
+        if facts.is_dir() {
+            return Some(self.bytes_below(&path));
+        }
+        Some(facts.blocks() * 512)
     }
 
     /// Returns the time of the last write to the disk in a folder.
@@ -154,7 +159,7 @@ impl Store {
         take: impl FnOnce(&Path) -> io::Result<()>,
     ) -> io::Result<()> {
         let folder = self.folder(item.key());
-        folder.parent().map_or(Ok(()), create_folder)?;
+        create_parent(&folder)?;
         self.write_record(item)?;
         take(&folder).inspect_err(|_| self.forget(item.key()))?;
 
@@ -173,7 +178,10 @@ impl Store {
     /// Returns all items.
     pub(super) fn items(&self) -> io::Result<Vec<Item>> {
         let mut items = Vec::new();
-        for entry in folders_in(&self.path)?.iter().filter_map(|it| name_as(it)) {
+        for entry in folders_in(&self.path)?
+            .iter()
+            .filter_map(|folder| name_as(folder))
+        {
             items.extend(self.items_of(entry)?);
         }
         Ok(items)
@@ -192,20 +200,23 @@ impl Store {
     fn item(&self, key: Key) -> Item {
         let folder = self.folder(key);
         let json = fs::read(folder.with_extension(RECORD)).unwrap_or_default();
-        let item = serde_json::from_slice::<Item>(&json).ok();
-        item.filter(|item| item.key() == key).unwrap_or_else(|| {
-            let written_at = self.written_at(&folder).unwrap_or(UnixMs(0));
-            Item {
-                entry: key.0,
-                disk: key.1,
-                reason: TrashReason::Forgotten,
-                trashed_at: written_at,
-                content_at: written_at,
-                bytes: self.bytes_below(&folder),
-                owner: None,
-                kept: None,
-            }
-        })
+        if let Ok(item) = serde_json::from_slice::<Item>(&json)
+            && item.key() == key
+        {
+            return item;
+        }
+
+        let written_at = self.written_at(&folder).unwrap_or(UnixMs(0));
+        Item {
+            entry: key.0,
+            disk: key.1,
+            reason: TrashReason::Forgotten,
+            trashed_at: written_at,
+            content_at: written_at,
+            bytes: self.bytes_below(&folder),
+            owner: None,
+            kept: None,
+        }
     }
 
     /// Moves the folder of an item out of the trash.
@@ -220,7 +231,10 @@ impl Store {
         let folder = self.folder(key);
         let _ = fs::remove_file(folder.with_extension(IMAGE));
         let _ = fs::remove_file(folder.with_extension(RECORD));
-        let _ = folder.parent().map(fs::remove_dir);
+        if let Some(entry_folder) = folder.parent() {
+            // This fails while the entry has other items.
+            let _ = fs::remove_dir(entry_folder);
+        }
     }
 
     /// Returns a new name for a folder that is being deleted, so that a part of it never counts as a disk.
