@@ -56,7 +56,10 @@ impl Batch {
 
     /// Encodes all commands as one entry.
     pub fn encode(&self) -> Bytes {
-        let commands = self.commands.iter().map(|it| Bytes::from(it.encode()));
+        let commands = self
+            .commands
+            .iter()
+            .map(|command| Bytes::from(command.encode()));
         entry_of(commands.collect(), self.stops_at_rejection)
     }
 

@@ -42,32 +42,20 @@ impl Blocks {
         }
         let entries = std::mem::take(&mut request.entries);
         let blocks = entries.chunk_by(|_, next| !next.log_id.index.is_multiple_of(BLOCK_ENTRIES));
-        put_frame(
-            buffer,
-            &(
-                request,
-                blocks
-                    .map(|block| self.compressed(block))
-                    .collect::<io::Result<Vec<_>>>()?,
-            ),
-        )
+        let blocks: io::Result<Vec<_>> = blocks.map(|block| self.compressed(block)).collect();
+        put_frame(buffer, &(request, blocks?))
     }
 
     fn compressed(&mut self, block: &[Entry]) -> io::Result<Bytes> {
-        let compress = || {
-            let encoded = postcard::to_stdvec(block).map_err(io::Error::other)?;
-            io::Result::Ok(Bytes::copy_from_slice(&zstd::bulk::compress(
-                &encoded, ZSTD_LEVEL,
-            )?))
-        };
+        // Only a whole block is kept.
         let Some(last) = block.get(BLOCK_ENTRIES as usize - 1) else {
-            return compress();
+            return compress(block);
         };
         if let Some(kept) = self.by_last_entry.get(&last.log_id) {
             return Ok(kept.clone());
         }
 
-        let compressed = compress()?;
+        let compressed = compress(block)?;
         self.bytes += compressed.len();
         self.by_last_entry.insert(last.log_id, compressed.clone());
         while self.bytes > KEPT_BYTES_MAX
@@ -77,6 +65,12 @@ impl Blocks {
         }
         Ok(compressed)
     }
+}
+
+fn compress(block: &[Entry]) -> io::Result<Bytes> {
+    let encoded = postcard::to_stdvec(block).map_err(io::Error::other)?;
+    let compressed = zstd::bulk::compress(&encoded, ZSTD_LEVEL)?;
+    Ok(Bytes::copy_from_slice(&compressed))
 }
 
 /// A received append request whose blocks are still compressed.
@@ -114,18 +108,13 @@ impl<E: Environment> Received<E> {
             blocks,
         } = self;
         for block in blocks {
-            let len = zstd::zstd_safe::get_frame_content_size(&block)
-                .ok()
-                .flatten();
-            let len = len
-                .and_then(|len| usize::try_from(len).ok())
-                .filter(|len| *len <= bytes_left);
-            let len =
-                len.ok_or_else(|| invalid("a block is too large, or does not state its size"))?;
+            let len = match zstd::zstd_safe::get_frame_content_size(&block) {
+                Ok(Some(len)) if len <= bytes_left as u64 => len as usize,
+                _ => return Err(invalid("a block is too large, or does not state its size")),
+            };
             bytes_left -= len;
-            request.entries.extend(decode::<Vec<Entry>>(
-                &zstd::bulk::decompress(&block, len).map_err(invalid)?,
-            )?);
+            let encoded = zstd::bulk::decompress(&block, len).map_err(invalid)?;
+            request.entries.extend(decode::<Vec<Entry>>(&encoded)?);
         }
         Ok(request)
     }

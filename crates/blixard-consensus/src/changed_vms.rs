@@ -41,8 +41,11 @@ impl ChangedVms {
 
     /// Returns the VMs that the entries after an index have changed; none if anything may have changed.
     pub(crate) fn since(&self, index: u64) -> Option<BTreeSet<VmId>> {
+        if index < self.anything_at {
+            return None;
+        }
         let later = self.recent.iter().rev().take_while(|(at, _)| *at > index);
-        (index >= self.anything_at).then(|| later.map(|(_, vm)| *vm).collect())
+        Some(later.map(|(_, vm)| *vm).collect())
     }
 }
 

@@ -14,7 +14,6 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::time::{sleep, timeout};
 
 use super::Raft;
-use super::environment::LogId;
 use super::files::LOG_FILE;
 
 /// Wait before an erasure, in which the other members get the entry from the log, and further removals join it.
@@ -72,17 +71,16 @@ impl Raft {
     }
 
     async fn purge_through(&self, index: u64) -> anyhow::Result<()> {
-        let covers = |id: Option<LogId>| id.is_some_and(|id| id.index >= index);
         loop {
             let (snapshot, purged) = {
                 let metrics = self.raft.metrics();
                 let metrics = metrics.borrow_watched();
                 (metrics.snapshot, metrics.purged)
             };
-            if covers(purged) {
+            if purged.is_some_and(|id| id.index >= index) {
                 return Ok(());
             }
-            if covers(snapshot) {
+            if snapshot.is_some_and(|id| id.index >= index) {
                 self.raft.trigger().purge_log(index).await?;
             } else {
                 self.machine.want_snapshot();

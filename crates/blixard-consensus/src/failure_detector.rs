@@ -83,11 +83,9 @@ impl Silences {
                 self.longest = Some((silence, now));
             }
         }
-        if let Some(last) = self
-            .leader
-            .map(|(_, last)| last)
-            .max(self.confirmed)
-            .filter(|last| now >= *last + GAP_MIN)
+        let last_contact = self.leader.map(|(_, last)| last).max(self.confirmed);
+        if let Some(last) = last_contact
+            && now >= last + GAP_MIN
         {
             self.gap = Some((last, now));
         }
@@ -97,10 +95,11 @@ impl Silences {
 
     /// Longest recorded silence, reduced by its age.
     fn longest_at(&self, now: Instant) -> Duration {
-        self.longest.map_or(Duration::ZERO, |(silence, ended)| {
-            let halves = now.saturating_duration_since(ended).as_millis() / HALF_LIFE.as_millis();
-            silence / 2u32.saturating_pow(u32::try_from(halves).unwrap_or(u32::MAX))
-        })
+        let Some((silence, ended)) = self.longest else {
+            return Duration::ZERO;
+        };
+        let halves = now.saturating_duration_since(ended).as_millis() / HALF_LIFE.as_millis();
+        silence / 2u32.saturating_pow(u32::try_from(halves).unwrap_or(u32::MAX))
     }
 
     /// Returns how much longer the leader may be silent before this node stands for election. None when that time is
@@ -108,15 +107,18 @@ impl Silences {
     fn time_left(&self, timing: Timing, now: Instant) -> Option<Duration> {
         let (_, last) = self.leader?;
         // The silences of a leader at rest, with a little delay, are no sign of an unsteady link.
-        let longest =
-            Some(self.longest_at(now)).filter(|longest| *longest > timing.at_rest / 3 * 4);
+        let mut longest = self.longest_at(now);
+        if longest <= timing.at_rest / 3 * 4 {
+            longest = Duration::ZERO;
+        }
+
         let limit = self.limit.unwrap_or(SILENCE_MAX).min(SILENCE_MAX);
-        let allowed = (longest.unwrap_or_default() * LONGEST_TIMES)
-            .min(limit)
-            .max(timing.silence_min);
-        allowed
-            .checked_sub(now.saturating_duration_since(last))
-            .filter(|left| !left.is_zero())
+        let allowed = (longest * LONGEST_TIMES).min(limit).max(timing.silence_min);
+        let silence = now.saturating_duration_since(last);
+        if silence >= allowed {
+            return None;
+        }
+        Some(allowed - silence)
     }
 }
 
@@ -176,10 +178,10 @@ impl FailureDetector {
     /// Returns true when this node has led `term` for longer than `time`. A member without an answer by then counts
     /// as silent.
     pub(super) fn leads_longer_than(&self, term: u64, time: Duration, now: Instant) -> bool {
-        let is_longer = |since: Instant| now.saturating_duration_since(since) > time;
-        self.silences()
-            .leader_term
-            .is_some_and(|(held, since)| held == term && is_longer(since))
+        let Some((led_term, since)) = self.silences().leader_term else {
+            return false;
+        };
+        led_term == term && now.saturating_duration_since(since) > time
     }
 }
 
@@ -213,7 +215,7 @@ impl Uptime {
 /// Delay with which a majority answers a leader. On a full link it is long, although no answer is missing.
 #[derive(Debug, Default)]
 struct AnswerDelay {
-    /// Age of the newest answered heartbeat at the last look, and the time of that look.
+    /// Age of the newest answered heartbeat at the last check, and the time of that check.
     last: Option<(Duration, Instant)>,
     delay: Duration,
 }
@@ -221,12 +223,12 @@ struct AnswerDelay {
 impl AnswerDelay {
     /// Takes the age of the newest answered heartbeat, and returns the part of it that the delay does not explain.
     fn overdue(&mut self, unanswered: Duration, now: Instant) -> Duration {
-        if let Some((before, looked_at)) = self.last.replace((unanswered, now)) {
-            let since_look = now.saturating_duration_since(looked_at);
-            let has_answer = unanswered + CHECK_MIN / 10 < before + since_look;
+        if let Some((before, checked_at)) = self.last.replace((unanswered, now)) {
+            let since_check = now.saturating_duration_since(checked_at);
+            let has_answer = unanswered + CHECK_MIN / 10 < before + since_check;
             if has_answer {
-                // The answer may have come just after the last look.
-                self.delay = unanswered.saturating_sub(since_look).min(ANSWER_DELAY_MAX);
+                // The answer may have come just after the last check.
+                self.delay = unanswered.saturating_sub(since_check).min(ANSWER_DELAY_MAX);
             }
         }
         // The next heartbeat leaves only after that answer, and its own answer takes as long.
@@ -236,9 +238,12 @@ impl AnswerDelay {
 
 /// Returns true when a leader without answers from a majority should send heartbeats now.
 fn sends_heartbeats(unanswered: Duration, election_max: Duration) -> bool {
-    let beyond = unanswered.checked_sub(election_max * UNANSWERED_ELECTIONS_MAX);
+    let Some(beyond) = unanswered.checked_sub(election_max * UNANSWERED_ELECTIONS_MAX) else {
+        return true;
+    };
+    // The first turn is a silent one.
     let turn = election_max * SILENT_ELECTIONS;
-    beyond.is_none_or(|beyond| (beyond.as_millis() / turn.as_millis().max(1)) % 2 == 1)
+    (beyond.as_millis() / turn.as_millis().max(1)) % 2 == 1
 }
 
 /// Controls elections and heartbeats, until Raft stops. This node stands for election only when the silence of its
@@ -283,22 +288,18 @@ pub(super) async fn control_elections<E: Environment>(
                 .last_quorum_acked
                 .as_ref()
                 .map(|time| time.elapsed());
-            let unanswered = leader_term.map(|(_, since)| {
-                answered.unwrap_or_else(|| E::now().saturating_duration_since(since))
-            });
+            let unanswered = match leader_term {
+                Some((_, since)) if !votes_alone => {
+                    answered.unwrap_or_else(|| E::now().saturating_duration_since(since))
+                }
+                _ => Duration::ZERO,
+            };
             let position = (
                 metrics.current_term,
                 metrics.last_log_index,
                 metrics.local_committed.map(|id| id.index),
             );
-            (
-                group.state,
-                position,
-                unanswered
-                    .filter(|_| !votes_alone)
-                    .unwrap_or_default()
-                    .min(running_for),
-            )
+            (group.state, position, unanswered.min(running_for))
         };
         let leads = state == ServerState::Leader;
         raft.runtime_config()

@@ -49,8 +49,11 @@ fn generation(id: LogId) -> Generation {
 
 /// Returns true when a log that contains `entry` cannot contain the committed entry `agreed`.
 fn contradicts(agreed: LogId, entry: LogId) -> bool {
-    entry.index == agreed.index && entry != agreed
-        || entry.index < agreed.index && entry.leader_id > agreed.leader_id
+    let takes_its_place = entry.index == agreed.index && entry != agreed;
+    // The terms of a log never fall.
+    let is_earlier_with_later_term =
+        entry.index < agreed.index && entry.leader_id > agreed.leader_id;
+    takes_its_place || is_earlier_with_later_term
 }
 
 fn refused(why: &str) -> io::Error {
@@ -83,11 +86,10 @@ impl Fence {
         vote: Vote,
         entries: impl IntoIterator<Item = LogId>,
     ) -> io::Result<()> {
-        let floor = self.floor(raft, vote).await?;
-        let Some(agreed) =
-            floor.filter(|agreed| generation(*agreed) < Generation::of(vote.leader_id.term))
-        else {
-            return Ok(());
+        let agreed = match self.floor(raft, vote).await? {
+            Some(agreed) if generation(agreed) < Generation::of(vote.leader_id.term) => agreed,
+            // Within one generation, Raft itself keeps the committed entries.
+            _ => return Ok(()),
         };
         if entries.into_iter().any(|entry| contradicts(agreed, entry)) {
             Err(self.mark_diverged())
@@ -110,9 +112,10 @@ impl Fence {
             return Ok(());
         }
         let state = state.clone();
-        let follows =
-            move || State::decode(&state).map(|state| state.follows_from(position(agreed)));
-        if E::blocking(follows).await?.map_err(io::Error::other)? {
+        let follows = E::blocking(move || {
+            State::decode(&state).map(|state| state.follows_from(position(agreed)))
+        });
+        if follows.await?.map_err(io::Error::other)? {
             Ok(())
         } else {
             Err(self.mark_diverged())
@@ -125,10 +128,10 @@ impl Fence {
         &self,
         request: &VoteRequest<Group<E>>,
     ) -> io::Result<()> {
-        let stands = Generation::of(request.vote.leader_id.term);
-        let has = request.last_log_id.map(generation).unwrap_or_default();
+        let of_term = Generation::of(request.vote.leader_id.term);
+        let of_log = request.last_log_id.map(generation).unwrap_or_default();
         let heard = *self.0.heard.lock();
-        if stands == heard && stands == has {
+        if of_term == heard && of_term == of_log {
             return Ok(());
         }
         Err(refused(

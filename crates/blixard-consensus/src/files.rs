@@ -33,22 +33,29 @@ pub(super) fn replace_by_copy(
     copy_tables: impl FnOnce(&ReadTransaction, &WriteTransaction) -> Result<(), redb::Error>,
 ) -> io::Result<()> {
     let fresh = path.with_extension("fresh");
-    let copy = || {
-        // A killed process may have left an incomplete copy.
-        File::create(&fresh)?;
-        let copy = Database::create(&fresh)?;
-        let txn = begin_write(&copy)?;
-        copy_tables(&db.begin_read()?, &txn)?;
-        txn.commit()?;
-        fs::rename(&fresh, path)?;
-        Ok::<_, redb::Error>(copy)
-    };
-    *db = copy().map_err(|error| {
+    *db = copy_over(db, path, &fresh, copy_tables).map_err(|error| {
         // The disk may be full. The next attempt overwrites a file that remains.
         let _ = fs::remove_file(&fresh);
         storage_error(path, "copy", error)
     })?;
     Ok(())
+}
+
+/// Copies a database to the file `fresh`, and renames that file to `path`. Returns the open copy.
+fn copy_over(
+    db: &Database,
+    path: &Path,
+    fresh: &Path,
+    copy_tables: impl FnOnce(&ReadTransaction, &WriteTransaction) -> Result<(), redb::Error>,
+) -> Result<Database, redb::Error> {
+    // A killed process may have left an incomplete copy.
+    File::create(fresh)?;
+    let copy = Database::create(fresh)?;
+    let txn = begin_write(&copy)?;
+    copy_tables(&db.begin_read()?, &txn)?;
+    txn.commit()?;
+    fs::rename(fresh, path)?;
+    Ok(copy)
 }
 
 pub(super) fn copy_table<K: Key + 'static, V: Value + 'static>(

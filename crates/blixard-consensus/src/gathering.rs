@@ -33,6 +33,7 @@ impl Proposals {
     /// Counts a proposal until the returned value is dropped. The flag is true if many others are in progress.
     pub(crate) fn begin(&self) -> (Arc<()>, bool) {
         let counted = self.in_progress.clone();
+        // The field and this proposal hold two of the references.
         let others = Arc::strong_count(&counted) - 2;
         (counted, others >= ALONE_MAX)
     }
@@ -79,8 +80,10 @@ impl<E: Environment> Raft<E> {
             // The task goes on if this caller gives up.
             E::spawn(self.clone().write_gathered());
         }
-        let stopped = |_| Err(unknown(ConsensusError::STOPPING));
-        answered.await.unwrap_or_else(stopped)
+        match answered.await {
+            Ok(result) => result,
+            Err(_) => Err(unknown(ConsensusError::STOPPING)),
+        }
     }
 
     async fn write_gathered(self) {

@@ -53,8 +53,8 @@ impl Voters {
 
     /// Returns the pause after each send to a node, if it is a learner of a large cluster.
     pub(super) fn pause_for(&self, node: u64) -> Option<Duration> {
-        let pause = self.0.read().pause;
-        pause.filter(|_| self.excludes(node))
+        let pause = self.0.read().pause?;
+        self.excludes(node).then_some(pause)
     }
 
     fn excludes(&self, node: u64) -> bool {
@@ -122,19 +122,18 @@ impl Heartbeats {
     ) -> Result<Option<LogId>, Heartbeat> {
         let content = (request.vote, request.prev_log_id, request.leader_commit);
         let last = *self.last.lock();
-        let is_same = |last: &Answered| {
-            last.content == content
-                && now.saturating_duration_since(last.sent_at) < REPEAT_EVERY
-                && self.is_learner()
-        };
-        match last.filter(is_same) {
-            Some(last) => Ok(last.answer),
-            None => Err(Heartbeat {
-                heartbeats: self.clone(),
-                content,
-                sent_at: now,
-            }),
+        if let Some(last) = last
+            && last.content == content
+            && now.saturating_duration_since(last.sent_at) < REPEAT_EVERY
+            && self.is_learner()
+        {
+            return Ok(last.answer);
         }
+        Err(Heartbeat {
+            heartbeats: self.clone(),
+            content,
+            sent_at: now,
+        })
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! This crate owns the Raft group, its log and snapshots on disk, and its traffic. It hides openraft: besides it, only
 //! the simulator uses openraft's types. It makes no decisions about the cluster: [`blixard_core`] does, and `leader/`
-//! orders membership changes. A follower forwards proposals to the leader. Every proposal succeeds or fails; none is
+//! proposes membership changes. A follower forwards proposals to the leader. Every proposal succeeds or fails; none is
 //! dropped. [`Raft::shutdown`] stops this node's member.
 
 mod applied;
@@ -44,7 +44,7 @@ mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -169,14 +169,9 @@ impl Raft {
         transport: Transport,
         metrics: Arc<Metrics>,
     ) -> anyhow::Result<Self> {
-        let open = |name: &str| {
-            let path = dir.join(name);
-            let db = Database::open(&path).map_err(|error| storage_error(&path, "open", error))?;
-            anyhow::Ok((db, path))
-        };
-        let (state, path) = open(STATE_FILE)?;
+        let (state, path) = open_database(dir, STATE_FILE)?;
         let machine = Machine::open(state, path)?;
-        let (log, path) = open(LOG_FILE)?;
+        let (log, path) = open_database(dir, LOG_FILE)?;
         let log = LogStore::open(log, path, metrics.clone())?;
         let stores = Stores {
             log: log.clone(),
@@ -200,6 +195,12 @@ impl Raft {
         ));
         Ok(raft)
     }
+}
+
+fn open_database(dir: &Path, name: &str) -> io::Result<(Database, PathBuf)> {
+    let path = dir.join(name);
+    let db = Database::open(&path).map_err(|error| storage_error(&path, "open", error))?;
+    Ok((db, path))
 }
 
 /// Has snapshots written after many commands in batches, because openraft counts only entries. Ends when Raft stops.
@@ -355,8 +356,10 @@ impl<E: Environment> Raft<E> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let mut nodes = metrics.membership_config.membership().nodes();
-        let known = nodes.find_map(|(id, node)| (node.addr == own).then_some(*id));
-        Ok(known.filter(|known| *known != self.node.0).map(NodeId))
+        match nodes.find(|(_, node)| node.addr == own) {
+            Some((id, _)) if *id != self.node.0 => Ok(Some(NodeId(*id))),
+            _ => Ok(None),
+        }
     }
 
     /// Returns true when this node belongs to a group.

@@ -32,6 +32,14 @@ pub trait Link: Send + Sync + 'static {
     fn round_trips(&self) -> BTreeMap<EndpointId, Duration>;
 }
 
+/// Returns the round trips to the connected peers in microseconds, as nodes exchange them.
+pub(crate) fn round_trips_us(link: &dyn Link) -> BTreeMap<EndpointId, u64> {
+    let round_trips = link.round_trips().into_iter();
+    round_trips
+        .map(|(peer, time)| (peer, u64::try_from(time.as_micros()).unwrap_or(u64::MAX)))
+        .collect()
+}
+
 impl Link for Transport {
     fn id(&self) -> EndpointId {
         Self::id(self)

@@ -50,10 +50,11 @@ struct Memory {
 
 impl Memory {
     fn first_index(&self) -> u64 {
-        let after_purged = || self.purged.as_ref().map_or(0, |id| id.index + 1);
-        self.entries
-            .front()
-            .map_or_else(after_purged, RaftEntry::index)
+        match (self.entries.front(), self.purged) {
+            (Some(first), _) => first.index(),
+            (None, Some(purged)) => purged.index + 1,
+            (None, None) => 0,
+        }
     }
 
     fn last(&self) -> Option<LogId> {
@@ -328,12 +329,12 @@ impl<E: Environment> RaftLogReader<Group<E>> for LogStore<E> {
         if start >= end {
             return Ok(Vec::new());
         }
-        let position = |index: u64| {
-            usize::try_from(index - first).expect("the log in memory is indexed by usize")
-        };
+        let skipped =
+            usize::try_from(start - first).expect("the log in memory is indexed by usize");
+        let count = usize::try_from(end - start).expect("the log in memory is indexed by usize");
         Ok(memory
             .entries
-            .range(position(start)..position(end))
+            .range(skipped..skipped + count)
             .cloned()
             .collect())
     }

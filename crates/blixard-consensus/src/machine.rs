@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, RwLock, Weak};
+use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
 use blixard_core::{Change, Outcome, State, VmId};
 use blixard_runtime::trace::{self, TraceContext};
@@ -136,28 +136,39 @@ impl<E: Environment> Machine<E> {
         })
     }
 
+    /// Locks the state. Code that also needs the progress locks the state first.
+    fn state(&self) -> RwLockReadGuard<'_, State> {
+        self.state
+            .read()
+            .expect("a panic while applying stops the node")
+    }
+
+    fn state_mut(&self) -> RwLockWriteGuard<'_, State> {
+        self.state
+            .write()
+            .expect("a panic while applying stops the node")
+    }
+
+    fn progress(&self) -> RwLockReadGuard<'_, Progress> {
+        self.progress.read().expect("no holder of this lock panics")
+    }
+
+    fn progress_mut(&self) -> RwLockWriteGuard<'_, Progress> {
+        self.progress
+            .write()
+            .expect("no holder of this lock panics")
+    }
+
     /// Runs a closure on the state. The closure must be short, because applying waits for it.
     pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(
-            &self
-                .state
-                .read()
-                .expect("a panic while applying stops the node"),
-        )
+        look(&self.state())
     }
 
     /// Runs a closure on the state and the index of the last entry applied to it.
     pub(super) fn read_with_index<T>(&self, look: impl FnOnce(&State, u64) -> T) -> T {
         // Both are read under the lock that apply takes first, so they belong together.
-        let state = self
-            .state
-            .read()
-            .expect("a panic while applying stops the node");
-        let applied = self
-            .progress
-            .read()
-            .expect("no holder of this lock panics")
-            .applied;
+        let state = self.state();
+        let applied = self.progress().applied;
         look(&state, applied.map_or(0, |id| id.index))
     }
 
@@ -169,15 +180,16 @@ impl<E: Environment> Machine<E> {
         // The thread holds the lock, because it goes on if the caller stops waiting.
         let reading = self.slow_read.clone().lock_owned().await;
         let machine = self.clone();
-        E::blocking(move || (machine.read_with_index(look), reading).0).await
+        E::blocking(move || {
+            let _reading = reading;
+            machine.read_with_index(look)
+        })
+        .await
     }
 
     /// Last applied entry.
     pub(super) fn last_applied(&self) -> Option<LogId> {
-        self.progress
-            .read()
-            .expect("no holder of this lock panics")
-            .applied
+        self.progress().applied
     }
 
     /// Watches the last applied entry.
@@ -192,7 +204,7 @@ impl<E: Environment> Machine<E> {
 
     /// Returns the index of the last applied entry, and the VMs that have changed after another one.
     pub(super) fn changed_vms(&self, since: u64) -> (u64, Option<BTreeSet<VmId>>) {
-        let progress = self.progress.read().expect("no holder of this lock panics");
+        let progress = self.progress();
         let index = progress.applied.map_or(0, |id| id.index);
         (index, progress.changed_vms.since(since))
     }
@@ -239,8 +251,11 @@ impl<E: Environment> Machine<E> {
             let changed = changed.filter(|vm| state.successor_of(*vm).is_none());
             progress.changed_vms.record(index, changed);
             self.store_trace(&command.change, logged.1);
-            let apply = || info_span!(target: trace::TARGET, "apply", index);
-            trace::under(logged.1, apply).in_scope(|| state.apply(command))
+            let span = trace::under(
+                logged.1,
+                || info_span!(target: trace::TARGET, "apply", index),
+            );
+            span.in_scope(|| state.apply(command))
         });
 
         if Batch::is_format_of(&logged.0) {
@@ -266,9 +281,10 @@ impl<E: Environment> Machine<E> {
         let Some(trace) = trace else { return };
         let mut traces = self.traces.lock().expect("no holder of this lock panics");
         traces.insert(vm, trace);
-        if traces.len() > TRACES_MAX {
-            let other = traces.keys().find(|other| **other != vm).copied();
-            other.and_then(|other| traces.remove(&other));
+        if traces.len() > TRACES_MAX
+            && let Some(other) = traces.keys().copied().find(|other| *other != vm)
+        {
+            traces.remove(&other);
         }
     }
 
@@ -293,55 +309,39 @@ impl<E: Environment> Machine<E> {
 
     /// Returns the index through which the files may still have removed secrets.
     pub(super) fn erasure_due(&self) -> Option<u64> {
-        let progress = self.progress.read().expect("no holder of this lock panics");
-        progress.erasure_due
+        self.progress().erasure_due
     }
 
     /// Records that the files have no secrets that were removed through this index.
     pub(super) async fn record_erasure(&self, index: u64) -> io::Result<()> {
         let db = self.db.clone();
-        let write = move || {
+        let written = E::blocking(move || {
             let db = db.read().expect("no holder of this lock panics");
-            let txn = begin_write(&db)?;
-            {
-                let mut table = txn.open_table(SNAPSHOT)?;
-                if erasure_in(&table)? <= Some(index) {
-                    table.remove(ERASURE)?;
-                }
-            }
-            txn.commit()?;
-            Ok::<_, redb::Error>(())
-        };
-        let written = E::blocking(write).await?;
+            clear_erasure(&db, index)
+        })
+        .await?;
         written.map_err(|error| storage_error(&self.path, "write", error))?;
 
-        let mut progress = self
-            .progress
-            .write()
-            .expect("no holder of this lock panics");
+        let mut progress = self.progress_mut();
         progress.erasure_due.take_if(|due| *due <= index);
         Ok(())
     }
 
     /// Makes sure that openraft's next request for a snapshot is not deferred.
     pub(super) fn want_snapshot(&self) {
-        let mut progress = self
-            .progress
-            .write()
-            .expect("no holder of this lock panics");
-        progress.is_snapshot_wanted = true;
+        self.progress_mut().is_snapshot_wanted = true;
     }
 
     /// Replaces the file by one without the remains of earlier snapshots.
     pub(super) async fn drop_free_pages(&self) -> io::Result<()> {
         let db = self.db.clone();
         let path = self.path.clone();
-        let replace = move || {
+        E::blocking(move || {
             let mut db = db.write().expect("no holder of this lock panics");
             replace_by_copy(&mut db, &path, |from, to| copy_table(SNAPSHOT, from, to))?;
             sync_folder(&path)
-        };
-        E::blocking(replace).await?
+        })
+        .await?
     }
 
     fn read_last(&self) -> std::sync::MutexGuard<'_, ReadSnapshot> {
@@ -360,29 +360,11 @@ impl<E: Environment> Machine<E> {
         let meta = postcard::to_stdvec(meta).map_err(io::Error::other)?;
         let db = self.db.clone();
         let path = self.path.clone();
-        let write = move || {
+        let written = E::blocking(move || {
             let db = db.read().expect("no holder of this lock panics");
-            let txn = begin_write(&db)?;
-            {
-                let mut table = txn.open_table(SNAPSHOT)?;
-                // The leader may have sent a newer snapshot while this one was built. Keep the newer one: the log
-                // entries before it are gone.
-                let stored = table
-                    .get(META)?
-                    .and_then(|meta| postcard::from_bytes::<SnapshotMeta>(meta.value()).ok());
-                if stored.is_some_and(|stored| stored.last_log_id > last_log_id) {
-                    return Ok(());
-                }
-                table.insert(META, meta.as_slice())?;
-                table.insert(STATE, state.as_ref())?;
-                if let Some(index) = erasure_due {
-                    table.insert(ERASURE, index.to_le_bytes().as_slice())?;
-                }
-            }
-            txn.commit()?;
-            Ok::<_, redb::Error>(())
-        };
-        let written = E::blocking(write).await?;
+            write_snapshot(&db, last_log_id, &meta, &state, erasure_due)
+        })
+        .await?;
         let mut read_last = self.read_last();
         *read_last = ReadSnapshot {
             stores: read_last.stores + 1,
@@ -398,6 +380,48 @@ fn load(db: &Database) -> Result<Option<(SnapshotMeta, Bytes)>, Box<dyn std::err
     txn.open_table(SNAPSHOT)?;
     txn.commit()?;
     read_snapshot(db)
+}
+
+/// Stores an encoded snapshot that ends with `last_log_id`, unless the database has a newer snapshot.
+fn write_snapshot(
+    db: &Database,
+    last_log_id: Option<LogId>,
+    meta: &[u8],
+    state: &[u8],
+    erasure_due: Option<u64>,
+) -> Result<(), redb::Error> {
+    let txn = begin_write(db)?;
+    {
+        let mut table = txn.open_table(SNAPSHOT)?;
+        // The leader may have sent a newer snapshot while this one was built. Keep the newer one: the log entries
+        // before it are gone.
+        let stored = table
+            .get(META)?
+            .and_then(|meta| postcard::from_bytes::<SnapshotMeta>(meta.value()).ok());
+        if stored.is_some_and(|stored| stored.last_log_id > last_log_id) {
+            return Ok(());
+        }
+        table.insert(META, meta)?;
+        table.insert(STATE, state)?;
+        if let Some(index) = erasure_due {
+            table.insert(ERASURE, index.to_le_bytes().as_slice())?;
+        }
+    }
+    txn.commit()?;
+    Ok(())
+}
+
+/// Removes the record of a due erasure, unless it names a later index.
+fn clear_erasure(db: &Database, index: u64) -> Result<(), redb::Error> {
+    let txn = begin_write(db)?;
+    {
+        let mut table = txn.open_table(SNAPSHOT)?;
+        if erasure_in(&table)? <= Some(index) {
+            table.remove(ERASURE)?;
+        }
+    }
+    txn.commit()?;
+    Ok(())
 }
 
 fn read_erasure(db: &Database) -> Result<Option<u64>, redb::Error> {
@@ -426,6 +450,16 @@ fn read_snapshot(
     )))
 }
 
+fn ms_since<E: Environment>(start: std::time::Instant) -> u64 {
+    E::now().saturating_duration_since(start).as_millis() as u64
+}
+
+fn decode_state(encoded: &[u8]) -> Result<State, blixard_core::DecodeError> {
+    let mut state = State::decode(encoded)?;
+    state.build_index();
+    Ok(state)
+}
+
 impl<E: Environment> RaftSnapshotBuilder<Group<E>> for Machine<E> {
     type SnapshotData = Bytes;
 
@@ -447,13 +481,13 @@ impl<E: Environment> RaftSnapshotBuilder<Group<E>> for Machine<E> {
             let _reading = self.slow_read.lock().await;
             E::blocking(encode).await?
         };
-        let ms_since = |start| E::now().saturating_duration_since(start).as_millis() as u64;
-        let encode_ms = ms_since(start);
+
+        let encode_ms = ms_since::<E>(start);
         self.store(&meta, state.clone(), self.erasure_due()).await?;
         tracing::info!(
             bytes = state.len(),
             encode_ms,
-            total_ms = ms_since(start),
+            total_ms = ms_since::<E>(start),
             upto = meta.last_log_id.map(|id| id.index),
             "snapshot written"
         );
@@ -469,7 +503,7 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let progress = self.progress.read().expect("no holder of this lock panics");
+        let progress = self.progress();
         Ok((progress.applied, progress.membership.clone()))
     }
 
@@ -482,14 +516,8 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
             let index = entry.log_id.index;
             let mut answer = ApplyResponse(None);
             {
-                let mut state = self
-                    .state
-                    .write()
-                    .expect("a panic while applying stops the node");
-                let mut progress = self
-                    .progress
-                    .write()
-                    .expect("no holder of this lock panics");
+                let mut state = self.state_mut();
+                let mut progress = self.progress_mut();
                 match entry.payload {
                     EntryPayload::Normal(logged) => {
                         let mut outcomes =
@@ -520,10 +548,7 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
         let (vms, applied) =
             self.read_with_index(|state, applied| (state.vms.len() as u64, applied));
-        let mut progress = self
-            .progress
-            .write()
-            .expect("no holder of this lock panics");
+        let mut progress = self.progress_mut();
         let members = progress.membership.membership().nodes().count();
         let for_vms = if vms > LARGE_STATE_VMS { vms } else { 0 };
         let for_members = if members > LARGE_MEMBERS {
@@ -548,12 +573,7 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
         let encoded = snapshot.clone();
         // Decoding a large state takes long, so it runs on a blocking thread: other tasks have to continue.
-        let decode = move || {
-            let mut state = State::decode(&encoded)?;
-            state.build_index();
-            Ok::<_, blixard_core::DecodeError>(state)
-        };
-        let fresh = E::blocking(decode).await?;
+        let fresh = E::blocking(move || decode_state(&encoded)).await?;
         let fresh = fresh.map_err(|error| {
             io::Error::other(format!("failed to decode the leader's snapshot: {error}"))
         })?;
@@ -563,14 +583,8 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
         self.store(meta, snapshot, erasure_due).await?;
         let old = {
             let _no_slow_read = self.slow_read.lock().await;
-            let mut state = self
-                .state
-                .write()
-                .expect("a panic while applying stops the node");
-            let mut progress = self
-                .progress
-                .write()
-                .expect("no holder of this lock panics");
+            let mut state = self.state_mut();
+            let mut progress = self.progress_mut();
             *progress = Progress {
                 erasure_due,
                 ..Progress::of(meta)
@@ -597,12 +611,12 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
         };
         let db = self.db.clone();
         let path = self.path.clone();
-        let read = move || {
+        let read = E::blocking(move || {
             let db = db.read().expect("no holder of this lock panics");
             read_snapshot(&db).map_err(|error| storage_error(&path, "read a snapshot from", error))
-        };
-        // Waits for the disk.
-        let found = E::blocking(read).await??;
+        });
+        let found = read.await??;
+        // A snapshot that was stored during the read makes this result stale, so it must not be kept.
         let mut read_last = self.read_last();
         if read_last.stores == stores {
             read_last.found.clone_from(&found);

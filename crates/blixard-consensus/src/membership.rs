@@ -1,4 +1,4 @@
-//! Membership changes, which only the leader can order: learners, voters, and transfers of leadership.
+//! Membership changes, which only the leader can propose: learners, voters, and transfers of leadership.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -23,15 +23,24 @@ pub(super) async fn hash_of<E: Environment>(snapshot: &Bytes) -> io::Result<Snap
 
 /// Received part of the last interrupted snapshot, if there is one. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Partial(Arc<Mutex<Option<(SnapshotHash, BytesMut, Instant)>>>);
+pub(super) struct Partial(Arc<Mutex<Option<Part>>>);
+
+/// Start of a snapshot whose transfer broke off.
+#[derive(Debug)]
+struct Part {
+    /// Hash of the whole snapshot.
+    hash: SnapshotHash,
+    bytes: BytesMut,
+    kept_at: Instant,
+}
 
 impl Partial {
     /// Number of bytes that this node has of the snapshot with this hash.
     pub(super) fn held(&self, hash: &SnapshotHash) -> u64 {
-        let held = self.0.lock();
-        held.as_ref()
-            .filter(|(of, ..)| of == hash)
-            .map_or(0, |(_, bytes, _)| bytes.len() as u64)
+        match &*self.0.lock() {
+            Some(part) if part.hash == *hash => part.bytes.len() as u64,
+            _ => 0,
+        }
     }
 
     /// Drops a part that is older than [`KEPT_FOR`].
@@ -39,7 +48,7 @@ impl Partial {
         let mut held = self.0.lock();
         if held
             .as_ref()
-            .is_some_and(|(.., at)| now.saturating_duration_since(*at) > KEPT_FOR)
+            .is_some_and(|part| now.saturating_duration_since(part.kept_at) > KEPT_FOR)
         {
             *held = None;
         }
@@ -55,10 +64,10 @@ impl Partial {
         limit: Duration,
     ) -> io::Result<Bytes> {
         let taken = self.0.lock().take();
-        let mut whole = taken
-            .filter(|(of, ..)| *of == hash)
-            .map(|(_, bytes, _)| bytes)
-            .unwrap_or_default();
+        let mut whole = match taken {
+            Some(part) if part.hash == hash => part.bytes,
+            _ => BytesMut::new(),
+        };
         if (whole.len() as u64) < from || from > len {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -66,16 +75,20 @@ impl Partial {
             ));
         }
         whole.truncate(usize::try_from(from).map_err(io::Error::other)?);
-        let slow = |_| io::Error::new(io::ErrorKind::TimedOut, "the snapshot arrives too slowly");
+
         let read = E::timeout(limit, read_bytes(reader, buffer, len - from))
             .await
-            .map_err(slow)
+            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the snapshot arrives too slowly"))
             .flatten();
         match read {
             Ok(rest) => whole.extend_from_slice(&rest),
             Err(error) => {
                 whole.extend_from_slice(buffer);
-                *self.0.lock() = Some((hash, whole, E::now()));
+                *self.0.lock() = Some(Part {
+                    hash,
+                    bytes: whole,
+                    kept_at: E::now(),
+                });
                 return Err(error);
             }
         }

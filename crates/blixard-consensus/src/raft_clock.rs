@@ -146,19 +146,20 @@ fn to_majority(
 fn shortest(
     measurements: &VecDeque<BTreeMap<EndpointId, Duration>>,
 ) -> BTreeMap<EndpointId, Duration> {
-    let newest = measurements.front().into_iter().flat_map(BTreeMap::keys);
-    newest
-        .filter_map(|peer| {
-            Some((
-                *peer,
-                measurements
-                    .iter()
-                    .filter_map(|measurement| measurement.get(peer))
-                    .min()
-                    .copied()?,
-            ))
-        })
-        .collect()
+    let mut shortest = measurements.front().cloned().unwrap_or_default();
+    for (peer, round_trip) in &mut shortest {
+        for earlier in measurements
+            .iter()
+            .filter_map(|measurement| measurement.get(peer))
+        {
+            *round_trip = (*round_trip).min(*earlier);
+        }
+    }
+    shortest
+}
+
+fn endpoint_of(node: &openraft::BasicNode) -> Option<EndpointId> {
+    node.addr.parse().ok()
 }
 
 /// Adapts the clock to the round trips to the members every second, until Raft stops.
@@ -177,15 +178,15 @@ pub(super) async fn adapt<E: Environment>(
             let membership = metrics.membership_config.membership();
             let is_large = membership.nodes().count() > LARGE_MEMBERS;
             LEADS_LARGE_GROUP.store(is_large && metrics.state.is_leader(), Ordering::Relaxed);
-            let endpoint = |node: &openraft::BasicNode| node.addr.parse::<EndpointId>().ok();
+
             let voters = membership
                 .voter_ids()
-                .filter_map(|id| endpoint(membership.get_node(&id)?));
+                .filter_map(|id| endpoint_of(membership.get_node(&id)?));
             (
                 voters.collect::<Vec<_>>(),
                 membership
                     .nodes()
-                    .filter_map(|(_, node)| endpoint(node))
+                    .filter_map(|(_, node)| endpoint_of(node))
                     .collect::<std::collections::BTreeSet<_>>(),
             )
         };

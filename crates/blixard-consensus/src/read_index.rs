@@ -42,11 +42,15 @@ impl ReadRounds {
     async fn share(&self, round: impl Future<Output = Forwarded<u64>>) -> Forwarded<u64> {
         let earlier = self.0.begun.load(Ordering::SeqCst);
         let mut last = self.0.last.lock().await;
-        if let Some((_, result)) = last.as_ref().filter(|(number, _)| *number > earlier) {
+        if let Some((number, result)) = &*last
+            && *number > earlier
+        {
             return result.clone();
         }
         let number = self.0.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        last.insert((number, round.await)).1.clone()
+        let result = round.await;
+        *last = Some((number, result.clone()));
+        result
     }
 }
 

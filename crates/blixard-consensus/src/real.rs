@@ -49,18 +49,19 @@ impl Environment for Real {
         mut write: impl FnMut(&[Job]) -> Done + Send + 'static,
         mut answer: impl FnMut(Vec<Job>, Done) + Send + 'static,
     ) -> io::Result<()> {
-        let work = move || {
-            while let Some(first) = queue.blocking_recv() {
-                let mut batch = vec![first];
-                while batch.len() < batch_max {
-                    let Ok(next) = queue.try_recv() else { break };
-                    batch.push(next);
+        std::thread::Builder::new()
+            .name(name.into())
+            .spawn(move || {
+                while let Some(first) = queue.blocking_recv() {
+                    let mut batch = vec![first];
+                    while batch.len() < batch_max {
+                        let Ok(next) = queue.try_recv() else { break };
+                        batch.push(next);
+                    }
+                    let done = write(&batch);
+                    answer(batch, done);
                 }
-                let done = write(&batch);
-                answer(batch, done);
-            }
-        };
-        std::thread::Builder::new().name(name.into()).spawn(work)?;
+            })?;
         Ok(())
     }
 

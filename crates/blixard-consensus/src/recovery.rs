@@ -79,7 +79,7 @@ impl<E: Environment> Raft<E> {
         Ok(state)
     }
 
-    /// Orders a recovery in which the cluster continues with this node alone. It takes effect when the log is closed:
+    /// Requests a recovery in which the cluster continues with this node alone. It takes effect when the log is closed:
     /// see [`rewrite`].
     ///
     /// # Errors
@@ -132,16 +132,15 @@ impl<E: Environment> Raft<E> {
             .context("make this node the only voter")?;
         let term = plan.generation.first_term();
         let leader = openraft::vote::leader_id_std::CommittedLeaderId::new(term);
-        let entry = |behind: u64, payload| Entry {
-            log_id: LogId::new(leader, last.index + behind),
-            payload,
-        };
         let entries = vec![
-            entry(1, EntryPayload::Membership(alone)),
-            entry(
-                2,
-                EntryPayload::Normal(Logged(Bytes::from(command.encode()), None)),
-            ),
+            Entry {
+                log_id: LogId::new(leader, last.index + 1),
+                payload: EntryPayload::Membership(alone),
+            },
+            Entry {
+                log_id: LogId::new(leader, last.index + 2),
+                payload: EntryPayload::Normal(Logged(Bytes::from(command.encode()), None)),
+            },
         ];
         // The same vote as after leading in that term.
         let vote = Vote::new_committed(term, self.node.0);
@@ -153,12 +152,12 @@ impl<E: Environment> Raft<E> {
         Ok(())
     }
 
-    /// Returns the ordered change of this node's log, if there is one.
+    /// Returns the requested change of this node's log, if there is one.
     pub fn pending_rewrite(&self) -> Option<Rewrite> {
         self.rewrite.subscribe().borrow_and_update().clone()
     }
 
-    /// Waits until a change of this node's log is ordered. The caller then has to close the log.
+    /// Waits until a change of this node's log is requested. The caller then has to close the log.
     pub async fn rewrite_requested(&self) {
         // This cannot fail: `self` holds the sender.
         let _ = self.rewrite.subscribe().wait_for(Option::is_some).await;

@@ -13,11 +13,32 @@ use super::network::{self, AskError};
 use super::wire::{Forwarded, Request};
 use super::{ANSWER_TIMEOUT, RETRY_WAIT, Raft, batch, server};
 
+/// Attempt to ask a leader that has ended without an answer.
+enum Unanswered {
+    /// The leader has not got the request.
+    NotSent(String),
+    /// The leader may have carried out the request.
+    Lost(String),
+}
+
+impl Unanswered {
+    fn of(leader: u64, error: AskError) -> Self {
+        match error {
+            AskError::NotSent(error) => Self::NotSent(format!("node {leader} leads: {error}")),
+            AskError::Lost(error) => Self::Lost(format!("node {leader} leads: {error}")),
+        }
+    }
+}
+
 /// Returns the node to ask next without a wait, after `asked` said that it does not lead and gave this hint. Returns no
 /// node that has said so since the last wait: the two nodes of a transfer of leadership name each other.
 fn next_to_ask(not_leading: &mut Vec<u64>, asked: u64, hint: Option<u64>) -> Option<u64> {
     not_leading.push(asked);
     hint.filter(|hint| !not_leading.contains(hint))
+}
+
+fn encode_all(commands: &[Command]) -> Vec<Bytes> {
+    Vec::from_iter(commands.iter().map(|command| Bytes::from(command.encode())))
 }
 
 impl<E: Environment> Raft<E> {
@@ -92,11 +113,13 @@ impl<E: Environment> Raft<E> {
         stops_at_rejection: bool,
     ) -> Result<Vec<Outcome>, ConsensusError> {
         let level = self.read(|state| state.level);
-        let may_share =
-            commands.len() > 1 && commands.iter().all(|it| self.gate.is_open_for(&it.change));
-        let encoded = || Vec::from_iter(commands.iter().map(|it| Bytes::from(it.encode())));
+        let may_share = commands.len() > 1
+            && commands
+                .iter()
+                .all(|command| self.gate.is_open_for(&command.change));
+
         if may_share && level == FeatureLevel::THIRD && !stops_at_rejection {
-            let encoded = encoded();
+            let encoded = encode_all(commands);
             let here = || server::propose_all_locally(&self.raft, &self.gate, encoded.clone());
             let request = Request::ProposeAll(encoded.clone());
             return self.propose_several(&request, commands.len(), here).await;
@@ -104,7 +127,7 @@ impl<E: Environment> Raft<E> {
 
         let mut proposals: Vec<BoxFuture<'_, Result<Vec<Outcome>, ConsensusError>>> = Vec::new();
         if may_share && level >= FeatureLevel::FOURTH {
-            for (count, entry) in batch::entries(encoded(), stops_at_rejection) {
+            for (count, entry) in batch::entries(encode_all(commands), stops_at_rejection) {
                 proposals.push(Box::pin(self.propose_batch(entry, count)));
             }
         } else {
@@ -209,6 +232,8 @@ impl<E: Environment> Raft<E> {
         }
     }
 
+    /// Sends a request to the leader, or calls `here` if this node leads. Retries until a leader answers or the time is
+    /// over.
     pub(super) async fn with_leader<T, Here, Fut>(
         &self,
         request: &Request<E>,
@@ -220,7 +245,8 @@ impl<E: Environment> Raft<E> {
         Fut: Future<Output = Forwarded<T>> + Send,
     {
         let deadline = E::now() + ANSWER_TIMEOUT;
-        let mut lost = false;
+        // True once a leader may have carried the request out.
+        let mut may_be_done = false;
         let mut hint = None;
         // Nodes that have said since the last wait that they do not lead.
         let mut not_leading = Vec::new();
@@ -231,22 +257,13 @@ impl<E: Environment> Raft<E> {
             let seen = {
                 let metrics = self.raft.metrics();
                 let metrics = metrics.borrow_watched();
-                // After a restart, a learner of a large group may hear its leader only when its lease has ended.
-                let last_known = || {
-                    let is_large =
-                        E::learner_pause(metrics.membership_config.membership().nodes().count())
-                            .is_some();
-                    let is_urgent = is_large && matches!(request, Request::Lease(_));
-                    metrics
-                        .current_leader
-                        .filter(|leader| is_urgent && *leader != self.node.0)
-                };
+
                 match self.stopped(&metrics) {
                     Some(reason) => Err(ConsensusError::Stopped { reason }),
                     None => Ok(hint
                         .take()
                         .or_else(|| self.leading(&metrics))
-                        .or_else(last_known)),
+                        .or_else(|| self.unheard_leader_for(request, &metrics))),
                 }
             };
             let leader = match seen {
@@ -265,10 +282,9 @@ impl<E: Environment> Raft<E> {
                         return Ok(Box::pin(here()).await);
                     }
                     let Some(peer) = self.endpoint_of(leader) else {
-                        return Err((
-                            false,
-                            format!("node {leader} leads, but this node does not know its key"),
-                        ));
+                        return Err(Unanswered::NotSent(format!(
+                            "node {leader} leads, but this node does not know its key"
+                        )));
                     };
                     Box::pin(network::ask::<E, Forwarded<T>>(
                         &*self.link,
@@ -277,12 +293,7 @@ impl<E: Environment> Raft<E> {
                         deadline,
                     ))
                     .await
-                    .map_err(|error| match error {
-                        AskError::NotSent(error) => {
-                            (false, format!("node {leader} leads: {error}"))
-                        }
-                        AskError::Lost(error) => (true, format!("node {leader} leads: {error}")),
-                    })
+                    .map_err(|error| Unanswered::of(leader, error))
                 };
                 // A dead leader does not answer, and its connection takes seconds to time out. Give up on it as soon
                 // as another leader is elected.
@@ -290,7 +301,9 @@ impl<E: Environment> Raft<E> {
                     tokio::select! {
                         biased;
                         answer = attempt => answer,
-                        () = Box::pin(self.leader_replaced(leader)) => Err((true, format!("node {leader} was replaced as leader"))),
+                        () = Box::pin(self.leader_replaced(leader)) => {
+                            Err(Unanswered::Lost(format!("node {leader} was replaced as leader")))
+                        }
                     }
                 };
                 match E::timeout_at(deadline, attempt).await {
@@ -302,14 +315,11 @@ impl<E: Environment> Raft<E> {
                             continue;
                         }
                     }
-                    Ok(Ok(Forwarded::Failed(error))) => {
-                        lost = true;
+                    Ok(Ok(Forwarded::Failed(error)) | Err(Unanswered::Lost(error))) => {
+                        may_be_done = true;
                         reason = error;
                     }
-                    Ok(Err((sent, error))) => {
-                        lost |= sent;
-                        reason = error;
-                    }
+                    Ok(Err(Unanswered::NotSent(error))) => reason = error,
                     Err(_) => {
                         let reason = format!("node {leader} did not answer in time");
                         return Err(ConsensusError::Unknown { reason });
@@ -317,7 +327,7 @@ impl<E: Environment> Raft<E> {
                 }
             }
             if E::now() + RETRY_WAIT >= deadline {
-                return Err(if lost {
+                return Err(if may_be_done {
                     ConsensusError::Unknown { reason }
                 } else {
                     ConsensusError::NoLeader { reason }
@@ -326,6 +336,23 @@ impl<E: Environment> Raft<E> {
             E::sleep(RETRY_WAIT).await;
             not_leading.clear();
         }
+    }
+
+    /// Returns the last known leader, if a request must not wait until this node hears that leader. After a restart, a
+    /// learner of a large group may hear its leader only when its lease has ended.
+    fn unheard_leader_for(
+        &self,
+        request: &Request<E>,
+        metrics: &openraft::RaftMetrics<crate::Group<E>>,
+    ) -> Option<u64> {
+        let members = metrics.membership_config.membership().nodes().count();
+        let is_large = E::learner_pause(members).is_some();
+        if !is_large || !matches!(request, Request::Lease(_)) {
+            return None;
+        }
+        metrics
+            .current_leader
+            .filter(|leader| *leader != self.node.0)
     }
 
     /// Waits until this node learns of a new leader other than `asked`.

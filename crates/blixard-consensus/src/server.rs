@@ -1,6 +1,5 @@
 //! The receiving side: requests of members to this node's Raft. An invalid frame closes its stream and nothing else.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +25,7 @@ use super::failure_detector::FailureDetector;
 use super::fence::Fence;
 use super::lease::Grants;
 use super::level_gate::LevelGate;
-use super::link::{Incoming, Link, Outgoing};
+use super::link::{Incoming, Link, Outgoing, round_trips_us};
 use super::machine::{Machine, OpenRaft};
 use super::network::snapshot_timeout;
 use super::partial::Partial;
@@ -66,13 +65,9 @@ async fn serve<E: Environment>(context: ServerContext<E>, connection: Connection
         let context = context.clone();
         let peer = connection.remote_id();
         E::spawn(async move {
-            if let Err(error) = serve_stream(
-                context,
-                EndpointId(*peer.as_bytes()),
-                Box::new(send),
-                Box::new(recv),
-            )
-            .await
+            let endpoint = EndpointId(*peer.as_bytes());
+            let served = serve_stream(context, endpoint, Box::new(send), Box::new(recv)).await;
+            if let Err(error) = served
                 && matches!(
                     error.kind(),
                     io::ErrorKind::InvalidData | io::ErrorKind::TimedOut
@@ -106,8 +101,8 @@ async fn in_time<E: Environment, T: Send>(
     limit: Duration,
     step: impl Future<Output = io::Result<T>> + Send,
 ) -> io::Result<T> {
-    let slow = |_| io::Error::new(io::ErrorKind::TimedOut, "the peer is too slow");
-    E::timeout(limit, step).await.map_err(slow)?
+    let result = E::timeout(limit, step).await;
+    result.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the peer is too slow"))?
 }
 
 async fn serve_appends<E: Environment>(
@@ -268,15 +263,7 @@ async fn serve_requests<E: Environment>(
                 put_frame(&mut out, &written)?
             }
             Request::ReadIndex => put_frame(&mut out, &reads.read_index(&raft).await)?,
-            Request::RoundTrips => {
-                let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-                let all: BTreeMap<_, _> = link
-                    .round_trips()
-                    .into_iter()
-                    .map(|(peer, time)| (peer, micros(time)))
-                    .collect();
-                put_frame(&mut out, &all)?;
-            }
+            Request::RoundTrips => put_frame(&mut out, &round_trips_us(&*link))?,
             Request::Process => put_frame(&mut out, &link.incarnation())?,
             Request::Lease(request) => put_frame(&mut out, &grants.answer(peer, request).await)?,
             Request::Level => put_frame(&mut out, &FeatureLevel::LATEST.number())?,
@@ -339,11 +326,11 @@ pub(super) async fn propose_all_locally<E: Environment>(
     gate: &LevelGate<E>,
     commands: Vec<Bytes>,
 ) -> Forwarded<(u64, Vec<blixard_core::Outcome>)> {
-    let is_fit = |command: &Bytes| {
-        command.len() <= FRAME_BYTES_MAX / 4
-            && Command::decode(command).is_ok_and(|it| gate.is_open_for(&it.change))
-    };
-    if !commands.iter().all(is_fit) {
+    let are_fit = commands.iter().all(|encoded| {
+        encoded.len() <= FRAME_BYTES_MAX / 4
+            && Command::decode(encoded).is_ok_and(|command| gate.is_open_for(&command.change))
+    });
+    if !are_fit {
         return Forwarded::Failed(
             "the leader cannot write one of the commands as part of a batch".into(),
         );
@@ -381,11 +368,13 @@ pub(super) async fn propose_batch_locally<E: Environment>(
     gate: &LevelGate<E>,
     entry: Bytes,
 ) -> Forwarded<(u64, Vec<blixard_core::Outcome>)> {
-    let is_open = |batch: Batch| batch.commands.iter().all(|it| gate.is_open_for(&it.change));
     let is_fit = entry.len() <= FRAME_BYTES_MAX / 4
         && machine.read(|state| state.level >= FeatureLevel::FOURTH)
         && Batch::is_format_of(&entry)
-        && Batch::decode(&entry).is_ok_and(is_open);
+        && Batch::decode(&entry).is_ok_and(|batch| {
+            let mut commands = batch.commands.iter();
+            commands.all(|command| gate.is_open_for(&command.change))
+        });
     if !is_fit {
         return Forwarded::Failed("the leader cannot write the batch".into());
     }
@@ -461,7 +450,7 @@ mod tests {
         let transport = testing::transport().await;
         let raft = testing::single_leader(&dir.join("raft"), &transport).await;
         testing::create_cluster(&raft, testing::node(testing::NODE, transport.id(), "0.4.0")).await;
-        while let Some(next) = raft.read(|state| state.level.next().filter(|it| *it <= level)) {
+        while let Some(next) = raft.read(|state| state.level.next().filter(|next| *next <= level)) {
             let rise = testing::command(Change::RaiseLevel { level: next });
             raft.propose(&rise).await.unwrap().unwrap();
         }
@@ -511,8 +500,11 @@ mod tests {
 
             let is_third = |number| number % 3 == 0;
             let commands = names(300, is_third);
-            let mut proposals =
-                Vec::from_iter(commands.iter().map(|it| Box::pin(raft.propose(it))));
+            let mut proposals = Vec::from_iter(
+                commands
+                    .iter()
+                    .map(|command| Box::pin(raft.propose(command))),
+            );
             // All begin before any other task runs.
             for proposal in &mut proposals {
                 assert!(proposal.now_or_never().is_none());
@@ -561,7 +553,7 @@ mod tests {
         let raft = leader_at(FeatureLevel::FOURTH, dir.path()).await;
         raft.propose_all(&names(20_000, |_| true)).await.unwrap();
         let waiting = raft.raft.wait(Some(Duration::from_secs(60)));
-        let written = waiting.metrics(|it| it.snapshot.is_some(), "a snapshot");
+        let written = waiting.metrics(|metrics| metrics.snapshot.is_some(), "a snapshot");
         written.await.unwrap();
     }
 }

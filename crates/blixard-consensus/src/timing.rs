@@ -22,12 +22,9 @@ pub(super) struct Timing {
 
 impl Timing {
     pub(super) fn of(settings: &openraft::Config) -> Self {
-        let [heartbeat, election_min, election_max] = [
-            settings.heartbeat_interval,
-            settings.election_timeout_min,
-            settings.election_timeout_max,
-        ]
-        .map(Duration::from_millis);
+        let heartbeat = Duration::from_millis(settings.heartbeat_interval);
+        let election_min = Duration::from_millis(settings.election_timeout_min);
+        let election_max = Duration::from_millis(settings.election_timeout_max);
         let at_rest = heartbeat
             .saturating_mul(REST_HEARTBEATS_MAX)
             .min(election_max / 5 * 3)
@@ -51,8 +48,12 @@ pub(super) struct Activity(Option<(Position, Instant)>);
 impl Activity {
     /// Records the position. Returns true when the leader is at rest.
     pub(super) fn is_at_rest(&mut self, position: Position, now: Instant) -> bool {
-        self.0.take_if(|(before, _)| *before != position);
-        now.saturating_duration_since(self.0.get_or_insert((position, now)).1) >= REST_AFTER
+        let since = match self.0 {
+            Some((before, since)) if before == position => since,
+            _ => now,
+        };
+        self.0 = Some((position, since));
+        now.saturating_duration_since(since) >= REST_AFTER
     }
 }
 

@@ -84,13 +84,12 @@ impl GroupView {
         leader_ms: u64,
         within_ms: u64,
     ) -> BTreeSet<NodeId> {
-        let heard = |node: &NodeId| {
-            *node == self.node
-                || self
-                    .silent_ms(*node, leader_ms)
-                    .is_some_and(|silent_ms| silent_ms <= within_ms)
-        };
-        members.iter().copied().filter(heard).collect()
+        let mut heard = members.clone();
+        heard.retain(|node| {
+            let silent_ms = self.silent_ms(*node, leader_ms);
+            *node == self.node || silent_ms.is_some_and(|silent_ms| silent_ms <= within_ms)
+        });
+        heard
     }
 
     /// Role of a node, if it is in the group.
@@ -169,12 +168,7 @@ impl<E: Environment> Raft<E> {
             .collect();
         let all = numbers.iter().map(|(endpoint, node)| async move {
             let measured: BTreeMap<EndpointId, u64> = if *node == self.node {
-                let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-                self.link
-                    .round_trips()
-                    .into_iter()
-                    .map(|(peer, time)| (peer, micros(time)))
-                    .collect()
+                crate::link::round_trips_us(&*self.link)
             } else {
                 let asking = network::ask::<E, _>(
                     &*self.link,
@@ -186,14 +180,14 @@ impl<E: Environment> Raft<E> {
             };
             Some((*node, measured))
         });
-        let all = futures::future::join_all(all).await.into_iter().flatten();
-        let numbered = |(node, measured): (NodeId, BTreeMap<EndpointId, u64>)| {
-            let to = measured
+        let mut round_trips = RoundTrips::new();
+        for (node, measured) in futures::future::join_all(all).await.into_iter().flatten() {
+            let by_node = measured
                 .into_iter()
                 .filter_map(|(peer, time_us)| Some((*numbers.get(&peer)?, time_us)));
-            (node, to.collect())
-        };
-        all.map(numbered).collect()
+            round_trips.insert(node, by_node.collect());
+        }
+        round_trips
     }
 
     /// Returns the group as this node knows it now.
@@ -201,7 +195,7 @@ impl<E: Environment> Raft<E> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+
         let leads = metrics.state == ServerState::Leader;
         let mut silent_ms = BTreeMap::new();
         for (node, time) in metrics
@@ -216,7 +210,7 @@ impl<E: Environment> Raft<E> {
                 ago.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
             );
         }
-        let committed = index(metrics.local_committed);
+        let committed = index_of(metrics.local_committed);
         let is_joint = membership.get_joint_config().len() > 1;
         let matched = metrics.replication.iter().flatten().filter(|_| leads);
         GroupView {
@@ -224,7 +218,7 @@ impl<E: Environment> Raft<E> {
             leader: self.leading(&metrics).map(NodeId),
             term: metrics.current_term,
             voters: membership.voter_ids().map(NodeId).collect(),
-            changing: is_joint || index(*metrics.membership_config.log_id()) > committed,
+            changing: is_joint || index_of(*metrics.membership_config.log_id()) > committed,
             learners: membership.learner_ids().map(NodeId).collect(),
             silent_ms,
             matched: matched
@@ -232,8 +226,8 @@ impl<E: Environment> Raft<E> {
                 .collect(),
             last_log: metrics.last_log_index.unwrap_or(0),
             committed,
-            applied: index(metrics.last_applied),
-            snapshot: index(metrics.snapshot),
+            applied: index_of(metrics.last_applied),
+            snapshot: index_of(metrics.snapshot),
             stopped: self.stopped(&metrics),
         }
     }
@@ -283,6 +277,11 @@ impl<E: Environment> Raft<E> {
         while metrics.borrow_watched().current_leader == before && metrics.changed().await.is_ok() {
         }
     }
+}
+
+/// Returns the index of an entry, or 0 without an entry.
+fn index_of(id: Option<LogId>) -> u64 {
+    id.map_or(0, |id| id.index)
 }
 
 /// Returns true when a majority of each set of voters answers. During a change of voters, there are two sets: the old

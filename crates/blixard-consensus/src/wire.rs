@@ -125,10 +125,10 @@ pub(super) async fn read_frame<E: Environment>(
             reader.read_buf(buffer).await?
         } else {
             let deadline = *deadline.get_or_insert_with(|| E::now() + FRAME_TIMEOUT);
-            let slow = |_| io::Error::new(io::ErrorKind::TimedOut, "a frame arrived too slowly");
-            E::timeout_at(deadline, reader.read_buf(buffer))
-                .await
-                .map_err(slow)??
+            let read = E::timeout_at(deadline, reader.read_buf(buffer)).await;
+            read.map_err(|_| {
+                io::Error::new(io::ErrorKind::TimedOut, "a frame arrived too slowly")
+            })??
         };
         if len == 0 {
             return if buffer.is_empty() {

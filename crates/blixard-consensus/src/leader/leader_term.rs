@@ -67,13 +67,11 @@ impl LeaderTerm {
         for node in view.silent_ms.keys() {
             self.others.entry(*node).or_insert(now);
         }
-        let answers = |node: &NodeId| {
-            view.silent_ms(*node, u64::MAX)
-                .is_some_and(|ms| ms <= HEALTHY_WITHIN_MS)
-        };
-        self.answering.retain(|node, _| answers(node));
-        for node in view.silent_ms.keys().filter(|node| answers(node)) {
-            self.answering.entry(*node).or_insert(now);
+        self.answering.retain(|node, _| is_answering(view, *node));
+        for node in view.silent_ms.keys() {
+            if is_answering(view, *node) {
+                self.answering.entry(*node).or_insert(now);
+            }
         }
     }
 
@@ -81,11 +79,13 @@ impl LeaderTerm {
     /// of them, so a large group adds many at once.
     pub(super) fn may_add_learners(&mut self, view: &GroupView, now: Instant) -> bool {
         let count = view.learners.len();
-        let last = self.added_learners;
-        let is_early = last.is_some_and(|last| now < last + ADD_PAUSE_PER_LEARNER * count as u32);
-        let may_add = count <= LARGE_MEMBERS || !is_early;
-        self.added_learners = if may_add { Some(now) } else { last };
-        may_add
+        let pause = ADD_PAUSE_PER_LEARNER * count as u32;
+        let is_early = self.added_learners.is_some_and(|last| now < last + pause);
+        if count > LARGE_MEMBERS && is_early {
+            return false;
+        }
+        self.added_learners = Some(now);
+        true
     }
 
     /// Records the step that a round has planned. Returns the milliseconds for which all rounds have planned it.
@@ -100,15 +100,17 @@ impl LeaderTerm {
 
     /// Returns the nodes that have answered for [`STEADY_AFTER_MS`].
     pub(super) fn steady(&self, now: Instant) -> BTreeSet<NodeId> {
-        let is_steady = |since: &Instant| {
-            now.saturating_duration_since(*since) >= Duration::from_millis(STEADY_AFTER_MS)
-        };
         self.answering
             .iter()
-            .filter(|(_, since)| is_steady(since))
+            .filter(|(_, since)| ms_from(**since, now) >= STEADY_AFTER_MS)
             .map(|(node, _)| *node)
             .collect()
     }
+}
+
+fn is_answering(view: &GroupView, node: NodeId) -> bool {
+    let silent_ms = view.silent_ms(node, u64::MAX);
+    silent_ms.is_some_and(|ms| ms <= HEALTHY_WITHIN_MS)
 }
 
 fn ms_from(since: Instant, now: Instant) -> u64 {

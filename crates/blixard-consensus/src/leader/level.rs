@@ -1,8 +1,8 @@
 //! Raises the feature level when all members can read the next one.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use blixard_core::{Change, FeatureLevel, HEALTHY_WITHIN_MS};
+use blixard_core::{Change, EndpointId, FeatureLevel, HEALTHY_WITHIN_MS};
 use futures::future::join_all;
 
 use super::propose;
@@ -32,7 +32,10 @@ pub(super) async fn raise_to_latest<E: Environment>(raft: &Raft<E>) {
 /// Returns the next level if the process of every member confirms that it can read it. The records in the state are
 /// not enough: a member may have returned to an older release, and not have reported that yet.
 async fn confirmed_level<E: Environment>(raft: &Raft<E>) -> Option<FeatureLevel> {
-    let view = Some(raft.view()).filter(|view| view.is_leader())?;
+    let view = raft.view();
+    if !view.is_leader() {
+        return None;
+    }
     let (level, members) =
         raft.read(|state| Some((state.plan_level()?, state.nodes.keys().copied().collect())))?;
     if view.heard_from(&members, u64::MAX, HEALTHY_WITHIN_MS) != members {
@@ -40,15 +43,27 @@ async fn confirmed_level<E: Environment>(raft: &Raft<E>) -> Option<FeatureLevel>
     }
     let deadline = E::now() + ANSWER_TIMEOUT;
     // The Raft group also has removed nodes that still receive the log.
-    let answers = raft.members().into_iter().filter(|peer| *peer != raft.link.id()).map(|peer| async move {
-        let asking = network::ask::<E, u8>(&*raft.link, peer, &Request::<E>::Level, deadline);
-        matches!(E::timeout_at(deadline, asking).await, Ok(Ok(latest)) if latest >= level.number())
-    });
-    join_all(answers)
-        .await
+    let peers = raft
+        .members()
         .into_iter()
-        .all(|can_read| can_read)
-        .then_some(level)
+        .filter(|peer| *peer != raft.link.id());
+    let answers = join_all(peers.map(|peer| can_read(raft, peer, level, deadline))).await;
+    if answers.contains(&false) {
+        return None;
+    }
+    Some(level)
+}
+
+/// Returns true if the process of a member answers in time that it can read a level.
+async fn can_read<E: Environment>(
+    raft: &Raft<E>,
+    peer: EndpointId,
+    level: FeatureLevel,
+    deadline: Instant,
+) -> bool {
+    let request = Request::<E>::Level;
+    let asking = network::ask::<E, u8>(&*raft.link, peer, &request, deadline);
+    matches!(E::timeout_at(deadline, asking).await, Ok(Ok(latest)) if latest >= level.number())
 }
 
 #[cfg(test)]

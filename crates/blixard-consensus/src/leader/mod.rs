@@ -1,4 +1,4 @@
-//! Tasks of the leader besides the log: voters, the placement of vms, copies of images, and the feature level.
+//! Tasks of the leader besides the log: voters, the placement of VMs, copies of images, and the feature level.
 //!
 //! [`blixard_core`] takes all decisions. While its node leads, this module requests them and writes them to the log. It
 //! runs after changes of the state and at a regular interval, because a node that stops answering does not change the
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use blixard_core::{
     Actor, COPY_LOST_AFTER_MS, Change, Command, FAILING_AFTER_MS, FeatureLevel, HEALTHY_WITHIN_MS,
-    MembershipStep, NodeId, Note, Outcome, RaftView, VmId,
+    ImageId, MembershipStep, NodeId, Note, Outcome, RaftView, State, VmId,
 };
 use blixard_runtime::metrics::{LEADER_LOOP, Metrics};
 use blixard_runtime::trace;
@@ -41,21 +41,24 @@ const CAUGHT_UP_ENTRIES: u64 = 200;
 /// known then.
 const WRITES_MAX: usize = 100;
 
-/// Time for which a new leader waits for members that have not answered yet, before it places vms without them. It
+/// Time for which a new leader waits for members that have not answered yet, before it places VMs without them. It
 /// spans many heartbeats on a LAN, so all running nodes have answered by then.
 const FIRST_ANSWERS_MS: u64 = 1000;
 
-/// Returns the nodes that may receive vms, or `None` while a new leader still waits for answers. A node without an
-/// answer is excluded: after an election it is probably the lost leader, and a vm placed on a dead node stays there.
+/// Returns the nodes that may receive VMs, or `None` while a new leader still waits for answers. A node without an
+/// answer is excluded: after an election it is probably the lost leader, and a VM placed on a dead node stays there.
 fn schedulable_nodes(
     view: &GroupView,
     members: &BTreeSet<NodeId>,
     leader_ms: u64,
 ) -> Option<BTreeSet<NodeId>> {
-    let heard = view.heard_from(members, u64::MAX, HEALTHY_WITHIN_MS);
-    let is_unheard =
-        |node: &NodeId| *node != view.node && matches!(view.silent_ms.get(node), Some(None));
-    (leader_ms >= FIRST_ANSWERS_MS || !members.iter().any(is_unheard)).then_some(heard)
+    let awaits_answer = members
+        .iter()
+        .any(|node| *node != view.node && matches!(view.silent_ms.get(node), Some(None)));
+    if awaits_answer && leader_ms < FIRST_ANSWERS_MS {
+        return None;
+    }
+    Some(view.heard_from(members, u64::MAX, HEALTHY_WITHIN_MS))
 }
 
 /// Does the leader's work whenever this node leads. Never returns.
@@ -156,8 +159,11 @@ async fn place<E: Environment>(
         match raft.trace_of(id) {
             None if has_batches => together.push(decision::<E>(leader, change)),
             parent => {
-                let span = || info_span!(target: trace::TARGET, "place", vm = %id, node = node.0);
-                alone.push(propose(raft, leader, change).instrument(trace::under(parent, span)));
+                let span = trace::under(
+                    parent,
+                    || info_span!(target: trace::TARGET, "place", vm = %id, node = node.0),
+                );
+                alone.push(propose(raft, leader, change).instrument(span));
             }
         }
     }
@@ -203,65 +209,91 @@ fn raft_view(view: &GroupView, leader_term: &LeaderTerm, now: Instant) -> RaftVi
     }
 }
 
+/// Decisions of one round, all from the same state.
+struct RoundPlan {
+    membership: Option<MembershipStep>,
+    placements: Vec<(VmId, NodeId, u64)>,
+    /// Copies of images that nodes have to fetch.
+    copies: Vec<(ImageId, NodeId)>,
+    /// Steps of operations, drains and expiries, and then the ends and starts of prefetches.
+    changes: Vec<Change>,
+    notes: Vec<Note>,
+    /// Facts for the plan of the replicas, which may run on another thread.
+    facts: VmFacts,
+}
+
+fn plan_round<E: Environment>(
+    state: &State,
+    index: u64,
+    view: &GroupView,
+    leader_term: &mut LeaderTerm,
+    now: Instant,
+) -> RoundPlan {
+    let leader_ms = leader_term.age_ms(now);
+    let members: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
+    let raft_view = raft_view(view, leader_term, now);
+    let open = schedulable_nodes(view, &members, leader_ms);
+    let set_aside = state.nodes_set_aside(E::wall_clock());
+    let present = view.heard_from(&members, leader_ms, COPY_LOST_AFTER_MS);
+    let notes = state.plan_notes(&raft_view, view.term);
+    let steady = view.heard_from(&members, leader_ms, FAILING_AFTER_MS);
+
+    let prefetch_ends = state.plan_prefetch_ends(&steady, E::wall_clock());
+    let prefetches = state.plan_prefetches(&steady, E::wall_clock());
+    let mut changes = Vec::new();
+    if let Some(open) = &open {
+        changes.extend(state.plan_operations(open, &steady, E::wall_clock()));
+        changes.extend(state.plan_drains(open, E::wall_clock()));
+        changes.extend(state.plan_expiry(E::wall_clock()));
+    }
+    for (image, node) in prefetch_ends {
+        changes.push(Change::EndPrefetch {
+            image,
+            node,
+            is_refused: false,
+        });
+    }
+    for (image, node, reason) in prefetches {
+        changes.push(Change::Prefetch {
+            image,
+            node,
+            reason,
+        });
+    }
+
+    let copies = state.plan_copies(&present);
+    let facts = VmFacts {
+        index,
+        voters: view.voters.len(),
+        open,
+        set_aside,
+        present,
+    };
+    let placements = leader_term.planner.placements(&facts, state);
+    RoundPlan {
+        membership: state.plan_membership(&raft_view),
+        placements,
+        copies,
+        changes,
+        notes,
+        facts,
+    }
+}
+
 async fn run_round<E: Environment>(
     raft: &Raft<E>,
     view: &GroupView,
     leader_term: &mut LeaderTerm,
     now: Instant,
 ) -> anyhow::Result<()> {
-    let leader_ms = leader_term.age_ms(now);
-    let (step, placements, copies, ahead, mut notes, facts) =
-        raft.read_with_index(|state, index| {
-            let members: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
-            let raft_view = raft_view(view, leader_term, now);
-            let open = schedulable_nodes(view, &members, leader_ms);
-            let set_aside = state.nodes_set_aside(E::wall_clock());
-            let present = view.heard_from(&members, leader_ms, COPY_LOST_AFTER_MS);
-            let notes = state.plan_notes(&raft_view, view.term);
-            let steady = view.heard_from(&members, leader_ms, FAILING_AFTER_MS);
-            let ends = state
-                .plan_prefetch_ends(&steady, E::wall_clock())
-                .into_iter();
-            let ends = ends.map(|(image, node)| Change::EndPrefetch {
-                image,
-                node,
-                is_refused: false,
-            });
-            let begins = state.plan_prefetches(&steady, E::wall_clock()).into_iter();
-            let begins = begins.map(|(image, node, reason)| Change::Prefetch {
-                image,
-                node,
-                reason,
-            });
-            let steps: Vec<_> = open
-                .iter()
-                .flat_map(|open| {
-                    let mut changes = state.plan_operations(open, &steady, E::wall_clock());
-                    changes.extend(state.plan_drains(open, E::wall_clock()));
-                    changes.extend(state.plan_expiry(E::wall_clock()));
-                    changes
-                })
-                .collect();
-            let copies = state.plan_copies(&present);
-
-            let facts = VmFacts {
-                index,
-                voters: view.voters.len(),
-                open,
-                set_aside,
-                present,
-            };
-            let placements = leader_term.planner.placements(&facts, state);
-            let ahead: Vec<Change> = steps.into_iter().chain(ends).chain(begins).collect();
-            (
-                state.plan_membership(&raft_view),
-                placements,
-                copies,
-                ahead,
-                notes,
-                facts,
-            )
-        });
+    let RoundPlan {
+        membership: step,
+        placements,
+        copies,
+        changes,
+        mut notes,
+        facts,
+    } = raft.read_with_index(|state, index| plan_round::<E>(state, index, view, leader_term, now));
     let planned_ago_ms = leader_term.note_step(step.as_ref(), now);
     let replication = leader_term
         .planner
@@ -273,9 +305,13 @@ async fn run_round<E: Environment>(
         .into_iter()
         .map(|(image, node)| Change::WantCopy { image, node });
     write_all(copies.map(|change| propose(raft, view.node, change))).await?;
-    let [replication, ahead] = [replication, ahead]
-        .map(|changes| write_all(changes.into_iter().map(|it| propose(raft, view.node, it))));
-    futures::future::try_join(replication, ahead).await?;
+    let replication = replication
+        .into_iter()
+        .map(|change| propose(raft, view.node, change));
+    let changes = changes
+        .into_iter()
+        .map(|change| propose(raft, view.node, change));
+    futures::future::try_join(write_all(replication), write_all(changes)).await?;
     if raft.is_joint() {
         // The change from the old voters to the new ones is not complete. A later round records the final voters.
         notes.retain(|note| !matches!(note, Note::Voters(_)));
@@ -333,38 +369,34 @@ async fn change_membership<E: Environment>(
     step: MembershipStep,
 ) -> anyhow::Result<()> {
     tracing::info!("changing the Raft group: {}", describe(&step));
-    let with = |node: NodeId| {
-        view.voters
-            .iter()
-            .copied()
-            .chain([node])
-            .collect::<BTreeSet<_>>()
-    };
-    let without = |node: NodeId| {
-        view.voters
-            .iter()
-            .copied()
-            .filter(|voter| *voter != node)
-            .collect::<BTreeSet<_>>()
-    };
+    let mut voters = view.voters.clone();
     match step {
         MembershipStep::AddLearners(nodes) => {
             // A missing node was removed after the plan was made.
-            let there = raft.read(|state| {
-                let endpoint = |node: NodeId| Some((node, state.nodes.get(&node)?.endpoint));
-                nodes.into_iter().filter_map(endpoint).collect()
+            let learners = raft.read(|state| {
+                let nodes = nodes.into_iter();
+                nodes
+                    .filter_map(|node| Some((node, state.nodes.get(&node)?.endpoint)))
+                    .collect()
             });
-            raft.add_learners(there).await
+            raft.add_learners(learners).await
         }
-        MembershipStep::Promote(node) => raft.set_voters(with(node)).await,
-        MembershipStep::Demote(node) => raft.set_voters(without(node)).await,
+        MembershipStep::Promote(node) => {
+            voters.insert(node);
+            raft.set_voters(voters).await
+        }
+        MembershipStep::Demote(node) => {
+            voters.remove(&node);
+            raft.set_voters(voters).await
+        }
         MembershipStep::Replace { voter, learner } => {
-            raft.set_voters(without(voter).into_iter().chain([learner]).collect())
-                .await
+            voters.remove(&voter);
+            voters.insert(learner);
+            raft.set_voters(voters).await
         }
         MembershipStep::Remove(node) => {
-            if view.voters.contains(&node) {
-                raft.set_voters(without(node)).await?;
+            if voters.remove(&node) {
+                raft.set_voters(voters).await?;
             }
             raft.remove_learner(node).await
         }

@@ -9,8 +9,8 @@ use blixard_core::{Change, NodeId, State, VmId};
 use super::WRITES_MAX;
 use crate::{Environment, Raft};
 
-/// Most replicated VMs and disks that each round looks at. A look at more could delay heartbeats, so it runs on another
-/// thread. Writes wait for it, so a pause follows.
+/// Most replicated VMs and disks that each round looks at. A plan for more could delay heartbeats, so it runs on
+/// another thread. Writes wait for it, so a pause follows.
 const REPLICATED_AT_ONCE_MAX: usize = 1000;
 /// That pause, for each VM or disk.
 const PAUSE_PER_REPLICATED: Duration = Duration::from_micros(30);

@@ -1,4 +1,4 @@
-//! Moves the protected VMs of fenced nodes, and those whose pool has failed.
+//! Fails over the protected VMs of fenced nodes, and those whose pool has failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -11,9 +11,9 @@ use futures::StreamExt;
 
 use crate::{Environment, Raft};
 
-/// Time between two rounds for VMs that cannot move. A change of the state ends it early.
+/// Time between two rounds for VMs that cannot fail over. A change of the state ends it early.
 const RETRY_EVERY: Duration = Duration::from_secs(1);
-/// Shortest time between two rounds, and that after a round in which no VM could move.
+/// Shortest time between two rounds, and that after a round in which no VM could fail over.
 const ROUND_WAIT_MIN: Duration = Duration::from_millis(10);
 const STRANDED_WAIT: Duration = Duration::from_millis(500);
 /// Time in which all running nodes have answered a new leader.
@@ -89,8 +89,8 @@ fn ms_between(earlier: Instant, later: Instant) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Moves VMs whenever this node leads. `ask` gets the point of a VM's replica from its node, within a time limit. Never
-/// returns.
+/// Fails VMs over whenever this node leads. `ask` gets the point of a VM's replica from its node, within a time limit.
+/// Never returns.
 pub async fn move_vms<E: Environment, Point>(raft: Raft<E>, ask: impl Fn(NodeId, VmId) -> Point)
 where
     Point: Future<Output = Option<CopyAge>>,
@@ -103,7 +103,7 @@ where
         let is_leader = raft.view().is_leader();
         let is_idle = raft.read(|state| {
             fences.update(state, E::now());
-            // The look at all protected VMs takes time, and only the leader needs it.
+            // The check of all protected VMs takes time, and only the leader needs it.
             if is_leader {
                 pools.update(state, E::now());
             } else {
@@ -123,7 +123,7 @@ where
     }
 }
 
-/// Returns true if a VM has moved.
+/// Returns true if a VM has failed over.
 async fn run_round<E: Environment, Point>(
     raft: &Raft<E>,
     fences: &Fences,
@@ -160,21 +160,22 @@ where
 
     let now = E::wall_clock();
     let changes: Vec<AvailabilityChange> = raft.read(|state| {
+        // The age of a replica, with the time for which its VM has certainly not written.
         let copy = |vm, node, idle_ms| {
             let mut copy = (*points.get(&(vm, node))?)?;
             copy.fenced_ms = Some(idle_ms);
             Some(copy)
         };
-        let moves = state.plan_moves(&state.fenced_nodes(), &open, now, |vm, node| {
+        let failovers = state.plan_moves(&state.fenced_nodes(), &open, now, |vm, node| {
             copy(vm, node, fences.fenced_ms(state, vm, asked_at))
         });
         let evictions = state.plan_evictions(&due, &open, now, |vm, node| {
             copy(vm, node, pools.ended_ms(state, vm, asked_at))
         });
-        let moves = moves
+        let failovers = failovers
             .into_iter()
             .filter_map(|planned| state.step_of_failover(planned, now));
-        moves.chain(evictions).collect()
+        failovers.chain(evictions).collect()
     });
     let writes = futures::stream::iter(changes).map(|change| write(raft, change));
     writes
@@ -191,18 +192,21 @@ fn replicas_to_ask(
 ) -> Vec<(VmId, NodeId)> {
     let mut vms: Vec<&Vm> = state.movable_vms(&state.fenced_nodes());
     vms.extend(due.iter().filter_map(|vm| state.vms.get(vm)));
-    let pairs = vms.into_iter().flat_map(|vm| {
-        state
-            .whole_replicas(vm)
-            .into_iter()
-            .map(|node| (vm.id, node))
-    });
-    pairs.filter(|(_, node)| open.contains(node)).collect()
+    let mut replicas = Vec::new();
+    for vm in vms {
+        for node in state.whole_replicas(vm) {
+            if open.contains(&node) {
+                replicas.push((vm.id, node));
+            }
+        }
+    }
+    replicas
 }
 
-/// Returns true if the change has moved a VM. Apply checks the fence, so any leader may write it.
+/// Returns true if the change is a failover, and was applied. Apply checks the fence, so any leader may
+/// write it.
 async fn write<E: Environment>(raft: &Raft<E>, change: AvailabilityChange) -> bool {
-    let is_move = matches!(change, AvailabilityChange::MoveVm { .. });
+    let is_failover = matches!(change, AvailabilityChange::MoveVm { .. });
     let at = E::wall_clock();
     let by = Actor::Node(raft.node);
     let outcome = raft
@@ -213,8 +217,9 @@ async fn write<E: Environment>(raft: &Raft<E>, change: AvailabilityChange) -> bo
             change: Change::Availability(change),
         })
         .await;
-    if !matches!(outcome, Ok(Ok(_))) {
+    let is_applied = matches!(outcome, Ok(Ok(_)));
+    if !is_applied {
         tracing::debug!(?outcome, "a decision about a failover was not applied");
     }
-    is_move && matches!(outcome, Ok(Ok(_)))
+    is_failover && is_applied
 }

@@ -20,10 +20,10 @@ use crate::machine::{Machine, OpenRaft};
 use crate::wire::Forwarded;
 use crate::{ANSWER_TIMEOUT, RETRY_WAIT, Raft};
 
-/// Longest time between two decisions of the leader, and between two looks of another node at its role.
+/// Longest time between two decisions of the leader, and between two checks of another node's own role.
 const DECIDE_EVERY: Duration = Duration::from_millis(500);
 const FOLLOWER_TICK: Duration = Duration::from_secs(5);
-/// Shortest time between two looks at a state without leases.
+/// Shortest time between two checks of a state without leases.
 const IDLE_WAIT: Duration = Duration::from_millis(100);
 /// Time limit for a majority to confirm the leader, in longest election timeouts. On a full link, that takes the rest of
 /// one slow round trip and another one.
@@ -169,13 +169,11 @@ impl<E: Environment> Grants<E> {
 
         // After a failure, the grantor returns the change again.
         let write = async {
-            write
-                .with_leader(CommittedLeaderId::new(term))
-                .await
-                .ok()
-                .and(written.await.ok()?.ok())
+            let sent = write.with_leader(CommittedLeaderId::new(term)).await;
+            let answer = written.await;
+            sent.is_ok() && matches!(answer, Ok(Ok(_)))
         };
-        if let Ok(Some(_)) = E::timeout(ANSWER_TIMEOUT, write).await {
+        if let Ok(true) = E::timeout(ANSWER_TIMEOUT, write).await {
             self.grantor().applied(&change);
         }
     }

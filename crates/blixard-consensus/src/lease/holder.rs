@@ -18,8 +18,8 @@ const RETRY_WAIT_MS: u64 = 100;
 const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 /// Time for which a node renews its lease after its last protection has ended. Guards learn of that end later.
 const LINGER_MS: u64 = 30_000;
-/// Shortest time between two looks at the state.
-const LOOK_WAIT_MIN: Duration = Duration::from_millis(20);
+/// Shortest time between two reads of the state.
+const POLL_WAIT_MIN: Duration = Duration::from_millis(20);
 
 /// The host of a node: a real one, or one of the simulator.
 pub trait LeaseHost: Send + Sync {
@@ -48,6 +48,7 @@ pub async fn request<E: Environment>(raft: &Raft<E>, wanted: LeaseRequest) -> Op
 pub async fn hold<E: Environment>(raft: Raft<E>, host: impl LeaseHost) {
     // The last permit, with its lease epoch.
     let last = Mutex::new(None::<(u64, Permit)>);
+    // Gives the guards a permit for the later of a new grant and the last one, with the VMs that it covers now.
     let publish = |grant: Option<(u64, u64)>| {
         let mut last = last.lock();
         let before = last.as_ref().map(|(epoch, permit)| (*epoch, permit.end_ms));
@@ -70,7 +71,7 @@ pub async fn hold<E: Environment>(raft: Raft<E>, host: impl LeaseHost) {
         loop {
             applied.changed().await;
             publish(None);
-            E::sleep(LOOK_WAIT_MIN * 5).await;
+            E::sleep(POLL_WAIT_MIN * 5).await;
         }
     };
     futures::future::join(renew(&raft, &host, &publish), follow_state).await;
@@ -96,11 +97,14 @@ async fn renew<E: Environment>(
         if is_needed {
             needed_ms = asked_ms;
         }
-        let Some(lease) = lease.filter(|_| asked_ms <= needed_ms + LINGER_MS) else {
-            waiting.clear();
-            E::sleep(LOOK_WAIT_MIN).await;
-            applied.changed().await;
-            continue;
+        let lease = match lease {
+            Some(lease) if asked_ms <= needed_ms + LINGER_MS => lease,
+            _ => {
+                waiting.clear();
+                E::sleep(POLL_WAIT_MIN).await;
+                applied.changed().await;
+                continue;
+            }
         };
 
         let wanted = LeaseRequest::new(host.holder(), lease.epoch, raft.grants.usual_length_ms());
@@ -111,7 +115,7 @@ async fn renew<E: Environment>(
 
         // The next request does not wait for this one, which may be slow or lost.
         let mut next_ms = asked_ms + RENEW_EVERY_MS;
-        while let Some(left_ms) = next_ms.checked_sub(host.now_ms()).filter(|ms| *ms > 0) {
+        while let left_ms @ 1.. = next_ms.saturating_sub(host.now_ms()) {
             let left = Duration::from_millis(left_ms);
             match E::timeout(left, waiting.next()).await {
                 Ok(Some(Some(grant))) => publish(Some(grant)),

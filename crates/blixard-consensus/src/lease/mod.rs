@@ -6,7 +6,7 @@
 //! ```text
 //! holder.rs     a node renews its lease, and passes it to its guards
 //! grants.rs     the leader answers these requests, fences nodes, and changes holders and lengths
-//! failover.rs   the leader moves the VMs of fenced nodes
+//! failover.rs   the leader fails over the VMs of fenced nodes
 //! ```
 
 mod failover;

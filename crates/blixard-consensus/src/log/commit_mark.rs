@@ -24,6 +24,10 @@ pub(crate) struct LogRequests<E: Environment> {
     requests: mpsc::WeakUnboundedSender<Write<E>>,
 }
 
+fn closed() -> io::Error {
+    io::Error::other("the Raft log is closed")
+}
+
 impl<E: Environment> LogRequests<E> {
     pub(crate) fn of(log: &LogStore<E>) -> Self {
         Self {
@@ -46,13 +50,10 @@ impl<E: Environment> LogRequests<E> {
     async fn write(&self, change: Change) -> io::Result<()> {
         let (done, saved) = tokio::sync::oneshot::channel();
         let request = Write(change, Requester::Task(done));
-        let closed = || io::Error::other("the Raft log is closed");
-
-        self.requests
-            .upgrade()
-            .ok_or_else(closed)?
-            .send(request)
-            .map_err(|_| closed())?;
+        let sender = self.requests.upgrade().ok_or_else(closed)?;
+        sender.send(request).map_err(|_| closed())?;
+        // A sender would keep the log's file open during the wait.
+        drop(sender);
         saved.await.map_err(|_| closed())?
     }
 }

@@ -142,10 +142,10 @@ impl Disk {
 
     fn recover(&mut self) -> Result<Memory, Failure> {
         if let Some(start) = journal_start(&self.db)? {
-            let read = Journal::read(&*self.journal_file, start)
+            let (journal, records) = Journal::read(&*self.journal_file, start)
                 .map_err(|error| format!("its journal: {error}"))?;
-            self.journal = Some(read.0);
-            self.records = read.1;
+            self.journal = Some(journal);
+            self.records = records;
         }
         // This also creates missing tables.
         self.checkpoint(&[], None)?;
@@ -177,14 +177,17 @@ impl Disk {
     }
 
     fn store(&mut self, changes: &[&Change], committed: Option<LogId>) -> io::Result<()> {
+        // The journal takes a batch only if all its changes are appends.
         let rows: Option<Vec<_>> = changes.iter().map(|change| change.rows()).collect();
-        if let Some((journal, rows)) = self.journal.as_mut().zip(rows) {
+        if let Some(journal) = &mut self.journal
+            && let Some(rows) = rows
+        {
             let record = encode(&(committed, Vec::from_iter(rows.into_iter().flatten())));
-            let failed = |error| storage_error(&journal::path_beside(&self.path), "write", error);
-            if journal
-                .append(&*self.journal_file, &record)
-                .map_err(failed)?
-            {
+            let appended = journal.append(&*self.journal_file, &record);
+            let has_fit = appended.map_err(|error| {
+                storage_error(&journal::path_beside(&self.path), "write", error)
+            })?;
+            if has_fit {
                 self.records.push(record);
                 return Ok(());
             }
@@ -210,15 +213,20 @@ impl Disk {
             copy_table(ENTRIES, from, to)?;
             copy_table(MARKS, from, to)
         })?;
-        let journal = self.journal.as_ref();
-        journal.map_or(Ok(()), |journal| journal.clear(&*self.journal_file))
+        if let Some(journal) = &self.journal {
+            journal.clear(&*self.journal_file)?;
+        }
+        Ok(())
     }
 
     /// Creates the journal, unless that was done or tried. No earlier release can read the log afterwards.
     fn start_journal(&mut self) -> io::Result<()> {
-        let Some(bytes) = self.journal_bytes.take().filter(|_| self.journal.is_none()) else {
+        let Some(bytes) = self.journal_bytes.take() else {
             return Ok(());
         };
+        if self.journal.is_some() {
+            return Ok(());
+        }
         match Journal::create(&*self.journal_file, bytes) {
             Ok(journal) => self.journal = Some(journal),
             Err(error) => {
@@ -256,12 +264,10 @@ impl Disk {
         changes: &[&Change],
         committed: Option<Option<LogId>>,
     ) -> Result<(), Failure> {
-        let purges = changes.iter().filter_map(|it| {
-            if let Change::Purge(upto) = it {
-                Some(upto.index)
-            } else {
-                None
-            }
+        // Entries that this transaction purges are not copied from the journal first.
+        let purges = changes.iter().filter_map(|change| match change {
+            Change::Purge(upto) => Some(upto.index),
+            _ => None,
         });
         let purged = purges.max();
         let mut recorded = None;
@@ -279,9 +285,9 @@ impl Disk {
             for change in changes {
                 match change {
                     Change::Append(rows) => {
-                        rows.iter().try_for_each(|(index, bytes)| {
-                            entries.insert(index, bytes.as_ref()).map(drop)
-                        })?;
+                        for (index, bytes) in rows {
+                            entries.insert(index, bytes.as_ref())?;
+                        }
                     }
                     Change::Vote(vote) => drop(marks.insert(VOTE, encode(vote).as_slice())?),
                     Change::Truncate(from) => entries.retain_in(*from.., |_, _| false)?,
@@ -301,7 +307,9 @@ impl Disk {
         }
         txn.commit()?;
         self.records.clear();
-        self.journal.iter_mut().for_each(Journal::restart);
+        if let Some(journal) = &mut self.journal {
+            journal.restart();
+        }
         Ok(())
     }
 }

@@ -51,16 +51,16 @@ struct Sector<'a> {
 impl<'a> Sector<'a> {
     fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (checksum, rest) = bytes.split_first_chunk::<CHECKSUM_BYTES>()?;
-        (*checksum == checksum_of(rest)).then_some(())?;
+        if *checksum != checksum_of(rest) {
+            return None;
+        }
         let (number, rest) = rest.split_first_chunk()?;
         let (record_bytes, rest) = rest.split_first_chunk()?;
         let (position, content) = rest.split_first_chunk()?;
-        let [record_bytes, position] =
-            [record_bytes, position].map(|bytes| u32::from_le_bytes(*bytes) as usize);
         Some(Self {
             number: u64::from_le_bytes(*number),
-            record_bytes,
-            position,
+            record_bytes: u32::from_le_bytes(*record_bytes) as usize,
+            position: u32::from_le_bytes(*position) as usize,
             content,
         })
     }
@@ -99,12 +99,12 @@ fn damaged(problem: String) -> io::Error {
 
 /// Returns the record with this number at the start of `sectors`, or `None` if its write did not begin or end.
 fn record_at(sectors: &[Option<Sector<'_>>], number: u64) -> io::Result<Option<Vec<u8>>> {
-    let first_page = sectors.iter().take(PAGE_BYTES / SECTOR_BYTES).flatten();
-    let record_bytes = first_page
-        .filter(|it| it.number == number)
-        .map(|it| it.record_bytes)
-        .next()
-        .unwrap_or(0);
+    // Any sector of a record has its length, and each record has at least one page.
+    let mut first_page = sectors.iter().take(PAGE_BYTES / SECTOR_BYTES).flatten();
+    let record_bytes = match first_page.find(|sector| sector.number == number) {
+        Some(sector) => sector.record_bytes,
+        None => 0,
+    };
     let count = stored_bytes(record_bytes) / SECTOR_BYTES;
     let own = sectors
         .get(..count)
@@ -115,11 +115,15 @@ fn record_at(sectors: &[Option<Sector<'_>>], number: u64) -> io::Result<Option<V
 
     let mut record = Vec::with_capacity(count * CONTENT_BYTES);
     for (position, sector) in own.iter().enumerate() {
-        let sector = sector
-            .as_ref()
-            .filter(|it| (it.number, it.position) == (number, position));
-        let invalid = || damaged(format!("sector {position} of record {number} is invalid"));
-        record.extend_from_slice(sector.ok_or_else(invalid)?.content);
+        match sector {
+            Some(sector) if sector.number == number && sector.position == position => {
+                record.extend_from_slice(sector.content)
+            }
+            _ => {
+                let problem = format!("sector {position} of record {number} is invalid");
+                return Err(damaged(problem));
+            }
+        }
     }
     record.truncate(record_bytes);
     Ok(Some(record))
@@ -134,7 +138,8 @@ impl Journal {
             next_number: 1,
             next_offset: 0,
         };
-        journal.clear(file).map(|()| journal)
+        journal.clear(file)?;
+        Ok(journal)
     }
 
     /// Overwrites all sectors with empty ones. The journal must have no record since [`Self::restart`].
@@ -203,7 +208,8 @@ impl Journal {
         self.next_number = number + 1;
         self.next_offset = end;
         file.write(offset, &sectors_of(number, record))?;
-        file.sync_data().map(|()| true)
+        file.sync_data()?;
+        Ok(true)
     }
 
     /// Returns the start that holds after [`Self::restart`].
@@ -251,7 +257,7 @@ impl JournalFile {
             .truncate(false)
             .mode(0o600)
             .open(&self.path)?;
-        if let Some(folder) = self.path.parent().filter(|_| creates) {
+        if creates && let Some(folder) = self.path.parent() {
             File::open(folder)?.sync_all()?;
         }
         Ok(self.file.get_or_init(|| file))
@@ -339,7 +345,7 @@ mod tests {
             let mut torn = after.clone();
             for at in (0..16)
                 .filter(|sector| unwritten & 1 << sector != 0)
-                .map(|it| (8 + it) * SECTOR_BYTES)
+                .map(|sector| (8 + sector) * SECTOR_BYTES)
             {
                 torn[at..][..SECTOR_BYTES].copy_from_slice(&before[at..][..SECTOR_BYTES]);
             }
@@ -351,8 +357,8 @@ mod tests {
     fn damage_is_reported_in_each_record_and_ignored_after_the_last() {
         let (start, [_, whole], both) = written();
         let flip: fn(&mut [u8]) = |sector| sector[100] ^= 1;
-        for (sector, damage) in
-            (0..SECTORS).flat_map(|sector| [flip, |it| it.fill(0)].map(|damage| (sector, damage)))
+        for (sector, damage) in (0..SECTORS)
+            .flat_map(|sector| [flip, |bytes| bytes.fill(0)].map(|damage| (sector, damage)))
         {
             let mut content = whole.clone();
             damage(&mut content[sector * SECTOR_BYTES..][..SECTOR_BYTES]);

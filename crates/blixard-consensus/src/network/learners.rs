@@ -63,11 +63,9 @@ pub(super) struct Turn<'a> {
 impl Learners {
     /// `may_compress` has to be true only when all members can read compressed entries.
     pub(crate) fn new(may_compress: Arc<AtomicBool>) -> Self {
-        let [awaited, snapshots] =
-            [AWAITED_MAX, SNAPSHOTS_MAX].map(|permits| Arc::new(Semaphore::new(permits)));
         Self {
-            awaited,
-            snapshots,
+            awaited: Arc::new(Semaphore::new(AWAITED_MAX)),
+            snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             sends: Arc::default(),
             may_compress,
         }
@@ -106,9 +104,10 @@ impl Learners {
 
 impl Sends {
     fn wait(&self, now: Instant) -> Duration {
-        self.busy_until.map_or(Duration::ZERO, |until| {
-            until.saturating_duration_since(now + CREDIT)
-        })
+        match self.busy_until {
+            Some(until) => until.saturating_duration_since(now + CREDIT),
+            None => Duration::ZERO,
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Locks for the work on disks. A lock exists only while a task holds it or waits for it.
+//! Locks for the work on disks. A lock exists only while a step holds it or waits for it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -14,7 +14,8 @@ pub enum DiskLock {
     Folders(DiskId),
     /// The disks of a VM, for work that a user waits for.
     Job(VmId),
-    /// The same for a backup. That may hang in a call to its target, so other work interrupts it, but does not wait.
+    /// The disks of a VM, for a backup. A backup may hang in a call to its target, so other work interrupts it, but
+    /// does not wait.
     BackgroundJob(VmId),
 }
 
@@ -37,7 +38,7 @@ impl DiskLocks {
 
     /// Waits for some locks.
     pub async fn take(&self, subjects: impl IntoIterator<Item = DiskLock>) -> HeldLocks {
-        // All tasks take their locks in one order, so that no two wait for each other.
+        // All steps take their locks in one order, so that no two wait for each other.
         let mut sorted = Vec::from_iter(subjects);
         sorted.sort();
         sorted.dedup();
@@ -49,10 +50,12 @@ impl DiskLocks {
         HeldLocks(guards)
     }
 
-    /// Returns true while a task holds a lock or waits for it.
+    /// Returns true while a step holds a lock or waits for it.
     pub fn is_wanted(&self, subject: DiskLock) -> bool {
         let table = self.table();
-        table.get(&subject).is_some_and(|it| it.strong_count() > 0)
+        table
+            .get(&subject)
+            .is_some_and(|lock| lock.strong_count() > 0)
     }
 
     fn lock_of(&self, subject: DiskLock) -> Arc<Lock> {

@@ -1,7 +1,7 @@
-//! Runs the tasks that the state gives to this node: jobs, work on volumes and replicas, moves and imports.
+//! Runs the steps that the state gives to this node: jobs, work on volumes and replicas, migrations and imports.
 //!
-//! The runner starts a task when the state lists it, repeats its attempts, and drops it when the state no longer lists
-//! it. It also has what all tasks share: the barrier, the locks of disks, progress and the last failure. It does not
+//! The runner starts a step when the state lists it, repeats its attempts, and drops it when the state no longer lists
+//! it. It also has what all steps share: the barrier, the locks of disks, progress and the last failure. It does not
 //! know what an attempt does. This is no interface for other programs.
 
 mod locks;
@@ -25,29 +25,29 @@ use crate::environment::{TaskGuard, spawn_tied};
 use crate::{Environment, Raft, Real};
 pub use locks::{DiskLock, DiskLocks, HeldLocks};
 
-/// Minimum time between two looks at the state, and between two tries to reach the leader.
-const LOOK_WAIT_MIN: Duration = Duration::from_millis(50);
-/// The same for each VM and task of the node, so that the looks take a small share of a processor.
-const LOOK_WAIT_PER_ITEM: Duration = Duration::from_micros(200);
-/// Least time between two looks of a waiting task at the facts that it waits for.
+/// Minimum time between two reads of the state, and between two tries to reach the leader.
+const POLL_WAIT_MIN: Duration = Duration::from_millis(50);
+/// That time for each VM and step of the node, so that the reads take a small share of a CPU.
+const POLL_WAIT_PER_ITEM: Duration = Duration::from_micros(200);
+/// Least time between two checks of the facts that a step waits for.
 const FACTS_EVERY: Duration = Duration::from_millis(500);
 /// Shortest and longest wait of [`Repeat::Later`].
 const LATER_MIN: Duration = Duration::from_millis(200);
 const LATER_MAX: Duration = Duration::from_secs(5);
 
-/// Time of the next attempt, after one that has not failed.
+/// Time of the next attempt, after an attempt that has not failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Repeat {
     /// After this time.
     After(Duration),
-    /// After a wait that grows. The task is done, or waits for a condition.
+    /// After a wait that grows. The step is done, or waits for a condition.
     Later,
 }
 
-/// One attempt at a task.
+/// One attempt at a step.
 pub type Attempt = BoxFuture<'static, io::Result<Repeat>>;
 
-/// Runner of one node. `A` describes what a task is doing, for its users. Clones share their state.
+/// Runner of one node. `A` describes what a step is doing, for its users. Clones share their state.
 pub struct Runner<A, E: Environment = Real> {
     raft: Raft<E>,
     shared: Arc<Shared<A>>,
@@ -56,11 +56,11 @@ pub struct Runner<A, E: Environment = Real> {
 struct Shared<A> {
     started_at: Instant,
     locks: DiskLocks,
-    statuses: Mutex<BTreeMap<NodeStep, TaskStatus<A>>>,
+    statuses: Mutex<BTreeMap<NodeStep, StepStatus<A>>>,
     has_local_change: Notify,
 }
 
-struct TaskStatus<A> {
+struct StepStatus<A> {
     activity: Option<A>,
     /// Error of the last attempt.
     failure: Option<String>,
@@ -77,7 +77,7 @@ impl<A, E: Environment> Clone for Runner<A, E> {
 }
 
 impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
-    /// Creates a runner. It starts no task before [`run`](Self::run).
+    /// Creates a runner. It starts no step before [`run`](Self::run).
     pub fn new(raft: Raft<E>) -> Self {
         let shared = Shared {
             started_at: E::now(),
@@ -91,12 +91,12 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
         }
     }
 
-    fn statuses(&self) -> MutexGuard<'_, BTreeMap<NodeStep, TaskStatus<A>>> {
+    fn statuses(&self) -> MutexGuard<'_, BTreeMap<NodeStep, StepStatus<A>>> {
         self.shared.statuses.lock()
     }
 
-    /// Runs the tasks that `list` returns. `attempt` gets a task, and the number of its attempts that have failed in a row.
-    /// Never returns.
+    /// Runs the steps that `list` returns. `attempt` gets a step, and the number of its attempts that have failed in a
+    /// row. Never returns.
     pub async fn run(
         self,
         list: impl Fn(&State) -> BTreeSet<NodeStep>,
@@ -107,17 +107,18 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
         let mut running = BTreeMap::<NodeStep, TaskGuard>::new();
         loop {
             applied.notice();
-            let tasks = self.raft.read(&list);
-            running.retain(|task, _| tasks.contains(task));
-            self.statuses().retain(|task, _| tasks.contains(task));
-            for task in tasks {
-                let start = || spawn_tied::<E>(self.start(task, attempt.clone()));
-                running.entry(task).or_insert_with(start);
+            let steps = self.raft.read(&list);
+            running.retain(|step, _| steps.contains(step));
+            self.statuses().retain(|step, _| steps.contains(step));
+            for step in steps {
+                running
+                    .entry(step)
+                    .or_insert_with(|| spawn_tied::<E>(self.start(step, attempt.clone())));
             }
 
             let vms = self.raft.read(|state| state.count_vms_on(self.node()));
             let items = u32::try_from(running.len().max(vms)).unwrap_or(u32::MAX);
-            E::sleep(LOOK_WAIT_MIN.max(LOOK_WAIT_PER_ITEM.saturating_mul(items))).await;
+            E::sleep(POLL_WAIT_MIN.max(POLL_WAIT_PER_ITEM.saturating_mul(items))).await;
             tokio::select! {
                 biased;
                 () = applied.changed() => {}
@@ -126,36 +127,36 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
         }
     }
 
-    /// Gives a task its status, and returns its work.
+    /// Gives a step its status, and returns its work.
     fn start(
         &self,
-        task: NodeStep,
+        step: NodeStep,
         attempt: impl Fn(NodeStep, u32) -> Attempt + Send + Sync + 'static,
     ) -> BoxFuture<'static, ()> {
         let hurry = Arc::new(Notify::new());
-        let status = TaskStatus {
+        let status = StepStatus {
             activity: None,
             failure: None,
             hurry: hurry.clone(),
         };
-        self.statuses().insert(task, status);
-        Box::pin(self.clone().repeat(task, attempt, hurry))
+        self.statuses().insert(step, status);
+        Box::pin(self.clone().repeat(step, attempt, hurry))
     }
 
-    /// Repeats a task until it is dropped, also after a success. The state may list it again before the runner has seen
+    /// Repeats a step until it is dropped, also after a success. The state may list it again before the runner has seen
     /// it disappear.
     async fn repeat(
         self,
-        task: NodeStep,
+        step: NodeStep,
         attempt: impl Fn(NodeStep, u32) -> Attempt,
         hurry: Arc<Notify>,
     ) {
         let mut failures = 0;
         let mut idle_attempts = 0;
         loop {
-            let facts = self.awaited_facts(task);
-            let result = attempt(task, failures).await;
-            self.record(task, &result);
+            let facts = self.awaited_facts(step);
+            let result = attempt(step, failures).await;
+            self.record(step, &result);
 
             failures = if result.is_err() { failures + 1 } else { 0 };
             let wait = match result {
@@ -167,78 +168,90 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
                     idle_attempts += 1;
                     E::with_jitter(backoff::doubled(idle_attempts, LATER_MIN, LATER_MAX))
                 }
-                Err(_) => E::with_jitter(Duration::from_millis(task.retry_wait_ms(failures))),
+                Err(_) => E::with_jitter(Duration::from_millis(step.retry_wait_ms(failures))),
             };
             tokio::select! {
                 biased;
                 () = E::sleep(wait) => {}
                 () = hurry.notified() => {}
-                () = self.await_change(task, facts) => {}
+                () = self.await_change(step, facts) => {}
             }
         }
     }
 
     /// Stores the result of an attempt. It logs a failure once, and not at each retry.
-    fn record(&self, task: NodeStep, result: &io::Result<Repeat>) {
+    fn record(&self, step: NodeStep, result: &io::Result<Repeat>) {
         let failure = result.as_ref().err().map(ToString::to_string);
-        let earlier = match self.statuses().get_mut(&task) {
+        let earlier = match self.statuses().get_mut(&step) {
             Some(status) => std::mem::replace(&mut status.failure, failure.clone()),
             None => return,
         };
-        let work = || self.raft.read(|state| state.describe_task(task));
+
         match (earlier, failure) {
-            (None, Some(error)) => tracing::warn!(%error, "cannot {}; retrying", work()),
-            (Some(_), Some(error)) => tracing::debug!(%error, "cannot {}; retrying", work()),
-            (Some(_), None) => tracing::info!("no longer fails to {}", work()),
+            (None, Some(error)) => {
+                tracing::warn!(%error, "cannot {}; retrying", self.describe(step))
+            }
+            (Some(_), Some(error)) => {
+                tracing::debug!(%error, "cannot {}; retrying", self.describe(step))
+            }
+            (Some(_), None) => tracing::info!("no longer fails to {}", self.describe(step)),
             (None, None) => {}
         }
     }
 
-    fn awaited_facts(&self, task: NodeStep) -> Option<AwaitedFacts> {
-        self.raft
-            .read(|state| state.awaited_facts(task, self.node()))
+    fn describe(&self, step: NodeStep) -> String {
+        self.raft.read(|state| state.describe_task(step))
     }
 
-    async fn await_change(&self, task: NodeStep, facts: Option<AwaitedFacts>) {
+    fn awaited_facts(&self, step: NodeStep) -> Option<AwaitedFacts> {
+        self.raft
+            .read(|state| state.awaited_facts(step, self.node()))
+    }
+
+    async fn await_change(&self, step: NodeStep, facts: Option<AwaitedFacts>) {
         if facts.is_none() {
             return std::future::pending().await;
         }
         let mut applied = self.raft.watch();
-        while self.awaited_facts(task) == facts {
+        while self.awaited_facts(step) == facts {
             E::sleep(FACTS_EVERY).await;
             applied.changed().await;
         }
     }
 
-    /// Has the runner list the tasks again, after a change that is not in the state.
+    /// Has the runner list the steps again, after a change that is not in the state.
     pub fn wake(&self) {
         self.shared.has_local_change.notify_one();
     }
 
-    /// Ends the present or next wait of a task.
-    pub fn hurry(&self, task: NodeStep) {
-        if let Some(status) = self.statuses().get(&task) {
+    /// Ends the present or next wait of a step.
+    pub fn hurry(&self, step: NodeStep) {
+        if let Some(status) = self.statuses().get(&step) {
             status.hurry.notify_one();
         }
     }
 
-    /// Changes what a task is said to be doing.
-    pub fn show(&self, task: NodeStep, change: impl FnOnce(&mut Option<A>)) {
-        if let Some(status) = self.statuses().get_mut(&task) {
+    /// Changes what a step is said to be doing.
+    pub fn show(&self, step: NodeStep, change: impl FnOnce(&mut Option<A>)) {
+        if let Some(status) = self.statuses().get_mut(&step) {
             change(&mut status.activity);
         }
     }
 
-    /// Returns what a task is doing.
-    pub fn activity(&self, task: NodeStep) -> Option<A> {
-        self.statuses().get(&task)?.activity.clone()
+    /// Returns what a step is doing.
+    pub fn activity(&self, step: NodeStep) -> Option<A> {
+        self.statuses().get(&step)?.activity.clone()
     }
 
-    /// Returns the tasks whose last attempt has failed, each with the error.
+    /// Returns the steps whose last attempt has failed, each with the error.
     pub fn failures(&self) -> Vec<(NodeStep, String)> {
-        let failure =
-            |(task, status): (&NodeStep, &TaskStatus<A>)| Some((*task, status.failure.clone()?));
-        self.statuses().iter().filter_map(failure).collect()
+        let mut failures = Vec::new();
+        for (step, status) in self.statuses().iter() {
+            if let Some(error) = &status.failure {
+                failures.push((*step, error.clone()));
+            }
+        }
+        failures
     }
 
     /// Returns the locks of this node's disks.
@@ -257,10 +270,10 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
         u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Waits until this node has the current state. An older one may order a restore or a deletion that has ended.
+    /// Waits until this node has the current state. An older state may list a restore or a deletion that has ended.
     pub async fn catch_up(&self) {
         while self.raft.barrier().await.is_err() {
-            E::sleep(LOOK_WAIT_MIN).await;
+            E::sleep(POLL_WAIT_MIN).await;
         }
     }
 
@@ -288,12 +301,12 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
         loop {
             match self.propose(change.clone()).await {
                 Some(outcome) => return outcome,
-                None => E::sleep(LOOK_WAIT_MIN).await,
+                None => E::sleep(POLL_WAIT_MIN).await,
             }
         }
     }
 
-    /// Proposes a step of a move until the cluster has answered.
+    /// Proposes a step of a migration until the cluster has answered.
     pub async fn take_step(&self, vm: VmId, id: OperationId, step: MigrationStep) -> Outcome {
         let change = MigrationChange::Step(vm, id.into(), step);
         self.insist(Change::Move(change)).await

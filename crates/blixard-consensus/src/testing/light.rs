@@ -125,7 +125,7 @@ impl LightMembers {
         let is_new = request
             .entries
             .last()
-            .is_some_and(|it| it.log_id.index > self.decoded.load(Ordering::Relaxed));
+            .is_some_and(|last| last.log_id.index > self.decoded.load(Ordering::Relaxed));
         if is_new {
             Received::decode(frame)?.expand()
         } else {
