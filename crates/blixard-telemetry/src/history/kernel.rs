@@ -1,4 +1,4 @@
-//! Reads the use of processors, memory and disk from the kernel. A figure that cannot be read is `None`.
+//! Reads the use of CPU, memory and disk from the kernel. A value that cannot be read is `None`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use nix::unistd::{SysconfVar, sysconf};
 
-/// Time of all processors of the host since its boot, in ticks.
+/// Time of all CPUs of the host since its boot, in ticks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct HostTicks {
     pub(super) busy: u64,
@@ -37,16 +37,21 @@ pub(super) fn host_memory_bytes() -> Option<u64> {
 }
 
 fn used_memory_in(meminfo: &str) -> Option<u64> {
-    let kib = |name| {
-        meminfo.lines().find_map(|line| {
-            line.strip_prefix(name)?
-                .split_whitespace()
-                .next()?
-                .parse()
-                .ok()
-        })
-    };
-    Some(u64::saturating_sub(kib("MemTotal:")?, kib("MemAvailable:")?) << 10)
+    let total_kib = number_after(meminfo, "MemTotal:")?;
+    let available_kib = number_after(meminfo, "MemAvailable:")?;
+    Some(total_kib.saturating_sub(available_kib) << 10)
+}
+
+/// Returns the number that follows a label at the start of a line.
+fn number_after(text: &str, label: &str) -> Option<u64> {
+    text.lines().find_map(|line| {
+        let rest = line.strip_prefix(label)?;
+        rest.split_whitespace().next()?.parse().ok()
+    })
+}
+
+fn system_constant(name: SysconfVar) -> Option<u64> {
+    u64::try_from(sysconf(name).ok()??).ok()
 }
 
 /// Returns the space in use on the file system of a folder.
@@ -70,7 +75,7 @@ pub(super) fn folder_bytes(folder: &Path) -> Option<u64> {
 /// Use of a process.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ProcessUse {
-    /// Processor time since its start.
+    /// CPU time since its start.
     pub(super) cpu_ms: u64,
     pub(super) resident_bytes: u64,
 }
@@ -80,20 +85,14 @@ pub(super) fn process_use(pid: u32) -> Option<ProcessUse> {
     // The fields follow the command's name, which may contain any character. proc(5) gives the first the number 3.
     let fields: Vec<&str> = stat.rsplit(')').next()?.split_whitespace().collect();
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
-    let constant = |name| u64::try_from(sysconf(name).ok()??).ok();
+    let cpu_ticks = field(14)? + field(15)?;
+    let resident_pages = field(24)?;
     // The kernel does not count huge pages as resident.
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let huge_kib = status.lines().find_map(|line| {
-        line.strip_prefix("HugetlbPages:")?
-            .split_whitespace()
-            .next()?
-            .parse::<u64>()
-            .ok()
-    });
+    let huge_kib = number_after(&status, "HugetlbPages:").unwrap_or(0);
     Some(ProcessUse {
-        cpu_ms: ((field(14)? + field(15)?) * 1000).checked_div(constant(SysconfVar::CLK_TCK)?)?,
-        resident_bytes: field(24)? * constant(SysconfVar::PAGE_SIZE)?
-            + (huge_kib.unwrap_or(0) << 10),
+        cpu_ms: (cpu_ticks * 1000).checked_div(system_constant(SysconfVar::CLK_TCK)?)?,
+        resident_bytes: resident_pages * system_constant(SysconfVar::PAGE_SIZE)? + (huge_kib << 10),
     })
 }
 

@@ -1,6 +1,6 @@
-//! Key figures of this node and its vms: measures them at intervals, and keeps two days of them on disk.
+//! Resource metrics of this node and its VMs: measures them at intervals, and keeps two days of them on disk.
 //!
-//! The folder has the file `node`, and one file for each vm that is named by its id. The figures serve only graphs, so
+//! The folder has the file `node`, and one file for each VM that is named by its id. The metrics serve only graphs, so
 //! a failure to store them is logged once and leaves a gap.
 
 mod kernel;
@@ -32,18 +32,18 @@ const FIRST_WAIT: Duration = Duration::from_secs(1);
 /// Most samples of an answer. A graph shows no more.
 const SAMPLES_MAX: u32 = 360;
 
-/// Stored figures. Cheap to clone.
+/// Stored metrics. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct History {
     folder: Arc<Path>,
     recorded: watch::Sender<()>,
-    /// Alive while the figures are being recorded.
+    /// Alive while the metrics are being recorded.
     measured: Arc<Mutex<Weak<Measured>>>,
     /// Counters of the step before the last one, so that a rate covers at least one step.
     baselines: Arc<Mutex<usage::Baselines>>,
 }
 
-/// What the figures are measured on.
+/// Sources of the metrics.
 #[derive(Clone)]
 pub struct Measured {
     /// State of the cluster, which lists the VMs of this node.
@@ -52,7 +52,7 @@ pub struct Measured {
     pub transport: Transport,
     /// Driver that runs the guests.
     pub driver: Arc<dyn VmDriver>,
-    /// Root folder of the driver, with one folder for each vm.
+    /// Root folder of the driver, with one folder for each VM.
     pub vms: PathBuf,
 }
 
@@ -62,7 +62,7 @@ struct Counters {
     host: HostTicks,
     sent_bytes: u64,
     received_bytes: u64,
-    /// Processor time of each hypervisor, by process id and start time.
+    /// CPU time of each hypervisor, by process id and start time.
     cpu_ms: BTreeMap<(u32, u64), u64>,
 }
 
@@ -82,11 +82,12 @@ impl History {
         self.recorded.subscribe()
     }
 
-    /// Returns the figures of a vm over the last seconds, or without a vm those of the node.
+    /// Returns the metrics of a VM over the last seconds, or without a VM those of the node.
     pub async fn read(&self, vm: Option<VmId>, span_s: u32) -> io::Result<HistoryView> {
-        let path = self
-            .folder
-            .join(vm.map_or_else(|| NODE_FILE.to_owned(), |vm| vm.to_string()));
+        let path = match vm {
+            Some(vm) => self.folder.join(vm.to_string()),
+            None => self.folder.join(NODE_FILE),
+        };
         let now = clock::now();
         let span_s = span_s.clamp(STEP_S, KEPT_S);
         let from = UnixMs(now.0.saturating_sub(u64::from(span_s) * 1000));
@@ -99,7 +100,7 @@ impl History {
         })
     }
 
-    /// Measures and stores the figures. Never returns.
+    /// Measures and stores the metrics. Never returns.
     pub async fn record(self, measured: Measured) {
         let measured = Arc::new(measured);
         *self.measured.lock() = Arc::downgrade(&measured);
@@ -113,18 +114,18 @@ impl History {
             let Ok((counters, stored)) = step.await else {
                 return;
             };
-            if let (Err(error), false) = (&stored, is_failing) {
+            if !is_failing && let Err(error) = &stored {
                 tracing::warn!(%error, "failed to store the figures of this node; its graphs will have a gap");
             }
             earlier = Some(counters);
             is_failing = stored.is_err();
             self.recorded.send_replace(());
-            tokio::time::sleep(if is_first {
+            let wait = if is_first {
                 FIRST_WAIT
             } else {
                 until_next_step(clock::now())
-            })
-            .await;
+            };
+            tokio::time::sleep(wait).await;
         }
     }
 
@@ -152,31 +153,35 @@ impl History {
         let vms = measured.driver.list();
         let mut samples = Vec::new();
         for vm in vms.iter().flatten() {
-            let sample = vm_sample(measured, vm, at, earlier, &mut now);
-            samples.extend(sample.map(|sample| (vm.vm.as_str(), sample)));
-        }
-        samples.extend(
-            earlier.map(|earlier| (NODE_FILE, node_sample(&measured.vms, at, earlier, &now))),
-        );
-        let store = || {
-            std::fs::create_dir_all(&self.folder)?;
-            // This also closes a folder that release 0.2.0 has left open to all users.
-            std::fs::set_permissions(&self.folder, std::fs::Permissions::from_mode(0o700))?;
-            if let Ok(vms) = &vms {
-                self.remove_others(vms)?;
+            if let Some(sample) = vm_sample(measured, vm, at, earlier, &mut now) {
+                samples.push((vm.vm.as_str(), sample));
             }
-            samples
-                .iter()
-                .try_for_each(|(name, sample)| ring::write(&self.folder.join(name), sample))
-        };
-        (now, store())
+        }
+        if let Some(earlier) = earlier {
+            samples.push((NODE_FILE, node_sample(&measured.vms, at, earlier, &now)));
+        }
+        (now, self.store(&samples, vms.as_deref().ok()))
     }
 
-    /// Removes the files of vms that are no longer on this host.
+    /// Writes each sample to the file of its name. `vms` has all VMs of this host, if the driver could list them.
+    fn store(&self, samples: &[(&str, SampleView)], vms: Option<&[ObservedVm]>) -> io::Result<()> {
+        std::fs::create_dir_all(&self.folder)?;
+        // This also closes a folder that release 0.2.0 has left open to all users.
+        std::fs::set_permissions(&self.folder, std::fs::Permissions::from_mode(0o700))?;
+        if let Some(vms) = vms {
+            self.remove_others(vms)?;
+        }
+        for (name, sample) in samples {
+            ring::write(&self.folder.join(name), sample)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the files of VMs that are no longer on this host.
     fn remove_others(&self, vms: &[ObservedVm]) -> io::Result<()> {
         for entry in std::fs::read_dir(&self.folder)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
-            // A driver lists its vms in the order of their ids.
+            // A driver lists its VMs in the order of their ids.
             if name.parse::<VmId>().is_ok() && vms.binary_search_by(|vm| vm.vm.cmp(&name)).is_err()
             {
                 std::fs::remove_file(self.folder.join(name))?;
@@ -202,12 +207,9 @@ fn per_thousand(part: u64, whole: u64) -> u64 {
 }
 
 fn node_sample(folder: &Path, at: UnixMs, earlier: &Counters, now: &Counters) -> SampleView {
-    let rate = |before, after: u64| {
-        Some(per_thousand(
-            after.saturating_sub(before),
-            elapsed_ms(earlier, now),
-        ))
-    };
+    let span_ms = elapsed_ms(earlier, now);
+    let sent_bytes = now.sent_bytes.saturating_sub(earlier.sent_bytes);
+    let received_bytes = now.received_bytes.saturating_sub(earlier.received_bytes);
     let busy = now.host.busy.saturating_sub(earlier.host.busy);
     let all = now.host.all.saturating_sub(earlier.host.all);
     SampleView {
@@ -215,12 +217,12 @@ fn node_sample(folder: &Path, at: UnixMs, earlier: &Counters, now: &Counters) ->
         cpu_permille: per_thousand(busy, all).min(1000),
         memory_bytes: kernel::host_memory_bytes().unwrap_or(0),
         disk_bytes: kernel::file_system_bytes(folder).unwrap_or(0),
-        sent_bytes_per_s: rate(earlier.sent_bytes, now.sent_bytes),
-        received_bytes_per_s: rate(earlier.received_bytes, now.received_bytes),
+        sent_bytes_per_s: Some(per_thousand(sent_bytes, span_ms)),
+        received_bytes_per_s: Some(per_thousand(received_bytes, span_ms)),
     }
 }
 
-/// Adds the counter of a running vm to `now`, and returns its sample.
+/// Adds the counter of a running VM to `now`, and returns its sample.
 fn vm_sample(
     measured: &Measured,
     vm: &ObservedVm,
@@ -253,7 +255,7 @@ fn vm_sample(
         .read(|state| state.vms.get(&id).map(|vm| vm.reserved().vcpus))?;
     Some(SampleView {
         at,
-        // The hypervisor's own threads add to those of the guest's processors.
+        // The hypervisor's own threads add to those of the guest's vCPUs.
         cpu_permille: per_thousand(cpu_ms, span_ms.saturating_mul(vcpus)).min(1000),
         memory_bytes: used.resident_bytes,
         disk_bytes: kernel::folder_bytes(&measured.vms.join(&vm.vm)).unwrap_or(0),
@@ -264,27 +266,29 @@ fn vm_sample(
 
 /// Returns one sample for each step that has any.
 fn averages(samples: &[SampleView], step_s: u32) -> Vec<SampleView> {
-    let step = |sample: &SampleView| sample.at.0 / 1000 / u64::from(step_s);
-    let average = |group: &[SampleView]| {
-        let mean = |figure: fn(&SampleView) -> Option<u64>| {
-            let sum = group.iter().try_fold(0u64, |sum, sample| {
-                Some(sum.saturating_add(figure(sample)?))
-            });
-            sum.map(|sum| sum / group.len() as u64)
-        };
-        Some(SampleView {
-            at: group.last()?.at,
-            cpu_permille: mean(|sample| Some(sample.cpu_permille))?,
-            memory_bytes: mean(|sample| Some(sample.memory_bytes))?,
-            disk_bytes: mean(|sample| Some(sample.disk_bytes))?,
-            sent_bytes_per_s: mean(|sample| sample.sent_bytes_per_s),
-            received_bytes_per_s: mean(|sample| sample.received_bytes_per_s),
-        })
-    };
-    samples
-        .chunk_by(|one, other| step(one) == step(other))
-        .filter_map(average)
-        .collect()
+    let step_ms = u64::from(step_s) * 1000;
+    let groups = samples.chunk_by(|one, other| one.at.0 / step_ms == other.at.0 / step_ms);
+    groups.filter_map(average).collect()
+}
+
+fn average(group: &[SampleView]) -> Option<SampleView> {
+    Some(SampleView {
+        at: group.last()?.at,
+        cpu_permille: mean(group, |sample| Some(sample.cpu_permille))?,
+        memory_bytes: mean(group, |sample| Some(sample.memory_bytes))?,
+        disk_bytes: mean(group, |sample| Some(sample.disk_bytes))?,
+        sent_bytes_per_s: mean(group, |sample| sample.sent_bytes_per_s),
+        received_bytes_per_s: mean(group, |sample| sample.received_bytes_per_s),
+    })
+}
+
+/// Returns the mean of a metric, unless a sample lacks that metric. The group must not be empty.
+fn mean(group: &[SampleView], metric: fn(&SampleView) -> Option<u64>) -> Option<u64> {
+    let mut sum: u64 = 0;
+    for sample in group {
+        sum = sum.saturating_add(metric(sample)?);
+    }
+    Some(sum / group.len() as u64)
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ const SLOTS: u64 = (KEPT_S / STEP_S) as u64;
 /// A record has six values and a checksum, each of eight bytes.
 const VALUE_BYTES: usize = 6 * 8;
 const RECORD_BYTES: usize = VALUE_BYTES + 8;
-/// Stored form of a figure that was not measured.
+/// Stored form of a metric that was not measured.
 const NONE: u64 = u64::MAX;
 
 fn checksum(values: &[u8]) -> [u8; 8] {
@@ -28,6 +28,11 @@ fn checksum(values: &[u8]) -> [u8; 8] {
         .as_bytes()
         .first_chunk()
         .expect("a hash has 32 bytes")
+}
+
+/// Returns the number of the step that contains a time.
+fn step_at(ms: u64) -> u64 {
+    ms / 1000 / u64::from(STEP_S)
 }
 
 /// Stores a sample, unless its step has one from before a restart. Creates the file if needed.
@@ -46,8 +51,8 @@ pub(super) fn write(path: &Path, sample: &SampleView) -> io::Result<()> {
         .map(u64::to_le_bytes)
         .concat();
     record.extend(checksum(&record));
-    let step = |ms: u64| ms / 1000 / u64::from(STEP_S);
-    let offset = step(at.0) % SLOTS * RECORD_BYTES as u64;
+
+    let offset = step_at(at.0) % SLOTS * RECORD_BYTES as u64;
     let mut stored_at = [0; 8];
     let file = File::options()
         .read(true)
@@ -56,7 +61,7 @@ pub(super) fn write(path: &Path, sample: &SampleView) -> io::Result<()> {
         .truncate(false)
         .open(path)?;
     if file.read_exact_at(&mut stored_at, offset).is_ok()
-        && step(u64::from_le_bytes(stored_at)) == step(at.0)
+        && step_at(u64::from_le_bytes(stored_at)) == step_at(at.0)
     {
         return Ok(());
     }
@@ -74,22 +79,31 @@ pub(super) fn read(path: &Path, from: UnixMs, to: UnixMs) -> io::Result<Vec<Samp
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    let decode = |record: &[u8; RECORD_BYTES]| {
-        let (values, sum) = record.split_at(VALUE_BYTES);
-        let value = |place: usize| u64::from_le_bytes(values.as_chunks().0[place]);
-        let optional = |place| Some(value(place)).filter(|value| *value != NONE);
-        ((from.0..=to.0).contains(&value(0)) && checksum(values) == sum).then(|| SampleView {
-            at: UnixMs(value(0)),
-            cpu_permille: value(1),
-            memory_bytes: value(2),
-            disk_bytes: value(3),
-            sent_bytes_per_s: optional(4),
-            received_bytes_per_s: optional(5),
-        })
-    };
-    let mut samples: Vec<SampleView> = content.as_chunks().0.iter().filter_map(decode).collect();
+    let records = content.as_chunks().0.iter();
+    let mut samples: Vec<SampleView> = records
+        .filter_map(|record| decode(record, from, to))
+        .collect();
     samples.sort_by_key(|sample| sample.at);
     Ok(samples)
+}
+
+/// Returns the sample in a record, if its time is from `from` to `to` and the record is intact.
+fn decode(record: &[u8; RECORD_BYTES], from: UnixMs, to: UnixMs) -> Option<SampleView> {
+    let (values, sum) = record.split_at(VALUE_BYTES);
+    let words = values.as_chunks::<8>().0;
+    let [at, cpu_permille, memory_bytes, disk_bytes, sent, received] =
+        std::array::from_fn(|place| u64::from_le_bytes(words[place]));
+    if !(from.0..=to.0).contains(&at) || checksum(values) != sum {
+        return None;
+    }
+    Some(SampleView {
+        at: UnixMs(at),
+        cpu_permille,
+        memory_bytes,
+        disk_bytes,
+        sent_bytes_per_s: (sent != NONE).then_some(sent),
+        received_bytes_per_s: (received != NONE).then_some(received),
+    })
 }
 
 #[cfg(test)]

@@ -33,7 +33,9 @@ fn target() -> MutexGuard<'static, Target> {
 pub(super) fn connect(queue: &Arc<Queue>) {
     let mut target = target();
     if let Target::Early(lines) = std::mem::replace(&mut *target, Target::Store(queue.clone())) {
-        lines.into_iter().for_each(|line| queue.push(line));
+        for line in lines {
+            queue.push(line);
+        }
     }
 }
 

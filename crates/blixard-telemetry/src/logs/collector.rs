@@ -116,13 +116,16 @@ fn urls(collector: &Collector) -> Vec<Url> {
 }
 
 fn is_unknown_path(result: &anyhow::Result<Vec<u8>>) -> bool {
-    let rejected = result
-        .as_ref()
-        .err()
-        .and_then(|error| error.downcast_ref::<Rejected>());
-    rejected.is_some_and(|it| {
-        [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&it.status)
-    })
+    let Err(error) = result else {
+        return false;
+    };
+    let status = error
+        .downcast_ref::<Rejected>()
+        .map(|rejected| rejected.status);
+    matches!(
+        status,
+        Some(StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED)
+    )
 }
 
 /// Reads the headers of a request. The files are read each time, so a new token needs no restart.
@@ -147,10 +150,10 @@ fn partial_refusal(answer: &[u8]) -> Option<String> {
     let partial = &answer["partialSuccess"];
     // OTLP allows both forms of a number.
     let count = &partial["rejectedLogRecords"];
-    let count = count
-        .as_u64()
-        .or_else(|| count.as_str()?.parse().ok())
-        .filter(|count| *count > 0)?;
+    let count = count.as_u64().or_else(|| count.as_str()?.parse().ok())?;
+    if count == 0 {
+        return None;
+    }
     let reason = outbound::excerpt(partial["errorMessage"].as_str().unwrap_or_default(), &[]);
     Some(format!("the server rejected {count} of them: {reason}"))
 }

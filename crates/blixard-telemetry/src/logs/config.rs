@@ -58,16 +58,17 @@ impl LogsConfig {
         let Some(text) = &self.forward else {
             return Ok(None);
         };
-        let (protocol, rest) = text
-            .split_once('+')
-            .filter(|(it, _)| ["loki", "otlp"].contains(it))
-            .unwrap_or(("", text));
+        let (protocol, rest) = match text.split_once('+') {
+            Some((protocol @ ("loki" | "otlp"), rest)) => (protocol, rest),
+            _ => ("", text.as_str()),
+        };
 
         // Settings appear in output and bug reports. A password with `/` makes the URL invalid.
         let url = Url::parse(rest).ok().filter(Url::has_host);
-        let has_secret = url
-            .as_ref()
-            .map_or(rest.contains('@'), |url| url.authority().contains('@'));
+        let has_secret = match &url {
+            Some(url) => url.authority().contains('@'),
+            None => rest.contains('@'),
+        };
         ensure!(
             !has_secret,
             "logs.forward: write USER:PASSWORD into the file that logs.authorization_file names"

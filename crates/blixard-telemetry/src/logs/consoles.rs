@@ -19,7 +19,7 @@ use super::{Logs, VM_FIELD};
 const READ_WAIT_MIN: Duration = Duration::from_millis(250);
 /// Wait for a quiet console whose file has no watch, for example beyond the kernel's limit.
 const UNWATCHED_WAIT: Duration = Duration::from_secs(2);
-/// Wait for one whose file has. The writer may have left that file just before the watch began.
+/// Wait for a quiet console whose file has a watch. The writer may have left that file just before the watch began.
 const WATCHED_WAIT: Duration = Duration::from_secs(300);
 /// Lines that a guest may write at once, which is enough for a boot, and the lines per second that it may write after
 /// that. Without a limit, one guest would displace the lines of all others.
@@ -32,20 +32,22 @@ const READ_BYTES_MAX: usize = 64 << 10;
 const POSITIONS_FILE: &str = "consoles.json";
 const SAVE_EVERY: Duration = Duration::from_secs(2);
 
-/// Console of one vm.
+/// Console of one VM.
 struct Console {
     name: VmName,
-    /// Last report about the vm. Each new one causes a read, also for a run that was too short to be seen.
+    /// Last report about the VM. Each new one causes a read, also for a run that was too short to be seen.
     observed: Option<Observed>,
     /// Position after the last complete line that was read.
     position: u64,
-    /// Lines that the guest may still write, and the time at which that was computed.
-    allowance: (u32, Instant),
+    /// Lines that the guest may still write.
+    allowed_lines: u32,
+    /// Time up to which `allowed_lines` has been refilled.
+    refilled_at: Instant,
     /// Bytes that were skipped since the last stored line.
     skipped_bytes: u64,
     /// Watch of the log's file, until that changes.
     watch: Option<WatchId>,
-    /// Time of the next read; `None` when the vm has ended and its console has been read.
+    /// Time of the next read; `None` when the VM has ended and its console has been read.
     due: Option<Instant>,
 }
 
@@ -56,7 +58,8 @@ impl Console {
             name,
             observed: None,
             position,
-            allowance: (BURST_LINES, now),
+            allowed_lines: BURST_LINES,
+            refilled_at: now,
             skipped_bytes: 0,
             watch: None,
             due: Some(now),
@@ -91,21 +94,20 @@ impl Console {
         let before = self.position;
         let id = vm.to_string();
         let seconds =
-            u32::try_from(now.duration_since(self.allowance.1).as_secs()).unwrap_or(u32::MAX);
-        self.allowance.0 = self
-            .allowance
-            .0
+            u32::try_from(now.duration_since(self.refilled_at).as_secs()).unwrap_or(u32::MAX);
+        self.allowed_lines = self
+            .allowed_lines
             .saturating_add(seconds.saturating_mul(LINES_PER_S))
             .min(BURST_LINES);
-        self.allowance.1 += Duration::from_secs(seconds.into());
-        // The log is missing until the vm's first launch.
+        self.refilled_at += Duration::from_secs(seconds.into());
+        // The log is missing until the VM's first launch.
         if let Ok(chunk) = driver.read_log(&id, LogPosition(self.position), READ_BYTES_MAX) {
             self.skipped_bytes += chunk.start.0.saturating_sub(self.position);
             // After a power failure, the log may end before the position.
             self.position = chunk.next.0 - chunk.bytes.len() as u64;
             self.store(&chunk.bytes, &id, queue);
         }
-        if self.allowance.0 == 0 {
+        if self.allowed_lines == 0 {
             let end = driver
                 .log_span(&id)
                 .map_or(self.position, |span| span.end.0);
@@ -121,11 +123,11 @@ impl Console {
         self.due = (has_output || self.may_write()).then(|| now + wait);
     }
 
-    /// Stores the complete lines of some output, and of a vm that has ended also the rest.
+    /// Stores the complete lines of some output, and of a VM that has ended also the rest.
     fn store(&mut self, output: &[u8], id: &str, queue: &Queue) {
         let is_last = self.has_ended() && output.len() < READ_BYTES_MAX;
         for line in output.split_inclusive(|byte| *byte == b'\n') {
-            if self.allowance.0 == 0
+            if self.allowed_lines == 0
                 || !(line.ends_with(b"\n") || line.len() >= TEXT_BYTES_MAX || is_last)
             {
                 return;
@@ -143,9 +145,8 @@ impl Console {
                 );
             }
             // A long line counts as several.
-            self.allowance.0 = self
-                .allowance
-                .0
+            self.allowed_lines = self
+                .allowed_lines
                 .saturating_sub(1 + u32::try_from(line.len() / 256).unwrap_or(u32::MAX));
             let guest = Some(self.name.clone());
             queue.push(LogLine {
@@ -160,7 +161,7 @@ impl Console {
     }
 }
 
-/// Adds the vms of this node, removes others, and schedules a read for each that has started or ended.
+/// Adds the VMs of this node, removes others, and schedules a read for each that has started or ended.
 fn update(
     consoles: &mut BTreeMap<VmId, Console>,
     saved: &BTreeMap<VmId, u64>,
@@ -198,7 +199,10 @@ fn read_due(
     queue: &Queue,
 ) {
     let now = Instant::now();
-    for (vm, console) in consoles.iter_mut().filter(|(_, it)| it.is_due(now)) {
+    for (vm, console) in consoles
+        .iter_mut()
+        .filter(|(_, console)| console.is_due(now))
+    {
         if let Some(files) = files {
             console.watch(*vm, driver, files);
         }
@@ -224,7 +228,8 @@ impl Logs {
         loop {
             applied.notice();
             raft.read_with_index(|state, index| {
-                if seen_index.replace(index) != Some(index) {
+                if seen_index != Some(index) {
+                    seen_index = Some(index);
                     update(&mut consoles, &saved, state, me);
                 }
             });

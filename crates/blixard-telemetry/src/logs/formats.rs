@@ -17,14 +17,16 @@ fn text(line: &LogLine) -> String {
         .fields
         .iter()
         .map(|(name, value)| format!(" {name}={value:?}"));
-    let escaped = |c: char| {
-        if c.is_control() {
-            c.escape_default().to_string()
+    let mut text = String::new();
+    for character in line.message.chars() {
+        if character.is_control() {
+            text.extend(character.escape_default());
         } else {
-            c.to_string()
+            text.push(character);
         }
-    };
-    line.message.chars().map(escaped).chain(fields).collect()
+    }
+    text.extend(fields);
+    text
 }
 
 fn nanoseconds(line: &LogLine) -> String {
@@ -45,10 +47,10 @@ pub(super) fn syslog(node: NodeId, line: &LogLine) -> String {
         LogLevel::Info => 6,
         LogLevel::Debug | LogLevel::Trace => 7,
     };
-    let application = line
-        .guest
-        .as_ref()
-        .map_or_else(|| "blixard".to_owned(), |vm| format!("vm-{vm}"));
+    let application = match &line.guest {
+        Some(vm) => format!("vm-{vm}"),
+        None => "blixard".to_owned(),
+    };
     format!(
         "<{}>1 {} node-{node} {application:.48} - - - {}",
         FACILITY * 8 + severity,
@@ -76,29 +78,32 @@ pub(super) fn loki(node: NodeId, lines: &[LogLine]) -> Value {
     json!({ "streams": streams.collect::<Vec<_>>() })
 }
 
+fn attribute(key: &str, value: &str) -> Value {
+    json!({ "key": key, "value": { "stringValue": value } })
+}
+
+fn otlp_record(line: &LogLine) -> Value {
+    let fields = line
+        .fields
+        .iter()
+        .map(|(name, value)| attribute(name, value));
+    let guest = line.guest.iter().map(|vm| attribute("guest", vm.as_str()));
+    json!({
+        "timeUnixNano": nanoseconds(line),
+        // Each level has four numbers, from 1 on.
+        "severityNumber": 1 + 4 * line.level as u8,
+        "severityText": line.level,
+        "body": { "stringValue": line.message },
+        "attributes": fields.chain(guest).collect::<Vec<_>>(),
+    })
+}
+
 pub(super) fn otlp(node: NodeId, lines: &[LogLine]) -> Value {
-    let attribute =
-        |key: &str, value: &str| json!({ "key": key, "value": { "stringValue": value } });
-    let record = |line: &LogLine| {
-        let fields = line
-            .fields
-            .iter()
-            .map(|(name, value)| attribute(name, value));
-        let guest = line.guest.iter().map(|vm| attribute("guest", vm.as_str()));
-        json!({
-            "timeUnixNano": nanoseconds(line),
-            // Each level has four numbers, from 1 on.
-            "severityNumber": 1 + 4 * line.level as u8,
-            "severityText": line.level,
-            "body": { "stringValue": line.message },
-            "attributes": fields.chain(guest).collect::<Vec<_>>(),
-        })
-    };
     let resource = [
         attribute("service.name", "blixard"),
         attribute("service.instance.id", &format!("node {node}")),
     ];
-    let scope = json!({ "logRecords": lines.iter().map(record).collect::<Vec<_>>() });
+    let scope = json!({ "logRecords": lines.iter().map(otlp_record).collect::<Vec<_>>() });
     json!({ "resourceLogs": [{ "resource": { "attributes": resource }, "scopeLogs": [scope] }] })
 }
 

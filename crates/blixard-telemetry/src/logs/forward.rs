@@ -69,7 +69,9 @@ impl Forwarder {
             break;
         }
 
-        if let Some(last) = lines.last().filter(|_| lines.len() < page.lines.len()) {
+        if lines.len() < page.lines.len()
+            && let Some(last) = lines.last()
+        {
             return Ok((last.number, false));
         }
         self.lines_max = usize::MAX;
@@ -140,7 +142,7 @@ impl Logs {
         filter.search.after = tokio::fs::read_to_string(&path)
             .await
             .ok()
-            .and_then(|it| it.parse().ok())
+            .and_then(|number| number.parse().ok())
             .unwrap_or(0);
 
         loop {
@@ -156,7 +158,8 @@ impl Logs {
             if forwarder.failing.take().is_some() {
                 tracing::info!("forwarding the log again");
             }
-            if std::mem::replace(&mut filter.search.after, next) != next {
+            if filter.search.after != next {
+                filter.search.after = next;
                 // Without the file, lines are sent twice after a restart.
                 let _ = tokio::fs::write(&path, next.to_string()).await;
             }

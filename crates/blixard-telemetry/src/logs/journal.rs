@@ -38,12 +38,18 @@ fn matches(unit: &str) -> Vec<String> {
     text.split(' ').map(str::to_owned).collect()
 }
 
+fn message_of(entry: &Value) -> Option<String> {
+    if let Some(text) = entry["MESSAGE"].as_str() {
+        return Some(text.to_owned());
+    }
+    // Text with control characters or invalid UTF-8 comes as an array of bytes.
+    let bytes: Vec<u8> = serde_json::from_value(entry["MESSAGE"].clone()).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
 /// Returns the line for an entry, unless the node has stored that line itself.
 fn line_of(entry: &Value) -> Option<LogLine> {
-    // Text with control characters or invalid UTF-8 comes as an array of bytes.
-    let bytes = || serde_json::from_value::<Vec<u8>>(entry["MESSAGE"].clone()).ok();
-    let message = entry["MESSAGE"].as_str().map(str::to_owned);
-    let message = message.or_else(|| Some(String::from_utf8_lossy(&bytes()?).into_owned()))?;
+    let message = message_of(entry)?;
     let is_output = entry["_TRANSPORT"] == "stdout";
     let begins_with_time = message
         .split(' ')
@@ -127,10 +133,10 @@ impl Logs {
         let machine_id = tokio::fs::read_to_string(MACHINE_ID_FILE)
             .await
             .unwrap_or_default();
-        let start = cursor.map_or_else(
-            || "--since=-1h".to_owned(),
-            |cursor| format!("--after-cursor={cursor}"),
-        );
+        let start = match cursor {
+            Some(cursor) => format!("--after-cursor={cursor}"),
+            None => "--since=-1h".to_owned(),
+        };
         let mut command = Command::new("journalctl");
         // Without --merge, --follow shows only this boot, and not why the last one ended.
         command.args([

@@ -47,7 +47,7 @@ use writer::{Queue, Writer};
 
 const NODE_FOLDER: &str = "node";
 const GUESTS_FOLDER: &str = "guests";
-/// Field of a line with the id or the name of the vm that it concerns.
+/// Field of a line with the id or the name of the VM that it concerns.
 const VM_FIELD: &str = "vm";
 /// Longest wait for a matching line. A member that forwards the request waits twice as long.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -70,7 +70,9 @@ impl Inner {
     fn close(&self) {
         self.queue.close();
         let writer = self.writer.lock().take();
-        let _ = writer.map(JoinHandle::join);
+        if let Some(writer) = writer {
+            let _ = writer.join();
+        }
     }
 }
 
@@ -78,6 +80,11 @@ impl Drop for Inner {
     fn drop(&mut self) {
         self.close();
     }
+}
+
+/// Returns the highest number of a line in the folders of both logs.
+fn newest_number(node: &Path, guests: &Path) -> io::Result<u64> {
+    Ok(segments::newest(node)?.max(segments::newest(guests)?))
 }
 
 impl Logs {
@@ -88,9 +95,8 @@ impl Logs {
         let node = folder.join(NODE_FOLDER);
         let guests = folder.join(GUESTS_FOLDER);
         let newest =
-            || Ok::<_, io::Error>(segments::newest(&node)?.max(segments::newest(&guests)?));
-        let (sender, newest) =
-            watch::channel(newest().with_context(|| format!("read {}", folder.display()))?);
+            newest_number(&node, &guests).with_context(|| format!("read {}", folder.display()))?;
+        let (sender, newest) = watch::channel(newest);
         let node = Appender::new(node, bytes_max / 2);
         let guests = Appender::new(guests, bytes_max / 2);
         let writer = Writer {

@@ -14,7 +14,7 @@ const PAGE_BYTES: usize = 256 << 10;
 /// Bytes that are read for one page, so that a search without results still answers soon.
 const READ_BYTES_MAX: usize = 4 << 20;
 
-/// A search, and the id of the vm that it names. Most lines about a vm have its id.
+/// A search, and the id of the VM that it names. Most lines about a VM have its id.
 #[derive(Debug, Clone, Default)]
 pub struct Filter {
     /// Search as the client has sent it.
@@ -32,31 +32,37 @@ impl Filter {
             text,
             ..
         } = &self.search;
-        let is_about = |name: &blixard_core::VmName| {
-            let named = |value: &String| {
-                value == name.as_str() || self.vm.is_some_and(|id| value.parse() == Ok(id))
-            };
-            line.guest.as_ref() == Some(name) || line.fields.get(VM_FIELD).is_some_and(named)
-        };
-        let contains = |text: &String| {
-            let has_case = text.chars().any(char::is_uppercase);
-            let is_in = |part: &str| {
-                if has_case {
-                    part.contains(text)
-                } else {
-                    part.to_lowercase().contains(text)
-                }
-            };
-            is_in(&line.message)
-                || line
-                    .fields
-                    .iter()
-                    .any(|(name, value)| is_in(&format!("{name}={value}")))
-        };
         since.is_none_or(|since| line.at >= since)
             && level.is_none_or(|level| line.level >= level)
-            && vm.as_ref().is_none_or(is_about)
-            && text.as_ref().is_none_or(contains)
+            && vm.as_ref().is_none_or(|name| self.is_about(line, name))
+            && text.as_ref().is_none_or(|text| contains(line, text))
+    }
+
+    /// Returns true if a line comes from the guest of a VM, or has the name or the id of that VM.
+    fn is_about(&self, line: &LogLine, name: &blixard_core::VmName) -> bool {
+        if line.guest.as_ref() == Some(name) {
+            return true;
+        }
+        let Some(named) = line.fields.get(VM_FIELD) else {
+            return false;
+        };
+        named == name.as_str() || self.vm.is_some_and(|id| named.parse() == Ok(id))
+    }
+}
+
+/// Returns true if the message or a field of a line has a text.
+fn contains(line: &LogLine, text: &str) -> bool {
+    let mut fields = line.fields.iter();
+    has_text(&line.message, text)
+        || fields.any(|(name, value)| has_text(&format!("{name}={value}"), text))
+}
+
+/// Case matters only if the searched text has an uppercase letter.
+fn has_text(part: &str, text: &str) -> bool {
+    if text.chars().any(char::is_uppercase) {
+        part.contains(text)
+    } else {
+        part.to_lowercase().contains(text)
     }
 }
 
@@ -73,9 +79,13 @@ pub(super) fn page(folder: &Path, filter: &Filter, newest: u64) -> io::Result<(V
     if next >= newest {
         return Ok((Vec::new(), newest));
     }
-    let has_guests = level.is_none_or(|level| level <= LogLevel::Info);
+    let mut names = vec![NODE_FOLDER];
+    // All lines of guests have the level `Info`.
+    if level.is_none_or(|level| level <= LogLevel::Info) {
+        names.push(GUESTS_FOLDER);
+    }
     let mut logs = Vec::new();
-    for name in std::iter::once(NODE_FOLDER).chain(has_guests.then_some(GUESTS_FOLDER)) {
+    for name in names {
         let mut reader = Reader::open(&folder.join(name), next)?;
         logs.push((reader.advance()?, reader));
     }
@@ -90,9 +100,8 @@ pub(super) fn page(folder: &Path, filter: &Filter, newest: u64) -> io::Result<(V
             return Ok((lines, newest));
         };
         read_bytes += reader.line().len();
-        if let Some(line) = serde_json::from_slice(reader.line())
-            .ok()
-            .filter(|line| filter.matches(line))
+        if let Ok(line) = serde_json::from_slice(reader.line())
+            && filter.matches(&line)
         {
             page_bytes += reader.line().len();
             lines.push(line);

@@ -28,11 +28,13 @@ fn list(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
         let first = path
             .file_stem()
             .and_then(|stem| stem.to_str()?.parse().ok());
-        segments.extend(
-            first
-                .filter(|_| path.extension().is_some_and(|it| it == EXTENSION))
-                .map(|it| (it, path)),
-        );
+        if let Some(first) = first
+            && path
+                .extension()
+                .is_some_and(|extension| extension == EXTENSION)
+        {
+            segments.push((first, path));
+        }
     }
     segments.sort();
     Ok(segments)
@@ -41,10 +43,8 @@ fn list(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 /// Returns the number of a complete line.
 fn number_of(line: &[u8]) -> Option<u64> {
     let rest = line.strip_suffix(b"}\n")?.strip_prefix(LINE_START)?;
-    str::from_utf8(&rest[..rest.iter().position(|byte| *byte == b',')?])
-        .ok()?
-        .parse()
-        .ok()
+    let comma = rest.iter().position(|byte| *byte == b',')?;
+    str::from_utf8(&rest[..comma]).ok()?.parse().ok()
 }
 
 /// Replaces `line` with the next one. Returns false at the end of the file.
@@ -86,11 +86,9 @@ impl Reader {
     /// Opens a log before its first line with a number above `after`.
     pub(super) fn open(folder: &Path, after: u64) -> io::Result<Self> {
         let mut segments = list(folder)?;
-        segments.drain(
-            ..segments
-                .partition_point(|(first, _)| *first <= after)
-                .saturating_sub(1),
-        );
+        // The last segment that begins at or before the number may have later lines.
+        let begun = segments.partition_point(|(first, _)| *first <= after);
+        segments.drain(..begun.saturating_sub(1));
         Ok(Self {
             later: segments.into_iter(),
             file: None,
@@ -105,8 +103,8 @@ impl Reader {
             while let Some(file) = &mut self.file {
                 if !read_line(file, &mut self.line)? {
                     self.file = None;
-                } else if let Some(number) =
-                    number_of(&self.line).filter(|number| *number > self.number)
+                } else if let Some(number) = number_of(&self.line)
+                    && number > self.number
                 {
                     self.number = number;
                     return Ok(Some(number));
@@ -171,11 +169,10 @@ impl Appender {
             Some(current) => Some(current),
             None => self.reopen()?,
         };
-        let (mut file, bytes) =
-            match current.filter(|(_, bytes)| bytes + line.len() as u64 <= self.segment_bytes) {
-                Some(current) => current,
-                None => (self.begin_segment(number)?, 0),
-            };
+        let (mut file, bytes) = match current {
+            Some((file, bytes)) if bytes + line.len() as u64 <= self.segment_bytes => (file, bytes),
+            _ => (self.begin_segment(number)?, 0),
+        };
         file.write_all(line)?;
         self.current = Some((file, bytes + line.len() as u64));
         Ok(())
@@ -270,7 +267,7 @@ mod tests {
             assert_eq!(
                 numbers(dir.path(), after),
                 (after + 1..=200)
-                    .filter(|it| *it != 101)
+                    .filter(|number| *number != 101)
                     .collect::<Vec<_>>()
             );
         }

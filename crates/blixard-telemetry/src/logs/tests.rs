@@ -83,27 +83,37 @@ async fn lines_are_found_by_time_level_vm_and_text() {
         ["ready", "login:", "an order failed", "Ready", "late"]
     );
     assert_eq!(
-        found(&logs, |it| it.since = Some(UnixMs(30_000))).await.0,
+        found(&logs, |search| search.since = Some(UnixMs(30_000)))
+            .await
+            .0,
         ["an order failed", "Ready"]
     );
     assert_eq!(
-        found(&logs, |it| it.level = Some(LogLevel::Warn)).await.0,
+        found(&logs, |search| search.level = Some(LogLevel::Warn))
+            .await
+            .0,
         ["an order failed", "late"]
     );
     assert_eq!(
-        found(&logs, |it| it.vm = "web".parse().ok()).await.0,
+        found(&logs, |search| search.vm = "web".parse().ok())
+            .await
+            .0,
         ["login:", "an order failed"]
     );
     assert_eq!(
-        found(&logs, |it| it.text = Some("ready".into())).await.0,
+        found(&logs, |search| search.text = Some("ready".into()))
+            .await
+            .0,
         ["ready", "Ready"]
     );
     assert_eq!(
-        found(&logs, |it| it.text = Some("Ready".into())).await.0,
+        found(&logs, |search| search.text = Some("Ready".into()))
+            .await
+            .0,
         ["Ready"]
     );
     assert_eq!(
-        found(&logs, |it| it.text = Some("error=no sp".into()))
+        found(&logs, |search| search.text = Some("error=no sp".into()))
             .await
             .0,
         ["an order failed"]

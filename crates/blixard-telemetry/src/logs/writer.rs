@@ -59,11 +59,15 @@ impl Queue {
 
     /// Waits for lines. Returns them and the number of dropped ones, or `None` when the queue is closed and empty.
     fn take(&self) -> Option<(Vec<LogLine>, u64)> {
-        let is_idle = |waiting: &mut Waiting| waiting.lines.is_empty() && !waiting.is_closed;
         let mut waiting = self.waiting();
-        self.changed.wait_while(&mut waiting, is_idle);
+        while waiting.lines.is_empty() {
+            if waiting.is_closed {
+                return None;
+            }
+            self.changed.wait(&mut waiting);
+        }
         let lines = std::mem::take(&mut waiting.lines);
-        (!lines.is_empty()).then(|| (lines, std::mem::take(&mut waiting.dropped)))
+        Some((lines, std::mem::take(&mut waiting.dropped)))
     }
 }
 
@@ -82,7 +86,9 @@ impl Writer {
         let mut lost = 0;
         while let Some((lines, dropped)) = queue.take() {
             for line in lines {
-                lost += u64::from(!self.write(line, &mut number));
+                if !self.write(line, &mut number) {
+                    lost += 1;
+                }
             }
             lost += dropped;
             if lost > 0 && self.write(loss(lost), &mut number) {

@@ -12,13 +12,14 @@ const CHECK_EVERY: Duration = Duration::from_secs(10);
 const FREE_PERCENT_MIN: u64 = 5;
 const FREE_MIB_MIN: u64 = 10 << 10;
 
-/// Returns true if a disk is nearly full. One that was needs twice the space, so that it is not reported again and again.
+/// Returns true if a disk is nearly full. A disk that was full needs twice the space, so that it is not reported again
+/// and again.
 fn is_full(free_mib: u64, size_mib: u64, was_full: bool) -> bool {
-    free_mib
-        < (size_mib * FREE_PERCENT_MIN)
-            .div_ceil(100)
-            .min(FREE_MIB_MIN)
-            << u8::from(was_full)
+    let limit_mib = (size_mib * FREE_PERCENT_MIN)
+        .div_ceil(100)
+        .min(FREE_MIB_MIN);
+    let factor = if was_full { 2 } else { 1 };
+    free_mib < factor * limit_mib
 }
 
 /// Checks the file system of a folder at intervals. Never returns.
@@ -39,9 +40,9 @@ pub async fn watch_disk(node: NodeId, raft: Raft, folder: PathBuf) {
         else {
             continue;
         };
-        let mib = |blocks: u64| blocks.saturating_mul(disk.fragment_size()) >> 20;
-        let free_mib = mib(disk.blocks_available());
-        if is_full(free_mib, mib(disk.blocks()), was_full) != was_full {
+        let free_mib = disk.blocks_available().saturating_mul(disk.fragment_size()) >> 20;
+        let size_mib = disk.blocks().saturating_mul(disk.fragment_size()) >> 20;
+        if is_full(free_mib, size_mib, was_full) != was_full {
             let change = Change::ReportDisk {
                 node,
                 is_full: !was_full,

@@ -18,45 +18,53 @@ pub struct Email {
     to: Vec<Mailbox>,
 }
 
+fn invalid_url() -> String {
+    format!("expected the URL of a mail server, as in {EXAMPLE}")
+}
+
+fn incomplete_url() -> String {
+    format!("the URL needs `from` and `to`, as in {EXAMPLE}")
+}
+
+fn parse_mailbox(text: &str) -> anyhow::Result<Mailbox> {
+    let mailbox = text.trim().parse().ok();
+    mailbox.with_context(|| format!("{text:?} is no email address"))
+}
+
 impl Email {
     /// Parses a URL. It is taken apart from its end, so the user and the password may contain any character.
     pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
-        let invalid = || format!("expected the URL of a mail server, as in {EXAMPLE}");
-        let incomplete = || format!("the URL needs `from` and `to`, as in {EXAMPLE}");
-
-        let (scheme, rest) = unquoted(text).split_once("://").with_context(invalid)?;
+        let (scheme, rest) = unquoted(text).split_once("://").with_context(invalid_url)?;
         let mut encryption = match &*scheme.to_lowercase() {
             "smtp" => Encryption::StartTls,
             "smtps" => Encryption::Tls,
-            _ => bail!(invalid()),
+            _ => bail!(invalid_url()),
         };
         let known = ["?from=", "?to=", "?tls="]
             .iter()
             .filter_map(|start| rest.rfind(start))
             .max();
-        let (authority, query) =
-            rest.split_at(known.or_else(|| rest.rfind('?')).with_context(incomplete)?);
+        let (authority, query) = rest.split_at(
+            known
+                .or_else(|| rest.rfind('?'))
+                .with_context(incomplete_url)?,
+        );
         let (credentials, address) = authority.rsplit_once('@').unwrap_or(("", authority));
 
         // In a query, `+` means a blank. In an address it is far more likely meant as itself.
         let url = Url::parse(&format!("smtp://{address}{}", query.replace('+', "%2B")))
             .ok()
-            .with_context(invalid)?;
-        let mailbox = |text: &str| {
-            text.trim()
-                .parse()
-                .ok()
-                .with_context(|| format!("{text:?} is no email address"))
-        };
+            .with_context(invalid_url)?;
+
         let mut from = None;
         let mut to = Vec::new();
         for (name, value) in url.query_pairs() {
             match (&*name, &*value) {
-                ("from", _) => from = Some(mailbox(&value)?),
+                ("from", _) => from = Some(parse_mailbox(&value)?),
                 ("to", _) => to.extend(
                     value
                         .split(',')
-                        .map(mailbox)
+                        .map(parse_mailbox)
                         .collect::<anyhow::Result<Vec<Mailbox>>>()?,
                 ),
                 ("tls", "none") if encryption == Encryption::StartTls => {
@@ -67,7 +75,10 @@ impl Email {
                 ),
             }
         }
-        let from = from.filter(|_| !to.is_empty()).with_context(incomplete)?;
+        let from = match from {
+            Some(from) if !to.is_empty() => from,
+            _ => bail!(incomplete_url()),
+        };
 
         let login = credentials
             .split_once(':')
@@ -75,7 +86,7 @@ impl Email {
         let server = Server {
             host: url
                 .host_str()
-                .with_context(invalid)?
+                .with_context(invalid_url)?
                 .trim_matches(['[', ']'])
                 .to_owned(),
             port: url.port().unwrap_or(encryption.usual_port()),

@@ -30,9 +30,9 @@ use progress::{Progress, Report};
 pub use test_runs::TestOutcome;
 use test_runs::TestRuns;
 
-/// Least time between two messages to a recipient, and between two looks at the state.
+/// Least time between two messages to a recipient, and between two reads of the state.
 const STEP_WAIT: Duration = Duration::from_millis(200);
-/// Time between two looks for a due retry, and the wait after the cluster could not be reached.
+/// Time between two checks for a due retry, and the wait after the cluster could not be reached.
 const IDLE_WAIT: Duration = Duration::from_secs(1);
 
 /// Sender of notifications. Cheap to clone.
@@ -52,7 +52,7 @@ struct Delivery {
     progress: Progress,
 }
 
-/// Next action for a recipient.
+/// Next step for a recipient.
 enum Step {
     /// Sends a notification to some of its addresses.
     Send(Notification, Vec<usize>),
@@ -63,8 +63,8 @@ enum Step {
 impl Delivery {
     fn new(recipient: &Recipient, delivered: u64) -> Self {
         // Another release may have stored the URL, and a later leader may understand it.
-        let unusable = |error| SendError::new(format!("{error:#}"), Retry::Always);
-        let destination = Destination::parse(recipient).map_err(unusable);
+        let destination = Destination::parse(recipient)
+            .map_err(|error| SendError::new(format!("{error:#}"), Retry::Always));
         let addresses = destination
             .as_ref()
             .map_or(1, |destination| destination.addresses().len());
@@ -121,9 +121,10 @@ impl Notifier {
             } else {
                 ""
             };
-            progress::joined(reasons).map_or(TestOutcome::Accepted, |reasons| {
-                TestOutcome::Failed(reasons + others)
-            })
+            match progress::joined(reasons) {
+                Some(reasons) => TestOutcome::Failed(reasons + others),
+                None => TestOutcome::Accepted,
+            }
         };
         Ok(self.tests.wait(name, recipient, send).await)
     }
@@ -178,10 +179,10 @@ impl Notifier {
             });
 
             let mut waiting = Vec::new();
-            for (name, (to, done)) in recipients
-                .iter()
-                .filter(|it| notifications.waiting_for(it.0).next().is_some())
-            {
+            for (name, (to, done)) in recipients {
+                if notifications.waiting_for(name).next().is_none() {
+                    continue;
+                }
                 deliveries
                     .entry(name.clone())
                     .or_insert_with(|| Delivery::new(to, *done));
@@ -191,20 +192,21 @@ impl Notifier {
         })
     }
 
-    /// Returns the action that is due for a recipient.
+    /// Returns the step that is due for a recipient.
     fn next_step(&self, name: &RecipientName) -> Option<Step> {
         self.raft.read(|state| {
             let notifications = &state.notifications;
             let deliveries = self.deliveries();
             let (recipient, _) = notifications.recipients.get(name)?;
-            let progress = &deliveries
-                .get(name)
-                .filter(|known| known.recipient == *recipient)?
-                .progress;
+            let delivery = deliveries.get(name)?;
+            if delivery.recipient != *recipient {
+                return None;
+            }
+            let progress = &delivery.progress;
 
             let waiting: Vec<u64> = notifications
                 .waiting_for(name)
-                .map(|it| it.number)
+                .map(|notification| notification.number)
                 .collect();
             if *waiting.first()? <= progress.done() {
                 return Some(Step::Record(progress.done()));
@@ -213,18 +215,23 @@ impl Notifier {
             Some(Step::Send(
                 notifications
                     .waiting_for(name)
-                    .find(|it| it.number == number)?
+                    .find(|notification| notification.number == number)?
                     .clone(),
                 addresses,
             ))
         })
     }
 
-    /// Carries out the next action for a recipient, and returns its name.
+    /// Carries out the next step for a recipient, and returns its name.
     async fn take_step(&self, name: RecipientName) -> RecipientName {
         // A node that only believes to lead, or that lags behind, would repeat notifications.
         let is_leader = self.raft.barrier().await.is_ok() && self.raft.view().is_leader();
-        let wait = match self.next_step(&name).filter(|_| is_leader) {
+        let step = if is_leader {
+            self.next_step(&name)
+        } else {
+            None
+        };
+        let wait = match step {
             Some(Step::Send(notification, addresses)) => {
                 self.send(&name, notification, addresses).await;
                 // The record follows at once, so that a new leader rarely repeats the notification.
@@ -266,18 +273,14 @@ impl Notifier {
 
         let mut deliveries = self.deliveries();
         // The recipient may have been replaced meanwhile.
-        let Some(known) = deliveries
-            .get_mut(name)
-            .filter(|known| known.recipient == recipient)
-        else {
-            return;
+        let known = match deliveries.get_mut(name) {
+            Some(known) if known.recipient == recipient => known,
+            _ => return,
         };
-        let record = |(index, result)| known.progress.record(index, number, result, Instant::now());
-        let mut reports: Vec<Report> = addresses
-            .into_iter()
-            .zip(results)
-            .filter_map(record)
-            .collect();
+        let mut reports: Vec<Report> = Vec::new();
+        for (index, result) in addresses.into_iter().zip(results) {
+            reports.extend(known.progress.record(index, number, result, Instant::now()));
+        }
         reports.dedup();
         for report in reports {
             match report {

@@ -42,6 +42,26 @@ pub(super) enum Report {
     GivenUp(String),
 }
 
+impl AddressState {
+    /// Returns the next of the waiting notifications for this address, unless the address waits for a retry.
+    fn next_due(&self, waiting: &[u64], now: Instant) -> Option<u64> {
+        if self.retry_at.is_some_and(|at| at > now) {
+            return None;
+        }
+        waiting.iter().copied().find(|number| *number > self.done)
+    }
+
+    fn failure(&self) -> Option<String> {
+        let (error, _) = self.error.as_ref()?;
+        let prefix = if self.has_given_up {
+            "gave up a notification: "
+        } else {
+            ""
+        };
+        Some(format!("{prefix}{}", error.reason))
+    }
+}
+
 impl Progress {
     /// Returns the state of addresses that are done with the notifications up to a number.
     pub(super) fn new(addresses: usize, done: u64) -> Self {
@@ -56,21 +76,10 @@ impl Progress {
 
     /// Returns the next of the waiting notifications to send now, and the addresses that get it.
     pub(super) fn next(&self, waiting: &[u64], now: Instant) -> Option<(u64, Vec<usize>)> {
-        let next_of = |address: &AddressState| {
-            let is_due = address.retry_at.is_none_or(|at| at <= now);
-            waiting
-                .iter()
-                .copied()
-                .find(|number| *number > address.done)
-                .filter(|_| is_due)
-        };
-        let number = self.0.iter().filter_map(next_of).min()?;
-        Some((
-            number,
-            (0..self.0.len())
-                .filter(|index| next_of(&self.0[*index]) == Some(number))
-                .collect(),
-        ))
+        let due = self.0.iter().map(|address| address.next_due(waiting, now));
+        let number = due.clone().flatten().min()?;
+        let addresses = due.enumerate().filter(|(_, due)| *due == Some(number));
+        Some((number, addresses.map(|(index, _)| index).collect()))
     }
 
     /// Returns the number of the last notification that all addresses are done with.
@@ -103,11 +112,10 @@ impl Progress {
             return None;
         };
 
-        let earlier = address
-            .error
-            .take()
-            .filter(|(earlier, _)| earlier.retry == error.retry);
-        let since = earlier.map_or(now, |(_, since)| since);
+        let since = match address.error.take() {
+            Some((earlier, since)) if earlier.retry == error.retry => since,
+            _ => now,
+        };
         address.has_given_up = match error.retry {
             Retry::Always => is_behind && now - since >= BEHIND_MAX,
             Retry::Briefly => now - since >= REFUSED_MAX,
@@ -136,15 +144,7 @@ impl Progress {
 
     /// Returns the reasons why the last attempts failed.
     pub(super) fn failure(&self) -> Option<String> {
-        let reason = |address: &AddressState| {
-            let prefix = if address.has_given_up {
-                "gave up a notification: "
-            } else {
-                ""
-            };
-            Some(format!("{prefix}{}", address.error.as_ref()?.0.reason))
-        };
-        joined(self.0.iter().filter_map(reason).collect())
+        joined(self.0.iter().filter_map(AddressState::failure).collect())
     }
 }
 

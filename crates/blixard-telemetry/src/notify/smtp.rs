@@ -72,13 +72,7 @@ impl Server {
         let results = self.session(&name, from, to, content);
 
         // Strict servers refuse a name that is not in the DNS, but must accept an address.
-        let refuses_name = |result: &Result<(), SendError>| {
-            let reason = result
-                .as_ref()
-                .err()
-                .map(|error| error.reason.to_lowercase());
-            reason.is_some_and(|reason| reason.contains("helo") || reason.contains("ehlo"))
-        };
+
         if self.client_name.is_none() && results.iter().all(refuses_name) {
             return self.session(&ClientId::default(), from, to, content);
         }
@@ -128,9 +122,8 @@ impl Server {
         let mut connection = connected.map_err(|error| self.failure("connect", &error))?;
         set_timeout(&mut connection, COMMAND_TIMEOUT)?;
 
-        if let Some(tls) = tls
-            .as_ref()
-            .filter(|_| self.encryption == Encryption::StartTls)
+        if self.encryption == Encryption::StartTls
+            && let Some(tls) = &tls
         {
             if !connection.can_starttls() {
                 let reason = "the mail server does not offer STARTTLS: use smtps://, or add &tls=none on a trusted network";
@@ -172,16 +165,15 @@ impl Server {
                 MailParameter::Body(MailBodyParameter::EightBitMime),
             ),
         ];
-        let is_needed =
-            |extension| !content.is_ascii() && connection.server_info().supports_feature(extension);
+        let server = connection.server_info();
         let options = options
             .into_iter()
-            .filter(|(extension, _)| is_needed(*extension))
-            .map(|it| it.1)
+            .filter(|(extension, _)| !content.is_ascii() && server.supports_feature(*extension))
+            .map(|(_, parameter)| parameter)
             .collect();
         connection
             .command(Mail::new(Some(from.clone()), options))
-            .map_err(|it| self.failure("name the sender", &it))?;
+            .map_err(|error| self.failure("name the sender", &error))?;
 
         for (address, result) in to.iter().zip(&mut *results) {
             match connection.command(Rcpt::new(address.clone(), Vec::new())) {
@@ -236,6 +228,15 @@ impl Server {
     }
 }
 
+/// Returns true if the server has refused the client's name. SMTP has no code for that, only the server's own words.
+fn refuses_name(result: &Result<(), SendError>) -> bool {
+    let Err(error) = result else {
+        return false;
+    };
+    let reason = error.reason.to_lowercase();
+    reason.contains("helo") || reason.contains("ehlo")
+}
+
 fn set_timeout(connection: &mut SmtpConnection, limit: Duration) -> Result<(), SendError> {
     connection
         .set_timeout(Some(limit))
@@ -258,13 +259,14 @@ fn host_name() -> Option<String> {
         &std::fs::read_to_string("/etc/hosts").unwrap_or_default(),
     );
 
-    let is_label = |label: &str| {
-        !label.is_empty()
-            && label
-                .bytes()
-                .all(|it| it.is_ascii_alphanumeric() || it == b'-')
-    };
-    name.split('.').all(is_label).then_some(name)
+    name.split('.').all(is_dns_label).then_some(name)
+}
+
+fn is_dns_label(label: &str) -> bool {
+    !label.is_empty()
+        && label
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
 /// Completes a host name by the text of `/etc/hosts`, where Debian and others keep the domain.
