@@ -21,7 +21,6 @@ use super::member::Raft;
 use super::planted::Planted;
 use super::process::HostInstant;
 use super::runtime::{self, wall_clock};
-use super::thread::lock;
 use super::world::{Guests, World, exited, id};
 
 /// Longest interval between two reconciliations when nothing changes.
@@ -44,9 +43,9 @@ pub(crate) fn power_lost(world: &World, number: u64) {
         }
         ended
     });
-    ended
-        .into_iter()
-        .for_each(|vm| world.with_oracle(|oracle| oracle.guest_ends(number, vm)));
+    for vm in ended {
+        world.with_oracle(|oracle| oracle.guest_ends(number, vm));
+    }
 }
 
 /// Removes all guests and images, as when the host is set up again.
@@ -59,7 +58,8 @@ pub(crate) fn wipe(world: &World, number: u64) {
 /// Work in progress of the node's process, lost when the process dies.
 #[derive(Default)]
 struct AgentState {
-    orders: BTreeMap<VmId, AgentStepKind>,
+    /// Step in progress for each VM.
+    steps: BTreeMap<VmId, AgentStepKind>,
     /// Fetches in progress, with the reason for each.
     fetches: BTreeMap<ImageId, LocalImage>,
     /// Copies that this node is giving up.
@@ -68,7 +68,7 @@ struct AgentState {
     ages: Ages,
 }
 
-/// Reconciles the vms of a host until the process dies.
+/// Reconciles the VMs of a host until the process dies.
 pub(crate) async fn run(world: Arc<World>, raft: Raft, number: u64) {
     while raft.barrier().await.is_err() {}
     let agent_state = Arc::new(Mutex::new(AgentState::default()));
@@ -78,10 +78,10 @@ pub(crate) async fn run(world: Arc<World>, raft: Raft, number: u64) {
         let local = observe(&world, number, &agent_state, begun);
         let plan = raft.read(|state| reconcile(id(number), state, &local, wall_clock()));
         let mut reports = Vec::new();
-        for action in plan.actions {
-            match action {
+        for step in plan.actions {
+            match step {
                 AgentStep::Propose(change) => reports.push(change),
-                action => carry_out(&world, number, &agent_state, action),
+                step => carry_out(&world, number, &agent_state, step),
             }
         }
         report(&world, &raft, number, &agent_state, reports);
@@ -92,7 +92,7 @@ pub(crate) async fn run(world: Arc<World>, raft: Raft, number: u64) {
             Duration::from_millis(at.since_ms(wall_clock())).min(TICK)
         });
         runtime::sleep(RECONCILE_EVERY).await;
-        // Waits for a change or for the time limit. Completed orders are observed in the next reconciliation.
+        // Waits for a change or for the time limit. Completed steps are observed in the next reconciliation.
         let _ = runtime::timeout(due, applied.changed()).await;
     }
 }
@@ -116,13 +116,13 @@ fn observe(
     });
     view.holder = guards::holder(world, number);
     view.halted = guards::paused_guests(world, number);
-    let mut agent_state = lock(agent_state);
+    let mut agent_state = agent_state.lock();
     view.images.extend(agent_state.fetches.clone());
     for image in &agent_state.leaving {
         view.images.insert(*image, LocalImage::Evicting);
     }
-    for (vm, order) in &agent_state.orders {
-        let busy = LocalVmState::Busy { what: *order };
+    for (vm, kind) in &agent_state.steps {
+        let busy = LocalVmState::Busy { what: *kind };
         let found = view.vms.entry(*vm).or_insert(LocalVm {
             epoch: 0,
             run: 0,
@@ -144,7 +144,7 @@ fn report(
     agent_state: &Arc<Mutex<AgentState>>,
     reports: Vec<Change>,
 ) {
-    if reports.is_empty() || std::mem::replace(&mut lock(agent_state).is_reporting, true) {
+    if reports.is_empty() || std::mem::replace(&mut agent_state.lock().is_reporting, true) {
         return;
     }
     let world = world.clone();
@@ -152,8 +152,14 @@ fn report(
     let agent_state = agent_state.clone();
     drop(runtime::spawn(async move {
         for change in reports {
-            let holds = |image| world.with_host(number, |host| host.guests.images.contains(image));
-            if matches!(&change, Change::ReportCopy { image, present: true, .. } if !holds(image)) {
+            // The copy may have been given up since the observation.
+            if let Change::ReportCopy {
+                image,
+                present: true,
+                ..
+            } = &change
+                && !world.with_host(number, |host| host.guests.images.contains(image))
+            {
                 continue;
             }
             let by = Actor::Node(id(number));
@@ -167,7 +173,7 @@ fn report(
                 break;
             }
         }
-        lock(&agent_state).is_reporting = false;
+        agent_state.lock().is_reporting = false;
     }));
 }
 
@@ -184,11 +190,11 @@ fn release_copy(
         return;
     };
     {
-        let mut agent_state = lock(agent_state);
+        let mut agent_state = agent_state.lock();
         let is_launching = agent_state
-            .orders
+            .steps
             .values()
-            .any(|order| *order == AgentStepKind::Launch);
+            .any(|kind| *kind == AgentStepKind::Launch);
         // A report in progress could say that the copy is here after it was given up. Other nodes would then count on
         // it.
         if is_launching || agent_state.is_reporting || !agent_state.leaving.insert(image) {
@@ -216,43 +222,60 @@ fn release_copy(
             world.with_oracle(|oracle| oracle.copy_removed(id(number), image));
             world.with_host(number, |host| host.guests.images.remove(&image));
         }
-        let mut agent_state = lock(&agent_state);
+        let mut agent_state = agent_state.lock();
         agent_state.is_reporting = false;
         agent_state.leaving.remove(&image);
     }));
 }
 
-/// Effect of a completed order.
-type Act = Box<dyn FnOnce(&Arc<World>) + Send>;
+/// Starts a step of a VM, which has its effect after some time, unless the process dies first.
+fn start_step(
+    world: &Arc<World>,
+    agent_state: &Arc<Mutex<AgentState>>,
+    vm: VmId,
+    kind: AgentStepKind,
+    takes: Duration,
+    effect: impl FnOnce(&Arc<World>) + Send + 'static,
+) {
+    agent_state.lock().steps.insert(vm, kind);
+    let world = world.clone();
+    let agent_state = agent_state.clone();
+    drop(runtime::spawn(async move {
+        runtime::sleep(takes).await;
+        effect(&world);
+        agent_state.lock().steps.remove(&vm);
+    }));
+}
 
-/// Carries out an action of a plan after a random delay, unless the process dies first.
+fn start_guest(world: &World, number: u64, vm: VmId, guest: LocalVm, protection: Option<u64>) {
+    let epoch = guest.epoch;
+    world.with_host(number, |host| host.guests.vms.insert(vm, guest));
+    if world.failover.is_some() {
+        world.with_oracle(|oracle| oracle.tally.launches += 1);
+        guards::launch(world, number, vm, epoch, protection);
+    } else {
+        world.with_oracle(|oracle| oracle.guest_starts(number, vm));
+    }
+}
+
+/// Carries out a step of a plan after a random delay, unless the process dies first.
 fn carry_out(
     world: &Arc<World>,
     number: u64,
     agent_state: &Arc<Mutex<AgentState>>,
-    action: AgentStep,
+    step: AgentStep,
 ) {
     let takes = world.rng.millis(2, 200);
-    let order = |vm: VmId, order: AgentStepKind, act: Act| {
-        lock(agent_state).orders.insert(vm, order);
-        let world = world.clone();
-        let agent_state = agent_state.clone();
-        drop(runtime::spawn(async move {
-            runtime::sleep(takes).await;
-            act(&world);
-            lock(&agent_state).orders.remove(&vm);
-        }));
-    };
-    match action {
+    match step {
         AgentStep::FetchImage { image, .. } | AgentStep::Prefetch { image } => {
-            let fetching = match action {
+            let fetching = match step {
                 AgentStep::FetchImage { need, .. } => LocalImage::Fetching {
                     need: Some(need),
                     failure: None,
                 },
                 _ => LocalImage::Prefetching,
             };
-            if lock(agent_state).fetches.insert(image, fetching).is_some() {
+            if agent_state.lock().fetches.insert(image, fetching).is_some() {
                 // The image is already being fetched for another reason.
                 return;
             }
@@ -261,12 +284,12 @@ fn carry_out(
             drop(runtime::spawn(async move {
                 runtime::sleep(takes * 5).await;
                 world.with_host(number, |host| host.guests.hold(image));
-                lock(&agent_state).fetches.remove(&image);
+                agent_state.lock().fetches.remove(&image);
             }));
         }
         // The fetch continues: the image may arrive in spite of the cancellation.
         AgentStep::CancelFetch { image } => {
-            if let Some(fetching) = lock(agent_state).fetches.get_mut(&image) {
+            if let Some(fetching) = agent_state.lock().fetches.get_mut(&image) {
                 *fetching = LocalImage::Fetching {
                     need: None,
                     failure: None,
@@ -276,64 +299,48 @@ fn carry_out(
         AgentStep::DropImage { image } => {
             world.with_host(number, |host| host.guests.images.remove(&image));
         }
-        // The release of a copy comes first. The next reconciliation checks whether the vm can still be launched.
-        AgentStep::Launch { .. } if !lock(agent_state).leaving.is_empty() => {}
+        // The release of a copy comes first. The next reconciliation checks whether the VM can still be launched.
+        AgentStep::Launch { .. } if !agent_state.lock().leaving.is_empty() => {}
         AgentStep::Launch {
             vm,
             epoch,
             run,
             restarts,
         } => {
-            let protection = |raft: Raft| {
+            let protection = world.raft_of(number).and_then(|(raft, _)| {
                 raft.read(|state| Some(state.availability.protections.get(&vm)?.number))
-            };
-            let protection = world.raft_of(number).and_then(|(raft, _)| protection(raft));
-            order(
-                vm,
-                AgentStepKind::Launch,
-                Box::new(move |world| {
-                    let state = LocalVmState::Running {
-                        stopping: false,
-                        since: wall_clock(),
-                    };
-                    world.with_host(number, |host| {
-                        host.guests.vms.insert(
-                            vm,
-                            LocalVm {
-                                epoch,
-                                run,
-                                restarts,
-                                state,
-                                for_ms: 0,
-                            },
-                        )
-                    });
-                    if world.failover.is_some() {
-                        world.with_oracle(|oracle| oracle.tally.launches += 1);
-                        guards::launch(world, number, vm, epoch, protection);
-                    } else {
-                        world.with_oracle(|oracle| oracle.guest_starts(number, vm));
-                    }
-                }),
-            );
+            });
+            let kind = AgentStepKind::Launch;
+            start_step(world, agent_state, vm, kind, takes, move |world| {
+                let state = LocalVmState::Running {
+                    stopping: false,
+                    since: wall_clock(),
+                };
+                let guest = LocalVm {
+                    epoch,
+                    run,
+                    restarts,
+                    state,
+                    for_ms: 0,
+                };
+                start_guest(world, number, vm, guest, protection);
+            });
         }
         AgentStep::Stop { vm, .. } => stop(world, number, vm),
-        AgentStep::Kill { vm } => order(
-            vm,
-            AgentStepKind::Kill,
-            Box::new(move |world| {
+        AgentStep::Kill { vm } => {
+            let kind = AgentStepKind::Kill;
+            start_step(world, agent_state, vm, kind, takes, move |world| {
                 end_guest(world, number, vm, None, "killed", wall_clock());
-            }),
-        ),
-        AgentStep::Remove { vm } => order(
-            vm,
-            AgentStepKind::Remove,
-            Box::new(move |world| {
+            });
+        }
+        AgentStep::Remove { vm } => {
+            let kind = AgentStepKind::Remove;
+            start_step(world, agent_state, vm, kind, takes, move |world| {
                 world.with_oracle(|oracle| oracle.files_removed(id(number), vm));
                 world.with_host(number, |host| host.guests.vms.remove(&vm));
-            }),
-        ),
-        // No vm in the simulator is lazy, and a cancelled prefetch may still complete.
+            });
+        }
+        // No VM in the simulator is lazy, and a cancelled prefetch may still complete.
         AgentStep::CancelPrefetch { .. } | AgentStep::Settle { .. } | AgentStep::Propose(_) => {}
     }
 }

@@ -20,11 +20,13 @@ pub(crate) async fn run(world: Arc<World>) {
         match world.rng.between(0, 11) {
             0 | 1 => crash_for_a_while(&world, number),
             // Several hosts lose their power at once.
-            2 => world
-                .numbers()
-                .into_iter()
-                .filter(|_| world.rng.percent(40))
-                .for_each(|n| crash_for_a_while(&world, n)),
+            2 => {
+                for number in world.numbers() {
+                    if world.rng.percent(40) {
+                        crash_for_a_while(&world, number);
+                    }
+                }
+            }
             3 => pause_for_a_while(&world, number),
             4 => isolate(&world, number),
             5 | 6 => {

@@ -1,4 +1,4 @@
-//! Clients of the cluster: some write and read registers, one manages vms, one proposes invalid placements, and an
+//! Clients of the cluster: some write and read registers, one manages VMs, one proposes invalid placements, and an
 //! operator adds and removes nodes.
 
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use super::{agent, chaos};
 
 /// Longest wait for an answer. Clients with an even number wait until the node itself gives up, the others less.
 const TIMEOUTS: [Duration; 2] = [Duration::from_secs(12), Duration::from_secs(4)];
-/// Largest number of vms at a time.
+/// Largest number of VMs at a time.
 const VMS_MAX: usize = 16;
 
 /// Result of a write, as the client sees it.
@@ -194,26 +194,26 @@ async fn read(world: &Arc<World>, from: u64) {
 
 fn definition(world: &World, name: VmName) -> VmDefinition {
     let mut definition = VmDefinition::new(name, image().name);
-    // Only a few vms fit on a node, so that some wait for capacity.
+    // Only a few VMs fit on a node, so that some wait for capacity.
     definition.memory = Mebibytes(world.rng.between(1, 3) * 1024);
     definition.set_disk_size(Mebibytes(1024));
     definition.restart = RestartPolicy::Always;
     definition
 }
 
-/// Returns the definition of a vm in the replica of some node, if that has the feature level to change it.
+/// Returns the definition of a VM in the replica of some node, if that has the feature level to change it.
 pub(crate) fn known_definition(world: &World, vm: VmId) -> Option<VmDefinition> {
     let (raft, _) = world.raft_of(any_node(world))?;
     raft.read(|state| {
-        let vm = state
-            .vms
-            .get(&vm)
-            .filter(|_| state.level >= FeatureLevel::THIRD)?;
+        if state.level < FeatureLevel::THIRD {
+            return None;
+        }
+        let vm = state.vms.get(&vm)?;
         Some(state.definition(vm).into_owned())
     })
 }
 
-/// Creates, starts, stops, restarts, resizes and deletes vms.
+/// Creates, starts, stops, restarts, resizes and deletes VMs.
 pub(crate) async fn vms(world: Arc<World>) {
     let from = OUTSIDE + 100;
     let mut vms: Vec<VmId> = Vec::new();
@@ -243,12 +243,13 @@ pub(crate) async fn vms(world: Arc<World>) {
                     }
                     _ => {
                         vms.retain(|other| *other != vm);
-                        let revision =
-                            known_definition(&world, vm).map(|definition| definition.revision());
-                        revision.map_or(Change::DeleteVm(vm), |revision| Change::DeleteVmAt {
-                            id: vm,
-                            revision,
-                        })
+                        match known_definition(&world, vm) {
+                            Some(definition) => Change::DeleteVmAt {
+                                id: vm,
+                                revision: definition.revision(),
+                            },
+                            None => Change::DeleteVm(vm),
+                        }
                     }
                 }
             }
@@ -271,7 +272,7 @@ pub(crate) async fn vms(world: Arc<World>) {
             }
         };
         let command = client_command(&world, change);
-        // Rejections are allowed: the vm may have been deleted, or the command that creates it may have been lost.
+        // Rejections are allowed: the VM may have been deleted, or the command that creates it may have been lost.
         drop(write(&world, from, any_node(&world), command).await);
     }
 }
@@ -288,7 +289,7 @@ pub(crate) async fn invalid_placements(world: Arc<World>) {
         let mut vms: Vec<(VmId, u64)> =
             raft.read(|state| state.vms.values().map(|vm| (vm.id, vm.epoch)).collect());
         if world.rng.percent(60) {
-            // A wrong decision can only place vms that still wait for a node.
+            // A wrong decision can only place VMs that still wait for a node.
             vms = raft.read(|state| {
                 let waiting = state.vms.values().filter(|vm| vm.placement.is_none());
                 waiting.map(|vm| (vm.id, vm.epoch)).collect()
@@ -380,8 +381,8 @@ fn reinstall(world: &World, number: u64) {
 async fn remove(world: &Arc<World>, from: u64, number: u64) {
     let force = world.rng.percent(50);
     if force {
-        // The cluster gives up the node's vms, and its guests end only when the node learns of that. Without leases,
-        // guests of a vm may run twice until then.
+        // The cluster gives up the node's VMs, and its guests end only when the node learns of that. Without leases,
+        // guests of a VM may run twice until then.
         world.with_oracle(|oracle| oracle.removed_by_force(number));
     }
     let command = client_command(

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use redb::StorageBackend;
 
 use super::rng::SeededRng;
-use super::thread::{lock, virtual_ns};
+use super::thread::virtual_ns;
 
 /// Size of a sector, which a disk writes either completely or not at all.
 const SECTOR_BYTES: usize = 512;
@@ -155,18 +155,20 @@ impl Disk {
 
     /// Returns when the last requested flush completes, in virtual nanoseconds.
     pub(crate) fn busy_until(&self) -> u64 {
-        *lock(&self.shared.busy_until)
+        *self.shared.busy_until.lock()
     }
 
     /// Lets no flush complete for this time.
     pub(crate) fn stall(&self, time: std::time::Duration) {
-        let mut busy_until = lock(&self.shared.busy_until);
+        let mut busy_until = self.shared.busy_until.lock();
         *busy_until = (*busy_until).max(virtual_ns() + u64::try_from(time.as_nanos()).unwrap_or(0));
     }
 
     /// Opens a file, and creates it when it is missing.
     pub(crate) fn open(&self, name: &str) -> File {
-        let content = lock(&self.files)
+        let content = self
+            .files
+            .lock()
             .entry(name.to_owned())
             .or_default()
             .clone();
@@ -181,8 +183,8 @@ impl Disk {
     pub(crate) fn crash(&self, power_lost: bool, rng: &SeededRng) -> bool {
         let now = virtual_ns();
         let mut lost = false;
-        for content in lock(&self.files).values_mut() {
-            let mut found = std::mem::take(&mut *lock(content));
+        for content in self.files.lock().values_mut() {
+            let mut found = std::mem::take(&mut *content.lock());
             if power_lost {
                 lost |= found.after_power_loss(now, rng);
             }
@@ -193,7 +195,7 @@ impl Disk {
 
     /// Deletes all files, as when a host is set up again.
     pub(crate) fn wipe(&self) {
-        lock(&self.files).clear();
+        self.files.lock().clear();
     }
 }
 
@@ -215,12 +217,12 @@ fn index(offset: u64) -> io::Result<usize> {
 
 impl StorageBackend for File {
     fn len(&self) -> io::Result<u64> {
-        Ok(lock(&self.content).bytes.len() as u64)
+        Ok(self.content.lock().bytes.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let offset = index(offset)?;
-        let content = lock(&self.content);
+        let content = self.content.lock();
         // The handle of a dead process sees an empty file. Only destructors still read from it.
         let bytes = content
             .bytes
@@ -232,20 +234,20 @@ impl StorageBackend for File {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let len = index(len)?;
-        lock(&self.content).set_len(len);
+        self.content.lock().set_len(len);
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
         let now = virtual_ns();
-        let mut busy_until = lock(&self.shared.busy_until);
+        let mut busy_until = self.shared.busy_until.lock();
         let took = if self.shared.rng.percent(3) {
             self.shared.rng.micros(20_000, 150_000)
         } else {
             self.shared.rng.micros(80, 1_500)
         };
         *busy_until = now.max(*busy_until) + u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        let mut content = lock(&self.content);
+        let mut content = self.content.lock();
         content.drop_flushed(now);
         if let Some((flushed @ None, _)) = content.unflushed.back_mut()
             && !self.shared.skips_flushes
@@ -257,7 +259,7 @@ impl StorageBackend for File {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let offset = index(offset)?;
-        let mut content = lock(&self.content);
+        let mut content = self.content.lock();
         let end = offset + data.len();
         if end > content.bytes.len() {
             content.set_len(end);

@@ -22,11 +22,11 @@ const RETRY_WRITE_EVERY_MS: u64 = 500;
 /// Starts a guest, with the number of its protection.
 pub(crate) fn launch(world: &World, host: u64, vm: VmId, epoch: u64, protection: Option<u64>) {
     world.with_fleet(|fleet| {
-        fleet
-            .guards
-            .iter_mut()
-            .filter(|it| it.is_of(host, vm))
-            .for_each(|it| it.has_ended = true);
+        for earlier in &mut fleet.guards {
+            if earlier.is_of(host, vm) {
+                earlier.has_ended = true;
+            }
+        }
         let guard = Guard::new(
             Guest {
                 vm,
@@ -47,10 +47,11 @@ pub(crate) fn launch(world: &World, host: u64, vm: VmId, epoch: u64, protection:
 pub(crate) fn power_lost(world: &World, number: u64) {
     world.with_fleet(|fleet| {
         let files = std::mem::take(&mut fleet.host(number).files);
-        fleet
-            .guards
-            .iter_mut()
-            .for_each(|it| it.has_ended |= it.is_arriving && it.guest.host == number);
+        for guard in &mut fleet.guards {
+            if guard.is_arriving && guard.guest.host == number {
+                guard.has_ended = true;
+            }
+        }
         *fleet.host(number) = HostState {
             files,
             ..HostState::default()
@@ -65,7 +66,7 @@ pub(crate) fn leave_original(world: &World, number: u64) {
         for guard in fleet
             .guards
             .iter_mut()
-            .filter(|it| it.is_of(number, it.guest.vm))
+            .filter(|guard| guard.is_of(number, guard.guest.vm))
         {
             guard.of_original = permit
                 .clone()
@@ -85,27 +86,25 @@ pub(crate) fn holder(world: &World, host: u64) -> Option<HolderId> {
 
 pub(crate) fn paused_guests(world: &World, host: u64) -> BTreeMap<VmId, Halted> {
     world.with_fleet(|fleet| {
-        let paused = fleet
-            .guards
-            .iter()
-            .filter(|it| it.is_of(host, it.guest.vm) && !it.executes && it.held_for.is_none());
+        let paused = fleet.guards.iter().filter(|guard| {
+            guard.is_of(host, guard.guest.vm) && !guard.executes && guard.held_for.is_none()
+        });
         paused
-            .map(|it| (it.guest.vm, Halted::new("it is paused".to_owned(), true)))
+            .map(|guard| (guard.guest.vm, Halted::new("it is paused".to_owned(), true)))
             .collect()
     })
 }
 
 pub(crate) fn executes(world: &World, vm: VmId, at: Placement) -> bool {
     world.with_fleet(|fleet| {
-        fleet
-            .guards
-            .iter()
-            .any(|it| it.is_of(at.node.0, vm) && it.guest.epoch == at.epoch && it.executes)
+        fleet.guards.iter().any(|guard| {
+            guard.is_of(at.node.0, vm) && guard.guest.epoch == at.epoch && guard.executes
+        })
     })
 }
 
-/// Gives an order to a guard. Returns true if it was carried out.
-pub(crate) fn give(world: &World, number: u64, vm: VmId, order: GuardRequest) -> bool {
+/// Sends a request to a guard. Returns true if it was carried out.
+pub(crate) fn give(world: &World, number: u64, vm: VmId, request: GuardRequest) -> bool {
     let now_ms = world.with_host(number, |host| host.hardware.boot_ms());
     world.with_fleet(
         |Fleet {
@@ -115,14 +114,14 @@ pub(crate) fn give(world: &World, number: u64, vm: VmId, order: GuardRequest) ->
              is_gentle,
          }| {
             let host = hosts.entry(number).or_default();
-            let Some(guard) = guards.iter_mut().find(|it| it.is_of(number, vm)) else {
+            let Some(guard) = guards.iter_mut().find(|guard| guard.is_of(number, vm)) else {
                 return false;
             };
             if true_ms() < host.guards_stopped_until_ms {
                 return false;
             }
             guard.read_permit(host);
-            let is_done = match order {
+            let is_done = match request {
                 GuardRequest::Enforce(at, number) => {
                     at.epoch == guard.guest.epoch && guard.enforcer.enforce(number, now_ms)
                 }
@@ -196,7 +195,7 @@ impl Guard {
             && (self.guest.host, self.guest.vm) == (host, vm)
     }
 
-    /// Returns true if it holds its guest for a move, where the node of this host sees it.
+    /// Returns true if it holds its guest for a migration, where the node of this host sees it.
     pub(crate) fn is_held_on(&self, host: u64) -> bool {
         !self.has_ended
             && self.of_original.is_none()
@@ -208,7 +207,7 @@ impl Guard {
         let permit = self.of_original.as_ref().or(host.permit.as_ref());
         self.enforcer.renew(
             permit
-                .and_then(|it| it.end_for(self.guest.vm, self.guest.epoch))
+                .and_then(|permit| permit.end_for(self.guest.vm, self.guest.epoch))
                 .unwrap_or(0),
         );
     }
@@ -225,7 +224,7 @@ impl Guard {
                 .filter(|_| self.of_original.is_none());
             let running = found.filter(|found| matches!(found.state, LocalVmState::Running { .. }));
             self.has_ended = is_due || running.is_none() && self.of_original.is_none();
-            if let Some(found) = running.filter(|_| is_due) {
+            if is_due && let Some(found) = running {
                 found.state = exited("the guard died", false, blixard_core::UnixMs(0));
             }
             (!self.has_ended).then_some(now_ms)
@@ -234,10 +233,10 @@ impl Guard {
 
     fn tick(&mut self, world: &World, host: &HostState, oracle: &mut Oracle, is_gentle: bool) {
         let true_ms = true_ms();
-        let Some(now_ms) = (true_ms >= host.suspended_until_ms)
-            .then(|| self.run_kernel(world))
-            .flatten()
-        else {
+        if true_ms < host.suspended_until_ms {
+            return;
+        }
+        let Some(now_ms) = self.run_kernel(world) else {
             return;
         };
         let is_paused = self.pause_ms.is_some_and(|at_ms| true_ms >= at_ms);

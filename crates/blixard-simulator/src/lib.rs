@@ -8,7 +8,8 @@
 //! the state of the cluster. At the end all faults are lifted; the cluster must work again and all members must agree
 //! on one state.
 //!
-//! Every third seed runs the scenario of `failover/` instead, with protected VMs, their guards, replicas and moves.
+//! Every third seed runs the scenario of `failover/` instead, with protected VMs, their guards, replicas and
+//! migrations.
 //!
 //! It does not run iroh, the blob store, hypervisors, the admission of joining nodes, the control API or the agent's
 //! own loop: those depend on sockets, threads and files. `node.rs` and `agent.rs` hold small stand-ins for admission
@@ -86,7 +87,9 @@ async fn simulate(seed: u64, seconds: u64, planted: Option<Planted>) -> Report {
     world.with_host(1, |host| host.guests.hold(node::image().id));
     node::start(&world, 1, StartMode::Create);
     let first = *world.rng.pick(&[3, 3, 4, 5]).expect("the list has members");
-    (2..=first).for_each(|number| node::start(&world, number, StartMode::Join));
+    for number in 2..=first {
+        node::start(&world, number, StartMode::Join);
+    }
     let members_min = usize::from(world.rng.percent(70)) + 2;
     // A cluster that is still being created has no data to lose, so the faults begin after 2 s.
     SimRuntime::sleep(Duration::from_secs(2)).await;

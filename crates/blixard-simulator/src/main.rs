@@ -16,7 +16,7 @@ const CHECK_SEEDS: u64 = 200;
 const CHECK_TWICE_EVERY: u64 = 20;
 /// Seeds of the sample. The last one runs twice.
 const SAMPLE_SEEDS: Range<u64> = 5..CHECK_TWICE_EVERY + 1;
-/// Planted bugs of the sample, which early seeds find: one each in consensus, leases and moves.
+/// Planted bugs of the sample, which early seeds find: one each in consensus, leases and migrations.
 const SAMPLE_PLANTED: [Planted; 3] = [
     Planted::StaleRead,
     Planted::NoTimer,
@@ -52,8 +52,8 @@ fn show(seed: u64, report: &Report) {
     }
 }
 
-/// Calls `work` with each number of a range, on all processors, until a call returns false.
-fn on_all_processors(numbers: Range<u64>, work: impl Fn(u64) -> bool + Sync) {
+/// Calls `work` with each number of a range, on all CPUs, until a call returns false.
+fn on_all_cpus(numbers: Range<u64>, work: impl Fn(u64) -> bool + Sync) {
     let next = AtomicU64::new(numbers.start);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
@@ -74,7 +74,7 @@ fn on_all_processors(numbers: Range<u64>, work: impl Fn(u64) -> bool + Sync) {
 /// Runs seeds without a planted bug. Returns those that broke a guarantee or had two different histories.
 fn clean(seeds: Range<u64>, seconds: u64, is_terse: bool) -> Vec<u64> {
     let broken = Mutex::new(Vec::new());
-    on_all_processors(seeds, |seed| {
+    on_all_cpus(seeds, |seed| {
         let report = run(seed, seconds, None);
         let is_twice = is_terse && seed % CHECK_TWICE_EVERY == 0;
         let is_same = !is_twice || run(seed, seconds, None) == report;
@@ -95,7 +95,7 @@ fn clean(seeds: Range<u64>, seconds: u64, is_terse: bool) -> Vec<u64> {
 /// Returns the first seed that finds a planted bug, with the violation.
 fn find(bug: Planted, seeds: Range<u64>, seconds: u64) -> Option<(u64, String)> {
     let found = Mutex::new(None);
-    on_all_processors(seeds, |seed| {
+    on_all_cpus(seeds, |seed| {
         if let Some(violation) = run(seed, seconds, Some(bug)).violations.first() {
             found.lock().get_or_insert((seed, violation.clone()));
             return false;

@@ -203,8 +203,10 @@ impl Applier {
         let EntryPayload::Normal(logged) = &entry.payload else {
             return vec![entry];
         };
-        let batch = Batch::decode(&logged.0).ok();
-        let Some(mut batch) = batch.filter(|_| self.hooks.planted.is_some()) else {
+        if self.hooks.planted.is_none() {
+            return vec![entry];
+        }
+        let Ok(mut batch) = Batch::decode(&logged.0) else {
             return vec![entry];
         };
         let with = |bytes| Entry::new(entry.log_id, EntryPayload::Normal(Logged(bytes, None)));
@@ -214,7 +216,9 @@ impl Applier {
             batch.commands = commands.collect();
             return vec![with(batch.encode())];
         }
-        commands.map(|it| with(Bytes::from(it.encode()))).collect()
+        commands
+            .map(|command| with(Bytes::from(command.encode())))
+            .collect()
     }
 
     /// Returns the commands to apply instead of this one.

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 
 use super::process::Process;
 use super::rng::SeededRng;
-use super::thread::{lock, virtual_ns};
+use super::thread::virtual_ns;
 
 /// Idle time after which a connection ends.
 const IDLE: Duration = Duration::from_secs(3);
@@ -60,13 +60,13 @@ struct Flow {
 type Shared = Arc<Mutex<Flow>>;
 
 fn wake(flow: &Shared) {
-    if let Some(reader) = lock(flow).reader.take() {
+    if let Some(reader) = flow.lock().reader.take() {
         reader.wake();
     }
 }
 
 fn break_flow(flow: &Shared) {
-    lock(flow).is_broken = true;
+    flow.lock().is_broken = true;
     wake(flow);
 }
 
@@ -93,7 +93,7 @@ impl Stream {
     }
 
     fn is_gone(&self) -> bool {
-        self.flows.iter().all(|flow| lock(flow).is_broken)
+        self.flows.iter().all(|flow| flow.lock().is_broken)
     }
 }
 
@@ -118,16 +118,16 @@ impl Network {
     }
 
     pub(crate) fn set_conditions(&self, network_conditions: NetworkConditions) {
-        *lock(&self.network_conditions) = network_conditions;
+        *self.network_conditions.lock() = network_conditions;
     }
 
     fn is_cut(&self, from: u64, to: u64) -> bool {
-        lock(&self.cuts).contains_key(&(from, to))
+        self.cuts.lock().contains_key(&(from, to))
     }
 
     /// Chooses the delay of a packet.
     fn delay(&self) -> Duration {
-        let network_conditions = *lock(&self.network_conditions);
+        let network_conditions = *self.network_conditions.lock();
         let mut delay = self.rng.micros(20, network_conditions.micros_max);
         if self.rng.percent(network_conditions.detour_percent) {
             delay += self.rng.millis(5, 200);
@@ -146,15 +146,15 @@ impl Network {
 
     /// Cuts one direction. Connections over it end when the same cut still exists after the idle time.
     pub(crate) fn cut(self: &Arc<Self>, from: u64, to: u64) {
-        let mut count = lock(&self.cut_count);
+        let mut count = self.cut_count.lock();
         *count += 1;
         let this = *count;
         drop(count);
-        lock(&self.cuts).insert((from, to), this);
+        self.cuts.lock().insert((from, to), this);
         let network = self.clone();
         drop(SimRuntime::spawn(async move {
             SimRuntime::sleep(IDLE).await;
-            let is_same = lock(&network.cuts).get(&(from, to)) == Some(&this);
+            let is_same = network.cuts.lock().get(&(from, to)) == Some(&this);
             if is_same {
                 network.end_streams(|stream| stream.is_between(from, to));
             }
@@ -162,7 +162,7 @@ impl Network {
     }
 
     pub(crate) fn heal(&self) {
-        lock(&self.cuts).clear();
+        self.cuts.lock().clear();
     }
 
     /// Ends the streams of a process that has died or is paused. The peers of a dead process notice within the idle
@@ -184,12 +184,12 @@ impl Network {
     }
 
     fn end_streams(&self, which: impl Fn(&Stream) -> bool) {
-        let mut streams = lock(&self.streams);
+        let mut streams = self.streams.lock();
         streams.retain(|stream| !stream.is_gone());
         let ending: Vec<Shared> = streams
             .iter()
             .filter(|stream| which(stream))
-            .flat_map(|s| s.flows.clone())
+            .flat_map(|stream| stream.flows.clone())
             .collect();
         drop(streams);
         ending.iter().for_each(break_flow);
@@ -204,7 +204,7 @@ impl Network {
         let there = Shared::default();
         let back = Shared::default();
         let ends = [Arc::downgrade(from), Arc::downgrade(to)];
-        let mut streams = lock(&self.streams);
+        let mut streams = self.streams.lock();
         if streams.len() % 64 == 63 {
             streams.retain(|stream| !stream.is_gone());
         }
@@ -233,15 +233,15 @@ impl Network {
                 .await;
                 while network.is_cut(from, to) {
                     SimRuntime::sleep(RESEND).await;
-                    if lock(&carried).is_broken {
+                    if carried.lock().is_broken {
                         return;
                     }
                 }
-                lock(&carried).arrived.extend_from_slice(&bytes);
+                carried.lock().arrived.extend_from_slice(&bytes);
                 wake(&carried);
             }
             {
-                let mut carried = lock(&carried);
+                let mut carried = carried.lock();
                 carried.has_ended = !carried.is_orphan;
             }
             wake(&carried);
@@ -265,7 +265,7 @@ pub(crate) struct Sending {
 
 impl Drop for Sending {
     fn drop(&mut self) {
-        lock(&self.flow).is_orphan = is_dying();
+        self.flow.lock().is_orphan = is_dying();
     }
 }
 
@@ -280,7 +280,7 @@ impl AsyncWrite for Sending {
         _: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if lock(&self.flow).is_broken {
+        if self.flow.lock().is_broken {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
         let delay = u64::try_from(self.network.delay().as_nanos()).unwrap_or(u64::MAX);
@@ -307,7 +307,7 @@ pub(crate) struct Receiving(Shared);
 impl Drop for Receiving {
     fn drop(&mut self) {
         if !is_dying() {
-            lock(&self.0).is_broken = true;
+            self.0.lock().is_broken = true;
         }
     }
 }
@@ -318,7 +318,7 @@ impl AsyncRead for Receiving {
         context: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let mut flow = lock(&self.0);
+        let mut flow = self.0.lock();
         if flow.is_broken {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }

@@ -305,24 +305,19 @@ async fn create_cluster(world: &Arc<World>, raft: &Raft, number: u64, key: Endpo
     .await;
 }
 
+fn member_keys(raft: &Raft) -> Vec<EndpointId> {
+    raft.read(|state| state.nodes.values().map(|node| node.endpoint).collect())
+}
+
 /// Admits a node by the product's rules, and returns the members. Returns `None` when the node is refused.
 async fn admit(raft: Raft, node: Node) -> Option<Vec<EndpointId>> {
-    let members = |raft: &Raft| {
-        raft.read(|state| {
-            state
-                .nodes
-                .values()
-                .map(|node| node.endpoint)
-                .collect::<Vec<_>>()
-        })
-    };
     if raft.read(|state| {
         state
             .nodes
             .get(&node.id)
             .is_some_and(|known| known.endpoint == node.endpoint)
     }) {
-        return Some(members(&raft));
+        return Some(member_keys(&raft));
     }
     raft.barrier().await.ok()?;
     let is_new = raft.read(|state| !state.nodes.contains_key(&node.id));
@@ -345,7 +340,7 @@ async fn admit(raft: Raft, node: Node) -> Option<Vec<EndpointId>> {
         .ok()?;
     outcome.ok()?;
     raft.barrier().await.ok()?;
-    Some(members(&raft))
+    Some(member_keys(&raft))
 }
 
 /// Asks other nodes until one admits this node.
@@ -414,15 +409,7 @@ async fn discover_members(world: Arc<World>, raft: Raft, number: u64) {
         let asking = world.ask(number, peer, |raft| async move {
             // Only members get an answer.
             let is_known = raft.read(|state| state.node_of(&own).is_some());
-            is_known.then(|| {
-                raft.read(|state| {
-                    state
-                        .nodes
-                        .values()
-                        .map(|node| node.endpoint)
-                        .collect::<Vec<_>>()
-                })
-            })
+            is_known.then(|| member_keys(&raft))
         });
         if let Ok(Ok(Some(members))) = runtime::timeout(HELLO_WAIT, asking).await {
             add_known_members(&world, number, members);

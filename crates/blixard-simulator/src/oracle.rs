@@ -6,8 +6,8 @@
 //!   single writer that counts up, so comparing numbers is enough.
 //! - A current read sees at least the writes that were acknowledged, or seen by another read, before it began.
 //! - Only one node leads in a term. A removed node leads in none, and no request to it takes effect.
-//! - The vms placed on a node fit into the capacity that it had when its last vm was placed. An epoch only rises.
-//! - Only one guest of a vm runs at a time.
+//! - The VMs placed on a node fit into the capacity that it had when its last VM was placed. An epoch only rises.
+//! - Only one guest of a VM runs at a time.
 //! - When a node gives up its copy of an image, the required number of copies remains. The node removes its copy only
 //!   after the cluster has removed it from the list of holders.
 
@@ -59,7 +59,7 @@ pub struct Tally {
     pub releases: u64,
     /// Replicas that have become the disks of their VMs.
     pub failovers: u64,
-    /// Moves that have ended on their new node.
+    /// Migrations that have ended on their new node.
     pub moves: u64,
 }
 
@@ -77,9 +77,9 @@ pub(crate) struct Oracle {
     outside: BTreeMap<EndpointId, (u64, u64)>,
     epochs: BTreeMap<VmId, u64>,
     placed: BTreeMap<NodeId, (usize, Resources)>,
-    /// Node of each vm in the newest state, without vms that are being deleted.
+    /// Node of each VM in the newest state, without VMs that are being deleted.
     belongs: BTreeMap<VmId, NodeId>,
-    /// Hosts on which guests of each vm run.
+    /// Hosts on which guests of each VM run.
     guests: BTreeMap<VmId, BTreeSet<u64>>,
     /// Holders of each image in the newest state.
     holders: BTreeMap<ImageId, BTreeSet<NodeId>>,
@@ -107,12 +107,9 @@ impl Oracle {
 
     pub(crate) fn violation(&mut self, what: String) {
         self.note(&what);
-        let seconds = virtual_ns() / 1_000_000;
-        self.violations.push(format!(
-            "at {}.{:03} s: {what}",
-            seconds / 1000,
-            seconds % 1000
-        ));
+        let ms = virtual_ns() / 1_000_000;
+        self.violations
+            .push(format!("at {}.{:03} s: {what}", ms / 1000, ms % 1000));
     }
 
     /// Records that a node has applied an entry.
@@ -149,7 +146,7 @@ impl Oracle {
         }
     }
 
-    /// Checks the rules that hold for every state. All sums are counted again from the vms.
+    /// Checks the rules that hold for every state. All sums are counted again from the VMs.
     fn check_state(&mut self, state: &State) {
         let mut wrong = Vec::new();
         for (id, node) in &state.nodes {
@@ -177,7 +174,7 @@ impl Oracle {
                 || sum.disk_mib
                     > percent(offered.physical.disk_mib, offered.overcommit_disk_percent);
             let before = self.placed.insert(*id, (count, sum));
-            // A node that restarted with a smaller capacity keeps its vms.
+            // A node that restarted with a smaller capacity keeps its VMs.
             let has_grown = before.is_none_or(|(_, before)| before != sum);
             if over && has_grown && before.is_none_or(|(before, _)| count > before) {
                 wrong.push(format!(
@@ -223,7 +220,9 @@ impl Oracle {
                 }
             }
         }
-        wrong.into_iter().for_each(|what| self.violation(what));
+        for what in wrong {
+            self.violation(what);
+        }
     }
 
     /// Records that a node removed its copy of an image.
@@ -364,7 +363,7 @@ impl Oracle {
         }
     }
 
-    /// Records that a node removed the files of a vm.
+    /// Records that a node removed the files of a VM.
     pub(crate) fn files_removed(&mut self, node: NodeId, vm: VmId) {
         if self.belongs.get(&vm) == Some(&node) {
             self.violation(format!(

@@ -1,5 +1,5 @@
-//! Planted bugs, with which the simulator shows that it finds them. Those of replicas and moves sit in the product's
-//! steps. The others live in the simulator's wrappers around storage, network and requests.
+//! Planted bugs, with which the simulator shows that it finds them. Those of replicas and migrations sit in the
+//! product's steps. The others live in the simulator's wrappers around storage, network and requests.
 
 use blixard_core::steps::PlantedBug;
 
@@ -54,9 +54,9 @@ pub enum Planted {
     ResumeAfterFullDisk,
     /// A replica confirms a point before it has flushed it.
     ConfirmedBeforeFlush,
-    /// The old node of a move resumes its guest without a cancellation.
+    /// The old node of a migration resumes its guest without a cancellation.
     ResumeWithoutCancel,
-    /// The new node commits a live move before the old one holds its guest.
+    /// The new node commits a live migration before the old one holds its guest.
     CommitBeforeHold,
 }
 

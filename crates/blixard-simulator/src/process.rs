@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::disk::Disk;
-use super::thread::{lock, virtual_ns};
+use super::thread::virtual_ns;
 
 /// Rate of an exact clock, in parts per million.
 pub(crate) const RIGHT_PPM: u64 = 1_000_000;
@@ -111,16 +111,16 @@ impl Process {
     }
 
     pub(crate) fn has_ended(&self) -> bool {
-        lock(&self.inner).has_ended
+        self.inner.lock().has_ended
     }
 
     pub(crate) fn is_paused(&self) -> bool {
-        lock(&self.inner).is_paused
+        self.inner.lock().is_paused
     }
 
     /// Returns the messages of all panics since the last call. No node may panic.
     pub(crate) fn take_panics(&self) -> Vec<String> {
-        std::mem::take(&mut lock(&self.inner).panics)
+        std::mem::take(&mut self.inner.lock().panics)
     }
 
     /// Runs a task as part of this process. The receiver never gets a result when the process ends first.
@@ -133,7 +133,7 @@ impl Process {
             // The receiver may be gone: the caller does not have to wait for the result.
             let _ = done.send(task.await);
         });
-        let mut inner = lock(&self.inner);
+        let mut inner = self.inner.lock();
         if inner.has_ended {
             return answer;
         }
@@ -152,7 +152,7 @@ impl Process {
     /// disk.
     pub(crate) fn end(self: &Arc<Self>) {
         let (tasks, paused_wakers) = {
-            let mut inner = lock(&self.inner);
+            let mut inner = self.inner.lock();
             inner.has_ended = true;
             (
                 std::mem::take(&mut inner.tasks),
@@ -165,12 +165,12 @@ impl Process {
     }
 
     pub(crate) fn pause(&self) {
-        lock(&self.inner).is_paused = true;
+        self.inner.lock().is_paused = true;
     }
 
     pub(crate) fn resume(&self) {
         let paused_wakers = {
-            let mut inner = lock(&self.inner);
+            let mut inner = self.inner.lock();
             inner.is_paused = false;
             std::mem::take(&mut inner.paused_wakers)
         };
@@ -194,7 +194,7 @@ impl Future for Step {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         let mut work = {
-            let mut inner = lock(&self.process.inner);
+            let mut inner = self.process.inner.lock();
             if inner.has_ended {
                 return Poll::Ready(());
             }
@@ -209,7 +209,7 @@ impl Future for Step {
         };
         let _entered = CurrentGuard::new(self.process.clone());
         let polled = std::panic::catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(context)));
-        let mut inner = lock(&self.process.inner);
+        let mut inner = self.process.inner.lock();
         match polled {
             Ok(Poll::Pending) => {
                 // The entry is missing when the process ended within this very step.

@@ -23,7 +23,6 @@ use super::oracle::Oracle;
 use super::planted::Planted;
 use super::process::{Hardware, Process, RIGHT_PPM};
 use super::rng::SeededRng;
-use super::thread::lock;
 
 /// Largest error of a clock's rate, in parts per million. That is far worse than any quartz, as under a bad hypervisor.
 /// Leases have to bear twice as much.
@@ -166,34 +165,35 @@ impl World {
         self.planted == Some(bug)
     }
 
-    /// Calls `action` with the oracle, which stays locked meanwhile: `action` must not wait for anything.
-    pub(crate) fn with_oracle<T>(&self, action: impl FnOnce(&mut Oracle) -> T) -> T {
-        action(&mut lock(&self.oracle))
+    /// Calls `work` with the oracle, which stays locked meanwhile: `work` must not wait for anything.
+    pub(crate) fn with_oracle<T>(&self, work: impl FnOnce(&mut Oracle) -> T) -> T {
+        work(&mut self.oracle.lock())
     }
 
-    pub(crate) fn with_fleet<T>(&self, action: impl FnOnce(&mut Fleet) -> T) -> T {
-        action(&mut lock(&self.fleet))
+    pub(crate) fn with_fleet<T>(&self, work: impl FnOnce(&mut Fleet) -> T) -> T {
+        work(&mut self.fleet.lock())
     }
 
-    pub(crate) fn with_host<T>(&self, number: u64, action: impl FnOnce(&mut Host) -> T) -> T {
-        action(
-            lock(&self.hosts)
+    pub(crate) fn with_host<T>(&self, number: u64, work: impl FnOnce(&mut Host) -> T) -> T {
+        work(
+            self.hosts
+                .lock()
                 .get_mut(&number)
                 .expect("hosts are numbered from 1"),
         )
     }
 
     pub(crate) fn numbers(&self) -> Vec<u64> {
-        lock(&self.hosts).keys().copied().collect()
+        self.hosts.lock().keys().copied().collect()
     }
 
     /// Ends the injection of faults.
     pub(crate) fn end_faults(&self) {
-        *lock(&self.faults_ended) = true;
+        *self.faults_ended.lock() = true;
     }
 
     pub(crate) fn faults_ended(&self) -> bool {
-        *lock(&self.faults_ended)
+        *self.faults_ended.lock()
     }
 
     /// Returns the process on a host, or `None` while its stores are not open.
@@ -205,7 +205,8 @@ impl World {
     }
 
     pub(crate) fn number_of(&self, key: EndpointId) -> Option<u64> {
-        lock(&self.hosts)
+        self.hosts
+            .lock()
             .iter()
             .find(|(_, host)| host.key == key)
             .map(|(number, _)| *number)
@@ -250,7 +251,7 @@ impl World {
         let is_named = self.with_host(number, |host| {
             host.running
                 .as_ref()
-                .is_some_and(|r| r.known_members.contains(&key))
+                .is_some_and(|running| running.known_members.contains(&key))
         });
         let is_removed = raft.read(|state| state.removed.contains(&key));
         raft.read(|state| state.node_of(&key).is_some())

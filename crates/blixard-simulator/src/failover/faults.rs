@@ -36,7 +36,7 @@ pub(super) async fn run(world: Arc<World>) {
         let members: Vec<u64> = world
             .numbers()
             .into_iter()
-            .filter(|it| world.with_host(*it, |it| it.is_member))
+            .filter(|number| world.with_host(*number, |host| host.is_member))
             .collect();
         let number = *world.rng.pick(&members).expect("a cluster has members");
         if is_gentle || world.rng.percent(15) {
@@ -168,10 +168,10 @@ pub(super) fn on_append(world: &Arc<World>, number: u64, command: Command) {
     }
     world.network.heal();
     if world.rng.percent(50) {
-        return world
-            .numbers()
-            .into_iter()
-            .for_each(|other| stall_disk(world, other, world.rng.millis(1_000, 3_000)));
+        for other in world.numbers() {
+            stall_disk(world, other, world.rng.millis(1_000, 3_000));
+        }
+        return;
     }
 
     isolate(world, number);

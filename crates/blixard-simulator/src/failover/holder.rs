@@ -19,7 +19,7 @@ use crate::world::{World, id, within};
 
 /// Length of the lease of a node that stops. The product's is longer, which would only slow a run down.
 pub(super) const LONG_LEASE_MS: u64 = 15_000;
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_EVERY: Duration = Duration::from_millis(200);
 
 pub(super) struct Host {
     world: Arc<World>,
@@ -36,7 +36,7 @@ impl Host {
                 .host(number)
                 .permit
                 .as_ref()
-                .map_or(random, |it| it.holder)
+                .map_or(random, |permit| permit.holder)
         });
         Self {
             world,
@@ -58,7 +58,7 @@ impl Host {
         let read = move |raft: Raft| async move {
             raft.read(|state| state.availability.leases.get(&node).copied())
         };
-        within(LOOK_EVERY, self.world.ask(self.number, leader, read))
+        within(POLL_EVERY, self.world.ask(self.number, leader, read))
             .await
             .ok()?
     }
@@ -127,20 +127,20 @@ impl LeaseHost for Host {
     }
 }
 
-/// Gives the guards the orders that the product decides on. Never returns.
+/// Gives the guards the requests that the product decides on. Never returns.
 pub(super) async fn instruct_guards(world: Arc<World>, raft: Raft, number: u64) {
     while raft.barrier().await.is_err() {}
     let mut done = BTreeMap::new();
     loop {
-        let orders = raft.read(|state| state.guard_orders(id(number)));
-        done.retain(|vm, order| orders.get(vm) == Some(order));
-        for (vm, order) in orders {
-            // An order may be outdated when it arrives.
+        let requests = raft.read(|state| state.guard_orders(id(number)));
+        done.retain(|vm, request| requests.get(vm) == Some(request));
+        for (vm, request) in requests {
+            // A request may be outdated when it arrives.
             runtime::sleep(world.rng.millis(0, 20)).await;
-            if done.contains_key(&vm) || !guards::give(&world, number, vm, order) {
+            if done.contains_key(&vm) || !guards::give(&world, number, vm, request) {
                 continue;
             }
-            if let GuardRequest::Enforce(at, protection) = order {
+            if let GuardRequest::Enforce(at, protection) = request {
                 let change = AvailabilityChange::Enforced {
                     vm,
                     at,
@@ -148,10 +148,10 @@ pub(super) async fn instruct_guards(world: Arc<World>, raft: Raft, number: u64) 
                 };
                 propose_once(&raft, Change::Availability(change)).await;
             } else {
-                done.insert(vm, order);
+                done.insert(vm, request);
             }
         }
-        runtime::sleep(LOOK_EVERY).await;
+        runtime::sleep(POLL_EVERY).await;
     }
 }
 
@@ -159,10 +159,12 @@ pub(super) async fn instruct_guards(world: Arc<World>, raft: Raft, number: u64) 
 pub(super) async fn fence_at_once(world: Arc<World>, raft: Raft, number: u64) {
     let mut term = 0;
     while world.is_planted(Planted::NoWaitInNewTerm) {
-        runtime::sleep(LOOK_EVERY).await;
-        if !raft.view().is_leader() || std::mem::replace(&mut term, raft.view().term) == term {
+        runtime::sleep(POLL_EVERY).await;
+        let view = raft.view();
+        if !view.is_leader() || view.term == term {
             continue;
         }
+        term = view.term;
         for (node, lease) in raft.read(|state| state.availability.leases.clone()) {
             if !world.network.deliver(node.0, number).await {
                 let epoch = lease.epoch;

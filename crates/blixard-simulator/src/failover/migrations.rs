@@ -1,5 +1,5 @@
-//! Requests moves, and carries out the product's steps of both their nodes. The memory of a guest is only the number of
-//! steps that it has executed.
+//! Requests migrations, and carries out the product's steps of both their nodes. The memory of a guest is only the
+//! number of steps that it has executed.
 
 use std::convert::Infallible;
 use std::io;
@@ -27,18 +27,18 @@ use crate::planted::Planted;
 use crate::world::{World, id};
 use crate::{guards, runtime};
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_EVERY: Duration = Duration::from_millis(250);
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// Longest delay of a slow new node before its commit. The old node cancels the move after half of it.
+/// Longest delay of a slow new node before its commit. The old node cancels the migration after half of it.
 const SLOW_COMMIT_MS_MAX: u64 = 10_000;
 
-/// Moves would only delay the search for other planted bugs.
+/// Migrations would only delay the search for other planted bugs.
 pub(super) fn are_wanted(world: &World) -> bool {
     let bugs = [Planted::ResumeWithoutCancel, Planted::CommitBeforeHold];
     world.planted.is_none_or(|bug| bugs.contains(&bug))
 }
 
-/// Begins and cancels moves of the VMs up to this number, until the faults end.
+/// Begins and cancels migrations of the VMs up to this number, until the faults end.
 pub(super) async fn request(world: Arc<World>, vms: u8) {
     while !world.faults_ended() {
         SimRuntime::sleep(world.rng.millis(200, 2_500)).await;
@@ -74,7 +74,7 @@ pub(super) async fn request(world: Arc<World>, vms: u8) {
 /// The guest on the old node, and the steps that it has executed.
 type Origin = (usize, u64);
 
-/// Request of the new node of a live move.
+/// Request of the new node of a live migration.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Sending {
     Describe,
@@ -100,7 +100,10 @@ fn send(
     let now_ms = clock_ms(world, node);
     world.with_fleet(|fleet| {
         let host = fleet.hosts.entry(node.0).or_default();
-        let guard = fleet.guards.iter_mut().find(|it| it.is_of(node.0, vm));
+        let guard = fleet
+            .guards
+            .iter_mut()
+            .find(|guard| guard.is_of(node.0, vm));
         let guard = guard.ok_or("the guest does not run")?;
         match request {
             Sending::Describe => {}
@@ -112,7 +115,7 @@ fn send(
                 return Err("the guard does not answer");
             }
             Sending::Complete => {
-                let leaving = host.leaving.get_mut(&vm).filter(|it| it.id == id);
+                let leaving = host.leaving.get_mut(&vm).filter(|leaving| leaving.id == id);
                 leaving.ok_or("the stream has ended")?.held_ms = Some(now_ms);
                 guard.enforcer.hold();
                 guard.held_for = Some(migration.id);
@@ -133,22 +136,26 @@ fn release(guard: &mut Guard) {
 }
 
 impl Worker {
-    /// Changes each guard of a VM on this host that holds its guest for a move.
+    /// Changes each guard of a VM on this host that holds its guest for a migration.
     fn for_held_guards(&self, vm: VmId, change: impl FnMut(&mut Guard)) {
         self.world.with_fleet(|fleet| {
             let guards = fleet
                 .guards
                 .iter_mut()
-                .filter(|it| it.is_held_on(self.number));
-            guards.filter(|it| it.guest.vm == vm).for_each(change);
+                .filter(|guard| guard.is_held_on(self.number));
+            guards.filter(|guard| guard.guest.vm == vm).for_each(change);
         });
     }
 
     /// Forgets what an earlier process had in memory, and follows the guests that it has left paused.
-    pub(super) fn note_unfinished_moves(&self) {
+    pub(super) fn note_unfinished_migrations(&self) {
         self.world.with_fleet(|fleet| {
             let mut followed = FollowedMigrations::default();
-            for guard in fleet.guards.iter().filter(|it| it.is_held_on(self.number)) {
+            for guard in fleet
+                .guards
+                .iter()
+                .filter(|guard| guard.is_held_on(self.number))
+            {
                 followed.note(guard.guest.vm);
             }
             fleet.host(self.number).followed = followed;
@@ -156,7 +163,7 @@ impl Worker {
         });
     }
 
-    pub(super) async fn follow_move(&self, vm: VmId) -> Repeat {
+    pub(super) async fn follow_migration(&self, vm: VmId) -> Repeat {
         let me = self.me();
         let role = self
             .raft
@@ -207,12 +214,16 @@ impl Worker {
         let take_steps = async {
             loop {
                 watch.heard(heard_ms.load(Ordering::Relaxed));
-                let held_ms =
-                    self.with_files(|host| host.leaving.get(&vm).filter(|it| it.id == id)?.held_ms);
+                let held_ms = self.with_files(|host| {
+                    host.leaving
+                        .get(&vm)
+                        .filter(|leaving| leaving.id == id)?
+                        .held_ms
+                });
                 match self.raft.read(|state| watch.next(state, held_ms, now_ms())) {
-                    DepartureStep::Wait => runtime::sleep(LOOK_EVERY).await,
+                    DepartureStep::Wait => runtime::sleep(POLL_EVERY).await,
                     DepartureStep::CloseStream => {
-                        self.with_files(|host| host.leaving.retain(|_, it| it.id != id))
+                        self.with_files(|host| host.leaving.retain(|_, leaving| leaving.id != id))
                     }
                     DepartureStep::Propose(step) => drop(self.runner.take_step(vm, id, step).await),
                     DepartureStep::CleanUp => return,
@@ -266,11 +277,11 @@ impl Worker {
                     continue;
                 }
             };
-            let failed = |error: io::Error| ArrivalResult::Failed {
+            let result = result.unwrap_or_else(|error| ArrivalResult::Failed {
                 reason: error.to_string(),
                 is_lasting: false,
-            };
-            arrival.record(result.unwrap_or_else(failed), self.runner.now_ms());
+            });
+            arrival.record(result, self.runner.now_ms());
         }
     }
 
@@ -300,7 +311,7 @@ impl Worker {
             }
             ArrivalStep::Sleep(ms) => runtime::sleep(Duration::from_millis(ms)).await,
             ArrivalStep::CheckGuest => {
-                // The old node of the product waits until it knows the move.
+                // The old node of the product waits until it knows the migration.
                 runtime::sleep(rng.millis(50, 200)).await;
                 ask(Sending::Describe).await?;
             }
@@ -388,7 +399,7 @@ impl Worker {
 
     /// Moves the guest that waits in the folder of a replica to that of its VM. Returns false if there is none.
     pub(super) fn adopt_arriving_guest(&self, vm: VmId) -> bool {
-        let present_move = self
+        let present_migration = self
             .raft
             .read(|state| Some(state.moves.active.get(&vm)?.id));
         self.world.with_fleet(|fleet| {
@@ -397,7 +408,7 @@ impl Worker {
                 guard.has_ended |= guard.is_of(self.number, vm);
                 if guard.is_arriving
                     && guard.is_held_on(self.number)
-                    && guard.held_for == present_move
+                    && guard.held_for == present_migration
                 {
                     guard.is_arriving = false;
                     has_guest = true;

@@ -1,12 +1,12 @@
-//! The scenario with protected VMs. It runs the product's code for leases, fences, failovers, replicas, moves and
-//! the decisions of guards.
+//! The scenario with protected VMs. It runs the product's code for leases, fences, failovers, replicas, migrations
+//! and the decisions of guards.
 //!
 //! ```text
 //! mod.rs        creates the VMs, changes them, and checks that they run once the faults have ended
-//! holder.rs     the node's side of the lease, and its orders to guards
+//! holder.rs     the node's side of the lease, and its requests to guards
 //! worker.rs     the product's runner, and the requests between nodes
 //! replicas.rs   the product's steps of replicas, on disks whose content is only a mark
-//! migrations.rs the product's steps of moves, on guests whose memory is a count of steps
+//! migrations.rs the product's steps of migrations, on guests whose memory is a count of steps
 //! faults.rs     random faults, and faults at the moment of a fence
 //! ```
 //!
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_consensus::lease;
-use blixard_core::{Change, DefineVm, Mebibytes, RestartPolicy, VmDefinition, VmId};
+use blixard_core::{Change, DefineVm, Mebibytes, RestartPolicy, State, Vm, VmDefinition, VmId};
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 
@@ -156,6 +156,33 @@ async fn change_vms(world: Arc<World>) {
     }
 }
 
+/// Returns true if a VM executes on its node, and has an enforced protection exactly if it has `ha`.
+fn is_settled(world: &World, state: &State, vm: &Vm) -> bool {
+    let executes = vm
+        .placement
+        .is_some_and(|at| guards::executes(world, vm.id, at));
+    let has_ha = state.definition(vm).ha;
+    match state.availability.protections.get(&vm.id) {
+        Some(protection) => executes && has_ha && protection.is_enforced,
+        None => executes && !has_ha,
+    }
+}
+
+/// Describes the first reason why the cluster has not settled.
+fn find_unsettled(world: &World, state: &State) -> Option<String> {
+    if let Some(vm) = state.vms.values().find(|vm| !is_settled(world, state, vm)) {
+        return Some(format!(
+            "{} is not running and protected: {:?}",
+            vm.name, vm.observed
+        ));
+    }
+    if !state.moves.active.is_empty() || !state.moves.departures.is_empty() {
+        return Some(format!("moves have not ended: {:?}", state.moves));
+    }
+    let fenced = state.fenced_nodes();
+    fenced.first().map(|node| format!("node {node} is fenced"))
+}
+
 /// Waits until each VM executes on its node, and each with `ha` is protected.
 pub(crate) async fn settle(world: &World) {
     let mut lacking = None;
@@ -164,34 +191,7 @@ pub(crate) async fn settle(world: &World) {
         let Some((raft, _)) = world.raft_of(1) else {
             continue;
         };
-        lacking = raft.read(|state| {
-            let is_settled = |vm: &&blixard_core::Vm| {
-                let is_enforced = state
-                    .availability
-                    .protections
-                    .get(&vm.id)
-                    .map(|it| it.is_enforced);
-                let executes = vm
-                    .placement
-                    .is_some_and(|at| guards::executes(world, vm.id, at));
-                executes && is_enforced == state.definition(vm).ha.then_some(true)
-            };
-            let vm = state.vms.values().find(|vm| !is_settled(vm));
-            let vm = vm.map(|vm| {
-                format!(
-                    "{} is not running and protected: {:?}",
-                    vm.name, vm.observed
-                )
-            });
-            let has_moves = !state.moves.active.is_empty() || !state.moves.departures.is_empty();
-            vm.or_else(|| has_moves.then(|| format!("moves have not ended: {:?}", state.moves)))
-                .or_else(|| {
-                    state
-                        .fenced_nodes()
-                        .first()
-                        .map(|node| format!("node {node} is fenced"))
-                })
-        });
+        lacking = raft.read(|state| find_unsettled(world, state));
         if lacking.is_none() {
             return;
         }

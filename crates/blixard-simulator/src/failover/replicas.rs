@@ -20,7 +20,7 @@ use crate::fleet::{Copy, true_ms};
 use crate::runtime::{self, wall_clock};
 use crate::world::{World, exited, within};
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_EVERY: Duration = Duration::from_millis(500);
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Asks a node for the point of its replica.
@@ -78,8 +78,8 @@ fn read_point(
 }
 
 impl Worker {
-    pub(super) async fn attempt_duty(&self, duty: DiskStep) -> io::Result<Repeat> {
-        let report = match duty {
+    pub(super) async fn attempt_disk_step(&self, step: DiskStep) -> io::Result<Repeat> {
+        let report = match step {
             DiskStep::Replicate(disk) => return self.update(disk).await,
             DiskStep::Promote(disk) => self
                 .promote(disk.owning_vm())
@@ -107,7 +107,7 @@ impl Worker {
             .raft
             .read(|state| state.replica_source(disk, self.me()))
         else {
-            return Ok(Repeat::After(LOOK_EVERY));
+            return Ok(Repeat::After(POLL_EVERY));
         };
         let period = Duration::from_millis(source.period_ms());
         self.copy_once(source).await?;
@@ -239,9 +239,9 @@ impl Worker {
         };
         self.world
             .with_host(self.number, |host| host.guests.vms.insert(vm, found));
-        let is_move = self.raft.read(|state| state.moves.active.contains_key(&vm));
+        let is_migration = self.raft.read(|state| state.moves.active.contains_key(&vm));
         self.world
-            .with_oracle(|oracle| oracle.tally.failovers += u64::from(!is_move));
+            .with_oracle(|oracle| oracle.tally.failovers += u64::from(!is_migration));
         Ok(())
     }
 

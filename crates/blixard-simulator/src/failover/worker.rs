@@ -1,4 +1,4 @@
-//! A simulated node's side of the product's runner. It only carries out actions; `steps/` of the core chooses them.
+//! A simulated node's side of the product's runner. It only carries out steps; `steps/` of the core chooses them.
 
 use std::io;
 use std::sync::Arc;
@@ -32,24 +32,24 @@ pub(super) async fn run(world: Arc<World>, raft: Raft, number: u64) {
         runner: runner.clone(),
         number,
     };
-    worker.note_unfinished_moves();
+    worker.note_unfinished_migrations();
 
     let lister = worker.clone();
     let list = move |state: &State| {
         let me = lister.me();
-        let mut tasks = state.tasks_of(me);
-        lister.with_files(|host| tasks.extend(host.followed.tasks(state, me)));
-        tasks
+        let mut steps = state.tasks_of(me);
+        lister.with_files(|host| steps.extend(host.followed.tasks(state, me)));
+        steps
     };
-    let start = move |task, _| -> Attempt { Box::pin(worker.clone().attempt(task)) };
+    let start = move |step, _| -> Attempt { Box::pin(worker.clone().attempt(step)) };
     runner.run(list, start).await;
 }
 
 impl Worker {
-    async fn attempt(self, task: NodeStep) -> io::Result<Repeat> {
-        match task {
-            NodeStep::Disk(duty) => self.attempt_duty(duty).await,
-            NodeStep::Moves(vm) => Ok(self.follow_move(vm).await),
+    async fn attempt(self, step: NodeStep) -> io::Result<Repeat> {
+        match step {
+            NodeStep::Disk(step) => self.attempt_disk_step(step).await,
+            NodeStep::Moves(vm) => Ok(self.follow_migration(vm).await),
             // Simulated disks have no stamps. The model of lost copies covers those.
             NodeStep::Stamp(_) => std::future::pending().await,
             other => panic!("no simulated client causes {other:?}"),

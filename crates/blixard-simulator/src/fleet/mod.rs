@@ -33,7 +33,7 @@ pub(crate) struct HostState {
     pub(crate) stall_after_grant: Option<Duration>,
     /// True while the node asks for a long lease, as before a restart.
     pub(crate) is_stopping: bool,
-    /// What the node's process knows of its moves.
+    /// Migrations that the node's process follows.
     pub(crate) followed: FollowedMigrations,
     pub(crate) leaving: BTreeMap<VmId, Leaving>,
     pub(crate) files: Files,
@@ -87,7 +87,7 @@ pub(crate) struct Guard {
     pub(crate) retry_ms: Option<u64>,
     /// Last permit of a host that is cut off for good, while a copy of its data directory runs in its place.
     pub(crate) of_original: Option<Permit>,
-    /// Move for which the guest is held.
+    /// Migration for which the guest is held.
     pub(crate) held_for: Option<PointId>,
     /// True while the guest waits in the folder of a replica.
     pub(crate) is_arriving: bool,

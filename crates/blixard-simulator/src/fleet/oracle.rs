@@ -2,7 +2,7 @@
 //!
 //! - A guest never executes after a later, protected guest of its VM has executed.
 //! - A guest whose guard has confirmed its protection does not execute while its node is fenced.
-//! - A guest that has moved continues from the last step that it has executed on its old host.
+//! - A guest that has migrated continues from the last step that it has executed on its old host.
 //! - A guest that was never protected never pauses. With only gentle faults, none does, and no node is fenced.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,22 +43,21 @@ impl Oracle {
         }
         let leases = &state.availability.leases;
         let protections = &state.availability.protections;
-        let place = |vm: &VmId| {
-            state.vms[vm]
-                .placement
-                .map(|at| (*vm, (at.node.0, at.epoch)))
-        };
+
         self.index = index;
         self.fenced = leases
             .iter()
-            .filter(|(_, it)| it.fenced_at.is_some())
+            .filter(|(_, lease)| lease.fenced_at.is_some())
             .map(|(node, _)| node.0)
             .collect();
-        self.enforced = protections
-            .iter()
-            .filter(|(_, it)| it.is_enforced)
-            .filter_map(|(vm, _)| place(vm))
-            .collect();
+        self.enforced.clear();
+        for (vm, protection) in protections {
+            if protection.is_enforced
+                && let Some(at) = state.vms[vm].placement
+            {
+                self.enforced.insert(*vm, (at.node.0, at.epoch));
+            }
+        }
         self.ever_protected.extend(protections.keys());
     }
 
@@ -106,17 +105,17 @@ impl Oracle {
     }
 
     pub(crate) fn pauses(&self, guest: Guest, is_gentle: bool) -> Result<(), String> {
-        // The old guest of a move outlives its lease if its node stops before it has ended that guest.
+        // The old guest of a migration outlives its lease if its node stops before it has ended that guest.
         if self.continued.contains(&guest.number) {
             return Ok(());
         }
-        match is_gentle || !self.ever_protected.contains(&guest.vm) {
-            true => Err(format!(
+        if is_gentle || !self.ever_protected.contains(&guest.vm) {
+            return Err(format!(
                 "vm {} is paused on host {} without need",
                 guest.vm.short(),
                 guest.host
-            )),
-            false => Ok(()),
+            ));
         }
+        Ok(())
     }
 }
