@@ -1,20 +1,20 @@
-//! Answers the requests of other nodes about replicas, moves and the trash. Only members get an answer.
+//! Answers the requests of other nodes about replicas, migrations and the trash. Only members get an answer.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::steps::NodeStep;
-use blixard_core::{DiskId, DiskStep, EndpointId, NodeId, State};
+use blixard_core::{DiskId, DiskStep, EndpointId, NodeId};
 use blixard_runtime::tasks;
 use blixard_transport::Connection;
 use tokio::task::JoinSet;
 
-use crate::attachments;
+use crate::attachment;
 use crate::context::Context;
-use crate::moves::Departures;
+use crate::migration::Departures;
 use crate::queries::Queries;
-use crate::replicas::{Receivers, source};
+use crate::replica::{Receivers, source};
 use crate::wire::flow::{AnswerStreams, Channels};
 use crate::wire::{self, Asker, Request};
 
@@ -88,7 +88,7 @@ impl Server {
                 source::send_objects(context, vm, objects, asker, streams).await
             }
             Request::SnapshotPart { vm, point, part } => {
-                attachments::source::send_part(context, vm, point, part, asker, streams).await
+                attachment::source::send_part(context, vm, point, part, asker, streams).await
             }
 
             Request::Hardware { vm } => {
@@ -142,8 +142,10 @@ impl Server {
     /// Ends the wait for the next point of a group, if its own node asks for that.
     fn hurry_replica(&self, group: DiskId, asking: NodeId) {
         let context = &self.context;
-        let source_of = |state: &State| Some(state.replica_source(group, context.me)?.node);
-        if context.raft.read(source_of) == Some(asking) {
+        let source = context
+            .raft
+            .read(|state| state.replica_source(group, context.me));
+        if source.is_some_and(|source| source.node == asking) {
             context
                 .runner
                 .hurry(NodeStep::Disk(DiskStep::Replicate(group)));

@@ -1,0 +1,434 @@
+//! Writes one point to a replica. A disk that has a point gets the new content by way of a journal. A disk without
+//! a point is written directly.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use blixard_api::TrashReason;
+use blixard_consensus::runner::HeldLocks;
+use blixard_core::copies::Overwrite;
+use blixard_core::steps::{PointInfo, ReplicaSource};
+use blixard_core::{DiskGroup, DiskId, GroupDisk, ImageId, PointId, Stamp, State};
+use blixard_hypervisor::{FirmwareFile, Piece, Place, StoredDisk};
+use blixard_repository::{Progress, stream};
+use blixard_runtime::{clock, tasks};
+
+use crate::context::{Context, RESERVE_BYTES};
+use crate::failure::driver_error;
+use crate::replica_files::{Journal, JournalHead, content_until_next_disk, stamp_of};
+use crate::space::Space;
+use crate::wire::client::Session;
+use crate::wire::flow::Incoming;
+use crate::wire::{self, ChunkHash, Held, Request, StampedPoint};
+
+/// Wait after each MiB of a whole copy while the node fetches an urgent image. A longer one could end the point.
+const YIELD_FOR: Duration = Duration::from_secs(1);
+
+/// Point that has arrived, and is not durable yet.
+pub(super) struct Received {
+    point: PointInfo,
+    journal: Journal,
+    /// Bytes by which the journal may let the files grow.
+    growth_bytes: u64,
+    space: Space,
+    /// This is the last field, so that the locks outlast the removal of the journal.
+    _locks: HeldLocks,
+}
+
+/// Disk of a replica that is about to get a point.
+struct IncomingDisk {
+    file: StoredDisk,
+    has_point: bool,
+    /// True if the source has got its hashes.
+    has_hashes: bool,
+    /// Stamp of the content that the disk has now.
+    overwritten: Option<Stamp>,
+    /// Stamp that the disk gets.
+    target: Option<Stamp>,
+}
+
+/// Gets a point. Returns none if the source has no record of the changes, so that the disks must be compared.
+pub(super) async fn receive(
+    context: &Arc<Context>,
+    source: &ReplicaSource,
+    compares: bool,
+) -> io::Result<Option<Received>> {
+    let locks = context.lock(&source.group.disk_ids()).await;
+    let (progress, _cancel_on_drop) = context.guarded_progress(&source.group.disk_ids());
+    let session = context.peers.session(source.node, progress).await?;
+    let group = source.group.clone();
+    context
+        .blocking(move |context| receive_point(context, &group, &session, compares, locks))
+        .await
+}
+
+impl Received {
+    pub(super) fn point(&self) -> PointInfo {
+        self.point
+    }
+
+    /// Makes the point durable, and applies it. `promised_bytes` counts the space that all such work needs now.
+    pub(super) async fn flush(
+        self,
+        context: &Arc<Context>,
+        promised_bytes: Arc<AtomicU64>,
+    ) -> io::Result<()> {
+        context
+            .blocking(move |context| {
+                let mut received = self;
+                let growth_bytes = received.growth_bytes;
+                let others_bytes = promised_bytes.fetch_add(growth_bytes, Ordering::Relaxed);
+                let applied = received.apply(context, growth_bytes + others_bytes);
+                promised_bytes.fetch_sub(growth_bytes, Ordering::Relaxed);
+                applied
+            })
+            .await
+    }
+
+    fn apply(&mut self, context: &Context, needed_bytes: u64) -> io::Result<()> {
+        // A journal that cannot be applied would leave the replica without any usable point until space is freed.
+        self.space
+            .make_room(&context.trash, RESERVE_BYTES, needed_bytes)?;
+
+        let path = self.journal.commit()?;
+        let runtime = tasks::bulk();
+        context
+            .files
+            .apply(&path, &|disk, stamp| context.base_of(&runtime, disk, stamp))
+    }
+}
+
+fn receive_point(
+    context: &Context,
+    group: &DiskGroup,
+    session: &Session,
+    compares: bool,
+    locks: HeldLocks,
+) -> io::Result<Option<Received>> {
+    let files = &context.files;
+    let ids = group.disk_ids();
+    let base_of = |disk, stamp: Option<&Stamp>| context.base_of(&session.link.runtime, disk, stamp);
+    if files.recover(&ids, &base_of).is_err() {
+        // The group's node answers, so it can replace what a damaged journal had.
+        files.give_up_damaged_journals(&ids)?;
+        files.recover(&ids, &base_of)?;
+    }
+
+    let image = context.raft.read(|state| image_of(state, group.id));
+    let mut held = BTreeMap::new();
+    let mut disks = Vec::new();
+    let mut renewed = None;
+    for disk in &group.disks {
+        let (incoming, content) = describe(context, disk, session, compares)?;
+        if incoming.file.starts_empty && incoming.has_point {
+            renewed = Some(disk.id);
+        }
+        disks.push(incoming);
+        held.insert(disk.id, content);
+    }
+
+    let bases = Vec::from_iter(held.values().filter_map(|held| held.stamp.clone()));
+    let asked_at = Some(clock::now());
+    let asked_uptime = Some(clock::uptime());
+    let request = Request::Point {
+        group: group.id,
+        disks: ids.clone(),
+        held,
+    };
+    let (StampedPoint { info, stamps }, mut incoming) = session.ask(&request)?;
+    context
+        .raft
+        .read(|state| check_image(state, group.id, image, &stamps))?;
+    let overwritten = Vec::from_iter(disks.iter().filter_map(|disk| disk.overwritten.clone()));
+    set_aside_if_diverged(context, group.id, &overwritten, &stamps)?;
+    for (disk, id) in disks.iter_mut().zip(&ids) {
+        disk.target = stamp_of(&stamps, *id).cloned();
+    }
+
+    let point = PointInfo {
+        asked_at,
+        asked_uptime,
+        ..info
+    };
+    let serials = disks.iter().map(|disk| disk.file.volume.clone());
+    let head = JournalHead {
+        point,
+        disks: ids.into_iter().zip(serials).collect(),
+        stamps,
+        bases,
+        renewed,
+    };
+
+    let mut journal = files.begin_journal(group.id, &head)?;
+    let progress = &session.link.progress;
+    let written = write_frames(context, &mut incoming, disks, &mut journal.file, progress)?;
+    Ok(written.map(|growth_bytes| Received {
+        point,
+        journal,
+        growth_bytes,
+        space: context.space_of(&group.disk_ids()),
+        _locks: locks,
+    }))
+}
+
+fn image_of(state: &State, group: DiskId) -> Option<ImageId> {
+    Some(state.vm_with_disk(group)?.image())
+}
+
+/// Checks that a point lies on the image for which the replica has described its content.
+fn check_image(
+    state: &State,
+    group: DiskId,
+    described: Option<ImageId>,
+    stamps: &[Stamp],
+) -> io::Result<()> {
+    let is_present = stamp_of(stamps, group).is_none_or(|stamp| state.is_on_present_image(stamp));
+    if is_present && image_of(state, group) == described {
+        return Ok(());
+    }
+    Err(io::Error::other("the VM is changing its image"))
+}
+
+/// Returns true if a disk of a replica has writes that neither the incoming point nor a snapshot has.
+fn is_diverged(
+    context: &Context,
+    held: &[Stamp],
+    incoming: &[Stamp],
+    snapshots: &[PointId],
+) -> bool {
+    context.raft.read(|state| {
+        incoming.iter().any(|stamp| {
+            let held = stamp_of(held, stamp.disk());
+            state.plan_overwrite(held, stamp, snapshots) == Overwrite::SetAside
+        })
+    })
+}
+
+/// Moves the disks to the trash that have writes which no other copy is known to have. Fails then, so that the next
+/// attempt makes new files.
+fn set_aside_if_diverged(
+    context: &Context,
+    group: DiskId,
+    held: &[Stamp],
+    incoming: &[Stamp],
+) -> io::Result<()> {
+    // Most points descend from the replica, so the folder of snapshots is read only if that can matter.
+    if !is_diverged(context, held, incoming, &[]) {
+        return Ok(());
+    }
+    let snapshots = context.snapshots_in_replica(group)?.points()?;
+    if !is_diverged(context, held, incoming, &snapshots) {
+        return Ok(());
+    }
+
+    let source = context
+        .raft
+        .read(|state| state.replica_source(group, context.me));
+    if !source.is_some_and(|source| source.may_set_aside(&snapshots)) {
+        return Err(io::Error::other(
+            "it has writes that the disk lacks, and waits until the VM has its snapshots back",
+        ));
+    }
+
+    // The disks are of use only together.
+    for disk in held.iter().map(Stamp::disk) {
+        let reason = match context.files.stored_copy(disk)? {
+            Some(_) => TrashReason::Dropped,
+            // The trash keeps such a folder although it has no point.
+            None => TrashReason::Forgotten,
+        };
+        context.files.discard(disk, reason)?;
+    }
+    Err(io::Error::other(
+        "it had writes that the disk lacks, and went to the trash; a new copy begins",
+    ))
+}
+
+/// Describes what the replica has of a disk.
+fn describe(
+    context: &Context,
+    disk: &GroupDisk,
+    session: &Session,
+    compares: bool,
+) -> io::Result<(IncomingDisk, Held)> {
+    let files = &context.files;
+    let serial = disk.serial.as_ref().map(ToString::to_string);
+    let mut file = StoredDisk::new(Place::Replicas, disk.id.to_string(), serial, 0);
+    let base = session
+        .link
+        .runtime
+        .block_on(context.agent.base_of(disk.id));
+    file.base = base.map_err(io::Error::other)?;
+    file.pool = context.pools.folder_for_copy(disk.id);
+    files.discard_if_lost(disk.id)?;
+
+    let copy = files.stored_copy(disk.id)?;
+    let has_point = copy.is_some();
+    if !has_point && !files.stamps(disk.id)?.has_lost_its_stamp() {
+        files.remove_point(disk.id)?;
+    }
+    let found = files.stamps(disk.id)?;
+    let stamp = found.stamp().cloned();
+    file.starts_empty = context
+        .raft
+        .read(|state| state.needs_new_file(disk.id, &found));
+
+    // Nothing proves that the point of a replica without a stamp describes its data.
+    let is_trusted = stamp.is_some() || !context.raft.read(State::has_stamps);
+    let mark = match copy {
+        Some(copy) if is_trusted && !file.starts_empty => Some(copy.point.mark),
+        _ => None,
+    };
+    let mut hashes = None;
+    if file.starts_empty {
+        hashes = Some(Vec::new());
+    } else if files.has_content(disk.id) && (compares || mark.is_none()) {
+        hashes = Some(hashes_of(context, &file, &session.link.progress)?);
+    }
+
+    let incoming = IncomingDisk {
+        file,
+        has_point,
+        has_hashes: hashes.is_some(),
+        overwritten: found.overwritten(disk.id, has_point),
+        target: None,
+    };
+    let held = Held {
+        mark,
+        hashes,
+        stamp,
+    };
+    Ok((incoming, held))
+}
+
+fn hashes_of(
+    context: &Context,
+    disk: &StoredDisk,
+    progress: &Progress,
+) -> io::Result<Vec<(u64, ChunkHash)>> {
+    let mut hashes = Vec::new();
+    let read = context.driver.read_stored(disk, None, &mut |piece| {
+        match piece {
+            Piece::Data(chunk, content) => hashes.push((chunk, wire::hash_of(&content))),
+            Piece::Zeros(chunk) => hashes.push((chunk, wire::hash_of(&[]))),
+            _ => {}
+        }
+        progress.advance(0)
+    });
+    read.map_err(driver_error)?;
+    Ok(hashes)
+}
+
+fn other_disks() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "the point has other disks than its group",
+    )
+}
+
+/// Writes content to a disk without a point. Its stamp shows it as incomplete until the journal is applied.
+fn write_directly(
+    context: &Context,
+    disk: &IncomingDisk,
+    content: &mut dyn Iterator<Item = io::Result<Piece>>,
+) -> io::Result<()> {
+    let files = &context.files;
+    let target = disk.target.as_ref();
+    let has_file = target.is_some_and(|target| files.has_content(target.disk()));
+
+    // An existing file gets its mark before the first write. A new file gets it once the driver has created the file.
+    if has_file && let Some(target) = target {
+        files.begin_change(target)?;
+    }
+    let written = context.driver.write_stored(&disk.file, content);
+    written.map_err(driver_error)?;
+    if !has_file && let Some(target) = target {
+        files.begin_change(target)?;
+    }
+    Ok(())
+}
+
+/// Writes the frames of a point. Returns the bytes by which the journal may let the files grow, or none if the source
+/// needs hashes.
+fn write_frames(
+    context: &Context,
+    incoming: &mut Incoming,
+    mut disks: Vec<IncomingDisk>,
+    journal: &mut dyn Write,
+    progress: &Progress,
+) -> io::Result<Option<u64>> {
+    // The journal gets each frame as it has arrived.
+    let frame = RefCell::new(Vec::new());
+    let mut next = || {
+        let mut frame = frame.borrow_mut();
+        frame.clear();
+        progress.advance(0)?;
+        stream::decode(&mut |buffer| {
+            incoming.read_exact(buffer)?;
+            frame.extend_from_slice(buffer);
+            Ok(())
+        })
+    };
+    let mut piece = next()?;
+    for _ in FirmwareFile::ALL {
+        let Some(Piece::Firmware(..)) = piece else {
+            break;
+        };
+        journal.write_all(&frame.borrow())?;
+        piece = next()?;
+    }
+
+    let mut growth_bytes = 0;
+    while let Some(head) = piece.take() {
+        let Piece::Disk {
+            volume,
+            bytes,
+            is_incremental,
+            ..
+        } = head
+        else {
+            return Err(other_disks());
+        };
+        let position = disks.iter().position(|disk| disk.file.volume == volume);
+        let mut disk = disks.swap_remove(position.ok_or_else(other_disks)?);
+        if disk.has_point && !disk.has_hashes && !is_incremental {
+            return Ok(None);
+        }
+
+        // An empty part stands for a chunk that the replica has.
+        let content = content_until_next_disk(&mut next, &mut piece)
+            .filter(|piece| !matches!(piece, Ok(Piece::Part(_, content)) if content.is_empty()));
+        let mut content = content.inspect(|piece| {
+            let is_bulk = !is_incremental && matches!(piece, Ok(Piece::Data(..)));
+            if is_bulk && context.transfers.is_urgent() {
+                std::thread::sleep(YIELD_FOR);
+            }
+        });
+        if !disk.has_point {
+            disk.file.bytes = bytes;
+            write_directly(context, &disk, &mut content)?;
+            continue;
+        }
+
+        journal.write_all(&frame.borrow())?;
+        // The frames are compressed, so the size of the journal says nothing about that of its content.
+        let mut content_bytes = 0;
+        for piece in content {
+            if let Piece::Data(_, data) | Piece::Part(_, data) = piece? {
+                content_bytes += data.len() as u64;
+            }
+            journal.write_all(&frame.borrow())?;
+        }
+        let unallocated_bytes = bytes.saturating_sub(context.files.allocated_bytes(&disk.file));
+        growth_bytes += content_bytes.min(unallocated_bytes);
+    }
+
+    if !disks.is_empty() {
+        return Err(other_disks());
+    }
+    Ok(Some(growth_bytes))
+}
