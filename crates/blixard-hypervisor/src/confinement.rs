@@ -37,25 +37,33 @@ pub(crate) fn observe(record: &GuardRecord) -> Confinement {
     }
 }
 
+fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+    Some(line.trim())
+}
+
+/// Reads a line with the real, effective, saved and file system id. The effective id decides access.
+fn effective_id(status: &str, name: &str) -> Option<u32> {
+    field(status, name)?
+        .split_ascii_whitespace()
+        .nth(1)?
+        .parse()
+        .ok()
+}
+
 fn parse_status(status: &str) -> Option<Privileges> {
-    let field = |name: &str| {
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-        Some(line.trim())
-    };
-    // The line lists the real, effective, saved and file system id. The effective id decides access.
-    let effective = |name: &str| field(name)?.split_ascii_whitespace().nth(1)?.parse().ok();
-    let groups = field("Groups")?.split_ascii_whitespace();
+    let groups = field(status, "Groups")?.split_ascii_whitespace();
     let capabilities =
-        CapabilitySet::from_bits_retain(u64::from_str_radix(field("CapEff")?, 16).ok()?);
+        CapabilitySet::from_bits_retain(u64::from_str_radix(field(status, "CapEff")?, 16).ok()?);
     Some(Privileges {
-        user: effective("Uid")?,
-        group: effective("Gid")?,
+        user: effective_id(status, "Uid")?,
+        group: effective_id(status, "Gid")?,
         groups: groups.filter_map(|group| group.parse().ok()).collect(),
         capabilities: names(capabilities),
-        no_new_privileges: field("NoNewPrivs")? == "1",
-        system_call_filter: field("Seccomp")? == SECCOMP_FILTER,
+        no_new_privileges: field(status, "NoNewPrivs")? == "1",
+        system_call_filter: field(status, "Seccomp")? == SECCOMP_FILTER,
     })
 }
 

@@ -19,9 +19,9 @@ pub fn monitor(bytes: &[u8]) -> Result<Vec<u8>, String> {
         .map_err(|error| error.to_string())
 }
 
-/// Decodes one order line for a guard.
+/// Decodes one request line for a guard.
 pub fn order(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    guard::reread_order(bytes).map_err(|error| error.to_string())
+    guard::reread_request(bytes).map_err(|error| error.to_string())
 }
 
 /// Decodes the answer of a guest agent about its interfaces, and the status of cloud-init after it.

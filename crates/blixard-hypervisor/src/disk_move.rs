@@ -30,7 +30,7 @@ use crate::pools::{
 };
 use crate::spec::BaseDisk;
 
-/// Order to move a disk to another pool.
+/// Request to move a disk to another pool.
 #[derive(Debug, Clone)]
 pub struct DiskMove {
     /// Id of the disk, which is the name of its folder.
@@ -99,7 +99,7 @@ impl PoolFiles {
             return Ok(());
         };
         let disk = folder.join(DISK_FILE);
-        let is_replaced = if fs::symlink_metadata(&disk).is_ok_and(|it| it.is_file()) {
+        let is_replaced = if fs::symlink_metadata(&disk).is_ok_and(|metadata| metadata.is_file()) {
             true
         } else {
             unless_missing(fs::read_link(&disk))?.is_some_and(|new| new != old)
@@ -119,28 +119,43 @@ impl PoolFiles {
         pool: &PoolFolder,
         progress: MoveProgress<'_>,
     ) -> io::Result<()> {
-        claim.while_unopened(|| Ok(()))?;
+        claim.check_unopened()?;
         let source = File::open(folder.join(DISK_FILE))?;
         if is_locked(&source)? {
             return Err(in_use());
         }
 
-        let moved = self.stage(folder, pool).and_then(|real| {
-            let mut report = |done_bytes, total_bytes| {
-                claim.while_unopened(|| Ok(()))?;
-                progress(done_bytes, total_bytes)
-            };
-            copy_file(&source, &real, &mut report)?.sync_all()?;
-            sync_folder(parent_of(&real))?;
-            // A guard of an earlier process may have started its QEMU meanwhile.
-            if is_locked(&source)? {
-                return Err(in_use());
-            }
-            claim.while_unopened(|| commit(folder))?;
-            sync_folder(folder)
-        });
-        moved.and(self.tidy(folder))
+        let moved = self
+            .stage(folder, pool)
+            .and_then(|real| copy_and_commit(&source, &real, folder, claim, progress));
+        // After a failure the new file is left over, and after a success the old file.
+        let tidied = self.tidy(folder);
+        moved.and(tidied)
     }
+}
+
+/// Copies an idle disk to its staged file `real`, and makes the copy the disk of `folder`.
+fn copy_and_commit(
+    source: &File,
+    real: &Path,
+    folder: &Path,
+    claim: &MoveClaim<'_>,
+    progress: MoveProgress<'_>,
+) -> io::Result<()> {
+    let copy = copy_file(source, real, &mut |done_bytes, total_bytes| {
+        claim.check_unopened()?;
+        progress(done_bytes, total_bytes)
+    })?;
+    copy.sync_all()?;
+    drop(copy);
+    sync_folder(parent_of(real))?;
+
+    // A guard of an earlier process may have started its QEMU meanwhile.
+    if is_locked(source)? {
+        return Err(in_use());
+    }
+    claim.while_unopened(|| commit(folder))?;
+    sync_folder(folder)
 }
 
 fn in_use() -> io::Error {
@@ -204,13 +219,14 @@ impl DiskUses {
     pub(crate) fn open<'a>(&self, disks: impl IntoIterator<Item = &'a str>) -> Opening<'_> {
         let disks = Vec::from_iter(disks.into_iter().map(str::to_owned));
         for disk in &disks {
-            self.change(disk, |it| it.openers += 1);
+            self.change(disk, |usage| usage.openers += 1);
         }
         Opening { uses: self, disks }
     }
 
     pub(crate) fn claim(&self, disk: &str) -> io::Result<MoveClaim<'_>> {
-        if self.change(disk, |it| std::mem::replace(&mut it.is_claimed, true)) {
+        let was_claimed = self.change(disk, |usage| std::mem::replace(&mut usage.is_claimed, true));
+        if was_claimed {
             return Err(io::Error::other("a disk is changing its pool"));
         }
         Ok(MoveClaim {
@@ -221,10 +237,19 @@ impl DiskUses {
 }
 
 impl MoveClaim<'_> {
+    /// Fails if the disk has been opened since the claim.
+    fn check_unopened(&self) -> io::Result<()> {
+        self.while_unopened(|| Ok(()))
+    }
+
     /// Does short work, unless the disk has been opened since the claim. No opener begins meanwhile.
     fn while_unopened(&self, work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        self.uses.change(&self.disk, |it| {
-            if it.was_opened { Err(in_use()) } else { work() }
+        self.uses.change(&self.disk, |usage| {
+            if usage.was_opened {
+                Err(in_use())
+            } else {
+                work()
+            }
         })
     }
 }
@@ -232,13 +257,14 @@ impl MoveClaim<'_> {
 impl Drop for Opening<'_> {
     fn drop(&mut self) {
         for disk in &self.disks {
-            self.uses.change(disk, |it| it.openers -= 1);
+            self.uses.change(disk, |usage| usage.openers -= 1);
         }
     }
 }
 
 impl Drop for MoveClaim<'_> {
     fn drop(&mut self) {
-        self.uses.change(&self.disk, |it| it.is_claimed = false);
+        self.uses
+            .change(&self.disk, |usage| usage.is_claimed = false);
     }
 }

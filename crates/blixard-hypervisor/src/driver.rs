@@ -32,7 +32,7 @@ pub enum LaunchError {
     /// The launch is invalid; no host can run it.
     #[error("invalid spec")]
     Spec(#[from] SpecError),
-    /// A newer launch was seen for this vm, so this order is out of date.
+    /// A newer launch was seen for this vm, so this launch is out of date.
     #[error("order out of date: epoch {epoch} run {run} was launched already")]
     Stale {
         /// Epoch of the newer launch.
@@ -83,7 +83,15 @@ impl LaunchError {
     }
 }
 
-/// Reason why a stop or kill order failed.
+/// Returns a function for `map_err` that names the step of a launch's preparation which has failed.
+pub(crate) fn step_failed(doing: impl Into<String>) -> impl FnOnce(io::Error) -> LaunchError {
+    move |source| LaunchError::Prepare {
+        doing: doing.into(),
+        source,
+    }
+}
+
+/// Reason why a stop or kill request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StopError {
     /// There is no such vm on this host.
@@ -92,7 +100,7 @@ pub enum StopError {
         /// Requested id.
         vm: String,
     },
-    /// The guard did not accept the order.
+    /// The guard did not accept the request.
     #[error("{doing}")]
     Guard {
         /// Operation that failed, in the present tense.
@@ -101,6 +109,12 @@ pub enum StopError {
         #[source]
         source: io::Error,
     },
+}
+
+impl StopError {
+    pub(crate) fn unknown(vm: &str) -> Self {
+        Self::Unknown { vm: vm.to_owned() }
+    }
 }
 
 /// Reason why a vm still reads its base from the server that it was launched over.
@@ -112,7 +126,7 @@ pub enum SettleError {
         /// Requested id.
         vm: String,
     },
-    /// The guard did not accept the order.
+    /// The guard did not accept the request.
     #[error("{doing}")]
     Guard {
         /// Operation that failed, in the present tense.

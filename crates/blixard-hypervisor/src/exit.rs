@@ -47,29 +47,35 @@ impl ExitRecord {
         previous: Option<ExitRecord>,
     ) -> Self {
         if self.reason == ExitReason::GuestRebooted && self.ran_ms < QUICK_RESET_MS {
-            let previous = previous
-                .filter(|previous| (previous.epoch, previous.run) == (self.epoch, self.run));
-            self.quick_resets = previous
-                .map_or(0, |previous| previous.quick_resets)
-                .saturating_add(1);
+            let earlier_resets = match previous {
+                Some(previous) if (previous.epoch, previous.run) == (self.epoch, self.run) => {
+                    previous.quick_resets
+                }
+                _ => 0,
+            };
+            self.quick_resets = earlier_resets.saturating_add(1);
         }
 
-        // Some images of Ubuntu first try to boot without their initramfs, and fall back to it by a panic and a reset.
-        let failure = failure.filter(|_| self.quick_resets != 1);
         let resets = self.quick_resets;
         let seconds = QUICK_RESET_MS / 1000;
-        let reset_loop = || {
-            format!("the guest reset {resets} times in a row, each within {seconds} s of its start")
+        self.failure = match failure {
+            // Some images of Ubuntu first try to boot without their initramfs, and fall back to it by a panic and a reset.
+            Some(_) if resets == 1 => None,
+            None if resets >= QUICK_RESETS_MAX => Some(format!(
+                "the guest reset {resets} times in a row, each within {seconds} s of its start"
+            )),
+            failure => failure,
         };
-        self.failure = failure.or_else(|| (resets >= QUICK_RESETS_MAX).then(reset_loop));
         self
     }
 
     pub(crate) fn reason(&self) -> ExitReason {
-        self.failure.clone().map_or_else(
-            || self.reason.clone(),
-            |detail| ExitReason::GuestFailed { detail },
-        )
+        match &self.failure {
+            Some(detail) => ExitReason::GuestFailed {
+                detail: detail.clone(),
+            },
+            None => self.reason.clone(),
+        }
     }
 
     pub(crate) fn state(&self) -> VmState {

@@ -29,7 +29,7 @@ use blixard_core::{DeviceDefinition, DeviceName, PciAddress};
 
 use crate::driver::{
     Capabilities, ConsoleError, GuestControl, GuestError, LaunchError, ListError, LogError,
-    RemoveError, RunControl, SettleError, StopError, VmDriver,
+    RemoveError, RunControl, SettleError, StopError, VmDriver, step_failed,
 };
 use crate::exit::ExitRecord;
 use crate::folder::{DISK_FILE, Folder, SPEC_FILE, now_ms, read_record, write_record};
@@ -77,14 +77,14 @@ struct Guests {
     /// Console viewers by vm id.
     viewers: HashMap<String, Vec<UnixStream>>,
     steady: SteadyRuns,
-    /// VMs that the last look has found running, with epoch and run.
+    /// VMs that were running when they were last observed, with epoch and run.
     watched: HashMap<String, (u64, u64)>,
     /// VMs that the next `wait_change` returns.
     changed: BTreeSet<String>,
 }
 
 impl Guests {
-    /// Records what a look at a VM has found.
+    /// Records an observation of a VM.
     fn watch(&mut self, vm: &str, seen: Option<&ObservedVm>) {
         let run = seen.and_then(run_of);
         if self.watched.get(vm) == run.as_ref() {
@@ -95,6 +95,21 @@ impl Guests {
             None => self.watched.remove(vm),
         };
         self.changed.insert(vm.to_owned());
+    }
+
+    /// Returns the watched VMs that are not known to be still in their run.
+    fn may_have_ended(&self) -> Vec<String> {
+        let mut vms = Vec::new();
+        for (vm, run) in &self.watched {
+            if self
+                .steady
+                .get(vm)
+                .is_none_or(|(seen, _)| run_of(seen) != Some(*run))
+            {
+                vms.push(vm.clone());
+            }
+        }
+        vms
     }
 }
 
@@ -151,7 +166,7 @@ impl FakeDriver {
         write_record(&self.shared.root.path().join(NOT_LAZY_FILE), &why)
     }
 
-    /// Ends a run without an order, for example as if by a signal. Returns false when the vm does not run.
+    /// Ends a run without a request, for example as if by a signal. Returns false when the vm does not run.
     pub fn end_run(&self, vm: &str, reason: ExitReason) -> io::Result<bool> {
         self.shared.end_run(&mut self.shared.lock(), vm, reason)
     }
@@ -182,32 +197,29 @@ impl Shared {
         }
         let folder = self.folder(vm)?;
         let mut has_disk = false;
-        let damaged = |detail: String| VmState::Damaged { detail };
-        let (name, epoch, run, restarts, state) = match folder.launch() {
-            Err(error) => (String::new(), 0, 0, 0, damaged(error.to_string())),
-            Ok(None) => (String::new(), 0, 0, 0, interrupted()),
-            Ok(Some(launch)) => {
-                let state = self.state(guests, &folder, &launch).unwrap_or_else(damaged);
-                has_disk = !launch.disks.is_empty();
-                (
-                    launch.name,
-                    launch.epoch,
-                    launch.run,
-                    launch.restarts,
-                    state,
-                )
-            }
-        };
-        let last_exit = folder.last_exit().map(|exit| exit.reason());
-        let seen = ObservedVm {
+        let mut seen = ObservedVm {
             vm: vm.to_owned(),
-            name,
-            epoch,
-            run,
-            restarts,
-            last_exit,
-            state,
+            name: String::new(),
+            epoch: 0,
+            run: 0,
+            restarts: 0,
+            last_exit: None,
+            state: interrupted(),
         };
+        match folder.launch() {
+            Err(error) => seen.state = damaged(error.to_string()),
+            Ok(None) => {}
+            Ok(Some(launch)) => {
+                has_disk = !launch.disks.is_empty();
+                seen.state = self.state(guests, &folder, &launch).unwrap_or_else(damaged);
+                seen.name = launch.name;
+                seen.epoch = launch.epoch;
+                seen.run = launch.run;
+                seen.restarts = launch.restarts;
+            }
+        }
+        seen.last_exit = folder.last_exit().map(|exit| exit.reason());
+
         guests.steady.remember(&seen, has_disk);
         Some(seen)
     }
@@ -249,16 +261,13 @@ impl Shared {
         if let Some((_, has_disk)) = guests.steady.get(vm) {
             return *has_disk;
         }
-        let has_run = |folder: &Folder| {
-            [RUN_FILE, DISK_FILE]
-                .iter()
-                .any(|file| folder.path().join(file).exists())
+        let Some(folder) = self.folder(vm) else {
+            return false;
         };
-        let launch = self
-            .folder(vm)
-            .filter(has_run)
-            .and_then(|folder| folder.launch().ok()?);
-        launch.is_some_and(|launch| !launch.disks.is_empty())
+        let has_run = [RUN_FILE, DISK_FILE]
+            .iter()
+            .any(|file| folder.path().join(file).exists());
+        has_run && matches!(folder.launch(), Ok(Some(launch)) if !launch.disks.is_empty())
     }
 
     /// Changes the files of a VM.
@@ -276,20 +285,19 @@ impl Shared {
         launch: &Launch,
     ) -> Result<VmState, String> {
         let exit = folder.exit().map_err(|error| error.to_string())?;
-        if let Some(exit) = exit.filter(|exit| (exit.epoch, exit.run) == (launch.epoch, launch.run))
+        if let Some(exit) = exit
+            && (exit.epoch, exit.run) == (launch.epoch, launch.run)
         {
             return Ok(exit.state());
         }
+
         let record = run_record(folder).map_err(|error| format!("{RUN_FILE}: {error}"))?;
-        let Some(record) =
-            record.filter(|record| (record.epoch, record.run) == (launch.epoch, launch.run))
-        else {
-            return Ok(interrupted());
+        let record = match record {
+            Some(record) if (record.epoch, record.run) == (launch.epoch, launch.run) => record,
+            _ => return Ok(interrupted()),
         };
-        if let Some(stop) = record
-            .stop
-            .as_ref()
-            .filter(|stop| stop.forced_ms <= now_ms())
+        if let Some(stop) = &record.stop
+            && stop.forced_ms <= now_ms()
         {
             let reason = ExitReason::Forced {
                 timeout_ms: stop.forced_ms - stop.ordered_ms,
@@ -299,6 +307,7 @@ impl Shared {
                 .map_err(|error| error.to_string())?;
             return Ok(exit.state());
         }
+
         Ok(VmState::Running(Running {
             pid: 0,
             since_ms: record.since_ms,
@@ -340,11 +349,60 @@ impl Shared {
             return Ok(false);
         };
         let is_running = matches!(self.observe(guests, vm), Some(seen) if is_running(&seen));
-        if let (true, Ok(Some(launch))) = (is_running, folder.launch()) {
+        if is_running && let Ok(Some(launch)) = folder.launch() {
             self.write_exit(guests, &folder, &launch, reason)?;
         }
         Ok(is_running)
     }
+
+    /// Ends a run, or records the deadline of the stop if the script lets the guest ignore it.
+    fn stop(
+        &self,
+        guests: &mut Guests,
+        folder: &Folder,
+        seen: &ObservedVm,
+        timeout: Duration,
+    ) -> io::Result<()> {
+        let script = self.script()?;
+        if !script.ignore_stop.contains(&seen.vm) && !script.ignore_stop.contains(&seen.name) {
+            return self
+                .end_run(guests, &seen.vm, ExitReason::Stopped)
+                .map(drop);
+        }
+        let mut record = match run_record(folder)? {
+            Some(record) if is_running(seen) => record,
+            _ => return Ok(()),
+        };
+
+        let now_ms = now_ms();
+        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        let stop = record.stop.get_or_insert(StopRecord {
+            ordered_ms: now_ms,
+            forced_ms: u64::MAX,
+        });
+        stop.forced_ms = stop.forced_ms.min(now_ms.saturating_add(timeout_ms));
+        write_record(&folder.path().join(RUN_FILE), &record)?;
+        guests.steady.forget(&seen.vm);
+        Ok(())
+    }
+}
+
+/// Records that a running guest reads the file of its base, which must exist.
+fn settle(guests: &mut Guests, folder: &Folder, seen: &ObservedVm) -> io::Result<()> {
+    let launch = folder.launch().ok().flatten();
+    let mut record = match run_record(folder)? {
+        Some(record) if record.lazy && is_running(seen) => record,
+        _ => return Ok(()),
+    };
+    let Some(base) = launch.as_ref().and_then(Launch::lazy_image) else {
+        return Ok(());
+    };
+
+    drop(File::open(&base.path)?);
+    record.lazy = false;
+    write_record(&folder.path().join(RUN_FILE), &record)?;
+    guests.steady.forget(&seen.vm);
+    Ok(())
 }
 
 fn run_record(folder: &Folder) -> io::Result<Option<RunRecord>> {
@@ -374,6 +432,10 @@ fn run_of(seen: &ObservedVm) -> Option<(u64, u64)> {
     is_running(seen).then_some((seen.epoch, seen.run))
 }
 
+fn damaged(detail: String) -> VmState {
+    VmState::Damaged { detail }
+}
+
 fn interrupted() -> VmState {
     let detail = "it was interrupted".to_owned();
     VmState::Exited {
@@ -388,12 +450,6 @@ impl VmDriver for FakeDriver {}
 impl RunControl for FakeDriver {
     fn start(&self, launch: &Launch) -> Result<(), LaunchError> {
         launch.validate()?;
-        let context = |doing: &'static str| {
-            move |source| LaunchError::Prepare {
-                doing: doing.to_owned(),
-                source,
-            }
-        };
         let shared = &self.shared;
         let mut guests = shared.lock();
         if let Some(seen) = shared.observe(&mut guests, &launch.vm) {
@@ -402,6 +458,7 @@ impl RunControl for FakeDriver {
                 LaunchCheck::MayStart | LaunchCheck::Starting => {}
             }
         }
+
         let folder = shared
             .root
             .folder(&launch.vm)
@@ -410,13 +467,14 @@ impl RunControl for FakeDriver {
             })?;
         folder
             .create()
-            .map_err(context("create the folder of the vm"))?;
+            .map_err(step_failed("create the folder of the vm"))?;
         write_unflushed(&folder.path().join(SPEC_FILE), &StoredLaunch::new(launch))
-            .map_err(context("write spec.json"))?;
+            .map_err(step_failed("write spec.json"))?;
         guests.steady.forget(&launch.vm);
         folder
             .clear_run()
-            .map_err(context("delete the files of the last run"))?;
+            .map_err(step_failed("delete the files of the last run"))?;
+
         if launch.disks.iter().any(|disk| !disk.may_create) && !shared.has_disk(&guests, &launch.vm)
         {
             let error = LaunchError::missing_disk(&folder.path().join(DISK_FILE));
@@ -425,27 +483,30 @@ impl RunControl for FakeDriver {
             };
             shared
                 .write_exit(&mut guests, &folder, launch, reason)
-                .map_err(context("write exit.json"))?;
+                .map_err(step_failed("write exit.json"))?;
             return Err(error);
         }
-        let script = shared.script().map_err(context("read the script"))?;
-        let named = |vms: &BTreeMap<String, String>| {
-            vms.get(&launch.vm)
-                .or_else(|| vms.get(&launch.name))
-                .cloned()
-        };
-        if let Some(detail) = named(&script.launch_failures) {
+
+        let script = shared.script().map_err(step_failed("read the script"))?;
+        let failures = &script.launch_failures;
+        if let Some(detail) = failures
+            .get(&launch.vm)
+            .or(failures.get(&launch.name))
+            .cloned()
+        {
             let reason = ExitReason::LaunchFailed {
                 detail: detail.clone(),
             };
             shared
                 .write_exit(&mut guests, &folder, launch, reason)
-                .map_err(context("write exit.json"))?;
+                .map_err(step_failed("write exit.json"))?;
             return Err(LaunchError::Hypervisor { detail });
         }
+
         let lazy = launch.lazy_image().and_then(|base| base.lazy.as_ref());
         if let Some(lazy) = lazy {
-            connect_to_base(&lazy.server).map_err(context("connect to the server of the base"))?;
+            connect_to_base(&lazy.server)
+                .map_err(step_failed("connect to the server of the base"))?;
         }
         let since_ms = now_ms();
         let lazy = lazy.is_some();
@@ -457,56 +518,35 @@ impl RunControl for FakeDriver {
             lazy,
         };
         write_unflushed(&folder.path().join(RUN_FILE), &record)
-            .map_err(context("write the record of the run"))?;
+            .map_err(step_failed("write the record of the run"))?;
+
         let banner = format!(
             "fake guest {}, epoch {}, run {}\r\n",
             launch.name, launch.epoch, launch.run
         );
         let banner = format!("{banner}blixard-guest: ready\r\n");
         Shared::output(&mut guests, &folder, &launch.vm, banner.as_bytes())
-            .map_err(context("write the console log"))
+            .map_err(step_failed("write the console log"))
     }
 
     fn stop(&self, vm: &str, timeout: Duration) -> Result<(), StopError> {
         let shared = &self.shared;
         let mut guests = shared.lock();
-        let (folder, seen) = shared
-            .folder(vm)
-            .zip(shared.observe(&mut guests, vm))
-            .ok_or_else(|| StopError::Unknown { vm: vm.to_owned() })?;
-        let mut order = || -> io::Result<()> {
-            let script = shared.script()?;
-            if ![vm, &seen.name]
-                .iter()
-                .any(|name| script.ignore_stop.contains(*name))
-            {
-                return shared
-                    .end_run(&mut guests, vm, ExitReason::Stopped)
-                    .map(drop);
-            }
-            let Some(mut record) = run_record(&folder)?.filter(|_| is_running(&seen)) else {
-                return Ok(());
-            };
-            let now_ms = now_ms();
-            let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-            let stop = record.stop.get_or_insert(StopRecord {
-                ordered_ms: now_ms,
-                forced_ms: u64::MAX,
-            });
-            stop.forced_ms = stop.forced_ms.min(now_ms.saturating_add(timeout_ms));
-            write_record(&folder.path().join(RUN_FILE), &record).map(|()| guests.steady.forget(vm))
+        let (Some(folder), Some(seen)) = (shared.folder(vm), shared.observe(&mut guests, vm))
+        else {
+            return Err(StopError::unknown(vm));
         };
-        order().map_err(|source| StopError::Guard {
-            doing: format!("stop vm {vm}"),
-            source,
-        })
+        shared
+            .stop(&mut guests, &folder, &seen, timeout)
+            .map_err(|source| StopError::Guard {
+                doing: format!("stop vm {vm}"),
+                source,
+            })
     }
 
     fn kill(&self, vm: &str) -> Result<(), StopError> {
         let shared = &self.shared;
-        shared
-            .folder(vm)
-            .ok_or_else(|| StopError::Unknown { vm: vm.to_owned() })?;
+        shared.folder(vm).ok_or_else(|| StopError::unknown(vm))?;
         shared
             .end_run(&mut shared.lock(), vm, ExitReason::Killed)
             .map(drop)
@@ -518,27 +558,12 @@ impl RunControl for FakeDriver {
 
     fn settle(&self, vm: &str) -> Result<(), SettleError> {
         let shared = &self.shared;
-        let unknown = || SettleError::Unknown { vm: vm.to_owned() };
         let mut guests = shared.lock();
-        let (folder, seen) = shared
-            .folder(vm)
-            .zip(shared.observe(&mut guests, vm))
-            .ok_or_else(unknown)?;
-        let base = folder
-            .launch()
-            .ok()
-            .flatten()
-            .and_then(|launch| launch.lazy_image().map(|base| base.path.clone()));
-        let settle = || -> io::Result<()> {
-            let record = run_record(&folder)?.filter(|record| record.lazy && is_running(&seen));
-            let (Some(mut record), Some(base)) = (record, base) else {
-                return Ok(());
-            };
-            drop(File::open(base)?);
-            record.lazy = false;
-            write_record(&folder.path().join(RUN_FILE), &record).map(|()| guests.steady.forget(vm))
+        let (Some(folder), Some(seen)) = (shared.folder(vm), shared.observe(&mut guests, vm))
+        else {
+            return Err(SettleError::Unknown { vm: vm.to_owned() });
         };
-        settle().map_err(|source| SettleError::Guard {
+        settle(&mut guests, &folder, &seen).map_err(|source| SettleError::Guard {
             doing: format!("settle vm {vm}"),
             source,
         })
@@ -572,12 +597,7 @@ impl RunControl for FakeDriver {
         let begun = Instant::now();
         loop {
             let mut guests = self.shared.lock();
-            let may_have_ended = |(vm, run): &(&String, &(u64, u64))| {
-                let steady = guests.steady.get(vm);
-                steady.is_none_or(|(seen, _)| run_of(seen) != Some(**run))
-            };
-            let unsteady = guests.watched.iter().filter(may_have_ended);
-            for vm in Vec::from_iter(unsteady.map(|(vm, _)| vm.clone())) {
+            for vm in guests.may_have_ended() {
                 self.shared.find(&mut guests, &vm);
             }
             let left = timeout.saturating_sub(begun.elapsed());
@@ -585,7 +605,7 @@ impl RunControl for FakeDriver {
                 return std::mem::take(&mut guests.changed);
             }
 
-            // Without running VMs there is no end to poll for. Many VMs get fewer looks.
+            // Without running VMs there is no end to poll for. Many VMs are polled less often.
             let poll = match guests.watched.len() as u64 {
                 0 => left,
                 count => CHANGE_POLL.max(Duration::from_micros(100 * count)),
@@ -606,17 +626,18 @@ impl RunControl for FakeDriver {
     fn capabilities(&self) -> Capabilities {
         let lazy_boot =
             match read_record::<Option<String>>(&self.shared.root.path().join(NOT_LAZY_FILE)) {
-                Ok(why) => why.flatten().map_or(Ok(()), Err),
+                Ok(Some(Some(reason))) => Err(reason),
+                Ok(_) => Ok(()),
                 Err(error) => Err(error.to_string()),
             };
         Capabilities { lazy_boot }
     }
 
     fn enforce_lease(&self, vm: &str, epoch: u64, _: &LeaseTerms) -> Result<(), GuestError> {
-        let seen = self.shared.observe(&mut self.shared.lock(), vm);
-        seen.filter(|seen| is_running(seen) && seen.epoch == epoch)
-            .map(drop)
-            .ok_or(GuestError::NotRunning)
+        match self.shared.observe(&mut self.shared.lock(), vm) {
+            Some(seen) if is_running(&seen) && seen.epoch == epoch => Ok(()),
+            _ => Err(GuestError::NotRunning),
+        }
     }
 
     fn release_lease(&self, _vm: &str, _number: u64) -> Result<(), GuestError> {

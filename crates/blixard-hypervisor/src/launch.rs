@@ -68,7 +68,7 @@ pub struct Launch {
     pub workload: Option<crate::Workload>,
     /// Lease under which the guest runs from its start. It stays paused until a permit covers it.
     pub lease: Option<LeaseTerms>,
-    /// One of QEMU's CPU models, in place of the host's processor.
+    /// One of QEMU's CPU models, in place of the host's CPU.
     pub cpu_model: Option<String>,
     /// Version of the standard PC or of ARM's machine `virt`, in place of the newest one.
     pub machine_type: Option<String>,
@@ -76,7 +76,7 @@ pub struct Launch {
     pub suspends_with_host: bool,
     /// Earlier run whose suspended guest continues, in place of a boot.
     pub resumes_run: Option<u64>,
-    /// Id of the move that brings the guest from another host.
+    /// Id of the migration that brings the guest from another host.
     pub arrival: Option<String>,
     /// Optional hardware.
     pub hardware: LaunchHardware,
@@ -250,19 +250,16 @@ impl Launch {
         ensure(self.hardware.cds.len() <= CDS_MAX, "cds", || {
             format!("a VM can have {CDS_MAX}")
         })?;
-        let is_name = |name: &String| {
-            name.chars()
-                .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
-        };
         ensure(
             self.cpu_model
                 .iter()
                 .chain(&self.machine_type)
                 .chain(self.hardware.cpu_features.keys())
-                .all(is_name),
+                .all(|name| has_only_name_chars(name)),
             "cpu_model",
             || "is not a name".into(),
         )?;
+
         self.disks.iter().try_for_each(Disk::validate)?;
         self.volumes.iter().try_for_each(Volume::validate)?;
         self.network_cards
@@ -348,19 +345,21 @@ impl Launch {
 
     /// Returns the image in each CD drive.
     pub(crate) fn cd_drives(&self) -> Vec<Option<BaseDisk>> {
-        let own = self
-            .cdrom
-            .iter()
-            .filter(|_| self.hardware.cds.is_empty())
-            .cloned()
-            .map(Some);
-        own.chain(self.hardware.cds.iter().cloned()).collect()
+        if self.hardware.cds.is_empty() && self.cdrom.is_some() {
+            return vec![self.cdrom.clone()];
+        }
+        self.hardware.cds.clone()
     }
 
     /// Returns the image that the guest reads from a server, if there is one.
     pub(crate) fn lazy_image(&self) -> Option<&BaseDisk> {
         self.images().find(|image| image.lazy.is_some())
     }
+}
+
+fn has_only_name_chars(text: &str) -> bool {
+    text.chars()
+        .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
 }
 
 impl Kernel {
@@ -413,9 +412,11 @@ impl Volume {
     }
 
     pub(crate) fn validate(&self) -> Result<(), SpecError> {
-        let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         let is_serial = (1..=SERIAL_CHARS_MAX).contains(&self.serial.len())
-            && self.serial.chars().all(is_allowed);
+            && self
+                .serial
+                .chars()
+                .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
         ensure(
             is_vm_id(&self.id) && is_serial && (1..=DISK_BYTES_MAX).contains(&self.bytes),
             "volumes",
@@ -452,14 +453,10 @@ impl NetworkCard {
         ensure(self.mac[0] & 1 == 0, "mac", || {
             "is a group address: the lowest bit of its first byte must be 0".into()
         })?;
-        let is_word = |name: &str| {
-            !name.is_empty()
-                && name
-                    .chars()
-                    .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
-        };
         ensure(
-            self.lan.iter().all(|lan| is_word(&lan.bridge)),
+            self.lan
+                .iter()
+                .all(|lan| !lan.bridge.is_empty() && has_only_name_chars(&lan.bridge)),
             "bridge",
             || "is not the name of a device".into(),
         )?;

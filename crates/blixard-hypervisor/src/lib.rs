@@ -25,7 +25,7 @@
 //! ```text
 //! node ──launch──> guard ──owns──> qemu          the guard has a session of its own and outlives the node
 //!   │                │  └─ two monitors and the serial console: private socket pairs
-//!   ├─ control.sock ─┤     one JSON order per line: stop, kill, settle, enforce, release, hold, suspend
+//!   ├─ control.sock ─┤     one JSON request per line: stop, kill, settle, enforce, release, hold, suspend
 //!   ├─ console.sock ─┘     raw bytes, several viewers
 //!   └─ monitor.sock, agent.sock ──> qemu         tunnels and live changes; the agent in the guest
 //! ```

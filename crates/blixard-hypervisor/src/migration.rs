@@ -71,11 +71,13 @@ impl GuestDescription {
             .ok_or(io::ErrorKind::NotFound)?;
         let plan = folder.plan().map_err(io::Error::other)?;
         let guard = folder.guard().map_err(io::Error::other)?;
-        let seed = folder.path().join(SEED_FILE);
-        let seed = seed
-            .exists()
-            .then(|| zstd::bulk::compress(&fs::read(seed)?, 1))
-            .transpose()?;
+        let seed_file = folder.path().join(SEED_FILE);
+        let mut seed = None;
+        if seed_file.exists() {
+            let packed = zstd::bulk::compress(&fs::read(seed_file)?, 1)?;
+            seed = Some(BASE64.encode(&packed));
+        }
+
         Ok(Self {
             run: launch.run,
             has_tap: plan.is_some_and(|plan| plan.router.is_some()),
@@ -85,7 +87,7 @@ impl GuestDescription {
             memory_mib: launch.memory_mib,
             disk_bytes: launch.disks.first().map(|disk| disk.bytes.unwrap_or(0)),
             machine: read_record(&folder.path().join(MACHINE_FILE))?.unwrap_or_default(),
-            seed: seed.map(|packed| BASE64.encode(&packed)),
+            seed,
         })
     }
 
@@ -108,11 +110,14 @@ impl GuestDescription {
             memory_mib: self.memory_mib,
             ..launch.clone()
         };
-        launch.disks.retain(|_| self.disk_bytes.is_some());
-        launch
-            .disks
-            .iter_mut()
-            .for_each(|disk| disk.bytes = self.disk_bytes.filter(|bytes| *bytes > 0));
+        match self.disk_bytes {
+            None => launch.disks.clear(),
+            Some(bytes) => {
+                for disk in &mut launch.disks {
+                    disk.bytes = if bytes > 0 { Some(bytes) } else { None };
+                }
+            }
+        }
         launch
     }
 }
@@ -127,7 +132,7 @@ impl SavedGuest {
         write_record(&folder.path().join(SAVED_FILE), &Self { epoch, guest })
     }
 
-    /// Returns the guest that a launch has to continue, and deletes one that it does not.
+    /// Returns the saved guest that a launch has to continue. A launch that boots deletes any other saved guest.
     ///
     /// A guest that was saved with its host belongs to the same start of its run. It gets one attempt.
     pub(crate) fn for_launch(
@@ -135,23 +140,27 @@ impl SavedGuest {
         launch: &Launch,
     ) -> io::Result<Option<GuestDescription>> {
         let saved: Option<Self> = read_record(&folder.path().join(SAVED_FILE)).ok().flatten();
-        let was_tried = || {
-            folder
-                .last_exit()
-                .is_some_and(|exit| !exit.reason().is_intended())
-        };
-        let is_wanted = |saved: &Self| match launch.resumes_run {
-            Some(run) => saved.guest.run == run,
-            None => {
-                (saved.guest.run, saved.guest.restarts) == (launch.run, launch.restarts)
-                    && !was_tried()
-            }
-        };
-        match saved.filter(|saved| saved.epoch == launch.epoch && is_wanted(saved)) {
-            Some(saved) => Ok(Some(saved.guest)),
-            None if launch.resumes_run.is_some() => Ok(None),
-            None => Self::discard(folder).map(|()| None),
+        match saved {
+            Some(saved) if saved.is_for(folder, launch) => Ok(Some(saved.guest)),
+            _ if launch.resumes_run.is_some() => Ok(None),
+            _ => Self::discard(folder).map(|()| None),
         }
+    }
+
+    fn is_for(&self, folder: &Folder, launch: &Launch) -> bool {
+        if self.epoch != launch.epoch {
+            return false;
+        }
+        if let Some(run) = launch.resumes_run {
+            return self.guest.run == run;
+        }
+        if (self.guest.run, self.guest.restarts) != (launch.run, launch.restarts) {
+            return false;
+        }
+        let was_tried = folder
+            .last_exit()
+            .is_some_and(|exit| !exit.reason().is_intended());
+        !was_tried
     }
 
     /// Deletes the saved guest durably. It must not continue once its disks may have changed.
@@ -176,16 +185,13 @@ pub(crate) fn unfinished(root: &Path) -> io::Result<Vec<String>> {
         .flatten()
         .flatten();
     let arriving = replicas.filter(|entry| entry.path().join(ARRIVAL_FILE).exists());
-    let is_marked = |entry: &fs::DirEntry| {
+    let departing = fs::read_dir(root)?.flatten().filter(|entry| {
         [DEPARTURE_FILE, MEMORY_FILE]
             .iter()
             .any(|file| entry.path().join(file).exists())
-    };
-    let all = fs::read_dir(root)?
-        .flatten()
-        .filter(is_marked)
-        .chain(arriving);
-    Ok(all
+    });
+    Ok(departing
+        .chain(arriving)
         .filter_map(|entry| entry.file_name().into_string().ok())
         .collect())
 }

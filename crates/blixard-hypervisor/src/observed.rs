@@ -54,7 +54,7 @@ pub struct Running {
     pub pid: u32,
     /// Start time of the hypervisor, in milliseconds since 1970.
     pub since_ms: u64,
-    /// True after a stop order, until the guest has ended.
+    /// True after a stop request, until the guest has ended.
     pub stopping: bool,
     /// True while the guest reads its base from the server of a [`LazyBase`](crate::LazyBase).
     #[serde(default)]
@@ -140,18 +140,18 @@ pub struct Limits {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "reason")]
 pub enum ExitReason {
-    /// The guest powered itself off without a stop order.
+    /// The guest powered itself off without a stop request.
     GuestShutdown,
     /// The guest requested a reset. Each boot is a run of its own, so the run ends, and another may follow.
     GuestRebooted,
-    /// The guest powered itself off after a stop order.
+    /// The guest powered itself off after a stop request.
     Stopped,
-    /// The guest did not end in time after a stop order and was forced off.
+    /// The guest did not end in time after a stop request and was forced off.
     Forced {
-        /// Timeout of the stop order, in milliseconds.
+        /// Timeout of the stop request, in milliseconds.
         timeout_ms: u64,
     },
-    /// A kill order ended the run.
+    /// A kill request ended the run.
     Killed,
     /// A signal that the guard did not send ended the hypervisor.
     Signal {

@@ -1,10 +1,10 @@
-//! Decides whether a launch order is current. All drivers share these rules.
+//! Decides whether a launch is current. All drivers share these rules.
 
 use crate::driver::LaunchError;
 use crate::launch::Launch;
 use crate::observed::{ObservedVm, VmState};
 
-/// Result of comparing a launch order with the observed state of its vm.
+/// Result of comparing a launch with the observed state of its VM.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum LaunchCheck {
     /// The run can start.
@@ -15,8 +15,7 @@ pub(crate) enum LaunchCheck {
     Starting,
 }
 
-/// Compares a launch order with the observed state. Epoch and run only rise, so an order with lower numbers is out of
-/// date.
+/// Compares a launch with the observed state. Epoch and run only rise, so a launch with lower numbers is out of date.
 pub(crate) fn check_launch(seen: &ObservedVm, launch: &Launch) -> Result<LaunchCheck, LaunchError> {
     let epoch = seen.epoch;
     let run = seen.run;

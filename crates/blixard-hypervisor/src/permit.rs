@@ -22,13 +22,13 @@ use crate::identity::boot_id;
 /// Folder of root, in which no other user can take the name. The service keeps it between its runs.
 const ROOT_FOLDER: &str = "/run/blixard";
 
-/// Order to run a guest under the lease of its node.
+/// Request to run a guest under the lease of its node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LeaseTerms {
     /// File from which the guard reads the lease.
     pub file: PermitFile,
-    /// Number of the protection. An order with a lower one is outdated.
+    /// Number of the protection. A request with a lower one is outdated.
     pub number: u64,
 }
 

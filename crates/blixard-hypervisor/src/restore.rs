@@ -45,22 +45,28 @@ fn staged(folder: &Folder, file: FirmwareFile) -> PathBuf {
 
 /// Returns false for a qcow2 file that is known to have no content of its own, as that of a new volume.
 fn may_have_content(path: &Path) -> bool {
-    let read_table = || {
-        let file = File::open(path).ok()?;
-        let mut entries = [0; 4];
-        let mut offset = [0; 8];
-        file.read_exact_at(&mut entries, L1_FIELDS_AT).ok()?;
-        file.read_exact_at(&mut offset, L1_FIELDS_AT + 4).ok()?;
-        let entries = u32::from_be_bytes(entries) as usize;
-        if !(1..=L1_ENTRIES_MAX).contains(&entries) {
-            return None;
-        }
-        let mut table = vec![0; entries * 8];
-        file.read_exact_at(&mut table, u64::from_be_bytes(offset))
-            .ok()?;
-        Some(table)
-    };
-    read_table().is_none_or(|table| !crate::point::is_zeros(&table))
+    match read_l1_table(path) {
+        Some(table) => !crate::point::is_zeros(&table),
+        None => true,
+    }
+}
+
+/// Reads the level-one table of a qcow2 file, if the header describes a plausible table.
+fn read_l1_table(path: &Path) -> Option<Vec<u8>> {
+    let file = File::open(path).ok()?;
+    let mut entries = [0; 4];
+    let mut offset = [0; 8];
+    file.read_exact_at(&mut entries, L1_FIELDS_AT).ok()?;
+    file.read_exact_at(&mut offset, L1_FIELDS_AT + 4).ok()?;
+    let entries = u32::from_be_bytes(entries) as usize;
+    if !(1..=L1_ENTRIES_MAX).contains(&entries) {
+        return None;
+    }
+
+    let mut table = vec![0; entries * 8];
+    file.read_exact_at(&mut table, u64::from_be_bytes(offset))
+        .ok()?;
+    Some(table)
 }
 
 impl Root {
@@ -74,7 +80,7 @@ impl Root {
         for (file, content) in firmware {
             replace_file(&staged(folder, *file), content)?;
         }
-        let firmware = firmware.keys().map(|it| it.name().to_owned()).collect();
+        let firmware = firmware.keys().map(|file| file.name().to_owned()).collect();
         write_record(
             &folder.path().join(COMMIT_FILE),
             &Commit { volumes, firmware },
@@ -97,6 +103,7 @@ impl Root {
             let new = staged(&folder, *file);
             let is_in_point = firmware.iter().any(|name| name == file.name());
             if is_in_point && !new.exists() {
+                // An interrupted call has renamed this file already.
                 continue;
             }
             if path.exists() {

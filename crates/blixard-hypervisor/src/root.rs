@@ -78,11 +78,11 @@ impl Root {
     }
 
     /// Returns the folder of a disk that is to change its pool.
-    pub(crate) fn folder_to_move(&self, order: &DiskMove) -> io::Result<Folder> {
-        match order.place {
-            Some(place) => self.stored(place, &order.disk),
+    pub(crate) fn folder_to_move(&self, request: &DiskMove) -> io::Result<Folder> {
+        match request.place {
+            Some(place) => self.stored(place, &request.disk),
             None => self
-                .folder(&order.disk)
+                .folder(&request.disk)
                 .ok_or_else(|| io::Error::other("the VM's id is invalid")),
         }
     }

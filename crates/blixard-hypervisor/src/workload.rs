@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::spec::SeedFile;
 
-/// What a VM changes about the workload of its container.
+/// Changes that a VM makes to the workload of its container.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Workload {
@@ -23,8 +23,10 @@ pub struct Workload {
 }
 
 fn items(values: impl IntoIterator<Item = impl Into<Value>>) -> String {
-    let item = |value: Value| format!(",{value}");
-    values.into_iter().map(Into::into).map(item).collect()
+    values
+        .into_iter()
+        .map(|value| format!(",{}", value.into()))
+        .collect()
 }
 
 fn shell_word(text: &str) -> String {
@@ -39,7 +41,7 @@ impl Workload {
     /// Returns the content of the file. The workload gets `files` read-only.
     pub(crate) fn assignments(&self, files: &[SeedFile]) -> String {
         let settings = &self.settings;
-        let words = Vec::from_iter(settings.variables().map(|it| shell_word(&it)));
+        let words = Vec::from_iter(settings.variables().map(|variable| shell_word(&variable)));
         let mut values = vec![
             ("added_env", items(settings.variables())),
             ("added_login_env", words.join(" ")),
@@ -57,12 +59,14 @@ impl Workload {
         }
         if let Some((user, group)) = settings.user_ids() {
             values.push(("chosen_uid", user.to_string()));
-            values.extend(group.map(|id| ("chosen_gid", id.to_string())));
+            if let Some(group) = group {
+                values.push(("chosen_gid", group.to_string()));
+            }
         }
 
-        // A mount hides the earlier ones below its folder.
+        // A mount hides the earlier mounts below its folder, so short paths come first.
         let mut mounts = Vec::from_iter(&settings.mounts);
-        mounts.sort_by_key(|(_, path)| path.split('/').filter(|it| !it.is_empty()).count());
+        mounts.sort_by_key(|(_, path)| path.split('/').filter(|part| !part.is_empty()).count());
         let mut binds = Vec::new();
         let mut volumes = String::new();
         for (name, path) in mounts {
@@ -79,8 +83,10 @@ impl Workload {
         values.push(("files", contents));
         values.push(("added_mounts", items(binds)));
 
-        let line = |(name, value): &(&str, String)| format!("{name}={}\n", shell_word(value));
-        values.iter().map(line).collect()
+        values
+            .iter()
+            .map(|(name, value)| format!("{name}={}\n", shell_word(value)))
+            .collect()
     }
 }
 

@@ -40,30 +40,32 @@ struct VlanRange {
     last: Option<u16>,
 }
 
+impl VlanRange {
+    fn contains(&self, vlan: u16) -> bool {
+        (self.vlan..=self.last.unwrap_or(self.vlan)).contains(&vlan)
+    }
+}
+
 impl Links {
     /// Returns the problems of a bridge that guests can be connected to. A program that fails adds none.
     pub fn problems(&self, name: &str, vlan: Option<u16>) -> Vec<Problem> {
         let Some(bridge) = self.find(name) else {
             return Vec::new();
         };
-        // Delays are in hundredths of a second. A new port listens for one, and learns for another.
-        let blocked_s = bridge.setting("forward_delay") * 2 / 100;
-        let stp = (bridge.setting("stp_state") == 1 && blocked_s > 4).then(|| {
-            Problem::new(
-                format!("STP on bridge {name} blocks a new guest for {blocked_s} s, in which its DHCP may give up"),
-                format!("`ip link set {name} type bridge forward_delay 200`, or `stp_state 0`"),
-            )
-        });
-        [self.uplink_problem(name, vlan), stp, filter_problem(bridge)]
-            .into_iter()
-            .flatten()
-            .collect()
+        let problems = [
+            self.uplink_problem(name, vlan),
+            stp_problem(bridge),
+            filter_problem(bridge),
+        ];
+        problems.into_iter().flatten().collect()
     }
 
     fn uplink_problem(&self, name: &str, vlan: Option<u16>) -> Option<Problem> {
-        let is_uplink =
-            |link: &&Link| link.master.as_deref() == Some(name) && link.linkinfo.info_kind != "tun";
-        let uplinks: Vec<&Link> = self.0.iter().filter(is_uplink).collect();
+        let uplinks: Vec<&Link> = self
+            .0
+            .iter()
+            .filter(|link| link.master.as_deref() == Some(name) && link.linkinfo.info_kind != "tun")
+            .collect();
         let Some(Link { ifname: first, .. }) = uplinks.first() else {
             return Some(Problem::new(
                 format!(
@@ -90,39 +92,63 @@ impl Links {
         .ok()?;
         let mut ports: Vec<PortVlans> = serde_json::from_str(&listed).ok()?;
         ports.retain(|port| uplinks.iter().any(|link| link.ifname == port.ifname));
-        let has_vlan =
-            |range: &VlanRange| (range.vlan..=range.last.unwrap_or(range.vlan)).contains(&vlan);
-        (!ports.iter().flat_map(|port| &port.vlans).any(has_vlan)).then(|| {
-            let says = format!("no network card of bridge {name} carries VLAN {vlan}");
-            Problem::new(says, format!("`bridge vlan add dev {first} vid {vlan}`"))
-        })
+        let mut ranges = ports.iter().flat_map(|port| &port.vlans);
+        if ranges.any(|range| range.contains(vlan)) {
+            return None;
+        }
+        let says = format!("no network card of bridge {name} carries VLAN {vlan}");
+        Some(Problem::new(
+            says,
+            format!("`bridge vlan add dev {first} vid {vlan}`"),
+        ))
     }
+}
+
+fn stp_problem(bridge: &Link) -> Option<Problem> {
+    let name = &bridge.ifname;
+    // Delays are in hundredths of a second. A new port listens for one delay, and learns for another.
+    let blocked_s = bridge.setting("forward_delay") * 2 / 100;
+    if bridge.setting("stp_state") != 1 || blocked_s <= 4 {
+        return None;
+    }
+    Some(Problem::new(
+        format!(
+            "STP on bridge {name} blocks a new guest for {blocked_s} s, in which its DHCP may give up"
+        ),
+        format!("`ip link set {name} type bridge forward_delay 200`, or `stp_state 0`"),
+    ))
+}
+
+fn has_line(path: &str, wanted: &str) -> bool {
+    fs::read_to_string(path).is_ok_and(|text| text.lines().any(|line| line == wanted))
 }
 
 /// Docker passes the frames of all bridges through the host's forward chain, and sets the policy of that to drop.
 /// firewalld ends that chain with a rule that rejects all.
 fn filter_problem(bridge: &Link) -> Option<Problem> {
     let name = &bridge.ifname;
-    let reads = |path: &str, word: &str| {
-        fs::read_to_string(path).is_ok_and(|text| text.lines().any(|it| it == word))
-    };
     if bridge.setting("nf_call_iptables") == 0
-        && !reads("/proc/sys/net/bridge/bridge-nf-call-iptables", "1")
+        && !has_line("/proc/sys/net/bridge/bridge-nf-call-iptables", "1")
     {
         return None;
     }
 
     let mut rules = run("nft", "nftables", &["--terse", "list", "ruleset"], "").unwrap_or_default();
     // The older tool would load its kernel modules if they were not in use.
-    if reads("/proc/thread-self/net/ip_tables_names", "filter") {
+    if has_line("/proc/thread-self/net/ip_tables_names", "filter") {
         rules += &run("iptables-legacy", "iptables", &["-S"], "").unwrap_or_default();
     }
-    (stops_forwarding(&rules) && !forwards_frames_of(&rules, name)).then(|| {
-        Problem::new(
-            format!("the host's firewall drops the frames that cross bridge {name}, as Docker and firewalld set it up"),
-            format!("`iptables -I FORWARD -i {name} -o {name} -j ACCEPT`, or with firewalld `firewall-cmd --zone=trusted --change-interface={name}`"),
-        )
-    })
+    if !stops_forwarding(&rules) || forwards_frames_of(&rules, name) {
+        return None;
+    }
+    Some(Problem::new(
+        format!(
+            "the host's firewall drops the frames that cross bridge {name}, as Docker and firewalld set it up"
+        ),
+        format!(
+            "`iptables -I FORWARD -i {name} -o {name} -j ACCEPT`, or with firewalld `firewall-cmd --zone=trusted --change-interface={name}`"
+        ),
+    ))
 }
 
 /// Returns each rule of a listing of `nft` or `iptables -S`, with its table and its chain.
@@ -174,7 +200,9 @@ fn forwards_frames_of(listing: &str, bridge: &str) -> bool {
             {
                 return true;
             }
-            if let Some(target) = target.filter(|target| !chains.contains(&(table, target))) {
+            if let Some(target) = target
+                && !chains.contains(&(table, target))
+            {
                 chains.push((table, target));
             }
         }
@@ -200,7 +228,7 @@ fn stops_forwarding(rules: &str) -> bool {
             "-A FORWARD -j DROP",
             "-A FORWARD -j REJECT",
         ];
-        if (is_in_forward_chain && stops) || of_iptables.iter().any(|it| line.starts_with(it)) {
+        if (is_in_forward_chain && stops) || of_iptables.iter().any(|rule| line.starts_with(rule)) {
             return true;
         }
     }

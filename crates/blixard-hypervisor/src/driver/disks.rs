@@ -58,7 +58,7 @@ pub trait DiskControl {
     /// Moves a disk to another pool, also while a guest uses it. No point of that guest can be read meanwhile. After an
     /// error or a crash, the disk is complete in one of the two pools.
     #[doc(hidden)]
-    fn move_disk(&self, order: &DiskMove, progress: MoveProgress<'_>) -> Result<(), GuestError>;
+    fn move_disk(&self, request: &DiskMove, progress: MoveProgress<'_>) -> Result<(), GuestError>;
 
     /// Ends the changes of pool that no call is working on, and deletes their files.
     #[doc(hidden)]

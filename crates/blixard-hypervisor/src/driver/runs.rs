@@ -20,7 +20,7 @@ pub trait RunControl {
     /// launch leaves no process behind. It keeps the vm's disk and log.
     fn start(&self, launch: &Launch) -> Result<(), LaunchError>;
 
-    /// Asks the guest to shut down, and forces it off after `timeout`. Returns when the guard has accepted the order;
+    /// Asks the guest to shut down, and forces it off after `timeout`. Returns when the guard has accepted the request;
     /// the guard carries it out even if this process ends. A second call can only shorten the timeout. Succeeds for a
     /// vm that does not run.
     fn stop(&self, vm: &str, timeout: Duration) -> Result<(), StopError>;

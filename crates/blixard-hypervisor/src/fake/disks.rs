@@ -73,13 +73,13 @@ impl DiskControl for FakeDriver {
             .create(&path, &disk.pool, |real| std::fs::write(real, []))?)
     }
 
-    fn move_disk(&self, order: &DiskMove, progress: MoveProgress<'_>) -> Result<(), GuestError> {
+    fn move_disk(&self, request: &DiskMove, progress: MoveProgress<'_>) -> Result<(), GuestError> {
         let root = &self.shared.root;
-        let folder = root.folder_to_move(order)?;
-        let claim = root.uses.claim(&order.disk)?;
+        let folder = root.folder_to_move(request)?;
+        let claim = root.uses.claim(&request.disk)?;
         Ok(root
             .files
-            .move_idle_disk(folder.path(), &claim, &order.to, progress)?)
+            .move_idle_disk(folder.path(), &claim, &request.to, progress)?)
     }
 
     fn end_disk_moves(&self) -> Result<(), GuestError> {

@@ -12,7 +12,7 @@ use crate::observed::{ObservedVm, VmState};
 
 const CHANGES_FILE: &str = "changed-runs";
 
-/// Guests that run and have no order to stop.
+/// Guests that run and have no request to stop.
 pub(super) struct SteadyRuns {
     /// Each VM, and whether it has a disk.
     runs: HashMap<String, (ObservedVm, bool)>,

@@ -17,6 +17,10 @@ use nix::sys::socket::{
 };
 use nix::unistd::geteuid;
 
+use super::context;
+
+/// Name of this step in errors.
+const CLAIM_STEP: &str = "claim the vm on this host";
 /// Time for the vm's last guard to end. A guard whose folder was deleted, to restore a backup, notices that within 5 s.
 pub(super) const LAST_GUARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between two attempts to bind the name.
@@ -42,9 +46,8 @@ impl Claim {
 
     /// Takes the claim. Fails when another guard of this user or of root still holds it after the time limit.
     pub(super) fn take(vm: &str, timeout: Duration) -> Result<Claim, String> {
-        let context = |error: io::Error| format!("claim the vm on this host: {error}");
         let name = Self::when_free(vm).name;
-        let address = SocketAddr::from_abstract_name(&name).map_err(context)?;
+        let address = SocketAddr::from_abstract_name(&name).map_err(context(CLAIM_STEP))?;
         let deadline = Instant::now() + timeout;
         let bound = loop {
             match UnixListener::bind_addr(&address) {
@@ -56,8 +59,11 @@ impl Claim {
                 bound => break bound,
             }
         };
+
         if let Ok(listener) = &bound {
-            listener.set_nonblocking(true).map_err(context)?;
+            listener
+                .set_nonblocking(true)
+                .map_err(context(CLAIM_STEP))?;
         } else if let Ok(guard) = listening_at(&name)
             && [0, geteuid().as_raw()].contains(&guard.uid())
         {
@@ -78,16 +84,21 @@ impl Claim {
     /// the queue.
     pub(super) fn maintain(&self) {
         if self.listener.get().is_none()
-            && let Ok(listener) = SocketAddr::from_abstract_name(&self.name)
-                .and_then(|it| UnixListener::bind_addr(&it))
+            && let Ok(address) = SocketAddr::from_abstract_name(&self.name)
+            && let Ok(listener) = UnixListener::bind_addr(&address)
             && listener.set_nonblocking(true).is_ok()
         {
             self.listener.get_or_init(|| listener);
         }
+
         let Some(listener) = self.listener.get() else {
             return;
         };
-        (0..DROPPED_MAX).all(|_| listener.accept().is_ok());
+        for _ in 0..DROPPED_MAX {
+            if listener.accept().is_err() {
+                break;
+            }
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Guard's end of `control.sock`: one JSON order per line, one JSON answer per line.
+//! Guard's end of `control.sock`: one JSON request per line, one JSON answer per line. The main loop drives it.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -8,15 +8,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::permit::LeaseTerms;
 
-/// Maximum number of connections. One node sends its orders one at a time, so more connections are an error.
+/// Maximum number of connections. One node sends its requests one at a time, so more connections are an error.
 const CLIENTS_MAX: usize = 16;
-/// Maximum length of an order. The longest valid one has some 150 bytes.
-const ORDER_BYTES_MAX: usize = 4096;
+/// Maximum length of a request. The longest valid one has some 150 bytes.
+const REQUEST_BYTES_MAX: usize = 4096;
 
-/// Order to a guard.
+/// Request to a guard. Guards and nodes of all releases name its kind in the field `order`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "order", deny_unknown_fields)]
-pub(super) enum Order {
+pub(super) enum GuardRequest {
     Stop { timeout_ms: u64 },
     Kill,
     Settle,
@@ -26,7 +26,7 @@ pub(super) enum Order {
     Suspend,
 }
 
-/// Answer of a guard to an order.
+/// Answer of a guard to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum GuardResponse {
@@ -44,6 +44,14 @@ struct Client {
     stream: UnixStream,
     inbox: Vec<u8>,
     is_gone: bool,
+}
+
+impl Client {
+    fn send(&mut self, answer: &GuardResponse) -> io::Result<()> {
+        let mut line = serde_json::to_vec(answer)?;
+        line.push(b'\n');
+        self.stream.write_all(&line)
+    }
 }
 
 impl Control {
@@ -76,33 +84,36 @@ impl Control {
         }
     }
 
-    /// Reads from one client. Passes each complete order to `execute` and sends back its answer.
-    pub(super) fn serve(&mut self, index: usize, mut execute: impl FnMut(Order) -> GuardResponse) {
+    /// Reads from one client. Passes each complete request to `execute` and sends back its answer.
+    pub(super) fn serve(
+        &mut self,
+        index: usize,
+        mut execute: impl FnMut(GuardRequest) -> GuardResponse,
+    ) {
         let Some(client) = self.clients.get_mut(index) else {
             return;
         };
+
         let mut buffer = [0; 1024];
         match client.stream.read(&mut buffer) {
-            Ok(got) if got > 0 => client.inbox.extend_from_slice(&buffer[..got]),
+            Ok(count) if count > 0 => client.inbox.extend_from_slice(&buffer[..count]),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-            _ => return client.is_gone = true,
+            _ => {
+                client.is_gone = true;
+                return;
+            }
         }
+
         while let Some(end) = client.inbox.iter().position(|&byte| byte == b'\n') {
             let line: Vec<u8> = client.inbox.drain(..=end).collect();
             let answer = match serde_json::from_slice(&line) {
-                Ok(order) => execute(order),
+                Ok(request) => execute(request),
                 Err(error) => GuardResponse::Refused(format!("not an order: {error}")),
             };
-            let sent = serde_json::to_vec(&answer)
-                .map_err(io::Error::from)
-                .and_then(|mut line| {
-                    line.push(b'\n');
-                    client.stream.write_all(&line)
-                });
             // The guard does not wait for a client that does not read its answers.
-            client.is_gone |= sent.is_err();
+            client.is_gone |= client.send(&answer).is_err();
         }
-        client.is_gone |= client.inbox.len() > ORDER_BYTES_MAX;
+        client.is_gone |= client.inbox.len() > REQUEST_BYTES_MAX;
     }
 
     /// Removes the clients that have disconnected. Indexes change only here.

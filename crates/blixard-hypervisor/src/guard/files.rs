@@ -18,26 +18,23 @@ use crate::folder::{FIRST_FILE_FD, FileAccess, InheritedFile, Plan};
 use crate::process::Rights;
 use crate::router::{self, GuestRequest, NAMESPACE_FD};
 
-/// Opens the files and then the sockets of a plan, and adds `last`. The first gets the descriptor [`FIRST_FILE_FD`], each further one the
-/// next number.
+/// Opens the files and then the sockets of a plan, and adds `last`. The first file gets the descriptor
+/// [`FIRST_FILE_FD`], and each further descriptor the next number.
 pub(super) fn open(plan: &Plan, rights: &Rights, last: impl AsFd) -> Result<Vec<OwnedFd>, String> {
-    let files = (FIRST_FILE_FD..)
-        .zip(&plan.files)
-        .map(|(number, file)| open_one(number, file, rights));
-    let sockets = (FIRST_FILE_FD..)
-        .skip(plan.files.len())
-        .zip(&plan.sockets)
-        .map(|(number, name)| {
-            numbered(
-                UnixListener::bind(name).map_err(|error| format!("listen on {name}: {error}"))?,
-                number,
-            )
-        });
-    let last = (FIRST_FILE_FD..)
-        .skip(plan.files.len() + plan.sockets.len())
-        .take(1)
-        .map(|number| numbered(&last, number));
-    files.chain(sockets).chain(last).collect()
+    let mut descriptors = Vec::new();
+    let mut number = FIRST_FILE_FD;
+    for file in &plan.files {
+        descriptors.push(open_one(number, file, rights)?);
+        number += 1;
+    }
+    for name in &plan.sockets {
+        let listener =
+            UnixListener::bind(name).map_err(|error| format!("listen on {name}: {error}"))?;
+        descriptors.push(numbered(listener, number)?);
+        number += 1;
+    }
+    descriptors.push(numbered(&last, number)?);
+    Ok(descriptors)
 }
 
 /// Gets the tap of a VM from a router. The guard keeps the router's network namespace open until it ends.
@@ -51,11 +48,10 @@ pub(super) fn tap(router: &Path, vm: Option<VmId>) -> Result<OwnedFd, String> {
 
 /// Creates a tap on a bridge of the host.
 pub(super) fn bridged_tap(port: &Port) -> Result<OwnedFd, String> {
-    numbered(
-        port.open()
-            .map_err(|error| format!("connect the guest to its LAN: {error}"))?,
-        port.descriptor,
-    )
+    let tap = port
+        .open()
+        .map_err(|error| format!("connect the guest to its LAN: {error}"))?;
+    numbered(tap, port.descriptor)
 }
 
 /// Opens a vhost-net device for one card.
@@ -76,6 +72,7 @@ fn open_one(number: i32, file: &InheritedFile, rights: &Rights) -> Result<OwnedF
         options.custom_flags((OFlag::O_PATH | OFlag::O_DIRECTORY).bits());
     }
     let opened = options.open(&file.path).map_err(context)?;
+
     if let (FileAccess::Reopen, Some(account)) = (file.handing, &rights.account)
         && opened.metadata().map_err(context)?.mode() & 0o004 == 0
     {
@@ -85,12 +82,14 @@ fn open_one(number: i32, file: &InheritedFile, rights: &Rights) -> Result<OwnedF
             account.id
         ));
     }
+
     if file.handing == FileAccess::Stream {
         return numbered(super::stream::read_from(opened).map_err(context)?, number);
     }
     numbered(opened, number)
 }
 
+/// Duplicates a descriptor to exactly this number.
 pub(super) fn numbered(opened: impl AsFd, number: i32) -> Result<OwnedFd, String> {
     let fd = fcntl_dupfd_cloexec(opened, number)
         .map_err(|error| format!("open descriptor {number}: {error}"))?;

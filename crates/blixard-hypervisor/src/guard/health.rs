@@ -25,7 +25,7 @@ const LINE_BYTES_MAX: usize = 160;
 /// resumes on a full disk is paused again.
 const CONFIRM_TIME: Duration = Duration::from_secs(2);
 
-/// Time after which the pause for a move is reported.
+/// Time after which the pause for a migration is reported.
 const MOVE_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// Health of one run of a guest.
@@ -38,7 +38,7 @@ pub(super) struct Health {
     pause: Option<Pause>,
     /// Time since which the guard keeps the guest paused, because its node has no lease.
     awaits_lease_since: Option<Instant>,
-    /// Time from which a pause for a move counts as a halt.
+    /// Time from which a pause for a migration counts as a halt.
     awaits_move_from: Option<Instant>,
     /// True once the guest has reported a panic through its panic device.
     has_reported_panic: bool,
@@ -78,7 +78,9 @@ impl Health {
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             if let Some(panic) = &mut self.panic {
                 panic.bytes_since += piece.len();
-                panic.halted_at = panic.halted_at.filter(|_| piece.trim_ascii().is_empty());
+                if !piece.trim_ascii().is_empty() {
+                    panic.halted_at = None;
+                }
             }
             self.panic
                 .take_if(|panic| panic.bytes_since > TRACE_BYTES_MAX);
@@ -86,7 +88,7 @@ impl Health {
                 failure.bytes_since += piece.len();
             }
             self.init_failure
-                .take_if(|it| it.bytes_since > AFTER_INIT_BYTES_MAX);
+                .take_if(|failure| failure.bytes_since > AFTER_INIT_BYTES_MAX);
 
             self.line
                 .extend(piece.iter().take(LINE_BYTES_MAX - self.line.len()));
@@ -163,16 +165,14 @@ impl Health {
 
     /// Returns the reason why the guest does not execute, if it does not.
     pub(super) fn halt(&self, now: Instant) -> Option<Halt> {
-        let has_lasted =
-            |since: Option<Instant>| since.is_some_and(|since| now >= since + CONFIRM_TIME);
-        if has_lasted(self.awaits_lease_since) {
+        if has_lasted(self.awaits_lease_since, now) {
             let reason = "the guest is paused because its node has no lease; it continues when a majority grants one";
             return Some(Halt {
                 reason: reason.to_owned(),
                 is_temporary: true,
             });
         }
-        if has_lasted(self.awaits_move_from) {
+        if has_lasted(self.awaits_move_from, now) {
             let reason =
                 "the guest is paused for a move; it continues when a majority has decided where";
             return Some(Halt {
@@ -180,10 +180,8 @@ impl Health {
                 is_temporary: true,
             });
         }
-        if let Some(Pause { status, .. }) = self
-            .pause
-            .as_ref()
-            .filter(|pause| !has_lasted(pause.resumed_at))
+        if let Some(Pause { status, resumed_at }) = &self.pause
+            && !has_lasted(*resumed_at, now)
         {
             let is_temporary = status == "io-error";
             let reason = if is_temporary {
@@ -196,14 +194,15 @@ impl Health {
                 is_temporary,
             });
         }
-        let has_halted = self
-            .panic
-            .as_ref()
-            .is_some_and(|panic| has_lasted(panic.halted_at));
-        has_halted.then(|| Halt {
-            reason: self.describe_panic(),
-            is_temporary: false,
-        })
+        if let Some(panic) = &self.panic
+            && has_lasted(panic.halted_at, now)
+        {
+            return Some(Halt {
+                reason: self.describe_panic(),
+                is_temporary: false,
+            });
+        }
+        None
     }
 
     /// Returns the next time at which [`halt`](Health::halt) changes without an event.
@@ -236,11 +235,13 @@ impl Health {
             return Some(failure.message.clone());
         }
         let has_ended_itself = self.has_hung || *reason == ExitReason::GuestRebooted;
-        if self.has_reported_panic || self.panic.is_some() && has_ended_itself {
+        if self.has_reported_panic || (self.panic.is_some() && has_ended_itself) {
             return Some(self.describe_panic());
         }
-        self.has_hung
-            .then(|| "the guest hung, and its watchdog has expired".to_owned())
+        if self.has_hung {
+            return Some("the guest hung, and its watchdog has expired".to_owned());
+        }
+        None
     }
 
     fn describe_panic(&self) -> String {
@@ -251,15 +252,23 @@ impl Health {
     }
 }
 
+/// Returns true if a change has happened, and has lasted long enough to count.
+fn has_lasted(since: Option<Instant>, now: Instant) -> bool {
+    since.is_some_and(|since| now >= since + CONFIRM_TIME)
+}
+
 /// Describes an abort of the hypervisor with the last line of its error output, which names the failed assertion.
 pub(super) fn abort_message(reason: &ExitReason, error_output: &[u8]) -> Option<String> {
+    let abort = ExitReason::Signal {
+        signal: nix::libc::SIGABRT,
+    };
+    if *reason != abort {
+        return None;
+    }
+
     let output = String::from_utf8_lossy(error_output);
     let line = output.trim().lines().last()?.replace(char::is_control, " ");
-    (*reason
-        == ExitReason::Signal {
-            signal: nix::libc::SIGABRT,
-        })
-    .then(|| format!("{reason}: {line:.300}"))
+    Some(format!("{reason}: {line:.300}"))
 }
 
 #[cfg(test)]
@@ -282,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_line_of_an_init_explains_only_a_power_off_that_no_order_has_caused() {
+    fn the_last_line_of_an_init_explains_only_a_power_off_that_no_request_has_caused() {
         let line = "blixard-init: failed: the workload exited with code 3\r\n";
         let off = "[    9.1] reboot: Power down\r\n";
         let failure = |output: &[&str], reason| after(output, Instant::now()).failure(&reason);

@@ -21,7 +21,7 @@ use rustix::mm::{MlockAllFlags, mlockall};
 use crate::permit::{LeaseTerms, PermitFile, boot_time_ms};
 use crate::qmp::PauseMonitor;
 
-/// Time limit for the thread's answer to an order.
+/// Time limit for the thread's answer to a request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Nice value of the thread while it enforces a lease. It gets about 25 times the share of a virtual processor.
 const NICE: i32 = -15;

@@ -54,7 +54,7 @@ impl Migration {
         }
     }
 
-    /// Carries out the node's order to hold the guest, or to let it go. Returns false if it cannot.
+    /// Carries out the node's request to hold the guest, or to let it go. Returns false if it cannot.
     pub(super) fn hold(&mut self, is_held: bool, lease: &LeaseThread) -> bool {
         if self.is_loading || self.saving.is_some() || self.is_saved {
             return !is_held;

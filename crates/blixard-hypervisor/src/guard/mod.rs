@@ -1,17 +1,17 @@
 //! Guard: one small process per run of a vm, the parent of its hypervisor.
 //!
 //! With a guard, a vm outlives the process that launched it. The guard owns the hypervisor's monitor and serial
-//! console, writes the console log, accepts orders on `control.sock`, serves viewers on `console.sock`, and records the
+//! console, writes the console log, accepts requests on `control.sock`, serves viewers on `console.sock`, and records the
 //! end of the run. It never restarts a vm, and it communicates only through the vm's folder.
 //!
 //! It has one main loop (`supervise.rs`), threads for the lease and a TPM, and no memory use that grows with time. If
 //! the guard dies, the kernel kills the hypervisor (parent death signal), so no guest runs without a guard.
 //!
 //! ```text
-//! plan.json ──> starting ──monitor answers──> running ──stop order──> stopping
-//!                  │ ends or takes too long       │ ends                 │ ends, or is cut off at the deadline
-//!                  v                              v                      v
-//!              exit.json: launch failed       exit.json: why         exit.json: stopped or forced
+//! plan.json ──> starting ──monitor answers──> running ──stop request──> stopping
+//!                  │ ends or takes too long       │ ends                   │ ends, or is cut off at the deadline
+//!                  v                              v                        v
+//!              exit.json: launch failed       exit.json: why           exit.json: stopped or forced
 //! ```
 
 mod claim;
@@ -44,7 +44,8 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use client::{
-    order_enforce, order_hold, order_kill, order_release, order_settle, order_stop, order_suspend,
+    request_enforce, request_hold, request_kill, request_release, request_settle, request_stop,
+    request_suspend,
 };
 pub(crate) use migration::SWITCHOVER_TIMEOUT;
 
@@ -68,18 +69,14 @@ const OPEN_FILES_MAX: u64 = 4096;
 
 /// Returns the time limit for the first answer of a hypervisor.
 pub(crate) fn launch_timeout(plan: &Plan) -> Duration {
-    let load_s = if let Origin::File(mib) = plan.origin {
-        mib / LOAD_MIB_PER_S_MIN
-    } else {
-        0
-    };
-    LAUNCH_TIMEOUT
-        + Duration::from_secs(load_s)
-        + if plan.settling.is_some() {
-            LAZY_LAUNCH_TIMEOUT
-        } else {
-            Duration::ZERO
-        }
+    let mut timeout = LAUNCH_TIMEOUT;
+    if let Origin::File(mib) = plan.origin {
+        timeout += Duration::from_secs(mib / LOAD_MIB_PER_S_MIN);
+    }
+    if plan.settling.is_some() {
+        timeout += LAZY_LAUNCH_TIMEOUT;
+    }
+    timeout
 }
 
 /// Report of a guard to its launcher: the only line on its standard output.
@@ -121,8 +118,12 @@ fn send_report(report: &Report) -> io::Result<()> {
     stdout.flush()
 }
 
+/// Returns a function for `map_err` that names the step which has failed.
+fn context(step: &'static str) -> impl Fn(io::Error) -> String {
+    move |error| format!("{step}: {error}")
+}
+
 fn guard(dir: &Path) -> Result<(), String> {
-    let context = |doing: &'static str| move |error: io::Error| format!("{doing}: {error}");
     // From here on every path is relative: socket addresses are short, but the path of a data folder may be long.
     std::env::set_current_dir(dir).map_err(context("enter the folder of the vm"))?;
     let folder = Folder::new(PathBuf::from("."));
@@ -134,29 +135,32 @@ fn guard(dir: &Path) -> Result<(), String> {
         .plan()
         .map_err(|error| error.to_string())?
         .ok_or("there is no plan.json")?;
+
     let vm = dir.file_name().unwrap_or_default().to_string_lossy();
     let claim = match plan.origin {
         Origin::Host(_) => Claim::when_free(&vm),
         _ => Claim::take(&vm, LAST_GUARD_TIMEOUT)?,
     };
+
     let (reason, failure) = match isolate(&plan) {
         Ok(isolation) => supervise::supervise(&folder, &plan, isolation, &claim),
         Err(detail) => (ExitReason::LaunchFailed { detail }, None),
     };
     rights::take_pci_devices_back(&plan);
+
     let at_ms = now_ms();
-    let since_ms = folder
-        .guard()
-        .ok()
-        .flatten()
-        .map_or(at_ms, |record| record.since_ms);
+    let since_ms = match folder.guard() {
+        Ok(Some(record)) => record.since_ms,
+        Ok(None) | Err(_) => at_ms,
+    };
     let ran_ms = at_ms.saturating_sub(since_ms);
     let record = ExitRecord::new(plan.epoch, plan.run, reason.clone(), at_ms, ran_ms)
         .with_failure(failure, folder.last_exit());
     let written = folder
         .write_exit(&record)
         .map_err(context("write exit.json"));
-    // Both are released after the record is written, so that the next run cannot begin before.
+
+    // Claim and lock are released after the record is written, so that the next run cannot begin before.
     drop(claim);
     drop(lock);
     written?;
@@ -166,10 +170,10 @@ fn guard(dir: &Path) -> Result<(), String> {
     }
 }
 
-/// Decodes an order and encodes it again.
-pub(crate) fn reread_order(line: &[u8]) -> io::Result<Vec<u8>> {
-    let order: control::Order = serde_json::from_slice(line)?;
-    Ok(serde_json::to_vec(&order)?)
+/// Decodes a request and encodes it again.
+pub(crate) fn reread_request(line: &[u8]) -> io::Result<Vec<u8>> {
+    let request: control::GuardRequest = serde_json::from_slice(line)?;
+    Ok(serde_json::to_vec(&request)?)
 }
 
 /// Rights of the hypervisor, and the reasons for confinement that this host does not offer.
@@ -183,20 +187,11 @@ struct Isolation {
 /// reported instead of required.
 fn isolate(plan: &Plan) -> Result<Isolation, String> {
     nix::sys::prctl::set_no_new_privs().map_err(|error| format!("set no_new_privs: {error}"))?;
-    let limit = |resource, wanted: u64| {
-        let hard = getrlimit(resource)?.1.min(wanted);
-        setrlimit(resource, hard, hard)
-    };
-    limit(Resource::RLIMIT_CORE, 0).map_err(|error| format!("forbid core dumps: {error}"))?;
-    limit(Resource::RLIMIT_NOFILE, OPEN_FILES_MAX)
+    lower_limit(Resource::RLIMIT_CORE, 0).map_err(|error| format!("forbid core dumps: {error}"))?;
+    lower_limit(Resource::RLIMIT_NOFILE, OPEN_FILES_MAX)
         .map_err(|error| format!("limit open files: {error}"))?;
-    let group = plan.group.clone().and_then(|group| {
-        // Zero means the writing process. The hypervisor inherits the group, so it never runs outside of it.
-        let entered = std::fs::write(group.join("cgroup.procs"), "0");
-        entered
-            .map(|()| group)
-            .map_err(|error| format!("enter the control group: {error}"))
-    });
+
+    let group = plan.group.clone().and_then(enter_group);
     let (rights, shared_user) = rights::choose(plan);
     rights::allow_pci_devices(plan, &rights)?;
     Ok(Isolation {
@@ -204,4 +199,18 @@ fn isolate(plan: &Plan) -> Result<Isolation, String> {
         shared_user,
         group,
     })
+}
+
+/// Sets the soft and the hard limit of a resource to `wanted`, or to the hard limit if that is lower.
+fn lower_limit(resource: Resource, wanted: u64) -> nix::Result<()> {
+    let (_, hard) = getrlimit(resource)?;
+    let limit = hard.min(wanted);
+    setrlimit(resource, limit, limit)
+}
+
+/// Moves the guard into a control group. The hypervisor inherits the group, so it never runs outside of it.
+fn enter_group(group: PathBuf) -> Result<PathBuf, String> {
+    // Zero means the writing process.
+    std::fs::write(group.join("cgroup.procs"), "0").map_err(context("enter the control group"))?;
+    Ok(group)
 }

@@ -1,4 +1,4 @@
-//! Decides which steps of a stop or kill order are due and when a paused guest continues, and names the exit reason.
+//! Decides which steps of a stop or kill request are due and when a paused guest continues, and names the exit reason.
 //! Pure: the time is an argument.
 
 use std::os::unix::process::ExitStatusExt;
@@ -15,7 +15,7 @@ const QUIT_GRACE: Duration = Duration::from_secs(3);
 /// Time for which a guest stays paused after a write to a full disk. Then the hypervisor repeats the write.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Action that is due.
+/// Step that the guard must carry out now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     PressPowerButton,
@@ -24,9 +24,9 @@ pub(super) enum Step {
     Resume,
 }
 
-/// Orders that a guard has received.
+/// Stop, kill and resumption that a guard has yet to carry out.
 #[derive(Debug, Default)]
-pub(super) struct Orders {
+pub(super) struct Schedule {
     stop: Option<Stop>,
     kill: Option<Kill>,
     /// Time at which a paused guest continues.
@@ -35,8 +35,9 @@ pub(super) struct Orders {
 
 #[derive(Debug)]
 struct Stop {
-    ordered: Instant,
+    requested: Instant,
     deadline: Instant,
+    /// Time of the next press of the power button.
     press: Instant,
     /// Time at which the hypervisor was told to quit, after the deadline.
     quit: Option<Instant>,
@@ -44,12 +45,12 @@ struct Stop {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Kill {
-    Ordered,
+    Requested,
     Done,
 }
 
-impl Orders {
-    /// Records a stop order; returns true for the first one. A later order can only shorten the deadline.
+impl Schedule {
+    /// Records a stop request; returns true for the first one. A later request can only shorten the deadline.
     pub(super) fn stop(&mut self, now: Instant, timeout: Duration) -> bool {
         // A timeout beyond the range of the clock means "never force". A century has the same effect.
         let deadline = now
@@ -62,7 +63,7 @@ impl Orders {
             }
             None => {
                 self.stop = Some(Stop {
-                    ordered: now,
+                    requested: now,
                     deadline,
                     press: now,
                     quit: None,
@@ -72,9 +73,9 @@ impl Orders {
         }
     }
 
-    /// Records a kill order. A hypervisor that was told to quit still gets its time to close the disks.
+    /// Records a kill request. A hypervisor that was told to quit still gets its time to close the disks.
     pub(super) fn kill(&mut self) {
-        self.kill.get_or_insert(Kill::Ordered);
+        self.kill.get_or_insert(Kill::Requested);
     }
 
     /// Records that the hypervisor has paused the guest, because the host's disk is full.
@@ -82,23 +83,27 @@ impl Orders {
         self.resume.get_or_insert(now + PAUSE);
     }
 
-    /// Returns the next action that is due. Call it until it returns none.
+    /// Returns the next step that is due. Call it until it returns none.
     pub(super) fn due(&mut self, now: Instant) -> Option<Step> {
         if self.resume.is_some_and(|resume| now >= resume) {
             self.resume = None;
             return Some(Step::Resume);
         }
+
         let quit = self.stop.as_ref().and_then(|stop| stop.quit);
         match self.kill {
-            // The node orders a kill at the deadline of a stop, while the hypervisor still writes to the disks.
-            Some(Kill::Ordered) if quit.is_some_and(|quit| now < quit + QUIT_GRACE) => return None,
-            Some(Kill::Ordered) => {
+            // The node requests a kill at the deadline of a stop, while the hypervisor still writes to the disks.
+            Some(Kill::Requested) if quit.is_some_and(|quit| now < quit + QUIT_GRACE) => {
+                return None;
+            }
+            Some(Kill::Requested) => {
                 self.kill = Some(Kill::Done);
                 return Some(Step::Kill);
             }
             Some(Kill::Done) => return None,
             None => {}
         }
+
         let stop = self.stop.as_mut()?;
         match stop.quit {
             Some(quit) if now >= quit + QUIT_GRACE => {
@@ -118,17 +123,17 @@ impl Orders {
         }
     }
 
-    /// Returns the time of the next call of [`due`](Orders::due), if one is needed.
+    /// Returns the time of the next call of [`due`](Schedule::due), if one is needed.
     pub(super) fn next(&self) -> Option<Instant> {
         if self.kill == Some(Kill::Done) {
             return None;
         }
-        let stop = self.stop.as_ref();
-        let stop = stop.map(|stop| {
-            stop.quit
-                .map_or(stop.press.min(stop.deadline), |quit| quit + QUIT_GRACE)
+
+        let next_stop_step = self.stop.as_ref().map(|stop| match stop.quit {
+            Some(quit) => quit + QUIT_GRACE,
+            None => stop.press.min(stop.deadline),
         });
-        stop.into_iter().chain(self.resume).min()
+        [next_stop_step, self.resume].into_iter().flatten().min()
     }
 
     /// Names the exit reason of a hypervisor that had started, from its exit status and the cause that it reported.
@@ -143,10 +148,10 @@ impl Orders {
             Some(ShutdownCause::GuestShutdown | ShutdownCause::GuestReset)
         );
         match &self.stop {
-            // A kill order that arrives after that does not change the reason: the guest was already being forced
+            // A kill request that arrives after that does not change the reason: the guest was already being forced
             // off.
             Some(stop) if stop.quit.is_some() && !by_guest => {
-                let given = stop.deadline.saturating_duration_since(stop.ordered);
+                let given = stop.deadline.saturating_duration_since(stop.requested);
                 return ExitReason::Forced {
                     timeout_ms: u64::try_from(given.as_millis()).unwrap_or(u64::MAX),
                 };
@@ -155,6 +160,7 @@ impl Orders {
             Some(_) if by_guest => return ExitReason::Stopped,
             _ => {}
         }
+
         match (cause, status.signal()) {
             (Some(ShutdownCause::GuestShutdown), _) => ExitReason::GuestShutdown,
             (Some(ShutdownCause::GuestReset), _) => ExitReason::GuestRebooted,
@@ -176,44 +182,47 @@ impl Orders {
 mod tests {
     use super::*;
 
-    fn exited(orders: &Orders, raw: i32, cause: Option<ShutdownCause>) -> ExitReason {
-        orders.exit_reason(ExitStatus::from_raw(raw), cause, "words".into())
+    fn exited(schedule: &Schedule, raw: i32, cause: Option<ShutdownCause>) -> ExitReason {
+        schedule.exit_reason(ExitStatus::from_raw(raw), cause, "words".into())
     }
 
     #[test]
     fn a_stop_escalates_from_the_power_button_to_quit_to_kill() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
-        let mut orders = Orders::default();
-        assert_eq!((orders.due(start), orders.next()), (None, None));
-        assert!(orders.stop(start, Duration::from_millis(5000)));
-        assert_eq!(orders.due(start), Some(Step::PressPowerButton));
-        assert_eq!((orders.due(start), orders.next()), (None, Some(at(3000))));
-        assert_eq!(orders.due(at(3000)), Some(Step::PressPowerButton));
+        let mut schedule = Schedule::default();
+        assert_eq!((schedule.due(start), schedule.next()), (None, None));
+        assert!(schedule.stop(start, Duration::from_millis(5000)));
+        assert_eq!(schedule.due(start), Some(Step::PressPowerButton));
         assert_eq!(
-            (orders.due(at(4999)), orders.next()),
+            (schedule.due(start), schedule.next()),
+            (None, Some(at(3000)))
+        );
+        assert_eq!(schedule.due(at(3000)), Some(Step::PressPowerButton));
+        assert_eq!(
+            (schedule.due(at(4999)), schedule.next()),
             (None, Some(at(5000)))
         );
         assert_eq!(
-            exited(&orders, 0, Some(ShutdownCause::GuestShutdown)),
+            exited(&schedule, 0, Some(ShutdownCause::GuestShutdown)),
             ExitReason::Stopped
         );
-        assert_eq!(orders.due(at(5000)), Some(Step::Quit));
+        assert_eq!(schedule.due(at(5000)), Some(Step::Quit));
         assert_eq!(
-            (orders.due(at(5000)), orders.next()),
+            (schedule.due(at(5000)), schedule.next()),
             (None, Some(at(8000)))
         );
         assert_eq!(
-            exited(&orders, 0, Some(ShutdownCause::Other)),
+            exited(&schedule, 0, Some(ShutdownCause::Other)),
             ExitReason::Forced { timeout_ms: 5000 }
         );
         assert_eq!(
-            exited(&orders, 0, Some(ShutdownCause::GuestShutdown)),
+            exited(&schedule, 0, Some(ShutdownCause::GuestShutdown)),
             ExitReason::Stopped
         );
-        assert_eq!(orders.due(at(8000)), Some(Step::Kill));
+        assert_eq!(schedule.due(at(8000)), Some(Step::Kill));
         assert_eq!(
-            exited(&orders, 9, None),
+            exited(&schedule, 9, None),
             ExitReason::Forced { timeout_ms: 5000 }
         );
     }
@@ -221,62 +230,65 @@ mod tests {
     #[test]
     fn a_second_stop_only_shortens_the_deadline() {
         let start = Instant::now();
-        let mut orders = Orders::default();
-        assert!(orders.stop(start, Duration::MAX));
-        assert_eq!(orders.due(start), Some(Step::PressPowerButton));
-        assert!(!orders.stop(start, Duration::from_millis(10)));
-        assert!(!orders.stop(start, Duration::from_secs(60)));
+        let mut schedule = Schedule::default();
+        assert!(schedule.stop(start, Duration::MAX));
+        assert_eq!(schedule.due(start), Some(Step::PressPowerButton));
+        assert!(!schedule.stop(start, Duration::from_millis(10)));
+        assert!(!schedule.stop(start, Duration::from_secs(60)));
         assert_eq!(
-            orders.due(start + Duration::from_millis(10)),
+            schedule.due(start + Duration::from_millis(10)),
             Some(Step::Quit)
         );
     }
 
     #[test]
     fn a_kill_is_done_once_and_overrides_a_stop() {
-        let mut orders = Orders::default();
-        orders.stop(Instant::now(), Duration::from_secs(1));
-        orders.kill();
-        orders.kill();
-        assert_eq!(orders.due(Instant::now()), Some(Step::Kill));
-        assert_eq!((orders.due(Instant::now()), orders.next()), (None, None));
-        assert_eq!(exited(&orders, 9, None), ExitReason::Killed);
+        let mut schedule = Schedule::default();
+        schedule.stop(Instant::now(), Duration::from_secs(1));
+        schedule.kill();
+        schedule.kill();
+        assert_eq!(schedule.due(Instant::now()), Some(Step::Kill));
+        assert_eq!(
+            (schedule.due(Instant::now()), schedule.next()),
+            (None, None)
+        );
+        assert_eq!(exited(&schedule, 9, None), ExitReason::Killed);
     }
 
     #[test]
     fn a_kill_after_quit_waits_until_the_disks_are_closed() {
         let start = Instant::now();
-        let mut orders = Orders::default();
-        orders.stop(start, Duration::ZERO);
-        assert_eq!(orders.due(start), Some(Step::PressPowerButton));
-        assert_eq!(orders.due(start), Some(Step::Quit));
-        orders.kill();
+        let mut schedule = Schedule::default();
+        schedule.stop(start, Duration::ZERO);
+        assert_eq!(schedule.due(start), Some(Step::PressPowerButton));
+        assert_eq!(schedule.due(start), Some(Step::Quit));
+        schedule.kill();
         let end = start + QUIT_GRACE;
-        assert_eq!((orders.due(start), orders.next()), (None, Some(end)));
-        assert_eq!(orders.due(end), Some(Step::Kill));
-        assert_eq!((orders.due(end), orders.next()), (None, None));
+        assert_eq!((schedule.due(start), schedule.next()), (None, Some(end)));
+        assert_eq!(schedule.due(end), Some(Step::Kill));
+        assert_eq!((schedule.due(end), schedule.next()), (None, None));
     }
 
     #[test]
     fn a_paused_guest_is_resumed_until_its_disk_has_space() {
         let start = Instant::now();
-        let mut orders = Orders::default();
+        let mut schedule = Schedule::default();
         for pause in [start, start + 2 * PAUSE] {
-            orders.paused(pause);
+            schedule.paused(pause);
             // Each write that was in progress reports the pause.
-            orders.paused(pause + Duration::from_millis(1));
+            schedule.paused(pause + Duration::from_millis(1));
             assert_eq!(
-                (orders.due(pause), orders.next()),
+                (schedule.due(pause), schedule.next()),
                 (None, Some(pause + PAUSE))
             );
-            assert_eq!(orders.due(pause + PAUSE), Some(Step::Resume));
-            assert_eq!((orders.due(pause + PAUSE), orders.next()), (None, None));
+            assert_eq!(schedule.due(pause + PAUSE), Some(Step::Resume));
+            assert_eq!((schedule.due(pause + PAUSE), schedule.next()), (None, None));
         }
     }
 
     #[test]
-    fn an_exit_without_orders_has_its_own_reason() {
-        let none = Orders::default();
+    fn an_exit_without_requests_has_its_own_reason() {
+        let none = Schedule::default();
         assert_eq!(
             exited(&none, 0, Some(ShutdownCause::GuestShutdown)),
             ExitReason::GuestShutdown

@@ -21,23 +21,22 @@ pub(super) fn hypervisor(
     let pair = UnixStream::pair().and_then(|(ours, theirs)| Ok((PauseMonitor::new(ours)?, theirs)));
     let (pause_monitor, theirs) =
         pair.map_err(|error| format!("prepare the third monitor: {error}"))?;
+
     let mut files = files::open(plan, &isolation.rights, theirs)?;
     // The working directory is the VM's folder.
     let vm = std::env::current_dir()
         .ok()
         .and_then(|folder| folder.file_name()?.to_str()?.parse().ok());
-    files.extend(
-        plan.router
-            .as_deref()
-            .map(|router| files::tap(router, vm))
-            .transpose()?,
-    );
+    if let Some(router) = &plan.router {
+        files.push(files::tap(router, vm)?);
+    }
     for port in &plan.bridge_ports {
         files.push(files::bridged_tap(port)?);
     }
     for number in &plan.vhost_descriptors {
         files.push(files::vhost(*number)?);
     }
+
     let mut tpm = None;
     if let Some(program) = &plan.swtpm {
         let rights = Rights {

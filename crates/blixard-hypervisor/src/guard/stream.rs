@@ -16,8 +16,9 @@ const BUFFER_BYTES: usize = 256 << 10;
 pub(super) fn read_from(file: File) -> io::Result<UnixStream> {
     let (mut ours, theirs) = UnixStream::pair()?;
     // After an error, the hypervisor rejects the incomplete stream.
-    let copy = move || io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, file), &mut ours);
-    thread::Builder::new().name("load".into()).spawn(copy)?;
+    thread::Builder::new()
+        .name("load".into())
+        .spawn(move || io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, file), &mut ours))?;
     Ok(theirs)
 }
 
@@ -29,19 +30,12 @@ pub(super) struct Writer {
 
 impl Writer {
     /// Starts the thread. Returns the socket for the hypervisor.
-    pub(super) fn start(mut file: File) -> io::Result<(Self, UnixStream)> {
+    pub(super) fn start(file: File) -> io::Result<(Self, UnixStream)> {
         let (socket, theirs) = UnixStream::pair()?;
         let input = socket.try_clone()?;
-        let copy = move || {
-            let mut reader = BufReader::with_capacity(BUFFER_BYTES, &input);
-            if let Err(error) = io::copy(&mut reader, &mut file) {
-                // The hypervisor would wait for room in the socket for ever.
-                input.shutdown(Shutdown::Both)?;
-                return Err(error);
-            }
-            Ok(file)
-        };
-        let thread = thread::Builder::new().name("save".into()).spawn(copy)?;
+        let thread = thread::Builder::new()
+            .name("save".into())
+            .spawn(move || save(&input, file))?;
         Ok((Self { socket, thread }, theirs))
     }
 
@@ -52,4 +46,15 @@ impl Writer {
             .join()
             .map_err(|_| io::Error::other("its thread has panicked"))?
     }
+}
+
+/// Copies all data of a socket to a file, and returns the file.
+fn save(input: &UnixStream, mut file: File) -> io::Result<File> {
+    let mut reader = BufReader::with_capacity(BUFFER_BYTES, input);
+    if let Err(error) = io::copy(&mut reader, &mut file) {
+        // The hypervisor would wait for room in the socket for ever.
+        input.shutdown(Shutdown::Both)?;
+        return Err(error);
+    }
+    Ok(file)
 }

@@ -22,9 +22,9 @@ use super::health::abort_message;
 use super::lease::LeaseThread;
 use super::migration::{Migration, Parts};
 use super::mirror::Mirror;
-use super::orders::{Orders, Step};
+use super::orders::{Schedule, Step};
 use super::thaw::Thaw;
-use super::{Isolation, Report, launch_timeout, send_report, spawn};
+use super::{Isolation, Report, context, launch_timeout, send_report, spawn};
 use crate::folder::{CONSOLE_SOCKET, CONTROL_SOCKET, Folder, GuardRecord, Origin, Plan, now_ms};
 use crate::identity::{ProcessHandle, ProcessIdentity};
 use crate::log::LogWriter;
@@ -70,7 +70,7 @@ struct Supervisor<'a> {
     control: Control,
     stderr: Option<ChildStderr>,
     error_output: Vec<u8>,
-    orders: Orders,
+    schedule: Schedule,
     health: Health,
     thaw: Thaw,
     clock: Clock,
@@ -128,22 +128,7 @@ impl<'a> Supervisor<'a> {
         isolation: Isolation,
         claim: &'a Claim,
     ) -> Result<Supervisor<'a>, String> {
-        let context = |doing: &'static str| move |error: io::Error| format!("{doing}: {error}");
-        // Blocked signals interrupt no system call. SIGTERM and SIGINT are read from a descriptor; SIGHUP and SIGPIPE
-        // are ignored.
-        let mut termination = SigSet::empty();
-        for signal in [Signal::SIGTERM, Signal::SIGINT] {
-            termination.add(signal);
-        }
-        let mut blocked = termination;
-        blocked.add(Signal::SIGHUP);
-        blocked.add(Signal::SIGPIPE);
-        blocked
-            .thread_block()
-            .map_err(|error| format!("block signals: {error}"))?;
-        let signals =
-            SignalFd::with_flags(&termination, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
-                .map_err(|error| format!("open a descriptor for signals: {error}"))?;
+        let signals = block_signals()?;
 
         folder
             .write_halt(None)
@@ -160,6 +145,7 @@ impl<'a> Supervisor<'a> {
             Console::new(serial, CONSOLE_SOCKET, log).map_err(context("listen on console.sock"))?;
         let monitor =
             Monitor::new(monitor, plan.settling.clone()).map_err(context("prepare the monitor"))?;
+
         let (lease, mut child, tpm) =
             spawn::hypervisor(plan, &isolation, monitor_theirs, serial_theirs)?;
 
@@ -192,17 +178,18 @@ impl<'a> Supervisor<'a> {
         if let Some(stderr) = &stderr {
             set_nonblocking(stderr.as_fd()).map_err(context("prepare standard error"))?;
         }
+
+        let since_ms = match plan.origin {
+            Origin::Host(Some(since_ms)) => since_ms,
+            _ => now_ms(),
+        };
         let record = GuardRecord {
             epoch: plan.epoch,
             run: plan.run,
             guard: ProcessIdentity::of(std::process::id())
                 .map_err(context("read /proc/PID/stat"))?,
             hypervisor: identity,
-            since_ms: if let Origin::Host(Some(since_ms)) = plan.origin {
-                since_ms
-            } else {
-                now_ms()
-            },
+            since_ms,
             ready: false,
             stopping: false,
             lazy: plan.settling.is_some(),
@@ -216,6 +203,7 @@ impl<'a> Supervisor<'a> {
         folder
             .write_guard(&record)
             .map_err(context("write guard.json"))?;
+
         Ok(Supervisor {
             folder,
             claim,
@@ -228,7 +216,7 @@ impl<'a> Supervisor<'a> {
             control,
             stderr,
             error_output: vec![],
-            orders: Orders::default(),
+            schedule: Schedule::default(),
             health: Health::default(),
             thaw: Thaw::default(),
             clock: Clock::default(),
@@ -254,8 +242,10 @@ impl<'a> Supervisor<'a> {
             self.run_due_steps();
             self.record_halt();
         }
+
         let status = self.child.wait();
         self.drain_output();
+
         let mut stderr_text = String::from_utf8_lossy(&self.error_output).into_owned();
         // QEMU knows only that its TPM has failed, and not why.
         if let Some(tpm) = self.tpm.take() {
@@ -264,10 +254,12 @@ impl<'a> Supervisor<'a> {
             stderr_text += &messages;
         }
         let stderr_text = stderr_text.trim().to_owned();
+
         match status {
             _ if self.migration.is_saved => ExitReason::Stopped,
             Ok(status) if self.record.ready => {
-                self.orders.exit_reason(status, self.shutdown, stderr_text)
+                self.schedule
+                    .exit_reason(status, self.shutdown, stderr_text)
             }
             _ if !stderr_text.is_empty() => ExitReason::LaunchFailed {
                 detail: stderr_text,
@@ -284,12 +276,16 @@ impl<'a> Supervisor<'a> {
     /// Waits for events until the deadline, and handles them.
     fn poll_events(&mut self, deadline: Option<Instant>) {
         let deadline = deadline.into_iter().chain(self.console.next_read()).min();
-        let timeout = deadline.map_or(PollTimeout::NONE, |deadline| {
-            // Rounded up, because the loop would otherwise spin during the last millisecond.
-            let left =
-                deadline.saturating_duration_since(Instant::now()) + Duration::from_millis(1);
-            PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX)
-        });
+        let timeout = match deadline {
+            Some(deadline) => {
+                // Rounded up, because the loop would otherwise spin during the last millisecond.
+                let left =
+                    deadline.saturating_duration_since(Instant::now()) + Duration::from_millis(1);
+                PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX)
+            }
+            None => PollTimeout::NONE,
+        };
+
         for (source, happened) in self.wait(timeout) {
             self.handle_event(source, happened);
         }
@@ -304,6 +300,7 @@ impl<'a> Supervisor<'a> {
             sources.push(source);
             fds.push(PollFd::new(fd, flags));
         };
+
         if !self.has_ended {
             watch(
                 Source::HypervisorEnded,
@@ -339,6 +336,7 @@ impl<'a> Supervisor<'a> {
         for (index, (fd, flags)) in self.console.viewers().enumerate() {
             watch(Source::Viewer(index), fd, flags);
         }
+
         // When `poll` is interrupted or out of memory, the next turn polls again, and its deadlines still hold.
         let _ = nix::poll::poll(&mut fds, timeout);
         let happened = fds
@@ -369,7 +367,7 @@ impl<'a> Supervisor<'a> {
                 self.read_stderr();
             }
             Source::ControlListener => self.control.accept(),
-            Source::ControlClient(index) => self.read_orders(index),
+            Source::ControlClient(index) => self.read_requests(index),
             Source::ConsoleListener => self.console.accept(),
             Source::Viewer(index) => self.console.serve_viewer(index, happened),
         }
@@ -403,14 +401,14 @@ impl<'a> Supervisor<'a> {
                 Event::Shutdown(cause) => self.shutdown = Some(cause),
                 Event::Paused => {
                     self.monitor.cancel_points();
-                    self.orders.paused(Instant::now());
+                    self.schedule.paused(Instant::now());
                 }
                 Event::Stopped(status) if self.lease.has_caused(&status) => {
                     self.health.awaits_lease(Instant::now())
                 }
                 Event::Stopped(status) => {
                     if self.health.stopped(status) {
-                        self.orders.stop(Instant::now(), Duration::ZERO);
+                        self.schedule.stop(Instant::now(), Duration::ZERO);
                     }
                 }
                 Event::Resumed => {
@@ -455,7 +453,7 @@ impl<'a> Supervisor<'a> {
             Ok(()) => self.record.lazy = false,
             Err(detail) => self.record.unsettled = Some(detail),
         }
-        // When the write fails, the driver reads the old record and repeats the order, which writes the record again.
+        // When the write fails, the driver reads the old record and repeats the request, which writes the record again.
         let _ = self.folder.write_guard(&self.record);
     }
 
@@ -479,12 +477,12 @@ impl<'a> Supervisor<'a> {
         };
         let mut buffer = [0; 1024];
         match stderr.read(&mut buffer) {
-            Ok(got) if got > 0 => {
+            Ok(count) if count > 0 => {
                 if self.error_output.len() < STDERR_BYTES_MAX {
                     // The warnings of a hypervisor that runs on are in no exit reason. A full disk loses them.
-                    let _ = io::stderr().write_all(&buffer[..got]);
+                    let _ = io::stderr().write_all(&buffer[..count]);
                 }
-                self.error_output.extend_from_slice(&buffer[..got]);
+                self.error_output.extend_from_slice(&buffer[..count]);
                 let excess = self.error_output.len().saturating_sub(STDERR_BYTES_MAX);
                 self.error_output.drain(..excess);
                 return true;
@@ -503,7 +501,7 @@ impl<'a> Supervisor<'a> {
         let launch = (!self.record.ready).then_some(self.launch_deadline);
         [
             launch,
-            self.orders.next(),
+            self.schedule.next(),
             self.migration.next(),
             self.health.next(Instant::now()),
             Some(self.next_folder_check),
@@ -521,11 +519,12 @@ impl<'a> Supervisor<'a> {
             self.thaw.check(self.folder);
             if self.folder.is_deleted() {
                 // The vm's disk is deleted, and no node manages the guest any more.
-                self.orders.kill();
+                self.schedule.kill();
             }
         }
+
         self.migration.run_due_steps(now, &mut self.monitor);
-        while let Some(step) = self.orders.due(now) {
+        while let Some(step) = self.schedule.due(now) {
             match step {
                 Step::PressPowerButton => {
                     self.monitor.press_power_button();
@@ -538,6 +537,7 @@ impl<'a> Supervisor<'a> {
                 Step::Kill => drop(self.hypervisor.kill()),
             }
         }
+
         if !self.record.ready && now >= self.launch_deadline {
             let waited = self.launch_timeout.as_secs();
             self.error_output =
@@ -550,14 +550,42 @@ impl<'a> Supervisor<'a> {
 
     /// Reads the hypervisor's remaining output, and gives viewers a moment to read it.
     fn drain_output(&mut self) {
-        (0..LAST_READS_MAX).all(|_| self.read_monitor());
-        (0..LAST_READS_MAX).all(|_| self.read_serial());
-        (0..LAST_READS_MAX).all(|_| self.read_stderr());
+        read_to_end(|| self.read_monitor());
+        read_to_end(|| self.read_serial());
+        read_to_end(|| self.read_stderr());
+
         let deadline = Instant::now() + LAST_OUTPUT_TIMEOUT;
         while self.console.has_unsent() && Instant::now() < deadline {
             self.poll_events(Some(deadline));
         }
     }
+}
+
+/// Repeats a read of a hypervisor that has ended, until the read finds no more output.
+fn read_to_end(mut read: impl FnMut() -> bool) {
+    for _ in 0..LAST_READS_MAX {
+        if !read() {
+            break;
+        }
+    }
+}
+
+/// Blocks signals, so that they interrupt no system call. SIGTERM and SIGINT are read from the returned descriptor;
+/// SIGHUP and SIGPIPE are ignored.
+fn block_signals() -> Result<SignalFd, String> {
+    let mut termination = SigSet::empty();
+    termination.add(Signal::SIGTERM);
+    termination.add(Signal::SIGINT);
+
+    let mut blocked = termination;
+    blocked.add(Signal::SIGHUP);
+    blocked.add(Signal::SIGPIPE);
+    blocked
+        .thread_block()
+        .map_err(|error| format!("block signals: {error}"))?;
+
+    SignalFd::with_flags(&termination, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
+        .map_err(|error| format!("open a descriptor for signals: {error}"))
 }
 
 fn set_nonblocking(fd: BorrowedFd<'_>) -> io::Result<()> {

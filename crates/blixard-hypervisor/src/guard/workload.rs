@@ -9,18 +9,19 @@ const STOP_SCRIPT: &str = "/usr/libexec/stop";
 /// Sends the request if the guest is a container. The guard's main loop must not wait for a guest, and repeats the call.
 pub(super) fn request_stop(folder: &Folder) {
     let folder = folder.clone();
-    let request = move || {
-        let launch = folder.launch().ok().flatten();
-        if launch.is_some_and(|launch| launch.is_container())
-            && let Ok(Some(mut agent)) = sessions::agent(&folder)
-        {
-            let _ = agent.execute(&GuestExec {
-                path: STOP_SCRIPT,
-                arg: Vec::new(),
-            });
-        }
-    };
     let _ = std::thread::Builder::new()
         .name("stop".into())
-        .spawn(request);
+        .spawn(move || run_stop_script(&folder));
+}
+
+fn run_stop_script(folder: &Folder) {
+    if let Ok(Some(launch)) = folder.launch()
+        && launch.is_container()
+        && let Ok(Some(mut agent)) = sessions::agent(folder)
+    {
+        let _ = agent.execute(&GuestExec {
+            path: STOP_SCRIPT,
+            arg: Vec::new(),
+        });
+    }
 }

@@ -112,14 +112,14 @@ fn create_below(parent: &Path, launch: &Launch) -> Result<PathBuf, String> {
         .disks
         .iter()
         .filter_map(|disk| disk.bytes)
-        .chain(launch.volumes.iter().map(|it| it.bytes));
+        .chain(launch.volumes.iter().map(|volume| volume.bytes));
     limit_memory(&path, launch.memory_mib, sizes)
         .map_err(|error| format!("limit memory: {error}"))?;
-    // One more processor than the guest has, for its devices.
-    let processors = u64::from(launch.vcpus) + 1;
+    // One more CPU than the guest has, for its devices.
+    let cpus = u64::from(launch.vcpus) + 1;
     fs::write(
         path.join("cpu.max"),
-        format!("{} {PERIOD_US}", processors * PERIOD_US),
+        format!("{} {PERIOD_US}", cpus * PERIOD_US),
     )
     .map_err(|error| format!("limit processors: {error}"))?;
     Ok(path)
@@ -177,23 +177,28 @@ pub(crate) fn limits_of(pid: u32, group: &Path) -> Result<Limits, String> {
 }
 
 fn read_limits(group: &Path) -> Result<Limits, String> {
-    let read = |file: &str| {
-        fs::read_to_string(group.join(file))
-            .map_err(|error| format!("read {}: {error}", group.join(file).display()))
-    };
     // A group without a limit has `max` in place of the number.
-    let number = |text: Option<&str>| text.and_then(|text| text.trim().parse::<u64>().ok());
-    let memory_bytes =
-        number(Some(&read("memory.max")?)).ok_or("its control group does not limit memory")?;
-    let processors = read("cpu.max")?;
-    let mut processors = processors.split_ascii_whitespace();
-    let quota = number(processors.next());
-    let period = number(processors.next());
+    let memory_max = read_setting(group, "memory.max")?;
+    let memory_bytes = parse_limit(&memory_max).ok_or("its control group does not limit memory")?;
+
+    let cpu_max = read_setting(group, "cpu.max")?;
+    let mut numbers = cpu_max.split_ascii_whitespace();
+    let quota = numbers.next().and_then(parse_limit);
+    let period = numbers.next().and_then(parse_limit);
     let quota = quota.ok_or("its control group does not limit processors")?;
     Ok(Limits {
         memory_mib: memory_bytes >> 20,
         processors: quota.div_ceil(period.unwrap_or(PERIOD_US).max(1)),
     })
+}
+
+fn read_setting(group: &Path, file: &str) -> Result<String, String> {
+    let path = group.join(file);
+    fs::read_to_string(&path).map_err(|error| format!("read {}: {error}", path.display()))
+}
+
+fn parse_limit(text: &str) -> Option<u64> {
+    text.trim().parse().ok()
 }
 
 /// Removes the vm's group, which must have no processes.
@@ -233,30 +238,25 @@ fn memory_allowed_below(mount: &Path, group: &Path) -> Option<u64> {
     let groups = group
         .ancestors()
         .take_while(|group| group.starts_with(mount));
-    let limits = groups.filter_map(|group| {
-        fs::read_to_string(group.join("memory.max"))
-            .ok()?
-            .trim()
-            .parse::<u64>()
-            .ok()
-    });
+    let limits = groups.filter_map(|group| parse_limit(&read_setting(group, "memory.max").ok()?));
     limits.min().map(|bytes| bytes >> 20)
 }
 
 /// Returns the group that systemd has delegated to this process's service.
 pub(super) fn delegated_parent() -> Result<PathBuf, String> {
     let (mount, own) = own_group()?;
-    let whole = Some(own.as_path()).filter(|_| may_enter_subgroup());
-    let parent = own.parent().filter(|parent| parent.starts_with(&mount));
 
     // A group that was not delegated belongs to the service manager, even if root could write to it.
-    let delegated = whole
-        .into_iter()
-        .chain(parent)
-        .find(|group| is_delegated(group));
-    delegated
-        .map(Path::to_owned)
-        .ok_or_else(|| "no control group was delegated to this process".to_owned())
+    if may_enter_subgroup() && is_delegated(&own) {
+        return Ok(own);
+    }
+    if let Some(parent) = own.parent()
+        && parent.starts_with(&mount)
+        && is_delegated(parent)
+    {
+        return Ok(parent.to_owned());
+    }
+    Err("no control group was delegated to this process".to_owned())
 }
 
 /// Returns true when the unit asks this process to move to the subgroup. Only a unit that turns the controllers off after

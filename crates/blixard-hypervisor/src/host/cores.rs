@@ -17,12 +17,14 @@ pub(crate) fn of_one_kind(folder: &Path) -> Option<Vec<usize>> {
         let number = name
             .to_str()
             .and_then(|name| name.strip_prefix("cpu")?.parse().ok());
-        let read = |file: &str| fs::read_to_string(entry.path().join(file)).ok();
         // Only ARM has this file, and only for cores that are online.
-        let (Some(number), Some(kind)) = (number, read("regs/identification/midr_el1")) else {
+        let kind = fs::read_to_string(entry.path().join("regs/identification/midr_el1"));
+        let (Some(number), Ok(kind)) = (number, kind) else {
             continue;
         };
-        let capacity = read("cpu_capacity").and_then(|text| text.trim().parse().ok());
+        let capacity = fs::read_to_string(entry.path().join("cpu_capacity"))
+            .ok()
+            .and_then(|text| text.trim().parse().ok());
         let (total, cores) = kinds.entry(kind).or_default();
         *total += capacity.unwrap_or(1);
         cores.push(number);

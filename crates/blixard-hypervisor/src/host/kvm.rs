@@ -78,14 +78,16 @@ pub(crate) fn open() -> Result<Device, String> {
 /// is the id of the device's group.
 fn closed(errno: i32, error: &str, group: Option<u32>) -> String {
     // Membership in root's group could allow too much elsewhere.
-    let group = group.filter(|group| errno == nix::libc::EACCES && *group != 0);
-    let group = group.and_then(|group| Group::from_gid(Gid::from_raw(group)).ok().flatten());
-    match group {
-        Some(Group { name, .. }) => format!(
+    if errno == nix::libc::EACCES
+        && let Some(group) = group
+        && group != 0
+        && let Ok(Some(Group { name, .. })) = Group::from_gid(Gid::from_raw(group))
+    {
+        return format!(
             "open {DEVICE}: {error}: it belongs to the group {name}; add this user with `usermod -aG {name} USER`, then log in again"
-        ),
-        None => format!("open {DEVICE}: {error}"),
+        );
     }
+    format!("open {DEVICE}: {error}")
 }
 
 /// Runs all test guests. The inner result is the reason why KVM is unusable, if it is; the outer error means that the

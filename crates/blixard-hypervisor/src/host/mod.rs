@@ -50,7 +50,7 @@ impl Probed {
 /// Sizes of this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostFacts {
-    /// Number of processors that this process may use.
+    /// Number of CPUs that this process may use.
     pub cores: u32,
     /// Memory in MiB that this process and its guests may use. It excludes huge pages, which are reserved for other
     /// programs, and respects the limits of the parent control groups.
@@ -82,7 +82,7 @@ pub fn probe_kvm(guard_command: &[OsString]) -> Result<(), String> {
     kvm::probe(guard_command).map_err(|error| format!("the test could not run: {error}"))?
 }
 
-/// Checks whether memory and processors of vms can be limited here, and returns the reason if they cannot.
+/// Checks whether memory and CPUs of vms can be limited here, and returns the reason if they cannot.
 pub fn probe_limits() -> Result<(), String> {
     cgroup::delegated_parent().and_then(|parent| cgroup::enable_controllers(&parent))
 }
@@ -104,16 +104,15 @@ pub fn restore_limits(root: &Path) -> Result<(), String> {
         .flatten()
         .flatten()
         .map(|entry| Folder::new(entry.path()));
-    let limited = folders.filter_map(|folder| {
-        Some((
-            folder.plan().ok()??.group.ok()?,
-            folder.with_flash(folder.launch().ok()??),
-        ))
-    });
 
     let mut restored = Ok(());
-    for (group, launch) in limited {
-        restored = restored.and(cgroup::restore(&group, &launch));
+    for folder in folders {
+        if let Ok(Some(plan)) = folder.plan()
+            && let Ok(group) = plan.group
+            && let Ok(Some(launch)) = folder.launch()
+        {
+            restored = restored.and(cgroup::restore(&group, &folder.with_flash(launch)));
+        }
     }
     restored
 }
@@ -141,12 +140,15 @@ pub fn stop_guests_with_host(root: &Path) {
 }
 
 fn memory_mib(meminfo: &str) -> Option<u64> {
-    let kib = |name: &str| {
-        let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
-        line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()
-    };
+    let total_kib = kib_of(meminfo, "MemTotal:")?;
     // Guests use ordinary pages only, so huge pages are subtracted.
-    Some(kib("MemTotal:")?.saturating_sub(kib("Hugetlb:").unwrap_or(0)) / 1024)
+    let huge_kib = kib_of(meminfo, "Hugetlb:").unwrap_or(0);
+    Some(total_kib.saturating_sub(huge_kib) / 1024)
+}
+
+fn kib_of(meminfo: &str, name: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
+    line.trim().strip_suffix("kB")?.trim().parse().ok()
 }
 
 /// Measures the time stamp counter, which only x86-64 has.
@@ -170,9 +172,11 @@ pub(crate) fn probe_accelerator(
     // An unreadable cache counts as none.
     let known = known.or_else(|| read_record::<Probed>(cache).ok().flatten());
     let known = known.filter(|known| known.boot_id == boot_id);
-    let tsc_khz = known
-        .as_ref()
-        .map_or_else(measure_tsc_khz, |known| known.tsc_khz);
+    let tsc_khz = match &known {
+        Some(known) => known.tsc_khz,
+        None => measure_tsc_khz(),
+    };
+
     let found = match kvm::open() {
         Err(why) => Probed {
             boot_id,
@@ -182,7 +186,9 @@ pub(crate) fn probe_accelerator(
             tsc_khz,
         },
         Ok(device) => {
-            if let Some(known) = known.as_ref().filter(|known| known.is_about(device, asked)) {
+            if let Some(known) = &known
+                && known.is_about(device, asked)
+            {
                 return Ok(known.clone());
             }
             let kvm = kvm::probe(guard_command)?;

@@ -27,20 +27,24 @@ fn region_bytes(line: &str) -> Option<u64> {
     let mut numbers = line.split_whitespace().map(number);
     let first = numbers.next()??;
     let last = numbers.next()??;
-    (last > first).then(|| (last - first).saturating_add(1))
+    if last <= first {
+        return None;
+    }
+    Some((last - first).saturating_add(1))
 }
 
 impl HostDevices {
     pub(crate) fn needs_of(&self, groups: &[PciGroup]) -> PciNeeds {
-        let addresses = || groups.iter().flat_map(PciGroup::keys);
-        let mib = addresses()
+        let addresses = groups.iter().flat_map(PciGroup::keys);
+        let mib = addresses
+            .clone()
             .map(|address| self.regions_bytes(address) >> 20)
             .sum::<u64>();
         // Each region is aligned to its size, and the emulated devices need room too.
         let window_mib = mib.saturating_mul(2).checked_next_power_of_two();
         PciNeeds {
             window_mib: window_mib.filter(|mib| *mib > DEFAULT_WINDOW_MIB),
-            address_bits: addresses()
+            address_bits: addresses
                 .filter_map(|address| self.iommu_bits(address))
                 .min(),
         }
@@ -55,7 +59,7 @@ impl HostDevices {
             .fold(0, u64::saturating_add)
     }
 
-    /// Only Intel's IOMMU can be narrower than its processor. Bits 16 to 21 of its capabilities have its width less one.
+    /// Only Intel's IOMMU can be narrower than its CPU. Bits 16 to 21 of its capabilities have its width less one.
     fn iommu_bits(&self, address: &PciAddress) -> Option<u32> {
         let text = attribute(&self.pci_path(address), "iommu/intel-iommu/cap")?;
         Some((number(&text)? >> 16 & 0x3f) as u32 + 1)

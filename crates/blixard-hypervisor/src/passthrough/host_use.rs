@@ -21,7 +21,7 @@ impl HostDevices {
             let links = names_in(&self.sys("class/net").join(&card));
             let is_member = links
                 .iter()
-                .any(|it| it == "master" || it.starts_with("upper_"));
+                .any(|link| link == "master" || link.starts_with("upper_"));
             if is_member || has_address(&card)? {
                 return Err(io::Error::other(format!(
                     "the host uses its network card {card}: first remove its addresses, and take it out of bridges"
@@ -59,18 +59,16 @@ impl HostDevices {
             return None;
         }
         let processes = self.root.join("proc");
-        let mut ids = names_in(&processes)
-            .into_iter()
-            .filter(|name| name.parse::<u32>().is_ok());
-        ids.find_map(|id| {
+        for id in names_in(&processes) {
             let process = processes.join(&id);
-            let descriptors = process.join("fd");
-            let mut targets = names_in(&descriptors)
-                .into_iter()
-                .filter_map(|number| fs::read_link(descriptors.join(number)).ok());
-            targets.find(|target| files.contains(target))?;
-            Some(format!("{} (process {id})", attribute(&process, "comm")?))
-        })
+            if id.parse::<u32>().is_ok()
+                && has_open(&process, files)
+                && let Some(name) = attribute(&process, "comm")
+            {
+                return Some(format!("{name} (process {id})"));
+            }
+        }
+        None
     }
 
     /// Returns the members of a class that are behind a device.
@@ -78,7 +76,7 @@ impl HostDevices {
         let folder = self.sys(class);
         let mut names = names_in(&folder);
         names.retain(|name| {
-            fs::canonicalize(folder.join(name)).is_ok_and(|it| it.starts_with(device))
+            fs::canonicalize(folder.join(name)).is_ok_and(|member| member.starts_with(device))
         });
         names
     }
@@ -109,26 +107,41 @@ impl HostDevices {
     }
 }
 
+/// Returns true if a process, given by its folder in `/proc`, has one of some files open.
+fn has_open(process: &Path, files: &[PathBuf]) -> bool {
+    let descriptors = process.join("fd");
+    names_in(&descriptors).iter().any(|number| {
+        fs::read_link(descriptors.join(number)).is_ok_and(|target| files.contains(&target))
+    })
+}
+
 /// Returns the name under which the host uses a disk. With multipath, `nvme0c1n2` is a hidden path to `nvme0n2`.
 pub(super) fn shared_name(disk: &str) -> String {
-    let of_path = || {
-        let (subsystem, rest) = disk.strip_prefix("nvme")?.split_once('c')?;
-        let (_, namespace) = rest.split_once('n')?;
-        Some(format!("nvme{subsystem}n{namespace}"))
-    };
-    of_path().unwrap_or_else(|| disk.to_owned())
+    if let Some(rest) = disk.strip_prefix("nvme")
+        && let Some((subsystem, rest)) = rest.split_once('c')
+        && let Some((_, namespace)) = rest.split_once('n')
+    {
+        return format!("nvme{subsystem}n{namespace}");
+    }
+    disk.to_owned()
 }
 
 /// Returns true if a card has an address that it has not merely given itself.
 fn has_address(card: &str) -> io::Result<bool> {
-    let is_assigned =
-        |address: SockaddrStorage| match (address.as_sockaddr_in(), address.as_sockaddr_in6()) {
-            (Some(v4), _) => !v4.ip().is_link_local(),
-            (_, Some(v6)) => !v6.ip().is_unicast_link_local(),
-            _ => false,
-        };
-    // An address may have a label such as `eth0:1`.
-    let mut own =
-        nix::ifaddrs::getifaddrs()?.filter(|it| it.interface_name.split(':').next() == Some(card));
-    Ok(own.any(|it| it.address.is_some_and(is_assigned)))
+    for interface in nix::ifaddrs::getifaddrs()? {
+        // An address may have a label such as `eth0:1`.
+        let name = interface.interface_name.split(':').next();
+        if name == Some(card) && interface.address.is_some_and(is_assigned) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn is_assigned(address: SockaddrStorage) -> bool {
+    match (address.as_sockaddr_in(), address.as_sockaddr_in6()) {
+        (Some(v4), _) => !v4.ip().is_link_local(),
+        (_, Some(v6)) => !v6.ip().is_unicast_link_local(),
+        _ => false,
+    }
 }

@@ -54,6 +54,7 @@ impl HostDevices {
             self.check_group_unused(&group)?;
             return Ok(group.functions);
         }
+
         let matches = self.usb_matches(definition);
         if matches.is_empty() {
             return Ok(PciGroup::new());
@@ -65,38 +66,40 @@ impl HostDevices {
                 other.name
             )));
         }
-        self.check_unused(&device.path).map(|()| PciGroup::new())
+        self.check_unused(&device.path)?;
+        Ok(PciGroup::new())
     }
 
     /// Returns the reason why no guest could get a named device. It disturbs no other user of the device.
     pub fn problem_of(&self, device: &Device) -> Option<String> {
         let checked = if device.is_pci() {
             self.same_group(&device.group)
-                .and_then(|it| self.check_can_take(&it))
+                .and_then(|group| self.check_can_take(&group))
         } else {
             UsbDevice::only(self.usb_matches(&device.definition))
-                .and_then(|it| self.check_usb_access(&it))
+                .and_then(|usb| self.check_usb_access(&usb))
         };
         checked.err().map(|error| error.to_string())
     }
 
     /// Returns the reasons why this host can pass no device of a kind to a guest.
     pub fn obstacles(&self) -> Vec<PassthroughObstacle> {
-        let usb = self
-            .usb_devices()
-            .first()
-            .map_or(Ok(()), |it| self.check_usb_access(it));
-        let pci = self.check_iommu().and_then(|()| self.check_can_bind());
-        let obstacle = |(kind, checked): (_, io::Result<()>)| {
-            Some(PassthroughObstacle {
-                kind,
-                reason: checked.err()?.to_string(),
-            })
-        };
-        [("USB", usb), ("PCI", pci)]
-            .into_iter()
-            .filter_map(obstacle)
-            .collect()
+        let mut obstacles = Vec::new();
+        if let Some(device) = self.usb_devices().first()
+            && let Err(error) = self.check_usb_access(device)
+        {
+            obstacles.push(PassthroughObstacle {
+                kind: "USB",
+                reason: error.to_string(),
+            });
+        }
+        if let Err(error) = self.check_iommu().and_then(|()| self.check_can_bind()) {
+            obstacles.push(PassthroughObstacle {
+                kind: "PCI",
+                reason: error.to_string(),
+            });
+        }
+        obstacles
     }
 }
 

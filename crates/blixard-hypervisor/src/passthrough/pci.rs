@@ -45,6 +45,10 @@ impl HostDevices {
         linked_name(&self.pci_path(address), "driver")
     }
 
+    pub(super) fn is_bound_to_vfio(&self, address: &PciAddress) -> bool {
+        self.driver_of(address).as_deref() == Some(VFIO_DRIVER)
+    }
+
     fn ids_of(&self, address: &PciAddress) -> Option<DeviceIds> {
         ids_in(&self.pci_path(address))
     }
@@ -101,21 +105,16 @@ impl HostDevices {
 
         let mut functions = PciGroup::new();
         for name in names_in(&path.join("iommu_group/devices")) {
-            let needed = || {
-                io::Error::other(format!(
-                    "its IOMMU group also has {name}, which the host needs: put the card into another slot"
-                ))
-            };
-            let member: PciAddress = name.parse().map_err(|_| needed())?;
+            let member: PciAddress = name.parse().map_err(|_| needed_by_host(&name))?;
             let class = self.class_of(&member);
             if class.starts_with(BRIDGE) {
                 // VFIO accepts a bridge without a driver, such as AMD's dummy host bridge, and the bridges to other buses.
                 if !class.starts_with(BUS_BRIDGE) && self.driver_of(&member).is_some() {
-                    return Err(needed());
+                    return Err(needed_by_host(&name));
                 }
                 continue;
             }
-            let ids = self.ids_of(&member).ok_or_else(needed)?;
+            let ids = self.ids_of(&member).ok_or_else(|| needed_by_host(&name))?;
             functions.insert(member, ids);
         }
         Ok(IommuGroup { number, functions })
@@ -153,51 +152,74 @@ impl HostDevices {
         })
     }
 
-    /// Checks the same, unless an admin has given the whole group to VFIO.
+    /// Checks that this process may change drivers, unless an admin has given the whole group to VFIO.
     pub(super) fn check_can_take(&self, group: &IommuGroup) -> io::Result<()> {
-        let is_bound = |address| self.driver_of(address).as_deref() == Some(VFIO_DRIVER);
-        if group.functions.keys().all(is_bound) {
+        if group
+            .functions
+            .keys()
+            .all(|address| self.is_bound_to_vfio(address))
+        {
             return Ok(());
         }
         self.check_can_bind()
     }
 
     pub(super) fn list_pci(&self) -> Vec<FoundDevice> {
-        let names = NAME_FILES
+        let product_list = NAME_FILES
             .iter()
-            .find_map(|it| std::fs::read_to_string(self.root.join(it)).ok());
-        let found = |name: &String| {
-            let Ok(address) = name.parse::<PciAddress>() else {
-                return self.behind_vmd(name);
-            };
-            let class = Some(self.class_of(&address)).filter(|it| !it.starts_with(BRIDGE))?;
-            let ids = self.ids_of(&address)?;
-            let kind = KINDS.iter().find(|(code, _)| class.starts_with(code));
-            let mut description = kind.map_or("device", |(_, kind)| kind).to_owned();
-            if let Some(product) = names.as_deref().and_then(|it| product_name(it, &ids)) {
-                description += &format!(" {product}");
-            }
-            if attribute(&self.pci_path(&address), "boot_vga").as_deref() == Some("1") {
-                description += " (the host's boot display: the host loses its screen)";
-            }
-            let checked = self.group_of(&address).and_then(|group| {
-                self.check_can_take(&group)?;
-                self.check_group_unused(&group)
-            });
-            let obstacle = checked.err().map(|error| error.to_string());
-            Some(FoundDevice {
-                pci: Some(address),
-                port: None,
-                ids,
-                serial: None,
-                description,
-                obstacle,
-            })
-        };
+            .find_map(|file| std::fs::read_to_string(self.root.join(file)).ok());
         names_in(&self.sys("bus/pci/devices"))
             .iter()
-            .filter_map(found)
+            .filter_map(|name| self.describe_pci(name, product_list.as_deref()))
             .collect()
+    }
+
+    /// Describes a device by its name in sysfs, unless it is a bridge.
+    fn describe_pci(&self, name: &str, product_list: Option<&str>) -> Option<FoundDevice> {
+        let Ok(address) = name.parse::<PciAddress>() else {
+            return self.behind_vmd(name);
+        };
+        let class = self.class_of(&address);
+        if class.starts_with(BRIDGE) {
+            return None;
+        }
+        let ids = self.ids_of(&address)?;
+
+        let mut description = kind_of(&class).to_owned();
+        if let Some(list) = product_list
+            && let Some(product) = product_name(list, &ids)
+        {
+            description += &format!(" {product}");
+        }
+        if attribute(&self.pci_path(&address), "boot_vga").as_deref() == Some("1") {
+            description += " (the host's boot display: the host loses its screen)";
+        }
+
+        let checked = self.group_of(&address).and_then(|group| {
+            self.check_can_take(&group)?;
+            self.check_group_unused(&group)
+        });
+        Some(FoundDevice {
+            pci: Some(address),
+            port: None,
+            ids,
+            serial: None,
+            description,
+            obstacle: checked.err().map(|error| error.to_string()),
+        })
+    }
+}
+
+fn needed_by_host(member: &str) -> io::Error {
+    io::Error::other(format!(
+        "its IOMMU group also has {member}, which the host needs: put the card into another slot"
+    ))
+}
+
+fn kind_of(class: &str) -> &'static str {
+    match KINDS.iter().find(|(code, _)| class.starts_with(code)) {
+        Some((_, kind)) => kind,
+        None => "device",
     }
 }
 

@@ -54,9 +54,12 @@ pub(super) fn selects(
     serial: Option<&str>,
 ) -> bool {
     wanted.pci.is_none()
-        && wanted.usb.as_ref().is_none_or(|it| it == ids)
-        && wanted.port.as_ref().is_none_or(|it| it == port)
-        && wanted.serial.as_deref().is_none_or(|it| Some(it) == serial)
+        && wanted.usb.as_ref().is_none_or(|wanted| wanted == ids)
+        && wanted.port.as_ref().is_none_or(|wanted| wanted == port)
+        && wanted
+            .serial
+            .as_deref()
+            .is_none_or(|wanted| Some(wanted) == serial)
 }
 
 impl Default for HostDevices {
@@ -78,7 +81,8 @@ impl HostDevices {
 /// Returns the names in a folder, sorted. A folder that cannot be read has none.
 pub(super) fn names_in(folder: &Path) -> Vec<String> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let mut names = Vec::from_iter(entries.map(|it| it.file_name().to_string_lossy().into_owned()));
+    let mut names =
+        Vec::from_iter(entries.map(|entry| entry.file_name().to_string_lossy().into_owned()));
     names.sort();
     names
 }
@@ -87,7 +91,11 @@ pub(super) fn names_in(folder: &Path) -> Vec<String> {
 pub(super) fn attribute(device: &Path, name: &str) -> Option<String> {
     let content = fs::read(device.join(name)).ok()?;
     let text = String::from_utf8_lossy(&content).replace(char::is_control, " ");
-    Some(text.trim().to_owned()).filter(|it| !it.is_empty())
+    let text = text.trim();
+    if text.is_empty() {
+        return None;
+    }
+    Some(text.to_owned())
 }
 
 /// Returns the name of what a link of a device leads to, such as its driver.

@@ -67,8 +67,9 @@ fn a_usb_device_must_be_the_only_one_that_matches() {
     };
     let mut stick = definition("stick");
     stick.usb = Some("10C4:EA60".parse().unwrap());
-    let problem =
-        |it: &DeviceDefinition| host.problem_of(&Device::new(it.clone(), PciGroup::new()));
+    let problem = |definition: &DeviceDefinition| {
+        host.problem_of(&Device::new(definition.clone(), PciGroup::new()))
+    };
     assert_eq!(problem(&stick).unwrap(), "it is not plugged in");
 
     add_usb(&host, "1-4", 5, "first");
@@ -112,7 +113,7 @@ fn a_pci_device_comes_with_its_whole_group_unless_the_host_needs_a_part() {
     };
 
     let card = check("01:00.0").unwrap();
-    let addresses = Vec::from_iter(card.group.keys().map(|it| it.as_str()));
+    let addresses = Vec::from_iter(card.group.keys().map(|address| address.as_str()));
     assert_eq!(addresses, ["0000:01:00.0", "0000:01:00.1"]);
     assert_eq!(host.problem_of(&card), None);
     assert!(

@@ -32,18 +32,17 @@ pub(crate) struct UsbDevice {
 
 impl UsbDevice {
     fn read(path: PathBuf, port: UsbPort) -> Option<Self> {
-        let read = |name| attribute(&path, name);
-        if read("bDeviceClass")? == HUB_CLASS {
+        if attribute(&path, "bDeviceClass")? == HUB_CLASS {
             return None;
         }
+        let vendor = attribute(&path, "idVendor")?;
+        let product = attribute(&path, "idProduct")?;
         Some(Self {
             port,
-            ids: format!("{}:{}", read("idVendor")?, read("idProduct")?)
-                .parse()
-                .ok()?,
-            serial: read("serial"),
-            bus: read("busnum")?.parse().ok()?,
-            address: read("devnum")?.parse().ok()?,
+            ids: format!("{vendor}:{product}").parse().ok()?,
+            serial: attribute(&path, "serial"),
+            bus: attribute(&path, "busnum")?.parse().ok()?,
+            address: attribute(&path, "devnum")?.parse().ok()?,
             path,
         })
     }
@@ -60,7 +59,8 @@ impl UsbDevice {
     /// Returns the one device that matches a definition.
     pub(crate) fn only(mut matches: Vec<Self>) -> io::Result<Self> {
         if matches.len() > 1 {
-            let ports = Vec::from_iter(matches.iter().map(|it| it.port.as_str())).join(", ");
+            let ports =
+                Vec::from_iter(matches.iter().map(|device| device.port.as_str())).join(", ");
             return Err(io::Error::other(format!(
                 "the devices at the ports {ports} all match: add --serial or --port"
             )));
@@ -70,22 +70,23 @@ impl UsbDevice {
             .ok_or_else(|| io::Error::other("it is not plugged in"))
     }
 
+    /// Returns true if a program has claimed an interface of the device. Only the names of interfaces have a colon.
     fn is_claimed(&self) -> bool {
-        let is_claimed = |name: &String| {
-            linked_name(&self.path.join(name), "driver").as_deref() == Some(PROGRAM_DRIVER)
-        };
         names_in(&self.path)
             .iter()
-            .filter(|it| it.contains(':'))
-            .any(is_claimed)
+            .filter(|name| name.contains(':'))
+            .filter_map(|interface| linked_name(&self.path.join(interface), "driver"))
+            .any(|driver| driver == PROGRAM_DRIVER)
     }
 }
 
 impl HostDevices {
     pub(super) fn usb_devices(&self) -> Vec<UsbDevice> {
         let folder = self.sys("bus/usb/devices");
-        let read = |name: &String| UsbDevice::read(folder.join(name), name.parse().ok()?);
-        names_in(&folder).iter().filter_map(read).collect()
+        names_in(&folder)
+            .iter()
+            .filter_map(|name| UsbDevice::read(folder.join(name), name.parse().ok()?))
+            .collect()
     }
 
     /// Returns numbers that change whenever a USB device is plugged in or out.
@@ -129,20 +130,22 @@ impl HostDevices {
     }
 
     pub(super) fn list_usb(&self) -> Vec<FoundDevice> {
-        let found = |device: UsbDevice| {
-            let names = ["manufacturer", "product"].map(|name| attribute(&device.path, name));
-            let checked = self
-                .check_usb_access(&device)
-                .and_then(|()| self.check_unused(&device.path));
-            FoundDevice {
-                pci: None,
-                port: Some(device.port),
-                ids: device.ids,
-                serial: device.serial,
-                description: Vec::from_iter(names.into_iter().flatten()).join(" "),
-                obstacle: checked.err().map(|error| error.to_string()),
-            }
-        };
-        self.usb_devices().into_iter().map(found).collect()
+        let devices = self.usb_devices().into_iter();
+        devices.map(|device| self.describe_usb(device)).collect()
+    }
+
+    fn describe_usb(&self, device: UsbDevice) -> FoundDevice {
+        let names = ["manufacturer", "product"].map(|name| attribute(&device.path, name));
+        let checked = self
+            .check_usb_access(&device)
+            .and_then(|()| self.check_unused(&device.path));
+        FoundDevice {
+            pci: None,
+            port: Some(device.port),
+            ids: device.ids,
+            serial: device.serial,
+            description: Vec::from_iter(names.into_iter().flatten()).join(" "),
+            obstacle: checked.err().map(|error| error.to_string()),
+        }
     }
 }

@@ -32,8 +32,13 @@ const REBIND_TIME_MAX: Duration = Duration::from_secs(30);
 fn rebind(host: &HostDevices, address: &PciAddress, driver: &str) -> io::Result<()> {
     let path = host.pci_path(address);
     write(&path.join("driver_override"), &format!("{driver}\n"))?;
-    let present = host.driver_of(address);
-    let is_in_the_way = present.is_some_and(|name| (name == VFIO_DRIVER) == driver.is_empty());
+
+    let is_giving_back = driver.is_empty();
+    let is_in_the_way = match host.driver_of(address) {
+        Some(present) if present == VFIO_DRIVER => is_giving_back,
+        Some(_) => !is_giving_back,
+        None => false,
+    };
     if is_in_the_way {
         write(&path.join("driver/unbind"), address.as_str())?;
     }
@@ -67,13 +72,13 @@ impl Vfio {
         }
 
         for address in group.functions.keys() {
-            if host.driver_of(address).as_deref() == Some(VFIO_DRIVER) {
+            if host.is_bound_to_vfio(address) {
                 continue;
             }
             Folder::new(self.records.clone()).create()?;
             File::create(self.records.join(address.as_str()))?;
             self.rebind(address, VFIO_DRIVER)?;
-            if host.driver_of(address).as_deref() != Some(VFIO_DRIVER) {
+            if !host.is_bound_to_vfio(address) {
                 return Err(io::Error::other(format!(
                     "{VFIO_DRIVER} refuses {address}: see the host's `dmesg`"
                 )));
@@ -127,10 +132,14 @@ impl Vfio {
 
     /// Gives all recorded functions back, except these and those that a guest has.
     pub(crate) fn give_back(&mut self, kept: &BTreeSet<PciAddress>) -> io::Result<()> {
-        let recorded = names_in(&self.records)
-            .into_iter()
-            .filter_map(|it| it.parse().ok());
-        for address in recorded.filter(|it| !kept.contains(it)) {
+        for name in names_in(&self.records) {
+            let Ok(address) = name.parse::<PciAddress>() else {
+                continue;
+            };
+            if kept.contains(&address) {
+                continue;
+            }
+
             let path = self.host.pci_path(&address);
             if let Some(number) = linked_name(&path, "iommu_group") {
                 // The kernel would wait until the guest lets go of the device.

@@ -152,10 +152,13 @@ fn mount_points(table: &str) -> impl Iterator<Item = PathBuf> {
 
 /// Returns a mount point above a path that is listed, but not mounted.
 fn missing_mount(path: &Path, listed: &str, mounted: &str) -> Option<PathBuf> {
-    let is_mounted =
-        |point: &PathBuf| point.parent().is_none() || mount_points(mounted).any(|it| it == *point);
     mount_points(listed)
-        .find(|point| point.is_absolute() && path.starts_with(point) && !is_mounted(point))
+        .find(|point| point.is_absolute() && path.starts_with(point) && !is_mounted(point, mounted))
+}
+
+fn is_mounted(point: &Path, mounted: &str) -> bool {
+    let is_root = point.parent().is_none();
+    is_root || mount_points(mounted).any(|other| other == point)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ pub(crate) const PREVIOUS_FILE: &str = "previous.qcow2";
 
 /// Returns true if a change of pool has left files in a folder.
 pub(crate) fn has_leftovers(folder: &Path) -> bool {
-    let has = |name: &&str| has_entry(&folder.join(name)).unwrap_or(false);
-    [STAGED_FILE, ABANDONED_FILE, PREVIOUS_FILE].iter().any(has)
+    [STAGED_FILE, ABANDONED_FILE, PREVIOUS_FILE]
+        .iter()
+        .any(|name| has_entry(&folder.join(name)).unwrap_or(false))
 }

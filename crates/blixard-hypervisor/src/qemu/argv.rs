@@ -83,14 +83,14 @@ pub(super) fn command_line(machine: &Machine, backends: Backends<'_>) -> Command
         vhost_descriptors: vec![],
     };
     builder.board();
+    builder.cpus_and_memory();
     builder.kernel();
     builder.firmware();
     builder.io_thread();
     builder.portable_cards();
-    machine
-        .devices
-        .iter()
-        .for_each(|device| builder.device(device));
+    for device in &machine.devices {
+        builder.device(device);
+    }
     builder.plugged_hardware();
     builder.incoming();
     builder.process();
@@ -148,38 +148,31 @@ impl Builder<'_> {
         self.option("device", format!("virtio-{kind}-{bus}{properties}"));
     }
 
-    /// Adds the machine type, the CPUs and the memory.
+    /// Adds the machine type with its options.
     fn board(&mut self) {
         let machine = self.machine;
         let launch = self.backends.launch;
         self.option("name", launch.name.replace(',', ",,"));
 
-        let flash = if machine.has_uefi {
-            ",pflash0=firmware0,pflash1=variables0"
-        } else {
-            ""
-        };
-        // This makes the BIOS copy its text, and that of boot loaders, to the serial console. The screen still shows it.
-        let mirror = if machine.kernel_arguments.is_none() && !machine.is_arm() {
-            ",graphics=off"
-        } else {
-            ""
-        };
-        let smm = if machine.has_secure_boot {
-            ",smm=on"
-        } else {
-            ""
-        };
-        let memory = if machine.has_huge_pages {
-            ",memory-backend=huge0"
-        } else {
-            ""
-        };
-        let rtc = if machine.has_rtc { ",rtc=on" } else { "" };
-        self.option(
-            "machine",
-            format!("{}{flash}{smm}{mirror}{memory}{rtc}", machine.machine_type),
-        );
+        let mut board = machine.machine_type.clone();
+        if machine.has_uefi {
+            board += ",pflash0=firmware0,pflash1=variables0";
+        }
+        if machine.has_secure_boot {
+            board += ",smm=on";
+        }
+        if machine.kernel_arguments.is_none() && !machine.is_arm() {
+            // This makes the BIOS copy its text, and that of boot loaders, to the serial console. The screen still shows it.
+            board += ",graphics=off";
+        }
+        if machine.has_huge_pages {
+            board += ",memory-backend=huge0";
+        }
+        if machine.has_rtc {
+            board += ",rtc=on";
+        }
+        self.option("machine", board);
+
         if machine.is_arm() {
             // KVM offers only the interrupt controller of its host. QEMU's default takes at most 8 CPUs.
             let has_kvm = machine.accelerator == Accelerator::Kvm;
@@ -229,7 +222,10 @@ impl Builder<'_> {
         if let Some(uuid) = machine.uuid {
             self.option("uuid", SystemUuid(uuid).to_string());
         }
+    }
 
+    fn cpus_and_memory(&mut self) {
+        let machine = self.machine;
         match machine.accelerator {
             Accelerator::Kvm => self.option("accel", "kvm"),
             // The buffer for translated code has 1 GiB by default. The boot of a distribution fills 80 MiB.
@@ -237,22 +233,23 @@ impl Builder<'_> {
         }
         self.option("cpu", &machine.cpu);
 
-        let more_vcpus = machine.vcpus_max.map(|max| format!(",maxcpus={max}"));
-        self.option(
-            "smp",
-            format!("{}{}", machine.vcpus, more_vcpus.unwrap_or_default()),
-        );
-        let more_memory = machine
-            .memory_room
-            .map(|room| format!(",slots={},maxmem={}M", room.slots, room.max_mib));
-        let memory = match machine.padding_kib {
+        let mut cpus = machine.vcpus.to_string();
+        if let Some(max) = machine.vcpus_max {
+            cpus += &format!(",maxcpus={max}");
+        }
+        self.option("smp", cpus);
+
+        let mut memory = match machine.padding_kib {
             0 => format!("{}M", machine.memory_mib),
             padding_kib => format!(
                 "{}K",
                 (machine.memory_mib << 10).saturating_add(padding_kib)
             ),
         };
-        self.option("m", memory + &more_memory.unwrap_or_default());
+        if let Some(room) = machine.memory_room {
+            memory += &format!(",slots={},maxmem={}M", room.slots, room.max_mib);
+        }
+        self.option("m", memory);
     }
 
     fn kernel(&mut self) {
@@ -261,13 +258,11 @@ impl Builder<'_> {
         else {
             return;
         };
-        for (name, path) in [
-            ("kernel", Some(&kernel.path)),
-            ("initrd", kernel.initrd.as_ref()),
-        ] {
-            if let Some(path) = path.map(|path| self.drives.reopen_path(path)) {
-                self.option(name, path);
-            }
+        let path = self.drives.reopen_path(&kernel.path);
+        self.option("kernel", path);
+        if let Some(initrd) = &kernel.initrd {
+            let path = self.drives.reopen_path(initrd);
+            self.option("initrd", path);
         }
         self.option("append", arguments);
     }
@@ -321,9 +316,10 @@ impl Builder<'_> {
                 }
             }
             Device::Tablet => {
-                let keyboard = self.machine.is_arm().then_some("usb-kbd");
-                for name in ["qemu-xhci", "usb-tablet"].into_iter().chain(keyboard) {
-                    self.option("device", name);
+                self.option("device", "qemu-xhci");
+                self.option("device", "usb-tablet");
+                if self.machine.is_arm() {
+                    self.option("device", "usb-kbd");
                 }
             }
             Device::Panic => self.option("device", self.pc_or_arm("pvpanic", "pvpanic-pci")),
@@ -415,25 +411,24 @@ impl Builder<'_> {
                 self.option("add-fd", format!("fd={fd},set={fd}"));
             }
         }
-        for (fd, chardev) in (FIRST_FILE_FD..)
-            .skip(accesses.len())
-            .zip(["monitor1", AGENT_CHARDEV])
-        {
+
+        let first_socket_fd = FIRST_FILE_FD as usize + accesses.len();
+        for (fd, chardev) in (first_socket_fd..).zip(["monitor1", AGENT_CHARDEV]) {
             self.option(
                 "chardev",
                 format!("socket,id={chardev},fd={fd},server=on,wait=off"),
             );
         }
         self.option("qmp", "chardev:monitor1");
-        let fd = (FIRST_FILE_FD..)
-            .nth(accesses.len() + 2)
-            .unwrap_or_default();
+        let fd = first_socket_fd + 2;
         self.option("chardev", format!("socket,id=monitor2,fd={fd}"));
         self.option("qmp", "chardev:monitor2");
 
         let is_paused =
             self.backends.launch.lease.is_some() || self.backends.origin != Origin::Boot;
-        self.argv.extend(is_paused.then(|| "-S".to_owned()));
+        if is_paused {
+            self.argv.push("-S".to_owned());
+        }
         self.argv
             .extend(["-no-reboot", "-nodefaults", "-no-user-config"].map(str::to_owned));
     }
@@ -548,7 +543,7 @@ mod tests {
             let refusal = machine.check_writes_are_tracked(true).err();
             (
                 machine.padding_kib,
-                refusal.map(|it| it.to_string()).unwrap_or_default(),
+                refusal.map(|error| error.to_string()).unwrap_or_default(),
             )
         };
         assert_eq!(start(Accelerator::Tcg, true, false), (64, String::new()));

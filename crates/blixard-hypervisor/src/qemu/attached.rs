@@ -39,15 +39,16 @@ pub(super) fn check_none(machine: &Machine) -> Result<(), GuestError> {
 
 pub(super) fn attach(folder: &Folder, served: &ServedDisks) -> Result<(), GuestError> {
     let guard = folder.guard().map_err(io::Error::other)?;
-    if guard.is_none_or(|it| it.since_ms != served.since_ms) {
+    if guard.is_none_or(|guard| guard.since_ms != served.since_ms) {
         return Err(GuestError::NotRunning);
     }
-    let machine = Machine::read(folder)?;
-    let Some(mut machine) = machine.filter(|it| it.devices.contains(&Device::ScsiController))
-    else {
-        return Err(GuestError::NeedsRestart(
-            "the guest was started without a SCSI controller",
-        ));
+    let mut machine = match Machine::read(folder)? {
+        Some(machine) if machine.devices.contains(&Device::ScsiController) => machine,
+        _ => {
+            return Err(GuestError::NeedsRestart(
+                "the guest was started without a SCSI controller",
+            ));
+        }
     };
     let plan = folder.plan().map_err(io::Error::other)?;
     if plan.is_some_and(|plan| plan.suspends_with_host) {
@@ -60,8 +61,11 @@ pub(super) fn attach(folder: &Folder, served: &ServedDisks) -> Result<(), GuestE
     }
 
     for disk in &served.disks {
-        let mut known = machine.served_disks.iter();
-        let plugged = match known.find(|it| it.serial == disk.serial) {
+        let known = machine
+            .served_disks
+            .iter()
+            .find(|plugged| plugged.serial == disk.serial);
+        let plugged = match known {
             Some(plugged) => plugged.clone(),
             None => record(folder, &mut machine, disk)?,
         };
@@ -70,13 +74,15 @@ pub(super) fn attach(folder: &Folder, served: &ServedDisks) -> Result<(), GuestE
     Ok(())
 }
 
+/// Adds a disk to the machine record, with the first free logical unit.
 fn record(folder: &Folder, machine: &mut Machine, disk: &ServedDisk) -> io::Result<PluggedVolume> {
-    let is_free = |lun: &u8| machine.served_disks.iter().all(|other| other.lun != *lun);
-    let lun = (FIRST_LUN..=u8::MAX).find(is_free);
+    let lun = (FIRST_LUN..=u8::MAX)
+        .find(|lun| machine.served_disks.iter().all(|other| other.lun != *lun))
+        .ok_or_else(|| io::Error::other("the guest has too many disks"))?;
     let plugged = PluggedVolume {
         id: disk.serial.clone(),
         serial: disk.serial.clone(),
-        lun: lun.ok_or_else(|| io::Error::other("the guest has too many disks"))?,
+        lun,
     };
     machine.served_disks.push(plugged.clone());
     machine.write(folder)?;

@@ -1,10 +1,10 @@
-//! Describes the CPU of a guest to QEMU, and reads facts about the host's processor.
+//! Describes the CPU of a guest to QEMU, and reads facts about the host's CPU.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{Accelerator, Launch};
 
-/// QEMU's name for the host's own processor.
+/// QEMU's name for the host's own CPU.
 pub(super) const HOST: &str = "host";
 /// Emulated CPU of level x86-64-v3, which the RHEL family requires since version 10. QEMU before version 7.2 lacks the
 /// features that this level adds. On a model of Intel, Linux would isolate its page tables, which doubles the time of an
@@ -75,17 +75,20 @@ pub(super) fn model_in(argument: &str) -> &str {
     argument.split(',').next().unwrap_or(argument)
 }
 
-/// Returns the features of a processor that a value of `-cpu` turns on, or those that it turns off.
+/// Returns the features of a CPU that a value of `-cpu` turns on, or those that it turns off.
 pub(super) fn features_in(argument: &str, is_on: bool) -> BTreeSet<String> {
-    let is_feature = |name: &&str| {
-        !["check", "enforce", "host-phys-bits"].contains(name) && !name.starts_with("hv-")
-    };
+    let suffix = if is_on { "=on" } else { "=off" };
     argument
         .split(',')
-        .filter_map(|property| property.strip_suffix(if is_on { "=on" } else { "=off" }))
-        .filter(is_feature)
+        .filter_map(|property| property.strip_suffix(suffix))
+        .filter(|name| is_feature(name))
         .map(str::to_owned)
         .collect()
+}
+
+/// Returns false for a property of `-cpu` that only configures QEMU or KVM.
+fn is_feature(name: &str) -> bool {
+    !["check", "enforce", "host-phys-bits"].contains(&name) && !name.starts_with("hv-")
 }
 
 /// Returns the first value of a field of `/proc/cpuinfo`.
@@ -96,7 +99,7 @@ fn field<'a>(cpuinfo: &'a str, name: &str) -> &'a str {
         .map_or("", |(_, value)| value.trim())
 }
 
-/// Returns the name of the host's processor, with its family, model and stepping. ARM has only numbers for them.
+/// Returns the name of the host's CPU, with its family, model and stepping. ARM has only numbers for them.
 pub(super) fn processor(cpuinfo: &str) -> String {
     let [maker, part, variant, revision] =
         ["CPU implementer", "CPU part", "CPU variant", "CPU revision"]

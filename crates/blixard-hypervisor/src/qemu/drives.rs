@@ -114,10 +114,14 @@ impl Drives {
     ) -> Vec<BlockNode> {
         let filename = self.fdset(Path::new(DISK_FILE), false);
         let uses_io_uring = self.uses_io_uring;
-        let file = |node_name| writable_file(filename, node_name, uses_io_uring);
-        let Some((base, lazy)) = base.and_then(|base| Some((base, base.lazy.as_ref()?))) else {
-            let backing = base.map(|base| Backing::Node(Box::new(self.image(base))));
-            return vec![overlay_node(name, file(None), backing)];
+        let Some(base) = base else {
+            let file = writable_file(filename, None, uses_io_uring);
+            return vec![overlay_node(name, file, None)];
+        };
+        let Some(lazy) = &base.lazy else {
+            let file = writable_file(filename, None, uses_io_uring);
+            let backing = Backing::Node(Box::new(self.image(base)));
+            return vec![overlay_node(name, file, Some(backing))];
         };
 
         // The base is a separate node. Within the overlay's description, QEMU would mix it with the file name in the
@@ -128,7 +132,7 @@ impl Drives {
             served,
             overlay_node(
                 name,
-                file(Some(OVERLAY_NODE.into())),
+                writable_file(filename, Some(OVERLAY_NODE.into()), uses_io_uring),
                 Some(Backing::Named(SERVED_NODE.into())),
             ),
         ]
@@ -197,36 +201,44 @@ pub(super) fn moved_node(
 
 /// Describes a disk whose servers have their sockets in the folder with this descriptor.
 pub(super) fn served_node(disk: &ServedDisk, folder_fd: u32) -> BlockNode {
-    let node = |format, socket: &str, backing| {
-        let path = format!("/proc/self/fd/{folder_fd}/{socket}");
-        let server = Storage::Nbd {
-            server: SocketAddress::Unix { path },
-            export: String::new(),
-            read_only: true,
-            reconnect_delay: SERVED_RECONNECT_S,
-            open_timeout: None,
-        };
-        BlockNode {
-            backing,
-            ..BlockNode::new(format, server, true)
-        }
-    };
     let backing = match &disk.base {
-        Some((socket, format)) => {
-            let nothing = (*format == DiskFormat::Qcow2).then_some(Backing::Nothing);
-            Backing::Node(Box::new(node(*format, socket, nothing)))
-        }
+        Some((socket, format)) => Backing::Node(Box::new(image_node_of(
+            *format,
+            served_file(folder_fd, socket),
+        ))),
         None => Backing::Nothing,
     };
-    node(DiskFormat::Qcow2, &disk.socket, Some(backing))
+    BlockNode {
+        backing: Some(backing),
+        ..BlockNode::new(
+            DiskFormat::Qcow2,
+            served_file(folder_fd, &disk.socket),
+            true,
+        )
+    }
+}
+
+fn served_file(folder_fd: u32, socket: &str) -> Storage {
+    let path = format!("/proc/self/fd/{folder_fd}/{socket}");
+    Storage::Nbd {
+        server: SocketAddress::Unix { path },
+        export: String::new(),
+        read_only: true,
+        reconnect_delay: SERVED_RECONNECT_S,
+        open_timeout: None,
+    }
 }
 
 pub(super) fn image_node(image: &BaseDisk, file: Storage) -> BlockNode {
-    // An image has no backing file. If its header names one, QEMU does not open it.
-    let backing = (image.format == DiskFormat::Qcow2).then_some(Backing::Nothing);
+    image_node_of(image.format, file)
+}
+
+fn image_node_of(format: DiskFormat, file: Storage) -> BlockNode {
+    // An image has no backing file. If its header names a backing file, QEMU does not open it.
+    let backing = (format == DiskFormat::Qcow2).then_some(Backing::Nothing);
     BlockNode {
         backing,
-        ..BlockNode::new(image.format, file, true)
+        ..BlockNode::new(format, file, true)
     }
 }
 

@@ -89,7 +89,9 @@ impl Features {
     /// Queries the QEMU at `path`, unless `known` describes the same binary.
     pub(super) fn of(path: &Path, known: Option<Features>) -> io::Result<Features> {
         let program = Program::at(path)?;
-        if let Some(known) = known.filter(|known| known.program == program) {
+        if let Some(known) = known
+            && known.program == program
+        {
             return Ok(known);
         }
 
@@ -105,7 +107,14 @@ impl Features {
         let features = ask(path, &[], &requests, |output| read(program, output))?;
 
         // A build without io_uring ends at this option, and so does an older QEMU on a host that forbids it.
-        let file = serde_json::json!({ "driver": "file", "node-name": "probe", "filename": path.to_string_lossy(), "read-only": true, "locking": "off", "aio": "io_uring" });
+        let file = serde_json::json!({
+            "driver": "file",
+            "node-name": "probe",
+            "filename": path.to_string_lossy(),
+            "read-only": true,
+            "locking": "off",
+            "aio": "io_uring",
+        });
         let options = ["-blockdev".into(), file.to_string().into()];
         let probe = ask(
             path,
@@ -127,12 +136,16 @@ impl Features {
 
     /// Returns true if a QEMU without privileges can use io_uring now.
     pub(super) fn can_use_io_uring(&self) -> bool {
-        let setting = |name| {
-            std::fs::read_to_string(Path::new("/proc/sys/kernel").join(name)).unwrap_or_default()
-        };
         self.has_io_uring
-            && kernel_has_io_uring(&setting("osrelease"), &setting("io_uring_disabled"))
+            && kernel_has_io_uring(
+                &kernel_setting("osrelease"),
+                &kernel_setting("io_uring_disabled"),
+            )
     }
+}
+
+fn kernel_setting(name: &str) -> String {
+    std::fs::read_to_string(Path::new("/proc/sys/kernel").join(name)).unwrap_or_default()
 }
 
 /// Before Linux 5.15, rings count as locked memory, and their workers can outlive a killed process.
@@ -167,12 +180,14 @@ pub(super) fn ask<T>(
         .map(Into::into),
     );
     command.extend_from_slice(options);
+
     let requests = [
         &[Request::new(&QmpCapabilities {})],
         requests,
         &[Request::new(&Quit {})],
     ]
     .concat();
+
     let input: String = requests.iter().map(Request::line).collect();
     let output = process::run_tool(&command, input.as_bytes(), ANSWER_TIMEOUT)?;
     read(&output.stdout).ok_or_else(|| {
@@ -191,6 +206,7 @@ pub(super) fn ask<T>(
 fn read(program: Program, output: &[u8]) -> Option<Features> {
     let machines = answer_in::<QueryMachines>(output)?;
     let schema = answer_in::<QueryQmpSchema>(output)?;
+    let version = answer_in::<QueryVersion>(output)?;
     let newest_pc = machines
         .iter()
         .find(|machine| matches!(machine.alias.as_deref(), Some(Q35 | VIRT)));
@@ -199,6 +215,7 @@ fn read(program: Program, output: &[u8]) -> Option<Features> {
     let properties = answer_in::<DeviceListProperties>(output).unwrap_or_default();
     let mut arm_cpus = super::cpu::EMULATED_ARM_CPUS.into_iter();
     let arm_cpu = arm_cpus.find(|name| models.iter().any(|model| model.name == *name));
+
     Some(Features {
         emulated_arm_cpu: arm_cpu.map(str::to_owned),
         cpu_aliases: models
@@ -216,10 +233,10 @@ fn read(program: Program, output: &[u8]) -> Option<Features> {
         can_reopen: schema.iter().any(|entry| entry.name == "blockdev-reopen"),
         has_open_timeout: members.any(|member| member.name.as_deref() == Some("open-timeout")),
         has_vnc: schema.iter().any(|entry| entry.name == "query-vnc"),
-        has_io_uring: answer_in::<QueryVersion>(output)?.has_sound_io_uring(),
-        can_export_with_io_thread: answer_in::<QueryVersion>(output)?.can_export_with_io_thread(),
-        misses_emulated_writes: answer_in::<QueryVersion>(output)?.misses_emulated_writes(),
-        has_faulty_bmi2: answer_in::<QueryVersion>(output)?.has_faulty_bmi2(),
+        has_io_uring: version.has_sound_io_uring(),
+        can_export_with_io_thread: version.can_export_with_io_thread(),
+        misses_emulated_writes: version.misses_emulated_writes(),
+        has_faulty_bmi2: version.has_faulty_bmi2(),
     })
 }
 

@@ -14,6 +14,7 @@ use super::machine::Machine;
 use crate::driver::GuestError;
 use crate::folder::Folder;
 use crate::host::cgroup;
+use crate::identity::ProcessIdentity;
 use crate::launch::Launch;
 use crate::qmp::Session;
 use crate::qmp::agent::{
@@ -34,18 +35,14 @@ impl QemuDriver {
         memory_mib: u64,
     ) -> Result<(), GuestError> {
         let vm_lock = self.root.vm_lock(vm);
-        let lock = || vm_lock.lock();
-        let (folder, run) = {
-            let _locked = lock();
+        let (folder, hypervisor) = {
+            let _locked = vm_lock.lock();
             let folder = self.running(vm)?;
             let launch = recorded_launch(&folder)?;
             if (launch.vcpus, launch.memory_mib) == (vcpus, memory_mib) {
                 return Ok(());
             }
-            let run = folder
-                .guard()
-                .map_err(io::Error::other)?
-                .map(|record| record.hypervisor);
+            let hypervisor = hypervisor_of(&folder)?;
             self.plug(
                 &folder,
                 &Launch {
@@ -54,19 +51,15 @@ impl QemuDriver {
                     ..launch
                 },
             )?;
-            (folder, run)
+            (folder, hypervisor)
         };
 
-        // The wait depends on the guest, so it must not delay an order to stop it.
+        // The wait depends on the guest, so it must not delay a request to stop it.
         wait_until_online(&folder, vcpus, memory_mib)?;
 
-        let _locked = lock();
-        if folder
-            .guard()
-            .map_err(io::Error::other)?
-            .map(|record| record.hypervisor)
-            != run
-        {
+        let _locked = vm_lock.lock();
+        // The guest may have been restarted meanwhile.
+        if hypervisor_of(&folder)? != hypervisor {
             return Err(GuestError::NotRunning);
         }
         Ok(folder.write_launch(&Launch {
@@ -98,35 +91,41 @@ impl QemuDriver {
         let plugged = missing.plug(&mut monitor);
 
         // A part of the hardware may have been added before an error.
-        let recorded = machine.map_or(Ok(()), |machine| {
-            with_plugged_hardware(machine, &mut monitor)?.write(folder)
-        });
+        let recorded = match machine {
+            Some(machine) => with_plugged_hardware(machine, &mut monitor)
+                .and_then(|machine| machine.write(folder)),
+            None => Ok(()),
+        };
         Ok(plugged.and(recorded)?)
     }
+}
+
+fn hypervisor_of(folder: &Folder) -> io::Result<Option<ProcessIdentity>> {
+    let record = folder.guard().map_err(io::Error::other)?;
+    Ok(record.map(|record| record.hypervisor))
 }
 
 fn wait_until_online(folder: &Folder, vcpus: u32, memory_mib: u64) -> Result<(), GuestError> {
     let deadline = Instant::now() + ONLINE_TIMEOUT;
     loop {
-        let attempt = || {
-            let mut agent =
-                agent(folder)?.ok_or_else(|| io::Error::other("its agent has ended"))?;
-            let has_vcpus = switch_on_vcpus(&mut agent)?;
-            let has_mib = switch_on_memory(&mut agent)?;
-            if has_vcpus < vcpus as usize || has_mib < memory_mib {
-                return Err(io::Error::other(format!(
-                    "it has {has_vcpus} processors and {has_mib} MiB"
-                ))
-                .into());
-            }
-            Ok::<_, GuestError>(())
-        };
-        match attempt() {
+        match switch_on_all(folder, vcpus, memory_mib) {
             Err(_) if Instant::now() < deadline => std::thread::sleep(ONLINE_POLL),
             Err(error) => return Err(GuestError::NotTaken(error.to_string())),
             Ok(()) => return Ok(()),
         }
     }
+}
+
+/// Switches on the hardware of a guest. Fails unless the guest already uses this many CPUs and this much memory.
+fn switch_on_all(folder: &Folder, vcpus: u32, memory_mib: u64) -> Result<(), GuestError> {
+    let mut agent = agent(folder)?.ok_or_else(|| io::Error::other("its agent has ended"))?;
+    let has_vcpus = switch_on_vcpus(&mut agent)?;
+    let has_mib = switch_on_memory(&mut agent)?;
+    if has_vcpus < vcpus as usize || has_mib < memory_mib {
+        let reason = format!("it has {has_vcpus} processors and {has_mib} MiB");
+        return Err(io::Error::other(reason).into());
+    }
+    Ok(())
 }
 
 /// Switches on all CPUs of a guest. Returns the number of those that were on before.
@@ -162,5 +161,6 @@ fn switch_on_memory(agent: &mut Session) -> io::Result<u64> {
             .collect();
         agent.execute(&GuestSetMemoryBlocks { mem_blks })?;
     }
-    Ok((on.len() as u64).saturating_mul(agent.execute(&GuestGetMemoryBlockInfo {})?.size) >> 20)
+    let block_bytes = agent.execute(&GuestGetMemoryBlockInfo {})?.size;
+    Ok((on.len() as u64).saturating_mul(block_bytes) >> 20)
 }

@@ -23,10 +23,12 @@ const STAGES: [&str; 4] = ["init-local", "init", "modules-config", "modules-fina
 pub(super) fn facts(agent: &mut Session, is_container: bool) -> io::Result<GuestFacts> {
     let interfaces = agent.execute(&GuestNetworkGetInterfaces {})?;
     if is_container {
-        let word = |content: Vec<u8>| Value::from(String::from_utf8_lossy(&content).trim());
-        let word = read_file(agent, HEALTH_FILE).map(word).ok();
+        let health = read_file(agent, HEALTH_FILE).ok().and_then(|content| {
+            let word = Value::from(String::from_utf8_lossy(&content).trim());
+            serde_json::from_value(word).ok()
+        });
         return Ok(GuestFacts {
-            health: word.and_then(|word| serde_json::from_value(word).ok()),
+            health,
             ..facts_of(&interfaces, None)
         });
     }

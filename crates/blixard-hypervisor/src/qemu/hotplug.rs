@@ -76,10 +76,12 @@ impl Missing {
     /// Returns the hardware that a guest lacks for a size, or the reason why it cannot get that.
     pub(super) fn of(has: &Hardware, vcpus: u32, memory_mib: u64) -> Result<Self, &'static str> {
         const NO_ROOM: &str = "the guest was started without room for this size";
-        let more = (vcpus as usize)
-            .checked_sub(has.vcpus)
-            .zip(memory_mib.checked_sub(has.memory_mib));
-        let (more_vcpus, more_mib) = more.ok_or("a running guest cannot shrink")?;
+        let (Some(more_vcpus), Some(more_mib)) = (
+            (vcpus as usize).checked_sub(has.vcpus),
+            memory_mib.checked_sub(has.memory_mib),
+        ) else {
+            return Err("a running guest cannot shrink");
+        };
         if more_mib > 0 && !(has.has_free_memory_slot && memory_mib <= has.memory_mib_max) {
             return Err(NO_ROOM);
         }
@@ -101,17 +103,18 @@ impl Missing {
 
     pub(super) fn plug(self, monitor: &mut Session) -> io::Result<()> {
         if self.memory_mib > 0 {
-            let id = || self.backend.clone();
             // An earlier call may have ended between the two commands.
-            let _ = monitor.execute(&ObjectDel { id: id() });
+            let _ = monitor.execute(&ObjectDel {
+                id: self.backend.clone(),
+            });
             monitor.execute(&AddMemory {
                 qom_type: "memory-backend-ram",
-                id: id(),
+                id: self.backend.clone(),
                 size: self.memory_mib << 20,
             })?;
             monitor.execute(&AddDimm {
                 driver: "pc-dimm",
-                memdev: id(),
+                memdev: self.backend,
             })?;
         }
         for CpuSlot {
@@ -131,19 +134,19 @@ pub(super) fn with_plugged_hardware(
     monitor: &mut Session,
 ) -> io::Result<Machine> {
     if machine.vcpus_max.is_some() {
-        let is_added = |slot: &CpuSlot| {
-            slot.qom_path
-                .as_ref()
+        let mut added = Vec::new();
+        for slot in cpu_slots(monitor)? {
+            if slot
+                .qom_path
                 .is_some_and(|path| path.starts_with(ADDED_DEVICES))
-        };
-        let added = cpu_slots(monitor)?.into_iter().filter(is_added);
-        machine.plugged_cpus = added
-            .map(
-                |CpuSlot {
-                     driver, address, ..
-                 }| PluggedCpu { driver, address },
-            )
-            .collect();
+            {
+                added.push(PluggedCpu {
+                    driver: slot.driver,
+                    address: slot.address,
+                });
+            }
+        }
+        machine.plugged_cpus = added;
     }
 
     let dimms = monitor
@@ -164,15 +167,8 @@ pub(super) fn with_plugged_hardware(
     machine.dimms = dimms.collect();
 
     // A guest may have taken over its QEMU. A comma in one of these names would add options to a later command line.
-    let is_plain = |name: &String| {
-        name.bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
-    };
-    let are_cpus = |cpu: &PluggedCpu| {
-        is_plain(&cpu.driver) && cpu.driver.ends_with("-cpu") && cpu.address.0.keys().all(is_plain)
-    };
-    if !(machine.plugged_cpus.iter().all(are_cpus)
-        && machine.dimms.iter().all(|dimm| is_plain(&dimm.backend)))
+    if !machine.plugged_cpus.iter().all(is_plain_cpu)
+        || !machine.dimms.iter().all(|dimm| is_plain(&dimm.backend))
     {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
@@ -180,6 +176,17 @@ pub(super) fn with_plugged_hardware(
         ));
     }
     Ok(machine)
+}
+
+fn is_plain(name: &str) -> bool {
+    name.bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
+fn is_plain_cpu(cpu: &PluggedCpu) -> bool {
+    is_plain(&cpu.driver)
+        && cpu.driver.ends_with("-cpu")
+        && cpu.address.0.keys().all(|name| is_plain(name))
 }
 
 #[cfg(test)]

@@ -9,22 +9,22 @@ use crate::folder::{Folder, GuardRecord};
 use crate::guard;
 use crate::observe::observe;
 
-/// Time for a guard to record the exit after a kill order. After that the guard is killed.
+/// Time for a guard to record the exit after a kill request. After that the guard is killed.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for a guard that no longer accepts orders to write its last record. It only waits for its viewers and the disk.
+/// Time for a guard that no longer accepts requests to write its last record. It only waits for its viewers and the disk.
 const ENDING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between two attempts to take the lock of a guard without a readable record.
 const LOCK_POLL: Duration = Duration::from_millis(10);
 
 impl QemuDriver {
-    /// Ends a run and waits until the guard and the hypervisor are gone. Kills the guard if it does not obey.
+    /// Ends a run and waits until the guard and the hypervisor are gone. Kills the guard if it does not end by itself.
     fn end(&self, folder: &Folder, record: &GuardRecord) -> io::Result<()> {
         let guard = record.guard.open();
         let hypervisor = record.hypervisor.open();
-        let ordered = guard::order_kill(folder);
+        let requested = guard::request_kill(folder);
         if let Some(guard) = guard {
-            // A guard that refuses the order may be about to end, and still has to write its exit record.
-            let timeout = if ordered.is_ok() {
+            // A guard that refuses the request may be about to end, and still has to write its exit record.
+            let timeout = if requested.is_ok() {
                 KILL_TIMEOUT
             } else {
                 ENDING_TIMEOUT
@@ -49,8 +49,7 @@ impl QemuDriver {
     }
 
     pub(super) fn kill_locked(&self, vm: &str) -> Result<(), StopError> {
-        let unknown = || StopError::Unknown { vm: vm.to_owned() };
-        let folder = self.folder(vm).ok_or_else(unknown)?;
+        let folder = self.folder(vm).ok_or_else(|| StopError::unknown(vm))?;
         self.end_run(&folder, vm)
             .map_err(|source| StopError::Guard {
                 doing: format!("kill vm {vm}"),
@@ -72,12 +71,12 @@ fn end_unrecorded(folder: &Folder) -> io::Result<()> {
     if folder.lock()?.is_some() {
         return Ok(());
     }
-    // A guard that has recorded its exit takes no order, and releases the lock in a moment.
-    let ordered = guard::order_kill(folder);
+    // A guard that has recorded its exit takes no request, and releases the lock in a moment.
+    let requested = guard::request_kill(folder);
     let deadline = Instant::now() + KILL_TIMEOUT;
     while folder.lock()?.is_none() {
         if Instant::now() >= deadline {
-            ordered?;
+            requested?;
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,
                 "the guard does not end",
@@ -95,7 +94,7 @@ mod tests {
     use crate::folder::CONTROL_SOCKET;
 
     #[test]
-    fn a_guard_that_ends_without_taking_the_order_counts_as_killed() {
+    fn a_guard_that_ends_without_taking_the_request_counts_as_killed() {
         let dir = tempfile::tempdir().unwrap();
         let folder = Folder::new(dir.path().to_owned());
         let lock = folder.lock();

@@ -1,7 +1,7 @@
-//! Remembers the observations of running guests, so that a look at an idle one opens no file.
+//! Remembers the observations of running guests, so that observing an idle guest opens no file.
 //!
 //! An observation holds until the kernel reports a change in the VM's folder, or the end of its guard. Without inotify,
-//! or beyond its limit of watches, each look reads the files, and no change is announced.
+//! or beyond its limit of watches, each observation reads the files, and no change is announced.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::MaybeUninit;
@@ -75,10 +75,12 @@ impl KnownGuests {
         self.inotify.as_ref().map(AsFd::as_fd)
     }
 
-    /// Returns the running guests whose folders have changed after a look at them.
+    /// Returns the running guests whose folders have changed since they were observed.
     pub(super) fn take_changed(&self) -> BTreeSet<String> {
-        let take = |inotify| std::mem::take(&mut self.current(inotify).changed);
-        self.inotify.as_ref().map(take).unwrap_or_default()
+        match &self.inotify {
+            Some(inotify) => std::mem::take(&mut self.current(inotify).changed),
+            None => BTreeSet::new(),
+        }
     }
 
     /// Returns the observation of a VM. `read` reads it from the folder.
@@ -127,11 +129,16 @@ impl KnownGuests {
         drop(guests);
 
         let observation = read()?;
-        let is_running = matches!(observation.vm.state, VmState::Running(_));
-        let record = observation.guard.as_ref().filter(|_| is_running);
-        let guard = record.and_then(|record| record.guard.open());
+        let guard = match (&observation.vm.state, &observation.guard) {
+            (VmState::Running(_), Some(record)) => record.guard.open(),
+            _ => None,
+        };
+
+        // If the watch has ended, the folder has changed since the read began.
         let mut guests = self.current(inotify);
-        if let Some(guard) = guard.filter(|_| guests.vm_of_watch.contains_key(&watch)) {
+        if let Some(guard) = guard
+            && guests.vm_of_watch.contains_key(&watch)
+        {
             let known = Known {
                 observation: observation.clone(),
                 guard: Arc::new(guard),
@@ -145,11 +152,12 @@ impl KnownGuests {
     /// Returns a handle of the guard that an observation has; none if it has ended.
     pub(super) fn guard_of(&self, observation: &Observation) -> Option<Arc<ProcessHandle>> {
         let guests = self.guests.lock();
-        let known = guests.by_vm.get(&observation.vm.vm);
-        match known.filter(|known| known.observation.guard == observation.guard) {
-            Some(known) => Some(known.guard.clone()),
-            None => observation.guard.as_ref()?.guard.open().map(Arc::new),
+        if let Some(known) = guests.by_vm.get(&observation.vm.vm)
+            && known.observation.guard == observation.guard
+        {
+            return Some(known.guard.clone());
         }
+        observation.guard.as_ref()?.guard.open().map(Arc::new)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Launches a run: checks that the order is current, prepares the folder, starts a guard, and reads its report.
+//! Launches a run: checks that the launch is current, prepares the folder, starts a guard, and reads its report.
 
 use std::io::{self, Read};
 use std::os::fd::AsFd;
@@ -9,7 +9,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout};
 
 use super::QemuDriver;
 use crate::Place;
-use crate::driver::LaunchError;
+use crate::driver::{LaunchError, step_failed};
 use crate::exit::ExitRecord;
 use crate::folder::Plan;
 use crate::folder::{Folder, now_ms};
@@ -44,25 +44,16 @@ fn saved_guest(
                 detail: format!("the guest's memory was not saved, or is lost: {next_step}"),
             })
         }
-        read => read.map_err(|source| LaunchError::Prepare {
-            doing: "read the saved guest".to_owned(),
-            source,
-        }),
+        read => read.map_err(step_failed("read the saved guest")),
     }
 }
 
 impl QemuDriver {
     /// Launches a run. The caller holds the vm's lock.
     pub(super) fn launch_locked(&self, launch: &Launch) -> Result<(), LaunchError> {
-        let context = |doing: &'static str| {
-            move |source| LaunchError::Prepare {
-                doing: doing.to_owned(),
-                source,
-            }
-        };
         self.root
             .finish_restore(&launch.vm)
-            .map_err(context("finish the last restore"))?;
+            .map_err(step_failed("finish the last restore"))?;
         let folder = self
             .root
             .folder(&launch.vm)
@@ -73,38 +64,38 @@ impl QemuDriver {
         if self.is_running_already(&folder, launch)? {
             return Ok(());
         }
+
         // This needs the record of the last run, which `clear_run` deletes.
         end_leftover(&folder).map_err(|detail| LaunchError::Hypervisor { detail })?;
         folder
             .create()
-            .map_err(context("create the folder of the vm"))?;
+            .map_err(step_failed("create the folder of the vm"))?;
         // The new launch is recorded first, so that the remaining files of the last run no longer count.
         folder
             .write_launch(launch)
-            .map_err(context("write spec.json"))?;
-        folder.mark_disk().map_err(context("write disk.made"))?;
+            .map_err(step_failed("write spec.json"))?;
+        folder.mark_disk().map_err(step_failed("write disk.made"))?;
         folder
             .clear_run()
-            .map_err(context("delete the files of the last run"))?;
-        let result = saved_guest(&folder, launch).and_then(|saved| {
-            let launch = &saved
-                .as_ref()
-                .map_or_else(|| launch.clone(), |guest| guest.adapt(launch));
-            if saved.is_some() {
-                folder
-                    .write_launch(launch)
-                    .map_err(context("write spec.json"))?;
-            }
-            self.start_run(
-                &folder,
-                launch,
-                saved.as_ref().map(|guest| (guest, Place::Volumes)),
-            )
-        });
+            .map_err(step_failed("delete the files of the last run"))?;
+
+        let result = self.boot_or_resume(&folder, launch);
         if let Err(error) = &result {
             self.record_failure(&folder, launch, error);
         }
         result
+    }
+
+    /// Continues the saved guest in a folder if the launch is for that guest, and boots a new guest otherwise.
+    fn boot_or_resume(&self, folder: &Folder, launch: &Launch) -> Result<(), LaunchError> {
+        let Some(guest) = saved_guest(folder, launch)? else {
+            return self.start_run(folder, launch, None);
+        };
+        let launch = guest.adapt(launch);
+        folder
+            .write_launch(&launch)
+            .map_err(step_failed("write spec.json"))?;
+        self.start_run(folder, &launch, Some((&guest, Place::Volumes)))
     }
 
     fn is_running_already(&self, folder: &Folder, launch: &Launch) -> Result<bool, LaunchError> {
@@ -146,33 +137,27 @@ impl QemuDriver {
         let files = groups.iter().map(|group| vfio.take(group));
         let files = files
             .collect::<io::Result<_>>()
-            .map_err(|source| LaunchError::Prepare {
-                doing: "take a PCI device from the host".to_owned(),
-                source,
-            })?;
+            .map_err(step_failed("take a PCI device from the host"))?;
         let plan = self.prepare(folder, launch, earlier, files)?;
         self.start_guard(folder, &plan)
     }
 
     fn start_guard(&self, folder: &Folder, plan: &Plan) -> Result<(), LaunchError> {
-        let failed = |doing: &str, error: io::Error| LaunchError::Hypervisor {
-            detail: format!("{doing}: {error}"),
-        };
         let stderr = folder
             .create_guard_stderr()
-            .map_err(|error| failed("open guard.stderr", error))?;
+            .map_err(|error| guard_failed("open guard.stderr", error))?;
         let cores = match plan.accelerator {
             crate::Accelerator::Kvm => cores::of_one_kind(cores::CORES.as_ref()),
             _ => None,
         };
         let mut guard =
             process::spawn_guard(&self.guard_command, folder.path(), stderr, cores.as_deref())
-                .map_err(|error| failed("start the guard", error))?;
-        let report = guard
-            .stdout
-            .take()
-            .ok_or(io::ErrorKind::BrokenPipe.into())
-            .and_then(|stdout| read_report(stdout, plan));
+                .map_err(|error| guard_failed("start the guard", error))?;
+
+        let report = match guard.stdout.take() {
+            Some(stdout) => read_report(stdout, plan),
+            None => Err(io::ErrorKind::BrokenPipe.into()),
+        };
         let outcome = match report {
             Ok(Report::Running) => Ok(()),
             Ok(Report::Failed(detail)) => Err(explain(detail)),
@@ -197,22 +182,26 @@ impl QemuDriver {
 
     /// Records the reason of a failed launch, unless the guard has done so.
     fn record_failure(&self, folder: &Folder, launch: &Launch, error: &LaunchError) {
-        let is_recorded = matches!(folder.exit(), Ok(Some(exit)) if (exit.epoch, exit.run) == (launch.epoch, launch.run));
-        if !is_recorded {
-            let mut detail = error.to_string();
-            if let Some(source) = std::error::Error::source(error) {
-                detail += &format!(": {source}");
-            }
-            let reason = ExitReason::LaunchFailed { detail };
-            // A failed write is ignored, because the caller gets the error anyway.
-            let _ = folder.write_exit(&ExitRecord::new(
-                launch.epoch,
-                launch.run,
-                reason,
-                now_ms(),
-                0,
-            ));
+        if let Ok(Some(exit)) = folder.exit()
+            && (exit.epoch, exit.run) == (launch.epoch, launch.run)
+        {
+            return;
         }
+
+        let mut detail = error.to_string();
+        if let Some(source) = std::error::Error::source(error) {
+            detail += &format!(": {source}");
+        }
+        let reason = ExitReason::LaunchFailed { detail };
+        let exit = ExitRecord::new(launch.epoch, launch.run, reason, now_ms(), 0);
+        // A failed write is ignored, because the caller gets the error anyway.
+        let _ = folder.write_exit(&exit);
+    }
+}
+
+fn guard_failed(doing: &str, error: io::Error) -> LaunchError {
+    LaunchError::Hypervisor {
+        detail: format!("{doing}: {error}"),
     }
 }
 
@@ -237,20 +226,20 @@ fn end_leftover(folder: &Folder) -> Result<(), String> {
 
 /// Ends the guard and its hypervisor, and waits for both.
 fn end_guard(folder: &Folder, mut guard: Child) {
+    let record = folder.guard().ok().flatten();
+
     // A guard that has reported a failure ends by itself. Any other guard is killed after one second.
-    let hypervisor = folder
-        .guard()
-        .ok()
-        .flatten()
-        .map(|record| record.hypervisor);
-    let handle = ProcessIdentity::of(guard.id())
-        .ok()
-        .and_then(|identity| identity.open());
-    if !handle.is_none_or(|handle| handle.wait(Duration::from_secs(1))) {
+    if let Ok(identity) = ProcessIdentity::of(guard.id())
+        && let Some(handle) = identity.open()
+        && !handle.wait(Duration::from_secs(1))
+    {
         let _ = guard.kill();
     }
     let _ = guard.wait();
-    if let Some(handle) = hypervisor.and_then(|hypervisor| hypervisor.open()) {
+
+    if let Some(record) = record
+        && let Some(handle) = record.hypervisor.open()
+    {
         let _ = handle.kill();
         handle.wait(Duration::from_secs(5));
     }
@@ -282,7 +271,7 @@ fn read_report(mut stdout: ChildStdout, plan: &Plan) -> io::Result<Report> {
                     "the guard ended",
                 ));
             }
-            got => received.extend_from_slice(&buffer[..got]),
+            count => received.extend_from_slice(&buffer[..count]),
         }
         if received.len() > REPORT_BYTES_MAX {
             return Err(io::Error::other("the report is too long"));

@@ -47,9 +47,10 @@ impl QemuDriver {
         let is_running = self
             .observe(vm)
             .is_some_and(|seen| matches!(seen.vm.state, VmState::Running(_)));
-        self.folder(vm)
-            .filter(|_| is_running)
-            .ok_or(GuestError::NotRunning)
+        match self.folder(vm) {
+            Some(folder) if is_running => Ok(folder),
+            _ => Err(GuestError::NotRunning),
+        }
     }
 
     /// Runs work on a running guest, with the lock of its VM.
@@ -75,13 +76,13 @@ impl QemuDriver {
                 "an earlier release has started the guest",
             ));
         }
-        Ok(guard::order_enforce(&folder, epoch, terms.clone())?)
+        Ok(guard::request_enforce(&folder, epoch, terms.clone())?)
     }
 
     pub(super) fn release_running(&self, vm: &str, number: u64) -> Result<(), GuestError> {
         let folder = self.running(vm)?;
         if has_pause_monitor(&folder)? {
-            Ok(guard::order_release(&folder, number)?)
+            Ok(guard::request_release(&folder, number)?)
         } else {
             Ok(())
         }
@@ -142,12 +143,7 @@ impl QemuDriver {
         let _locked = vm_lock.lock();
         let folder = self.running(vm)?;
         let mut launch = recorded_launch(&folder)?;
-        let missing = |of: &[PortForward], from: &[PortForward]| -> Vec<PortForward> {
-            of.iter()
-                .filter(|port| !from.contains(port))
-                .copied()
-                .collect()
-        };
+
         // The router listens for the ports of its guests.
         let publish = if router_of(&folder)?.is_some() {
             &[]
@@ -155,10 +151,14 @@ impl QemuDriver {
             publish
         };
         let published = &launch.network_cards[0].publish;
-        let removed = missing(published, publish);
-        let added = missing(publish, published);
-        let larger =
-            disk_bytes.filter(|_| disk_bytes > launch.disks.first().and_then(|disk| disk.bytes));
+        let removed = ports_missing_from(publish, published);
+        let added = ports_missing_from(published, publish);
+        let present_bytes = launch.disks.first().and_then(|disk| disk.bytes);
+        let larger = if disk_bytes > present_bytes {
+            disk_bytes
+        } else {
+            None
+        };
         if removed.is_empty() && added.is_empty() && larger.is_none() {
             return Ok(());
         }
@@ -196,6 +196,15 @@ impl QemuDriver {
         }
         Ok(())
     }
+}
+
+/// Returns those of `ports` that `list` lacks.
+fn ports_missing_from(list: &[PortForward], ports: &[PortForward]) -> Vec<PortForward> {
+    ports
+        .iter()
+        .filter(|port| !list.contains(port))
+        .copied()
+        .collect()
 }
 
 /// Grows a disk of which no point is being read.

@@ -266,6 +266,7 @@ impl Machine {
         let is_microvm =
             !is_arm && launch.kernel.is_some() && host.has_microvm && !needs_pc(launch);
         let has_kvm = host.accelerator == Accelerator::Kvm;
+
         // ARM's machine cannot get more CPUs while it runs.
         let mut room = if !is_microvm && !is_arm && launch.memory_mib >= ROOM_FROM_MIB {
             host.room
@@ -276,17 +277,24 @@ impl Machine {
             room.memory_mib = 0;
         }
         let luns = first_lun(hardware.disk_bus)..;
+
         let may_reach_old_qemu =
             !is_microvm && launch.machine_type.as_deref().is_some_and(is_before_9_0);
         let needs_padding =
             (host.misses_emulated_writes || may_reach_old_qemu) && !has_kvm && !hardware.huge_pages;
+        let machine_type = if is_microvm {
+            MICROVM
+        } else {
+            launch.machine_type.as_ref().unwrap_or(&host.pc_type)
+        };
+        let pci_window_mib = if launch.uefi && !is_arm {
+            host.pci_needs.window_mib
+        } else {
+            None
+        };
+
         Self {
-            machine_type: if is_microvm {
-                MICROVM
-            } else {
-                launch.machine_type.as_ref().unwrap_or(&host.pc_type)
-            }
-            .to_owned(),
+            machine_type: machine_type.to_owned(),
             accelerator: host.accelerator,
             cpu: cpu_argument(launch, host),
             vcpus: launch.vcpus,
@@ -328,7 +336,7 @@ impl Machine {
             has_portable_cards: true,
             served_disks: Vec::new(),
             padding_kib: if needs_padding { PADDING_KIB } else { 0 },
-            pci_window_mib: host.pci_needs.window_mib.filter(|_| launch.uefi && !is_arm),
+            pci_window_mib,
         }
     }
 
@@ -369,11 +377,8 @@ impl Machine {
     /// Reads the record of the last run. Returns none if a release without machine records has launched it.
     pub(super) fn read(folder: &Folder) -> io::Result<Option<Self>> {
         // Such a release leaves the record of an earlier run in the folder.
-        if !folder
-            .plan()
-            .map_err(io::Error::other)?
-            .is_some_and(|plan| plan.has_machine_record)
-        {
+        let plan = folder.plan().map_err(io::Error::other)?;
+        if !plan.is_some_and(|plan| plan.has_machine_record) {
             return Ok(None);
         }
         read_record(&folder.path().join(MACHINE_FILE))
@@ -400,10 +405,10 @@ pub(super) fn is_type_for(architecture: Architecture, name: &str) -> bool {
 
 /// Returns true for a machine type that a QEMU before 9.0 has, such as `pc-q35-7.2`.
 fn is_before_9_0(machine_type: &str) -> bool {
-    let major = machine_type.rsplit(['-', '.']).nth(1);
-    major
-        .and_then(|it| it.parse::<u32>().ok())
-        .is_some_and(|it| it < 9)
+    let Some(major) = machine_type.rsplit(['-', '.']).nth(1) else {
+        return false;
+    };
+    major.parse::<u32>().is_ok_and(|major| major < 9)
 }
 
 /// Returns the logical unit of the first volume. On the bus `scsi`, the VM's own disk comes before it.
@@ -422,7 +427,8 @@ fn cpu_argument(launch: &Launch, host: &Host) -> String {
         argument += ",bmi2=off";
     }
     // The guest would place devices at addresses that the IOMMU cannot map.
-    if let Some(bits) = host.pci_needs.address_bits.filter(|_| !is_emulated)
+    if !is_emulated
+        && let Some(bits) = host.pci_needs.address_bits
         && !argument.contains("host-phys-bits")
     {
         argument += &format!(",host-phys-bits=on,host-phys-bits-limit={bits}");
@@ -450,44 +456,68 @@ fn needs_pc(launch: &Launch) -> bool {
 /// Lists the devices of a launch. Guests name their disks and network cards by addresses, which follow from this order.
 /// So new devices go to the end.
 fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
-    let has_boot_loader = launch.kernel.is_none();
-    let disk = |index| Device::Disk {
-        index,
-        is_boot_disk: has_boot_loader && index == 0,
-    };
-    let cards = launch.network_cards.iter().enumerate();
-
     let hardware = &launch.hardware;
+    let has_boot_loader = launch.kernel.is_none();
     // ARM's machine has no controller for CD drives and no keyboard of its own.
     let is_arm = host.architecture.is_arm();
     let has_scsi_first = hardware.disk_bus == DiskBus::Scsi || is_arm;
-    let has_video = (has_boot_loader || launch.screen) && !host.lacks_video_card;
-    let mut devices = Vec::from_iter(has_scsi_first.then_some(Device::ScsiController));
-    devices.extend((0..launch.disks.len()).map(disk));
-    devices.extend(launch.seed.is_some().then_some(Device::SeedDisk));
-    devices.extend(cards.map(|(index, card)| Device::NetworkCard {
-        index,
-        mac: card.mac,
-        model: card.model,
-    }));
-    devices.extend([Device::RandomSource, Device::AgentChannel]);
-    devices.extend((0..launch.cd_drives().len()).map(|index| Device::Cdrom { index }));
     // GRUB's graphical terminal hangs or resets the machine if there is no video card.
-    devices.extend(has_video.then_some(Device::VideoCard {
-        has_vnc: host.has_vnc,
-    }));
-    devices.extend((launch.screen || is_arm && has_video).then_some(Device::Tablet));
-    devices.extend((!is_microvm).then_some(Device::Panic));
-    devices.extend(
-        (hardware.disk_bus == DiskBus::Virtio && !has_scsi_first).then_some(Device::ScsiController),
-    );
+    let has_video = (has_boot_loader || launch.screen) && !host.lacks_video_card;
     // The memory of a guest with a PCI device is locked.
     let can_return_memory = !hardware.huge_pages && hardware.pci_groups.is_empty();
-    devices.extend((hardware.balloon && can_return_memory).then_some(Device::Balloon));
-    devices.extend((!hardware.disk_bus.is_virtio()).then_some(Device::Volumes));
-    devices.extend(hardware.tpm.then_some(Device::Tpm));
-    devices.extend(hardware.watchdog.then_some(Device::Watchdog));
-    devices.extend((hardware.usb_controller && !is_microvm).then_some(Device::UsbController));
+
+    let mut devices = Vec::new();
+    if has_scsi_first {
+        devices.push(Device::ScsiController);
+    }
+    for index in 0..launch.disks.len() {
+        devices.push(Device::Disk {
+            index,
+            is_boot_disk: has_boot_loader && index == 0,
+        });
+    }
+    if launch.seed.is_some() {
+        devices.push(Device::SeedDisk);
+    }
+    for (index, card) in launch.network_cards.iter().enumerate() {
+        devices.push(Device::NetworkCard {
+            index,
+            mac: card.mac,
+            model: card.model,
+        });
+    }
+    devices.extend([Device::RandomSource, Device::AgentChannel]);
+    devices.extend((0..launch.cd_drives().len()).map(|index| Device::Cdrom { index }));
+
+    if has_video {
+        devices.push(Device::VideoCard {
+            has_vnc: host.has_vnc,
+        });
+    }
+    if launch.screen || (is_arm && has_video) {
+        devices.push(Device::Tablet);
+    }
+    if !is_microvm {
+        devices.push(Device::Panic);
+    }
+    if hardware.disk_bus == DiskBus::Virtio && !has_scsi_first {
+        devices.push(Device::ScsiController);
+    }
+    if hardware.balloon && can_return_memory {
+        devices.push(Device::Balloon);
+    }
+    if !hardware.disk_bus.is_virtio() {
+        devices.push(Device::Volumes);
+    }
+    if hardware.tpm {
+        devices.push(Device::Tpm);
+    }
+    if hardware.watchdog {
+        devices.push(Device::Watchdog);
+    }
+    if hardware.usb_controller && !is_microvm {
+        devices.push(Device::UsbController);
+    }
 
     // The driver of a video card expects its sound in the same slot.
     let addresses = Vec::from_iter(
@@ -496,13 +526,19 @@ fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
             .iter()
             .flat_map(|group| group.keys().cloned()),
     );
-    let slot_of = |address: &PciAddress| address.as_str().split('.').next().map(str::to_owned);
     let slots = addresses.chunk_by(|one, next| slot_of(one) == slot_of(next));
-    devices.extend(slots.enumerate().map(|(index, it)| Device::HostSlot {
-        index,
-        functions: it.to_vec(),
-    }));
+    for (index, functions) in slots.enumerate() {
+        devices.push(Device::HostSlot {
+            index,
+            functions: functions.to_vec(),
+        });
+    }
     devices
+}
+
+/// Returns a PCI address without its function.
+fn slot_of(address: &PciAddress) -> Option<&str> {
+    address.as_str().split('.').next()
 }
 
 /// Adds the kernel arguments that the machine needs to the user's, unless the user has set them.
@@ -521,8 +557,10 @@ fn kernel_arguments(cmdline: &str, host: &Host) -> String {
         ("console=", format!("console={console}")),
         ("panic=", "panic=-1".into()),
     ];
-    // A microvm has no reset line, so the kernel resets it with a triple fault.
-    wanted.extend((!is_arm).then(|| ("reboot=", "reboot=t".into())));
+    if !is_arm {
+        // A microvm has no reset line, so the kernel resets it with a triple fault.
+        wanted.push(("reboot=", "reboot=t".into()));
+    }
     if let (Accelerator::Tcg, Some(khz)) = (host.accelerator, host.tsc_khz) {
         // The machine has one slow timer. On a busy host, a kernel that calibrates the counter against it never
         // finishes. Without the second argument the guest distrusts the counter, and its clock falls behind.

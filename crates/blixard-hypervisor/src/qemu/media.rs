@@ -31,9 +31,9 @@ pub(super) fn change_cds(folder: &Folder, cds: &[Option<BaseDisk>]) -> Result<()
             break;
         };
         let image = cds.get(index).and_then(Option::as_ref);
-        if drive.inserted.as_ref().map(|it| it.node_name.clone())
-            != image.map(|it| cd_node(index, &it.path))
-        {
+        let inserted_node = drive.inserted.as_ref().map(|medium| &medium.node_name);
+        let wanted_node = image.map(|image| cd_node(index, &image.path));
+        if inserted_node != wanted_node.as_ref() {
             change_cd(folder, &mut monitor, index, image)?;
         }
     }
@@ -46,38 +46,31 @@ fn change_cd(
     index: usize,
     image: Option<&BaseDisk>,
 ) -> io::Result<()> {
-    let id = || cd_device(index);
+    let id = cd_device(index);
     let fdset_id = FIRST_SET + index as u32;
-    let opened = image
-        .map(|image| File::open(&image.path).map(|file| (image, file)))
-        .transpose()?;
+    // The file is opened first, so that the old CD stays in the drive if that fails.
+    let opened = match image {
+        Some(image) => Some((image, File::open(&image.path)?)),
+        None => None,
+    };
 
     // A guest locks the tray of a CD that it has mounted.
     monitor.execute(&OpenTray {
-        id: id(),
+        id: id.clone(),
         force: true,
     })?;
-    monitor.execute(&RemoveMedium { id: id() })?;
+    monitor.execute(&RemoveMedium { id: id.clone() })?;
     for node in monitor.execute(&QueryNamedBlockNodes { flat: true })? {
-        if node.node_name.starts_with(&id()) {
+        if node.node_name.starts_with(&id) {
             delete_node(monitor, &node.node_name)?;
         }
     }
 
     // An open descriptor would keep the space of a deleted image in use. QEMU refuses a set that it does not have.
-    let files = folder
-        .plan()
-        .map_err(io::Error::other)?
-        .map(|plan| plan.cd_files)
-        .unwrap_or_default();
-    let inherited = files
-        .get(index)
-        .copied()
-        .flatten()
-        .map(|position| FIRST_FILE_FD as u32 + position);
-    for fdset_id in inherited.into_iter().chain([fdset_id]) {
+    if let Some(fdset_id) = inherited_set(folder, index)? {
         let _ = monitor.execute(&RemoveFd { fdset_id });
     }
+    let _ = monitor.execute(&RemoveFd { fdset_id });
 
     if let Some((image, file)) = opened {
         let node_name = cd_node(index, &image.path);
@@ -86,11 +79,20 @@ fn change_cd(
             image_node(image, Storage::file(format!("/dev/fdset/{fdset_id}"))).named(&node_name);
         monitor.execute(&BlockdevAdd { node })?;
         monitor.execute(&InsertMedium {
-            id: id(),
+            id: id.clone(),
             node_name,
         })?;
     }
-    monitor.execute(&CloseTray { id: id() }).map(drop)
+    monitor.execute(&CloseTray { id }).map(drop)
+}
+
+/// Returns the descriptor set of the CD that a drive had at the guest's start.
+fn inherited_set(folder: &Folder, index: usize) -> io::Result<Option<u32>> {
+    let Some(plan) = folder.plan().map_err(io::Error::other)? else {
+        return Ok(None);
+    };
+    let position = plan.cd_files.get(index).copied().flatten();
+    Ok(position.map(|position| FIRST_FILE_FD as u32 + position))
 }
 
 /// Sets the limits of all disks that the guest can write to, and gives QEMU the memory for their tables.
@@ -100,29 +102,24 @@ pub(super) fn limit_disks(folder: &Folder, limits: DiskLimits) -> Result<(), Gue
     let iops = limits.operations_per_s.unwrap_or(0);
     let mut sizes = Vec::new();
     for drive in monitor.execute(&QueryBlock {})? {
-        let Some(disk) = drive
-            .inserted
-            .filter(|it| !it.ro && !drive.qdev.contains("flash"))
-        else {
+        let Some(disk) = drive.inserted else {
             continue;
         };
+        if disk.ro || drive.qdev.contains("flash") {
+            continue;
+        }
         sizes.push(disk.image.virtual_size);
         if (disk.bps, disk.iops) != (bps, iops) {
             monitor.execute(&SetThrottle::new(drive.qdev, bps, iops))?;
         }
     }
 
-    if let Some(group) = folder
-        .guard()
-        .map_err(io::Error::other)?
-        .and_then(|guard| guard.group)
+    if let Some(guard) = folder.guard().map_err(io::Error::other)?
+        && let Some(group) = guard.group
     {
-        // A group that has lost its limits needs no higher one.
-        let _ = cgroup::limit_memory(
-            &group,
-            folder.with_flash(recorded_launch(folder)?).memory_mib,
-            sizes,
-        );
+        let memory_mib = folder.with_flash(recorded_launch(folder)?).memory_mib;
+        // A group that has lost its limits needs no higher limit.
+        let _ = cgroup::limit_memory(&group, memory_mib, sizes);
     }
     Ok(())
 }

@@ -13,6 +13,7 @@ use super::machine::Machine;
 use super::point::{bitmaps, running};
 use super::{QemuDriver, attached, cpu, mirror, uefi, usb};
 use crate::Accelerator;
+use crate::driver::step_failed;
 use crate::folder::{
     ARRIVAL_FILE, DEPARTURE_FILE, Folder, SAVED_FILE, VARIABLES_FILE, remove_file,
 };
@@ -61,14 +62,48 @@ fn ended_early(info: MigrationInfo) -> GuestError {
 /// Gives QEMU one end of a socket pair, and returns the other.
 fn connect_stream(monitor: &mut Session) -> io::Result<UnixStream> {
     let (ours, theirs) = UnixStream::pair()?;
-    monitor
-        .execute_with_fd(
-            &Getfd {
-                fdname: STREAM_NAME,
-            },
-            theirs.as_fd(),
-        )
-        .map(|_| ours)
+    let request = Getfd {
+        fdname: STREAM_NAME,
+    };
+    monitor.execute_with_fd(&request, theirs.as_fd())?;
+    Ok(ours)
+}
+
+/// Marks the folder of a replica as that of an arriving guest, and records the launch.
+fn prepare_arrival(folder: &Folder, launch: &Launch) -> io::Result<()> {
+    folder.create()?;
+    if folder.lock()?.is_none() {
+        return Err(io::Error::other(
+            "the hypervisor of an earlier attempt still runs",
+        ));
+    }
+    folder.clear_run()?;
+    fs::write(
+        folder.path().join(ARRIVAL_FILE),
+        launch.arrival.as_deref().unwrap_or_default(),
+    )?;
+    folder.write_launch(launch)
+}
+
+/// Has the QEMU in a folder wait for a guest. Returns the socket to which the caller writes that guest.
+fn listen_for_guest(folder: &Folder) -> io::Result<UnixStream> {
+    let mut monitor = monitor(folder).map_err(io::Error::other)?;
+    let stream = connect_stream(&mut monitor)?;
+    monitor.execute(&MigrateIncoming { uri: STREAM_URI })?;
+    Ok(stream)
+}
+
+/// Waits until the QEMU in a folder has loaded its guest. Fails if the migration has ended in another way.
+fn await_incoming(folder: &Folder) -> Result<(), GuestError> {
+    let mut monitor = monitor(folder)?;
+    while monitor.execute(&QueryStatus {})?.status == "inmigrate" {
+        std::thread::sleep(POLL);
+    }
+    let info = monitor.execute(&QueryMigrate {})?;
+    if info.status != "completed" {
+        return Err(ended_early(info));
+    }
+    Ok(())
 }
 
 /// Waits until the status of the migration is none of these. Fails at the end of the session's time.
@@ -102,9 +137,7 @@ impl QemuDriver {
         self.remove_group(&folder);
         migration::clear_arrival(&folder, &self.root.files)
     }
-}
 
-impl QemuDriver {
     pub(super) fn read_run_report(&self, vm: &str) -> Result<RunReport, GuestError> {
         let folder = self.folder(vm).ok_or(GuestError::NotRunning)?;
         let plan = folder.plan().map_err(io::Error::other)?;
@@ -117,7 +150,9 @@ impl QemuDriver {
         };
 
         let model = cpu::model_in(&machine.cpu);
-        report.cpu_model = (model != cpu::HOST).then(|| model.to_owned());
+        if model != cpu::HOST {
+            report.cpu_model = Some(model.to_owned());
+        }
         report.cpu_features = cpu::features_in(&machine.cpu, true);
         if report.is_emulated {
             report.disabled_features = cpu::features_in(&machine.cpu, false);
@@ -143,6 +178,7 @@ impl Migrator for QemuDriver {
         usb::check_no_host_devices(&folder, &machine)?;
         let version = monitor(&folder)?.execute(&QueryVersion {})?;
         machine.check_writes_are_tracked(version.misses_emulated_writes())?;
+
         let mut hardware = RunHardware::default();
         hardware.version = version.series();
         hardware.cpu_model = Some(cpu::model_in(&machine.cpu).to_owned());
@@ -167,9 +203,8 @@ impl Migrator for QemuDriver {
             // The estimate only gives an early warning.
             let _ = monitor.execute(&CalcDirtyRate { calc_time: 1 });
             let stream = connect_stream(&mut monitor)?;
-            Ok(monitor
-                .execute(&Migrate { uri: STREAM_URI })
-                .map(|_| stream)?)
+            monitor.execute(&Migrate { uri: STREAM_URI })?;
+            Ok(stream)
         })
     }
 
@@ -183,16 +218,16 @@ impl Migrator for QemuDriver {
         let ram = &info.ram;
         let is_paused = info.status == PRE_SWITCHOVER;
         let mut dirty_bytes_per_s = ram.dirty_pages_rate.saturating_mul(ram.page_size);
-        if !is_paused && dirty_bytes_per_s == 0 {
-            let estimate = monitor
-                .execute(&QueryDirtyRate {})
-                .ok()
-                .and_then(|it| it.dirty_rate);
-            dirty_bytes_per_s = estimate.unwrap_or(0).saturating_mul(1 << 20);
-        }
-        if let doublings @ 1.. =
-            (ram.dirty_sync_count / PASSES_PER_DOWNTIME).min(8) * u64::from(!is_paused)
+        if !is_paused
+            && dirty_bytes_per_s == 0
+            && let Ok(estimate) = monitor.execute(&QueryDirtyRate {})
+            && let Some(mib_per_s) = estimate.dirty_rate
         {
+            dirty_bytes_per_s = mib_per_s.saturating_mul(1 << 20);
+        }
+
+        let doublings = (ram.dirty_sync_count / PASSES_PER_DOWNTIME).min(8);
+        if !is_paused && doublings > 0 {
             monitor.execute(&SetParameters::new(
                 DOWNTIME_MS_MAX.min(DOWNTIME_MS_FIRST << doublings),
             ))?;
@@ -212,30 +247,32 @@ impl Migrator for QemuDriver {
         self.with_guest(vm, |folder| {
             // QEMU cannot close disks that the point of another replica reads.
             running::end_all(folder)?;
-            guard::order_hold(folder, true)?;
+            guard::request_hold(folder, true)?;
 
             let mut monitor = monitor(folder)?;
             let continued = monitor.execute(&MigrateContinue {
                 state: PRE_SWITCHOVER,
             });
             let info = await_other_than(&mut monitor, &[PRE_SWITCHOVER, "device", "active"])?;
-            match continued.is_ok()
+            let is_complete = continued.is_ok()
                 && info.status == "completed"
-                && monitor.execute(&QueryStatus {})?.status == "postmigrate"
-            {
-                true => Ok(Duration::from_millis(info.downtime)),
-                false => Err(ended_early(info)),
+                && monitor.execute(&QueryStatus {})?.status == "postmigrate";
+            if !is_complete {
+                return Err(ended_early(info));
             }
+            Ok(Duration::from_millis(info.downtime))
         })
     }
 
     fn stay(&self, vm: &str, epoch: u64) -> Result<(), GuestError> {
-        let mark = self
-            .folder(vm)
-            .map(|folder| folder.path().join(DEPARTURE_FILE));
-        let Some(mark) = mark.filter(|mark| mark.exists()) else {
+        let Some(folder) = self.folder(vm) else {
             return Ok(());
         };
+        let mark = folder.path().join(DEPARTURE_FILE);
+        if !mark.exists() {
+            return Ok(());
+        }
+
         let resumed = self.with_guest(vm, |folder| {
             if recorded_launch(folder)?.epoch != epoch {
                 return Ok(());
@@ -246,16 +283,15 @@ impl Migrator for QemuDriver {
                 &mut monitor,
                 &["setup", "active", PRE_SWITCHOVER, "device", "cancelling"],
             )?;
-            guard::order_hold(folder, false)?;
+            guard::request_hold(folder, false)?;
             // The other hypervisor may have announced the guest's cards.
-            Ok(monitor
-                .execute(&AnnounceSelf {
-                    initial: 50,
-                    max: 550,
-                    rounds: 5,
-                    step: 100,
-                })
-                .map(drop)?)
+            monitor.execute(&AnnounceSelf {
+                initial: 50,
+                max: 550,
+                rounds: 5,
+                step: 100,
+            })?;
+            Ok(())
         });
         match resumed {
             Ok(()) | Err(GuestError::NotRunning) => Ok(remove_file(&mark).map(drop)?),
@@ -268,12 +304,6 @@ impl Migrator for QemuDriver {
         launch: &Launch,
         guest: &GuestDescription,
     ) -> Result<UnixStream, LaunchError> {
-        let context = |doing: &'static str| {
-            move |source| LaunchError::Prepare {
-                doing: doing.to_owned(),
-                source,
-            }
-        };
         let launch = &Launch {
             run: guest.run,
             restarts: guest.restarts,
@@ -286,73 +316,46 @@ impl Migrator for QemuDriver {
         let folder = self
             .root
             .stored(Place::Replicas, &launch.vm)
-            .map_err(context("find the replica"))?;
-        let mark = || {
-            folder.create()?;
-            if folder.lock()?.is_none() {
-                return Err(io::Error::other(
-                    "the hypervisor of an earlier attempt still runs",
-                ));
-            }
-            folder.clear_run()?;
-            fs::write(
-                folder.path().join(ARRIVAL_FILE),
-                launch.arrival.as_deref().unwrap_or_default(),
-            )?;
-            folder.write_launch(launch)
-        };
-        mark().map_err(context("prepare the folder of the replica"))?;
+            .map_err(step_failed("find the replica"))?;
+        prepare_arrival(&folder, launch)
+            .map_err(step_failed("prepare the folder of the replica"))?;
         self.start_run(&folder, launch, Some((guest, Place::Replicas)))?;
-
-        let listen = || {
-            let mut monitor = monitor(&folder).map_err(io::Error::other)?;
-            let stream = connect_stream(&mut monitor)?;
-            monitor
-                .execute(&MigrateIncoming { uri: STREAM_URI })
-                .map(|_| stream)
-        };
-        listen().map_err(context("prepare QEMU for the guest"))
+        listen_for_guest(&folder).map_err(step_failed("prepare QEMU for the guest"))
     }
 
     fn await_loaded(&self, vm: &str) -> Result<(), GuestError> {
         let folder = self.root.stored(Place::Replicas, vm)?;
-        let loaded = monitor(&folder).and_then(|mut monitor| {
-            while monitor.execute(&QueryStatus {})?.status == "inmigrate" {
-                std::thread::sleep(POLL);
-            }
-            Ok(Some(monitor.execute(&QueryMigrate {})?).filter(|info| info.status != "completed"))
-        });
-        let failure = match loaded {
-            Ok(None) => return Ok(()),
-            Ok(Some(info)) => ended_early(info),
-            Err(error) => error,
+        let Err(failure) = await_incoming(&folder) else {
+            return Ok(());
         };
 
         // A QEMU that rejects the guest prints the reason, and ends.
-        let guard = folder
-            .guard()
-            .ok()
-            .flatten()
-            .and_then(|record| record.guard.open());
-        guard.inspect(|guard| _ = guard.wait(RESUME_TIMEOUT));
-        let exit = folder
-            .exit()
-            .ok()
-            .flatten()
-            .map(|exit| exit.reason().to_string().replace('\n', " "));
-        Err(exit.map_or(failure, |text| io::Error::other(text).into()))
+        if let Ok(Some(record)) = folder.guard()
+            && let Some(guard) = record.guard.open()
+        {
+            guard.wait(RESUME_TIMEOUT);
+        }
+        match folder.exit() {
+            Ok(Some(exit)) => {
+                let reason = exit.reason().to_string().replace('\n', " ");
+                Err(io::Error::other(reason).into())
+            }
+            _ => Err(failure),
+        }
     }
 
     fn take_over(&self, vm: &str, tracking: Option<(&str, &str)>) -> Result<bool, GuestError> {
         self.with_guest(vm, |folder| {
             let mut monitor = monitor(folder)?;
             let mark = folder.path().join(ARRIVAL_FILE);
-            if let Some((receiver, point)) = tracking.filter(|_| mark.exists()) {
-                // Without the record, the receiver compares the disks.
+            if let Some((receiver, point)) = tracking
+                && mark.exists()
+            {
+                // Without the bitmap, the receiver compares the disks.
                 let _ = bitmaps::begin(&mut monitor, receiver, point);
             }
             remove_file(&mark)?;
-            guard::order_hold(folder, false)?;
+            guard::request_hold(folder, false)?;
 
             let deadline = Instant::now() + RESUME_TIMEOUT;
             while ["paused", "prelaunch"]
@@ -375,7 +378,7 @@ impl Migrator for QemuDriver {
 
     fn suspend(&self, vm: &str) -> Result<(), GuestError> {
         let folder = self.folder(vm).ok_or(GuestError::NotRunning)?;
-        let is_saved = || folder.path().join(SAVED_FILE).exists();
+        let saved_file = folder.path().join(SAVED_FILE);
         let waited = self.with_guest(vm, |folder| {
             let machine = machine_of(folder)?;
             attached::check_none(&machine)?;
@@ -383,16 +386,16 @@ impl Migrator for QemuDriver {
             let limit = guard::LAUNCH_TIMEOUT
                 + Duration::from_secs(machine.memory_mib / SAVE_MIB_PER_S_MIN);
             mirror::end_jobs(folder)?;
-            guard::order_suspend(folder)?;
+            guard::request_suspend(folder)?;
 
             let begun = Instant::now();
             while let Some(seen) = observe(folder, vm, true)
-                .filter(|seen| matches!(seen.vm.state, VmState::Running(_)))
+                && matches!(seen.vm.state, VmState::Running(_))
             {
                 if let Some(reason) = seen.guard.and_then(|record| record.unsuspended) {
                     return Err(io::Error::other(reason).into());
                 }
-                if begun.elapsed() > limit && !is_saved() {
+                if begun.elapsed() > limit && !saved_file.exists() {
                     monitor(folder)?.execute(&MigrateCancel {})?;
                     return Err(io::Error::other(format!(
                         "it has taken more than {} s",
@@ -402,6 +405,7 @@ impl Migrator for QemuDriver {
                 }
                 std::thread::sleep(SAVE_POLL);
             }
+
             // The guard holds its lock until its exit record is on the disk, and a resume needs that lock.
             if let Ok(Some(record)) = folder.guard()
                 && let Some(guard) = record.guard.open()
@@ -415,14 +419,16 @@ impl Migrator for QemuDriver {
                 _ => Err(GuestError::NotRunning),
             }
         });
-        if is_saved() { Ok(()) } else { waited }
+        if saved_file.exists() { Ok(()) } else { waited }
     }
 
     fn discard_memory(&self, vm: &str) -> io::Result<()> {
         let vm_lock = self.root.vm_lock(vm);
         let _locked = vm_lock.lock();
-        self.folder(vm)
-            .map_or(Ok(()), |folder| SavedGuest::discard(&folder))
+        match self.folder(vm) {
+            Some(folder) => SavedGuest::discard(&folder),
+            None => Ok(()),
+        }
     }
 
     fn unfinished(&self) -> io::Result<Vec<String>> {

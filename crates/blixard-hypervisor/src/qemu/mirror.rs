@@ -60,7 +60,9 @@ fn job_of(monitor: &mut Session) -> io::Result<Option<BlockJob>> {
 
 fn can_change_mode(monitor: &mut Session) -> io::Result<bool> {
     let commands = monitor.execute(&QueryCommands {})?;
-    Ok(commands.iter().any(|it| it["name"] == "block-job-change"))
+    Ok(commands
+        .iter()
+        .any(|command| command["name"] == "block-job-change"))
 }
 
 fn copy_writes_at_once(own: &Folder) -> Result<(), GuestError> {
@@ -120,7 +122,7 @@ pub(super) fn end(folder: &Folder) -> Result<(), GuestError> {
     let first = DiskNode::first(&record.disk, record.lun);
     let both = [first, first.other()];
     let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
-    if both.iter().all(|it| it.among(&nodes).is_some()) {
+    if both.iter().all(|node| node.among(&nodes).is_some()) {
         for node in both {
             // QEMU refuses to delete the node that the guest uses.
             let _ = monitor.execute(&BlockdevDel {
@@ -128,33 +130,37 @@ pub(super) fn end(folder: &Folder) -> Result<(), GuestError> {
             });
         }
     }
+
     let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
-    let closed = Vec::from_iter(both.into_iter().filter(|it| it.among(&nodes).is_none()));
+    let closed = Vec::from_iter(both.into_iter().filter(|node| node.among(&nodes).is_none()));
     if closed.is_empty() {
         return Err(io::Error::other("QEMU does not close the unused file of a disk").into());
     }
     for node in closed {
         node.close_files(&mut monitor, folder)?;
     }
-    Ok(remove_file(&folder.path().join(MIRROR_FILE)).map(drop)?)
+    remove_file(&folder.path().join(MIRROR_FILE))?;
+    Ok(())
 }
 
 impl QemuDriver {
     pub(super) fn move_any_disk(
         &self,
-        order: &DiskMove,
+        request: &DiskMove,
         progress: MoveProgress<'_>,
     ) -> Result<(), GuestError> {
-        let folder = self.root.folder_to_move(order)?;
-        let claim = self.root.uses.claim(&order.disk)?;
+        let folder = self.root.folder_to_move(request)?;
+        let claim = self.root.uses.claim(&request.disk)?;
         let files = &self.root.files;
-        let Some((vm, record)) = self.use_by_guest(order, folder.path())? else {
-            return Ok(files.move_idle_disk(folder.path(), &claim, &order.to, progress)?);
+        let Some((vm, record)) = self.use_by_guest(request, folder.path())? else {
+            return Ok(files.move_idle_disk(folder.path(), &claim, &request.to, progress)?);
         };
 
         let moved = self
-            .with_guest(vm, |own| self.begin_mirror(own, order, &record))
+            .with_guest(vm, |own| self.begin_mirror(own, request, &record))
             .and_then(|()| self.follow_mirror(vm, &record, progress));
+
+        // The cleanup also follows a failure, and the first error is returned.
         let ended = match self.with_guest(vm, end) {
             Err(GuestError::NotRunning) => Ok(()),
             ended => ended,
@@ -166,24 +172,33 @@ impl QemuDriver {
     /// Returns the VM whose running guest has a disk, and the record for a copy of that disk.
     fn use_by_guest<'a>(
         &self,
-        order: &'a DiskMove,
+        request: &'a DiskMove,
         folder: &Path,
     ) -> io::Result<Option<(&'a str, MirrorRecord)>> {
-        let Some((vm, Ok(own))) = order.vm.as_deref().map(|vm| (vm, self.running(vm))) else {
+        let Some(vm) = request.vm.as_deref() else {
             return Ok(None);
         };
+        let Ok(own) = self.running(vm) else {
+            return Ok(None);
+        };
+
         let mut lun = None;
-        if order.place.is_some() {
-            let volumes = Machine::read(&own)?
-                .map(|it| it.volumes)
-                .unwrap_or_default();
-            let Some(volume) = volumes.iter().find(|it| it.id == order.disk) else {
+        if request.place.is_some() {
+            let Some(machine) = Machine::read(&own)? else {
+                return Ok(None);
+            };
+            let Some(volume) = machine
+                .volumes
+                .iter()
+                .find(|volume| volume.id == request.disk)
+            else {
                 return Ok(None);
             };
             lun = Some(volume.lun);
         }
+
         let record = MirrorRecord {
-            disk: order.disk.clone(),
+            disk: request.disk.clone(),
             folder: folder.to_owned(),
             lun,
         };
@@ -197,20 +212,14 @@ impl QemuDriver {
                 "an earlier release of Blixard has started the guest",
             ));
         }
-        if own
-            .guard()
-            .map_err(io::Error::other)?
-            .is_some_and(|it| it.lazy)
-        {
+        let guard = own.guard().map_err(io::Error::other)?;
+        if guard.is_some_and(|guard| guard.lazy) {
             return Err(interrupted(
                 "the guest still reads its image from other nodes",
             ));
         }
-        let is_marked = |name: &&str| own.path().join(name).exists();
-        if [DEPARTURE_FILE, ARRIVAL_FILE, MEMORY_FILE]
-            .iter()
-            .any(is_marked)
-        {
+        let marks = [DEPARTURE_FILE, ARRIVAL_FILE, MEMORY_FILE];
+        if marks.iter().any(|name| own.path().join(name).exists()) {
             return Err(interrupted("the guest is being moved or resumed"));
         }
         if !self.point_slots.is_idle(vm) {
@@ -223,19 +232,18 @@ impl QemuDriver {
     fn begin_mirror(
         &self,
         own: &Folder,
-        order: &DiskMove,
+        request: &DiskMove,
         record: &MirrorRecord,
     ) -> Result<(), GuestError> {
-        self.check_can_mirror(own, order.vm.as_deref().unwrap_or_default())?;
+        self.check_can_mirror(own, request.vm.as_deref().unwrap_or_default())?;
         end_jobs(own)?;
 
-        // The guest may have lost the volume, and another one may have its logical unit.
-        if self
-            .use_by_guest(order, &record.folder)?
-            .is_none_or(|(_, now)| now.lun != record.lun)
-        {
+        // The guest may have lost the volume, and another volume may have its logical unit.
+        let current = self.use_by_guest(request, &record.folder)?;
+        if current.is_none_or(|(_, current)| current.lun != record.lun) {
             return Err(interrupted("the volume was detached meanwhile"));
         }
+
         let first = DiskNode::first(&record.disk, record.lun);
         let found = first.query(&mut monitor(own)?)?;
         let (source, bytes) =
@@ -246,21 +254,20 @@ impl QemuDriver {
             first
         };
 
-        let path = self.root.files.stage(&record.folder, &order.to)?;
-        overlay::create(&path, bytes, order.base.as_ref())?;
+        let path = self.root.files.stage(&record.folder, &request.to)?;
+        overlay::create(&path, bytes, request.base.as_ref())?;
         let file = OpenOptions::new().read(true).write(true).open(&path)?;
-        let image = order
-            .base
-            .as_ref()
-            .map(|it| File::open(&it.path))
-            .transpose()?;
+        let image = match &request.base {
+            Some(base) => Some(File::open(&base.path)?),
+            None => None,
+        };
         write_record(&own.path().join(MIRROR_FILE), record)?;
 
         let sets = target.moved_sets();
         let node = moved_node(
             &target.name(),
             sets,
-            order.base.as_ref(),
+            request.base.as_ref(),
             self.can_use_io_uring(),
         );
         let mut monitor = monitor(own)?;
@@ -303,7 +310,7 @@ impl QemuDriver {
             if first_pass_bytes == 0 {
                 first_pass_bytes = job.len;
             }
-            let is_through = job.status == READY || job.len > 0 && job.offset >= first_pass_bytes;
+            let is_through = job.status == READY || (job.len > 0 && job.offset >= first_pass_bytes);
             match (job.status.as_str(), job.error) {
                 (CONCLUDED, None) => return Ok(()),
                 (CONCLUDED, Some(error)) => {
@@ -337,9 +344,8 @@ impl QemuDriver {
 
     pub(super) fn end_all_idle_mirrors(&self) -> Result<(), GuestError> {
         for vm in self.root.vms()? {
-            if self
-                .folder(&vm)
-                .is_some_and(|own| own.path().join(MIRROR_FILE).exists())
+            if let Some(own) = self.folder(&vm)
+                && own.path().join(MIRROR_FILE).exists()
             {
                 // A job that stays cannot be committed after the files are tidied. The next point tries again.
                 let _ = self.with_guest(&vm, |own| self.end_idle_mirror(own));
@@ -349,8 +355,8 @@ impl QemuDriver {
     }
 }
 
-/// Gives the copy the records of writes that the disk has, and lets the job end. The job writes each later change to the
-/// copy, so these records miss none.
+/// Gives the copy the dirty bitmaps of the disk, and lets the job end. The job writes each later change to the copy, so
+/// these bitmaps miss no write.
 fn complete(own: &Folder, record: &MirrorRecord) -> Result<(), GuestError> {
     let mut monitor = monitor(own)?;
     let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
@@ -359,12 +365,14 @@ fn complete(own: &Folder, record: &MirrorRecord) -> Result<(), GuestError> {
     let mut actions = Vec::new();
     // The new node has no named bitmaps yet.
     for source in [first, first.other()] {
+        let Some(source_node) = source.among(&nodes) else {
+            continue;
+        };
         let target = source.other().name();
-        let bitmaps = source
-            .among(&nodes)
-            .into_iter()
-            .flat_map(|it| &it.dirty_bitmaps);
-        for bitmap in bitmaps.filter(|it| !it.inconsistent) {
+        for bitmap in &source_node.dirty_bitmaps {
+            if bitmap.inconsistent {
+                continue;
+            }
             let Some(name) = bitmap.name.clone() else {
                 continue;
             };

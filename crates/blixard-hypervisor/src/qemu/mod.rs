@@ -135,7 +135,7 @@ pub struct QemuDriver {
     probed: Mutex<Option<Probed>>,
     /// Last known features of QEMU.
     features: Mutex<Option<Features>>,
-    /// What that QEMU can run.
+    /// Abilities of the QEMU with these features.
     offered: Mutex<Option<(Features, blixard_core::Hypervisor)>>,
     /// The `swtpm` that has passed its test.
     tested_tpm: Mutex<Option<features::Program>>,
@@ -285,27 +285,22 @@ impl QemuDriver {
         children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
     }
 
-    /// Removes the control group of a run that has ended. One that stays is empty, and the next run here uses it.
+    /// Removes the control group of a run that has ended. A group that stays is empty, and the next run here uses it.
     fn remove_group(&self, folder: &Folder) {
-        folder
-            .plan()
-            .ok()
-            .flatten()
-            .and_then(|plan| plan.group.ok())
-            .inspect(|group| _ = cgroup::remove(group));
+        if let Ok(Some(plan)) = folder.plan()
+            && let Ok(group) = plan.group
+        {
+            let _ = cgroup::remove(&group);
+        }
     }
 }
 
 /// Finds QEMU with `find`. The default name is also searched at the path that the RHEL family uses.
 fn find_qemu(wanted: &Path, find: fn(&Path) -> Option<PathBuf>) -> Option<PathBuf> {
-    let is_default = wanted == QemuOptions::default().qemu;
-    find(wanted).or_else(|| {
-        if is_default {
-            find(Path::new(LIBEXEC_QEMU))
-        } else {
-            None
-        }
-    })
+    match find(wanted) {
+        None if wanted == QemuOptions::default().qemu => find(Path::new(LIBEXEC_QEMU)),
+        found => found,
+    }
 }
 
 impl VmDriver for QemuDriver {}
@@ -321,12 +316,12 @@ impl RunControl for QemuDriver {
     }
 
     fn stop(&self, vm: &str, timeout: Duration) -> Result<(), StopError> {
-        let unknown = || StopError::Unknown { vm: vm.to_owned() };
-        let folder = self.folder(vm).ok_or_else(unknown)?;
-        if self.observe(vm).ok_or_else(unknown)?.guard.is_none() {
+        let folder = self.folder(vm).ok_or_else(|| StopError::unknown(vm))?;
+        let seen = self.observe(vm).ok_or_else(|| StopError::unknown(vm))?;
+        if seen.guard.is_none() {
             return Ok(());
         }
-        match guard::order_stop(&folder, timeout) {
+        match guard::request_stop(&folder, timeout) {
             Ok(()) => Ok(()),
             // The vm may have ended after the first check.
             Err(_) if self.observe(vm).is_none_or(|seen| seen.guard.is_none()) => Ok(()),
@@ -345,24 +340,23 @@ impl RunControl for QemuDriver {
 
     fn settle(&self, vm: &str) -> Result<(), SettleError> {
         let unknown = || SettleError::Unknown { vm: vm.to_owned() };
-        let guard_error = |source| SettleError::Guard {
-            doing: format!("settle vm {vm}"),
-            source,
-        };
         let vm_lock = self.root.vm_lock(vm);
         let _locked = vm_lock.lock();
         let folder = self.folder(vm).ok_or_else(unknown)?;
         let deadline = Instant::now() + SETTLE_TIMEOUT;
-        let mut is_ordered = false;
+        let mut is_requested = false;
         loop {
             // A vm that has ended, or already reads the file, needs no switch.
-            let record = observe(&folder, vm, true).ok_or_else(unknown)?.guard;
-            let Some(record) = record.filter(|record| record.lazy) else {
-                return Ok(());
+            let record = match observe(&folder, vm, true).ok_or_else(unknown)?.guard {
+                Some(record) if record.lazy => record,
+                _ => return Ok(()),
             };
-            if !is_ordered {
-                guard::order_settle(&folder).map_err(guard_error)?;
-                is_ordered = true;
+            if !is_requested {
+                guard::request_settle(&folder).map_err(|source| SettleError::Guard {
+                    doing: format!("settle vm {vm}"),
+                    source,
+                })?;
+                is_requested = true;
                 continue;
             }
             if let Some(detail) = record.unsettled {
@@ -377,11 +371,10 @@ impl RunControl for QemuDriver {
     }
 
     fn list(&self) -> Result<Vec<ObservedVm>, ListError> {
-        let context = |source| ListError {
+        let vms = self.root.vms().map_err(|source| ListError {
             root: self.root.path().display().to_string(),
             source,
-        };
-        let vms = self.root.vms().map_err(context)?;
+        })?;
         self.watch.keep_only(&vms);
         Ok(vms.iter().filter_map(|vm| self.find(vm)).collect())
     }
@@ -420,17 +413,16 @@ impl RunControl for QemuDriver {
 
     fn capabilities(&self) -> Capabilities {
         // A QEMU that is missing or does not answer counts as able. The launch hits the same error and reports it.
-        let is_too_old = |program: &PathBuf| {
-            self.features(program)
-                .is_ok_and(|features| !features.can_boot_lazily())
-        };
-        let lazy_boot = match self.options.program().filter(is_too_old) {
-            None => Ok(()),
-            Some(program) => Err(format!(
+        let mut lazy_boot = Ok(());
+        if let Some(program) = self.options.program()
+            && let Ok(features) = self.features(&program)
+            && !features.can_boot_lazily()
+        {
+            lazy_boot = Err(format!(
                 "{} cannot safely switch a running guest to another file; QEMU 7.0 and later can",
                 program.display()
-            )),
-        };
+            ));
+        }
         Capabilities { lazy_boot }
     }
 
@@ -501,7 +493,7 @@ impl GuestControl for QemuDriver {
         vm: &str,
         devices: &[DeviceDefinition],
     ) -> Result<BTreeMap<DeviceName, String>, GuestError> {
-        // Most guests have never had one, and need no lock for that.
+        // Most guests have never had a USB device, and need no lock for that.
         if devices.is_empty()
             && self
                 .folder(vm)
@@ -602,24 +594,22 @@ impl DiskControl for QemuDriver {
     }
 
     fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError> {
-        self.folder(id)
-            .filter(|_| is_vm)
-            .inspect(|folder| self.remove_group(folder));
+        if is_vm && let Some(folder) = self.folder(id) {
+            self.remove_group(&folder);
+        }
         self.root.demote(id, is_vm)?;
         self.watch.note_change(id);
         Ok(())
     }
 
     fn changed_bytes(&self, vm: &str, receiver: &str, mark: &str) -> Option<u64> {
-        point::bitmaps::marked_bytes(
-            &mut crate::sessions::monitor(&self.running(vm).ok()?).ok()?,
-            receiver,
-            mark,
-        )
+        let folder = self.running(vm).ok()?;
+        let mut monitor = crate::sessions::monitor(&folder).ok()?;
+        point::bitmaps::marked_bytes(&mut monitor, receiver, mark)
     }
 
-    fn move_disk(&self, order: &DiskMove, progress: MoveProgress<'_>) -> Result<(), GuestError> {
-        self.move_any_disk(order, progress)
+    fn move_disk(&self, request: &DiskMove, progress: MoveProgress<'_>) -> Result<(), GuestError> {
+        self.move_any_disk(request, progress)
     }
 
     fn end_disk_moves(&self) -> Result<(), GuestError> {

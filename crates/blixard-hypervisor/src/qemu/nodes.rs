@@ -50,7 +50,10 @@ impl<'a> DiskNode<'a> {
     }
 
     pub(super) fn name(self) -> String {
-        let first = self.lun.map_or_else(|| disk_node(0), volume_node_name);
+        let first = match self.lun {
+            Some(lun) => volume_node_name(lun),
+            None => disk_node(0),
+        };
         if self.is_second { first + "b" } else { first }
     }
 
@@ -80,7 +83,11 @@ impl<'a> DiskNode<'a> {
 
     /// Returns the descriptor sets of its file in a new pool, and of the image below that.
     pub(super) fn moved_sets(self) -> [u32; 2] {
-        let disk = self.lun.map_or(0, |lun| u32::from(lun) + 1);
+        let disk = match self.lun {
+            Some(lun) => u32::from(lun) + 1,
+            None => 0,
+        };
+        // Each disk has two names, and each name two sets.
         let first = FIRST_MOVED_SET + 4 * disk + 2 * u32::from(self.is_second);
         [first, first + 1]
     }
@@ -101,13 +108,23 @@ impl<'a> DiskNode<'a> {
 
     /// Returns the set of a disk that the guest has had from its start, which has the number of its descriptor.
     fn inherited_set(self, folder: &Folder) -> io::Result<Option<u32>> {
-        let is_own = |path: &Path| match self.lun {
-            // The folder of a volume was that of a replica then, if the guest has moved here.
+        let Some(plan) = folder.plan().map_err(io::Error::other)? else {
+            return Ok(None);
+        };
+        for (fd, file) in (FIRST_FILE_FD as u32..).zip(&plan.files) {
+            if self.is_own_file(&file.path) {
+                return Ok(Some(fd));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns true if a path from the guard's plan is the file of this disk.
+    fn is_own_file(self, path: &Path) -> bool {
+        match self.lun {
+            // If the guest has migrated here, the folder of a volume was that of a replica at the start.
             Some(_) => path.ends_with(Path::new(self.id).join(DISK_FILE)),
             None => path == Path::new(DISK_FILE),
-        };
-        let plan = folder.plan().map_err(io::Error::other)?;
-        let mut files = (FIRST_FILE_FD as u32..).zip(plan.into_iter().flat_map(|it| it.files));
-        Ok(files.find(|(_, file)| is_own(&file.path)).map(|(fd, _)| fd))
+        }
     }
 }

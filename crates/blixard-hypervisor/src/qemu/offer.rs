@@ -22,7 +22,7 @@ const OPTIONAL_DEVICES: [(HostFeature, &[&str]); 4] = [
     (HostFeature::E1000e, &["e1000e"]),
     (HostFeature::Tpm, &["tpm-tis", "tpm-tis-device"]),
 ];
-/// What no ARM guest gets, each with the reason.
+/// Features that no ARM guest gets, each with the reason.
 const NOT_ON_ARM: [(HostFeature, &str); 3] = [
     (
         HostFeature::Sata,
@@ -108,11 +108,10 @@ impl QemuDriver {
                 "wait for the next test, in a minute",
             );
         }
-        for (feature, reason) in NOT_ON_ARM
-            .into_iter()
-            .filter(|_| self.architecture.is_arm())
-        {
-            host.add_lack(feature, reason, "use an image for amd64");
+        if self.architecture.is_arm() {
+            for (feature, reason) in NOT_ON_ARM {
+                host.add_lack(feature, reason, "use an image for amd64");
+            }
         }
         hypervisor.lacks_tpm = host.lacking.contains_key(&HostFeature::Tpm);
         hypervisor.lacks_secure_boot = host.secure_boot_sizes.is_empty();
@@ -184,9 +183,9 @@ impl QemuDriver {
     fn query_qemu(&self, program: &Path, accelerator: Accelerator) -> io::Result<Hypervisor> {
         let features = self.features(program)?;
         let mut offered = self.offered.lock();
-        if let Some((_, known)) = offered
-            .as_ref()
-            .filter(|(of, it)| *of == features && it.accelerator == accelerator.to_string())
+        if let Some((known_features, known)) = offered.as_ref()
+            && *known_features == features
+            && known.accelerator == accelerator.to_string()
         {
             return Ok(known.clone());
         }
@@ -200,7 +199,7 @@ impl QemuDriver {
             }),
             Request::named(&ExpandCpuModel {
                 kind: "static",
-                // Under KVM, this is the host's processor.
+                // Under KVM, this is the host's CPU.
                 model: ModelName { name: "max" },
             }),
         ];
@@ -212,11 +211,20 @@ impl QemuDriver {
         let mut hypervisor = ask(program, &options, &requests, |output| {
             read(output, self.architecture, accelerator)
         })?;
+
         let cpuinfo = std::fs::read_to_string("/proc/cpuinfo")?;
         hypervisor.processor = cpu::processor(&cpuinfo);
         hypervisor.abilities.get_or_insert_default().address_bits = cpu::address_bits(&cpuinfo);
-        Ok(offered.insert((features, hypervisor)).1.clone())
+        *offered = Some((features, hypervisor.clone()));
+        Ok(hypervisor)
     }
+}
+
+/// Returns the numbers in the name of a machine type, by which newer types sort after older types.
+fn numbers_in(name: &str) -> Vec<u32> {
+    name.split(|c: char| !c.is_ascii_digit())
+        .filter_map(|digits| digits.parse().ok())
+        .collect()
 }
 
 fn read(output: &[u8], architecture: Architecture, accelerator: Accelerator) -> Option<Hypervisor> {
@@ -230,14 +238,9 @@ fn read(output: &[u8], architecture: Architecture, accelerator: Accelerator) -> 
     hypervisor.machine_types = names
         .filter(|name| is_type_for(architecture, name))
         .collect();
-    let numbers = |name: &String| {
-        name.split(|c: char| !c.is_ascii_digit())
-            .filter_map(|it| it.parse().ok())
-            .collect::<Vec<u32>>()
-    };
     hypervisor
         .machine_types
-        .sort_by_key(|name| std::cmp::Reverse(numbers(name)));
+        .sort_by_key(|name| std::cmp::Reverse(numbers_in(name)));
 
     if architecture.is_arm() {
         let models = answer_in::<QueryCpuDefinitions>(output)?.into_iter();
@@ -289,7 +292,7 @@ fn read_devices(output: &[u8], oldest: (u32, u32)) -> Option<HostAbilities> {
     Some(host)
 }
 
-/// Reads the devices of a QEMU for x86-64, and the processor that its accelerator offers.
+/// Reads the devices of a QEMU for x86-64, and the CPU that its accelerator offers.
 fn read_abilities(output: &[u8], accelerator: Accelerator) -> Option<HostAbilities> {
     let mut host = read_devices(output, (5, 2))?;
     let properties = answer_in::<ExpandCpuModel>(output)?.model.props;

@@ -11,7 +11,7 @@ use super::modules::{ARM_VIDEO_CARD, USB_HOST, describe_missing};
 use super::point::stopped::grow_to;
 use super::{AcceleratorChoice, QemuDriver, uefi};
 use crate::GuestDescription;
-use crate::driver::LaunchError;
+use crate::driver::{LaunchError, step_failed};
 use crate::folder::{AGENT_SOCKET, DISK_FILE, Folder, MONITOR_SOCKET, Origin, Plan, SEED_FILE};
 use crate::host::{self, cgroup};
 use crate::launch::{DISKS_MAX, Disk, Launch};
@@ -41,27 +41,25 @@ impl QemuDriver {
         earlier: Option<(&GuestDescription, Place)>,
         vfio_groups: Vec<PathBuf>,
     ) -> Result<Plan, LaunchError> {
-        if let Some(needed) = launch
-            .hardware
-            .architecture
-            .filter(|it| *it != self.architecture)
+        if let Some(needed) = launch.hardware.architecture
+            && needed != self.architecture
         {
             return Err(unsuitable(format!(
                 "the VM's image is for {needed}, and this node runs {} guests: see its setting `architecture`",
                 self.architecture
             )));
         }
+
         let (origin, place) = match earlier {
             None => (Origin::Boot, Place::Volumes),
             Some((guest, Place::Replicas)) => (Origin::Host(guest.since_ms), Place::Replicas),
             Some((guest, place)) => (Origin::File(guest.memory_mib), place),
         };
-        for path in launch
-            .kernel
-            .iter()
-            .flat_map(|kernel| std::iter::once(&kernel.path).chain(&kernel.initrd))
-        {
-            File::open(path).map_err(context(format!("open {}", path.display())))?;
+
+        if let Some(kernel) = &launch.kernel {
+            for path in std::iter::once(&kernel.path).chain(&kernel.initrd) {
+                File::open(path).map_err(step_failed(format!("open {}", path.display())))?;
+            }
         }
         let program = self.options.program().ok_or_else(|| {
             unsuitable(format!(
@@ -81,16 +79,21 @@ impl QemuDriver {
             prepare_disk(&self.root.files, folder, disk)?;
         }
         for volume in &launch.volumes {
-            let doing = || context(format!("find volume {}", volume.serial));
-            let own = self.root.stored(place, &volume.id).map_err(doing())?;
+            let doing = format!("find volume {}", volume.serial);
+            let own = self
+                .root
+                .stored(place, &volume.id)
+                .map_err(step_failed(&doing))?;
             // A pool that is not mounted may return, unlike a missing file.
-            pools::exists(&own.path().join(DISK_FILE)).map_err(doing())?;
+            pools::exists(&own.path().join(DISK_FILE)).map_err(step_failed(&doing))?;
             let sized = grow_to(&own, volume.bytes);
             sized.map_err(|error| unsuitable(format!("volume {}: {error}", volume.serial)))?;
         }
-        if let Some(seed) = launch.seed.as_ref().filter(|_| earlier.is_none()) {
+        if earlier.is_none()
+            && let Some(seed) = &launch.seed
+        {
             seed::write(&folder.path().join(SEED_FILE), seed, launch)
-                .map_err(context("write the seed disk"))?;
+                .map_err(step_failed("write the seed disk"))?;
         }
 
         // If QEMU does not answer, all features are assumed. The launch then reports QEMU's error.
@@ -101,7 +104,7 @@ impl QemuDriver {
         };
         machine
             .write(folder)
-            .map_err(context("write machine.json"))?;
+            .map_err(step_failed("write machine.json"))?;
 
         let start = match earlier {
             None => uefi::Start::Boot {
@@ -110,16 +113,7 @@ impl QemuDriver {
             Some(_) => uefi::Start::Resume,
         };
         let firmware = self.prepare_firmware(folder, &program, &machine, start)?;
-        let no_swtpm = || {
-            unsuitable(
-                "the VM has a TPM, and this host has no swtpm; install the package swtpm".into(),
-            )
-        };
-        let swtpm = machine
-            .devices
-            .contains(&Device::Tpm)
-            .then(|| crate::tpm::program().ok_or_else(no_swtpm))
-            .transpose()?;
+        let swtpm = swtpm_for(&machine)?;
 
         let uses_io_uring = features.as_ref().is_some_and(Features::can_use_io_uring);
         let allows_io_thread = features
@@ -182,8 +176,8 @@ impl QemuDriver {
         };
         folder
             .write_plan(&plan)
-            .map(|()| plan)
-            .map_err(context("write plan.json"))
+            .map_err(step_failed("write plan.json"))?;
+        Ok(plan)
     }
 
     pub(super) fn firmwares(&self, program: &Path) -> Vec<uefi::Firmware> {
@@ -208,7 +202,7 @@ impl QemuDriver {
             }
             prepared => prepared
                 .map(Some)
-                .map_err(context("prepare the UEFI firmware")),
+                .map_err(step_failed("prepare the UEFI firmware")),
         }
     }
 
@@ -225,28 +219,33 @@ impl QemuDriver {
     fn host_for(&self, launch: &Launch, features: Option<&Features>) -> Result<Host, LaunchError> {
         let probed = self
             .probed()
-            .map_err(context("probe the accelerators of this host"))?;
+            .map_err(step_failed("probe the accelerators of this host"))?;
         let accelerator = self.accelerator(&probed)?;
         // Without these facts, guests only cannot grow while they run.
-        let sizes = host::probe(Path::new("/"))
-            .ok()
-            .zip(fs::read_to_string("/proc/cpuinfo").ok());
-        let room =
-            sizes.map(|(sizes, cpuinfo)| Room::on_host(sizes.cores, sizes.memory_mib, &cpuinfo));
+        let room = match (
+            host::probe(Path::new("/")),
+            fs::read_to_string("/proc/cpuinfo"),
+        ) {
+            (Ok(sizes), Ok(cpuinfo)) => Room::on_host(sizes.cores, sizes.memory_mib, &cpuinfo),
+            _ => Room::default(),
+        };
 
         let lacks_video_card = self.architecture.is_arm() && self.lacks_device(ARM_VIDEO_CARD);
         if lacks_video_card && launch.screen {
-            return Err(context("give the guest a screen")(io::Error::other(
+            return Err(failed(
+                "give the guest a screen",
                 describe_missing(ARM_VIDEO_CARD),
-            )));
+            ));
         }
         let has_only_usb_devices =
             launch.hardware.has_host_devices && launch.hardware.pci_groups.is_empty();
         if has_only_usb_devices && self.lacks_device(USB_HOST) {
-            return Err(context("give the guest a USB device")(io::Error::other(
+            return Err(failed(
+                "give the guest a USB device",
                 describe_missing(USB_HOST),
-            )));
+            ));
         }
+
         Ok(Host {
             lacks_video_card,
             emulated_arm_cpu: features.and_then(|features| features.emulated_arm_cpu.clone()),
@@ -259,13 +258,27 @@ impl QemuDriver {
                 .to_owned(),
             has_microvm: features.is_none_or(|features| features.has_microvm),
             has_vnc: features.is_none_or(|features| features.has_vnc),
-            misses_emulated_writes: features.is_some_and(|it| it.misses_emulated_writes),
-            has_faulty_bmi2: features.is_some_and(|it| it.has_faulty_bmi2),
-            room: room.unwrap_or_default(),
+            misses_emulated_writes: features
+                .is_some_and(|features| features.misses_emulated_writes),
+            has_faulty_bmi2: features.is_some_and(|features| features.has_faulty_bmi2),
+            room,
             cpu_aliases: features
                 .map(|features| features.cpu_aliases.clone())
                 .unwrap_or_default(),
         })
+    }
+}
+
+/// Returns the program for the TPM, if the machine has a TPM.
+fn swtpm_for(machine: &Machine) -> Result<Option<PathBuf>, LaunchError> {
+    if !machine.devices.contains(&Device::Tpm) {
+        return Ok(None);
+    }
+    match crate::tpm::program() {
+        Some(program) => Ok(Some(program)),
+        None => Err(unsuitable(
+            "the VM has a TPM, and this host has no swtpm; install the package swtpm".into(),
+        )),
     }
 }
 
@@ -280,35 +293,36 @@ fn restore_machine(
             "this release cannot read the guest's hardware ({error}): upgrade the node"
         ))
     })?;
-    let is_listed = |id: &String| launch.volumes.iter().any(|volume| volume.id == *id);
-    if let Some(volume) = machine.volumes.iter().find(|volume| !is_listed(&volume.id)) {
-        return Err(io::Error::other(format!(
-            "the guest has volume {}, and its VM does not",
-            volume.serial
-        )))
-        .map_err(context("continue the guest"));
+
+    for plugged in &machine.volumes {
+        if !launch.volumes.iter().any(|volume| volume.id == plugged.id) {
+            let reason = format!(
+                "the guest has volume {}, and its VM does not",
+                plugged.serial
+            );
+            return Err(failed("continue the guest", reason));
+        }
     }
-    if guest.has_tap
-        != launch
-            .network_cards
-            .iter()
-            .any(|card| card.router.is_some())
-    {
+    let has_router = launch
+        .network_cards
+        .iter()
+        .any(|card| card.router.is_some());
+    if guest.has_tap != has_router {
         let reason =
             "only one of the guest and this host has the private network: see `blixard doctor`";
-        return Err(context("continue the guest")(io::Error::other(reason)));
+        return Err(failed("continue the guest", reason));
     }
 
     guest
         .write_seed(folder)
-        .map_err(context("write the seed disk"))?;
+        .map_err(step_failed("write the seed disk"))?;
     Ok(machine)
 }
 
-fn context(doing: impl Into<String>) -> impl FnOnce(io::Error) -> LaunchError {
-    move |source| LaunchError::Prepare {
-        doing: doing.into(),
-        source,
+fn failed(doing: &str, reason: impl Into<String>) -> LaunchError {
+    LaunchError::Prepare {
+        doing: doing.to_owned(),
+        source: io::Error::other(reason.into()),
     }
 }
 
@@ -320,7 +334,10 @@ fn unsuitable(detail: String) -> LaunchError {
 fn prepare_disk(files: &PoolFiles, folder: &Folder, disk: &Disk) -> Result<(), LaunchError> {
     let path = &folder.path().join(DISK_FILE);
     let base = disk.base.as_ref();
-    let base_bytes = base.map(base_bytes).transpose()?.unwrap_or(0);
+    let base_bytes = match base {
+        Some(base) => base_bytes(base)?,
+        None => 0,
+    };
     let disk_bytes = disk
         .bytes
         .unwrap_or(base_bytes)
@@ -331,10 +348,12 @@ fn prepare_disk(files: &PoolFiles, folder: &Folder, disk: &Disk) -> Result<(), L
         )));
     }
 
-    if !pools::exists(path).map_err(context("find the disk"))? {
+    if !pools::exists(path).map_err(step_failed("find the disk"))? {
         if !disk.may_create
             || folder.has_disk()
-            || folder.is_disk_marked().map_err(context("find disk.made"))?
+            || folder
+                .is_disk_marked()
+                .map_err(step_failed("find disk.made"))?
         {
             return Err(LaunchError::missing_disk(path));
         }
@@ -342,33 +361,28 @@ fn prepare_disk(files: &PoolFiles, folder: &Folder, disk: &Disk) -> Result<(), L
             .create(path, &disk.pool, |real| {
                 overlay::create(real, disk_bytes, base)
             })
-            .map_err(context("create the disk"))?;
-        return folder.mark_disk().map_err(context("write disk.made"));
+            .map_err(step_failed("create the disk"))?;
+        return folder.mark_disk().map_err(step_failed("write disk.made"));
     }
 
     let header = read_header(path).map_err(|error| prepare_error("read the disk", error))?;
-    let name = |path: &Path| {
-        path.file_name()
-            .map(|name| name.to_string_lossy().into_owned())
-    };
     // The folder of the images can change, but the image itself must not: the overlay would then show a mixture of two
     // images.
     let had = header
         .backing_name
         .as_deref()
-        .and_then(|had| name(Path::new(had)));
-    let wanted = base.and_then(|base| name(&base.path));
+        .and_then(|had| file_name(Path::new(had)));
+    let wanted = base.and_then(|base| file_name(&base.path));
     if had != wanted {
-        let shown = |name: Option<String>| name.unwrap_or_else(|| "no image".into());
         return Err(unsuitable(format!(
             "the disk was made on top of {}, and cannot be used on top of {}; delete the vm and create it anew",
-            shown(had),
-            shown(wanted)
+            had.as_deref().unwrap_or("no image"),
+            wanted.as_deref().unwrap_or("no image")
         )));
     }
 
     if header.virtual_bytes < disk_bytes {
-        return overlay::grow(path, disk_bytes).map_err(context("grow the disk"));
+        return overlay::grow(path, disk_bytes).map_err(step_failed("grow the disk"));
     }
     if header.virtual_bytes > disk_bytes {
         return Err(unsuitable(format!(
@@ -377,6 +391,10 @@ fn prepare_disk(files: &PoolFiles, folder: &Folder, disk: &Disk) -> Result<(), L
         )));
     }
     Ok(())
+}
+
+fn file_name(path: &Path) -> Option<String> {
+    Some(path.file_name()?.to_string_lossy().into_owned())
 }
 
 /// Returns the size of the disk in a base image.

@@ -33,7 +33,7 @@ pub(super) fn check_no_host_devices(folder: &Folder, machine: &Machine) -> Resul
     if machine
         .devices
         .iter()
-        .any(|it| matches!(it, Device::HostSlot { .. }))
+        .any(|device| matches!(device, Device::HostSlot { .. }))
     {
         return Err(GuestError::NeedsRestart(
             "the guest still has a PCI device of its host",
@@ -58,17 +58,21 @@ pub(super) fn set_devices(
     let children = monitor.execute(&QomList {
         path: "/machine/peripheral",
     })?;
-    let number_of = |name: &str| name.strip_prefix(ID_PREFIX)?.parse::<u32>().ok();
-    let mut unwanted = BTreeSet::from_iter(children.iter().filter_map(|it| number_of(&it.name)));
+    let mut unwanted =
+        BTreeSet::from_iter(children.iter().filter_map(|child| number_of(&child.name)));
 
     let mut missing = Vec::new();
     for definition in wanted {
         let matches = host.usb_matches(definition);
         // A second device with the same ids takes nothing from the guest.
-        if !matches.iter().any(|it| unwanted.remove(&it.number())) {
+        let is_plugged = matches
+            .iter()
+            .any(|device| unwanted.remove(&device.number()));
+        if !is_plugged {
             missing.push((definition, matches));
         }
     }
+
     for number in unwanted {
         monitor.execute(&DeviceDel {
             id: format!("{ID_PREFIX}{number}"),
@@ -93,9 +97,14 @@ pub(super) fn set_devices(
     Ok(failures)
 }
 
+/// Returns the number of a host's USB device from the id of its device in QEMU.
+fn number_of(id: &str) -> Option<u32> {
+    id.strip_prefix(ID_PREFIX)?.parse().ok()
+}
+
 fn check_can_get_devices(folder: &Folder) -> Result<(), GuestError> {
     let machine = Machine::read(folder)?;
-    if !machine.is_some_and(|it| it.devices.contains(&Device::UsbController)) {
+    if !machine.is_some_and(|machine| machine.devices.contains(&Device::UsbController)) {
         return Err(GuestError::NeedsRestart(
             "the guest was started without a USB controller",
         ));
@@ -123,7 +132,11 @@ fn plug(monitor: &mut Session, number: u32, file: &File) -> io::Result<()> {
         bus: format!("{USB_CONTROLLER}.0"),
         hostdevice: format!("/dev/fdset/{fdset_id}"),
     });
-    added.map(drop).inspect_err(|_| close(monitor, number))
+    if let Err(error) = added {
+        close(monitor, number);
+        return Err(error);
+    }
+    Ok(())
 }
 
 fn close(monitor: &mut Session, number: u32) {

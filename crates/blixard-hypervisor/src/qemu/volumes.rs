@@ -11,7 +11,7 @@ use super::live::resize;
 use super::machine::{Device, Machine, PluggedVolume, first_lun};
 use super::nodes::DiskNode;
 use super::point::running;
-use super::point::stopped::create_if_missing;
+use super::point::stopped::{create_if_missing, sync_parents};
 use super::{QemuDriver, mirror};
 use crate::driver::GuestError;
 use crate::folder::{DISK_FILE, Folder};
@@ -44,6 +44,7 @@ impl QemuDriver {
         if crate::pools::has_entry(&path)? {
             return Ok(());
         }
+
         folder.create()?;
         let files = &self.root.files;
         let copied = files
@@ -52,50 +53,46 @@ impl QemuDriver {
                 overlay::create(&real, volume.bytes, None)?;
                 overlay::fill(&real, image)
             });
-        // The next attempt replaces a file that remains.
-        copied.inspect_err(|_| drop(files.release(&copy)))?;
+        if let Err(error) = copied {
+            // The next attempt replaces a file that remains.
+            let _ = files.release(&copy);
+            return Err(error);
+        }
+
         crate::root::rename(&copy, &path)?;
-        folder
-            .path()
-            .ancestors()
-            .skip(1)
-            .take(2)
-            .try_for_each(|parent| std::fs::File::open(parent)?.sync_all())
+        sync_parents(&folder)
     }
 
     pub(super) fn plug_all(&self, vm: &str, volumes: &[Volume]) -> Result<(), GuestError> {
         let vm_lock = self.root.vm_lock(vm);
         let _locked = vm_lock.lock();
         let folder = self.running(vm)?;
-        let machine = Machine::read(&folder)?
-            .filter(|it| it.devices.contains(&Device::ScsiController) || !it.disk_bus.is_virtio());
-        let mut machine = machine.ok_or(GuestError::NeedsRestart(
-            "an earlier release of Blixard started the vm",
-        ))?;
+        let mut machine = match Machine::read(&folder)? {
+            Some(machine)
+                if machine.devices.contains(&Device::ScsiController)
+                    || !machine.disk_bus.is_virtio() =>
+            {
+                machine
+            }
+            _ => {
+                return Err(GuestError::NeedsRestart(
+                    "an earlier release of Blixard started the vm",
+                ));
+            }
+        };
 
         for volume in volumes {
             volume.validate().map_err(io::Error::other)?;
-            let plugged = match machine
+            let known = machine
                 .volumes
                 .iter()
-                .find(|plugged| plugged.id == volume.id)
-            {
+                .find(|plugged| plugged.id == volume.id);
+            let plugged = match known {
                 Some(plugged) => plugged.clone(),
                 None if !machine.disk_bus.is_virtio() => {
                     return Err(GuestError::NeedsRestart(FIXED_BUS));
                 }
-                None => {
-                    let mut luns = (first_lun(machine.disk_bus)..).take(VOLUMES_MAX);
-                    let lun =
-                        luns.find(|lun| machine.volumes.iter().all(|other| other.lun != *lun));
-                    let plugged = PluggedVolume::new(
-                        volume,
-                        lun.ok_or_else(|| io::Error::other("too many volumes"))?,
-                    );
-                    machine.volumes.push(plugged.clone());
-                    machine.write(&folder)?;
-                    plugged
-                }
+                None => record(&folder, &mut machine, volume)?,
             };
             self.plug_volume(&folder, &plugged, volume.bytes)?;
         }
@@ -109,9 +106,7 @@ impl QemuDriver {
         bytes: u64,
     ) -> Result<(), GuestError> {
         let name = volume.node();
-        let present =
-            || Ok::<_, GuestError>(DiskNode::of_volume(volume).query(&mut monitor(folder)?)?);
-        if present()?.is_none() {
+        if query_node(folder, volume)?.is_none() {
             let _opening = self.root.uses.open([volume.id.as_str()]);
             let path = self
                 .root
@@ -132,23 +127,21 @@ impl QemuDriver {
                 node: volume_node(&name, format!("/dev/fdset/{fdset_id}"), uses_io_uring),
             })?;
         }
-        let node = || present()?.ok_or(GuestError::NotRunning);
-        let (_, present_bytes) = node()?;
+
+        let (_, present_bytes) = query_node(folder, volume)?.ok_or(GuestError::NotRunning)?;
         if present_bytes < bytes {
             mirror::end_jobs(folder)?;
-            let (node_name, _) = node()?;
+            // The end of a change of pool may have given the node its other name.
+            let (node_name, _) = query_node(folder, volume)?.ok_or(GuestError::NotRunning)?;
             resize(&mut monitor(folder)?, node_name, bytes)?;
         }
-        let (drive, _) = node()?;
+        let (drive, _) = query_node(folder, volume)?.ok_or(GuestError::NotRunning)?;
 
         let mut monitor = monitor(folder)?;
-        if !monitor
-            .execute(&QomList {
-                path: "/machine/peripheral",
-            })?
-            .iter()
-            .any(|device| device.name == name)
-        {
+        let devices = monitor.execute(&QomList {
+            path: "/machine/peripheral",
+        })?;
+        if !devices.iter().any(|device| device.name == name) {
             monitor.execute(&AddScsiDisk {
                 disk: ScsiDisk {
                     drive,
@@ -201,19 +194,25 @@ impl QemuDriver {
         }
 
         // An agent may also be too busy to answer, or have this command turned off.
-        let all = agent(&folder)
-            .ok()
-            .flatten()
-            .and_then(|mut agent| agent.execute(&GuestGetFsinfo {}).ok());
-        Ok(all.map(|all| {
-            let on_it = all.into_iter().filter(|file_system| {
-                file_system
-                    .disk
-                    .iter()
-                    .any(|disk| disk.bus_type == "scsi" && disk.unit == i64::from(plugged.lun))
-            });
-            on_it.map(|file_system| file_system.mountpoint).collect()
-        }))
+        let Ok(Some(mut agent)) = agent(&folder) else {
+            return Ok(None);
+        };
+        let Ok(file_systems) = agent.execute(&GuestGetFsinfo {}) else {
+            return Ok(None);
+        };
+
+        let lun = i64::from(plugged.lun);
+        let mut mounts = Vec::new();
+        for file_system in file_systems {
+            if file_system
+                .disk
+                .iter()
+                .any(|disk| disk.bus_type == "scsi" && disk.unit == lun)
+            {
+                mounts.push(file_system.mountpoint);
+            }
+        }
+        Ok(Some(mounts))
     }
 
     pub(super) fn unplug(&self, vm: &str, volume: &str) -> Result<(), GuestError> {
@@ -238,4 +237,24 @@ impl QemuDriver {
         machine.volumes.retain(|other| other.id != volume);
         Ok(machine.write(&folder)?)
     }
+}
+
+/// Adds a volume to the machine record, with the first free logical unit.
+fn record(folder: &Folder, machine: &mut Machine, volume: &Volume) -> io::Result<PluggedVolume> {
+    let lun = (first_lun(machine.disk_bus)..)
+        .take(VOLUMES_MAX)
+        .find(|lun| machine.volumes.iter().all(|other| other.lun != *lun))
+        .ok_or_else(|| io::Error::other("too many volumes"))?;
+    let plugged = PluggedVolume::new(volume, lun);
+    machine.volumes.push(plugged.clone());
+    machine.write(folder)?;
+    Ok(plugged)
+}
+
+/// Asks QEMU for the name and the size in bytes of a volume's block node, if it has that node.
+fn query_node(
+    folder: &Folder,
+    volume: &PluggedVolume,
+) -> Result<Option<(String, u64)>, GuestError> {
+    Ok(DiskNode::of_volume(volume).query(&mut monitor(folder)?)?)
 }

@@ -21,7 +21,7 @@ pub(super) struct GuardWatch {
 
 #[derive(Default)]
 struct Watched {
-    /// Guards that the last look at their VM has found alive.
+    /// Guards that were alive when their VM was last observed.
     guards: BTreeMap<String, WatchedGuard>,
     /// VMs that the next wait returns.
     changed: BTreeSet<String>,
@@ -31,6 +31,15 @@ pub(super) struct WatchedGuard {
     pub(super) identity: ProcessIdentity,
     /// None if the guard had ended before it was opened.
     pub(super) handle: Option<Arc<ProcessHandle>>,
+}
+
+impl WatchedGuard {
+    fn has_ended(&self) -> bool {
+        match &self.handle {
+            Some(handle) => handle.wait(Duration::ZERO),
+            None => true,
+        }
+    }
 }
 
 impl GuardWatch {
@@ -58,8 +67,8 @@ impl GuardWatch {
     /// Sets the guard of a VM. A difference ends the wait, because the waiting thread has not seen it.
     pub(super) fn set(&self, vm: &str, guard: Option<WatchedGuard>) {
         let mut watched = self.watched();
-        let known = watched.guards.get(vm).map(|it| &it.identity);
-        if known == guard.as_ref().map(|it| &it.identity) {
+        let known = watched.guards.get(vm).map(|guard| &guard.identity);
+        if known == guard.as_ref().map(|guard| &guard.identity) {
             return;
         }
         match guard {
@@ -72,8 +81,8 @@ impl GuardWatch {
 
     /// Stops watching all VMs but these, which are sorted.
     pub(super) fn keep_only(&self, vms: &[String]) {
-        let is_gone = |vm: &&String| vms.binary_search(vm).is_err();
-        let gone = Vec::from_iter(self.watched().guards.keys().filter(is_gone).cloned());
+        let mut gone = Vec::from_iter(self.watched().guards.keys().cloned());
+        gone.retain(|vm| vms.binary_search(vm).is_err());
         for vm in gone {
             self.set(&vm, None);
         }
@@ -83,10 +92,15 @@ impl GuardWatch {
     pub(super) fn wait(&self, known: &KnownGuests, timeout: Duration) -> BTreeSet<String> {
         let begun = Instant::now();
         loop {
-            // A look by another thread may have read the events of a folder.
+            // Another thread that observes a VM may have read the events of its folder.
             let mut changed = known.take_changed();
-            let left = timeout.saturating_sub(begun.elapsed());
-            self.poll(known, left * u32::from(changed.is_empty()));
+            let wait = if changed.is_empty() {
+                timeout.saturating_sub(begun.elapsed())
+            } else {
+                Duration::ZERO
+            };
+            self.poll(known, wait);
+
             changed.append(&mut known.take_changed());
             changed.append(&mut self.watched().changed);
             if !changed.is_empty() || begun.elapsed() >= timeout {
@@ -98,27 +112,37 @@ impl GuardWatch {
     /// Waits for a change, and notes the guards that have ended. An end is noted once, because a caller that waits
     /// again before it has looked at the VM would never sleep.
     fn poll(&self, known: &KnownGuests, timeout: Duration) {
-        let all = Vec::from_iter(self.watched().guards.values().map(|it| it.handle.clone()));
+        let all = Vec::from_iter(
+            self.watched()
+                .guards
+                .values()
+                .map(|guard| guard.handle.clone()),
+        );
         let handles = Vec::from_iter(all.iter().flatten());
         let mut has_end = handles.len() < all.len();
 
         let fds = handles.iter().map(|handle| handle.as_fd());
         let fds = fds.chain([self.wake.1.as_fd()]).chain(known.changes());
         let mut fds = Vec::from_iter(fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
-        let timeout_ms = timeout.as_micros().div_ceil(1000) * u128::from(!has_end);
+        let timeout_ms = if has_end {
+            0
+        } else {
+            timeout.as_micros().div_ceil(1000)
+        };
         let timeout = PollTimeout::try_from(timeout_ms).unwrap_or(PollTimeout::MAX);
         // After an interruption, the caller polls again.
         let _ = nix::poll::poll(&mut fds, timeout);
-        while (&self.wake.1).read(&mut [0; 64]).is_ok_and(|got| got > 0) {}
+        // Empties the socket, so that the next poll can sleep.
+        while (&self.wake.1)
+            .read(&mut [0; 64])
+            .is_ok_and(|count| count > 0)
+        {}
 
         has_end |= fds[..handles.len()].iter().any(|fd| fd.any() == Some(true));
         if has_end {
             let Watched { guards, changed } = &mut *self.watched();
-            let has_ended = |_: &String, guard: &mut WatchedGuard| {
-                let handle = guard.handle.as_ref();
-                handle.is_none_or(|handle| handle.wait(Duration::ZERO))
-            };
-            changed.extend(guards.extract_if(.., has_ended).map(|(vm, _)| vm));
+            let ended = guards.extract_if(.., |_, guard| guard.has_ended());
+            changed.extend(ended.map(|(vm, _)| vm));
         }
     }
 }

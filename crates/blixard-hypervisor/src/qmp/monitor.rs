@@ -18,7 +18,7 @@ use super::settle::{Progress, Settling, Switch};
 
 /// Maximum length of a message. The answers to a guard's commands have a few hundred bytes.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024;
-/// Maximum size of the queued commands for a hypervisor that does not read. Each has some 40 bytes, and a stop order
+/// Maximum size of the queued commands for a hypervisor that does not read. Each has some 40 bytes, and a stop request
 /// repeats them without end.
 const OUTBOX_BYTES_MAX: usize = 4096;
 
@@ -204,7 +204,7 @@ impl Monitor {
     }
 
     /// Reads some of the received bytes; returns none when there are none. It never reads everything at once: a
-    /// hypervisor that writes without end would keep its guard from all other work, including a kill order.
+    /// hypervisor that writes without end would keep its guard from all other work, including a kill request.
     pub(crate) fn receive(&mut self) -> Option<Vec<Event>> {
         if self.is_closed {
             return None;

@@ -66,7 +66,7 @@ impl PauseMonitor {
         self.unsent.take_if(|wish| *wish == Wish::Resume);
     }
 
-    /// Returns what the caller has to poll for.
+    /// Returns the socket and the events that the caller has to poll for, until the monitor is closed.
     pub(crate) fn interest(&self) -> Option<PollFd<'_>> {
         let mut flags = PollFlags::POLLIN;
         flags.set(PollFlags::POLLOUT, self.client.unsent_bytes() > 0);
@@ -79,7 +79,10 @@ impl PauseMonitor {
     }
 
     fn send_wish(&mut self) {
-        match self.unsent.take_if(|_| self.is_idle) {
+        if !self.is_idle {
+            return;
+        }
+        match self.unsent.take() {
             Some(Wish::Resume) => {
                 self.is_idle = false;
                 self.is_pausing = false;
@@ -110,7 +113,10 @@ impl PauseMonitor {
         });
         let mut has_stopped = false;
         for message in messages {
-            has_stopped |= self.shows_stop(message) && std::mem::take(&mut self.is_pausing);
+            if self.shows_stop(message) && self.is_pausing {
+                self.is_pausing = false;
+                has_stopped = true;
+            }
         }
         self.send_wish();
         has_stopped
@@ -126,7 +132,11 @@ impl PauseMonitor {
             // The event comes before QEMU flushes the disks, which may take longer than the lease has left.
             Message::Event(event) => return event == QemuEvent::Stop && !self.is_migrating,
             Message::Reply(reply) if reply.id.as_deref() == Some(STATUS_ID) => {
-                match reply.answer::<QueryStatus>().map(|it| it.status).as_deref() {
+                match reply
+                    .answer::<QueryStatus>()
+                    .map(|answer| answer.status)
+                    .as_deref()
+                {
                     // A migration has resumed the guest, or will.
                     Ok("running" | "finish-migrate") if self.is_pausing => {
                         self.unsent = self.unsent.or(Some(Wish::Pause))

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::folder::replace_file;
 use crate::launch::{Launch, NetworkCard};
-use crate::spec::{Seed, SeedFile};
+use crate::spec::Seed;
 
 /// Size of the seed disk. It exceeds the largest user data, keys and files that a spec may have.
 pub(crate) const SEED_BYTES: usize = 1 << 20;
@@ -116,8 +116,10 @@ fn is_mime(user_data: &str) -> bool {
 /// Returns the files as a cloud-init configuration. It goes into the vendor data if the user data allows that, so that
 /// the user data stays unchanged.
 fn files_config(seed: &Seed, authority: Option<&str>, has_lan: bool) -> Option<String> {
-    let file = |file: &SeedFile| json!({ "path": file.path, "encoding": "b64", "content": file.content_base64 });
-    let mut files: Vec<_> = seed.files.iter().map(file).collect();
+    let mut files = Vec::new();
+    for file in &seed.files {
+        files.push(json!({ "path": file.path, "encoding": "b64", "content": file.content_base64 }));
+    }
     if let Some(authority) = authority {
         let line = authority_line(authority);
         files.push(
@@ -126,6 +128,10 @@ fn files_config(seed: &Seed, authority: Option<&str>, has_lan: bool) -> Option<S
         let script = "/var/lib/cloud/scripts/per-boot/blixard-guest-agent";
         files.push(json!({ "path": script, "content": AGENT_SCRIPT, "permissions": "0755" }));
     }
+    if files.is_empty() && !has_lan {
+        return None;
+    }
+
     let mut config = json!({ "write_files": files, "merge_how": "dict(no_replace,recurse_list)+list(append)+str()" });
     if authority.is_some() {
         config["bootcmd"] = json!([["sh", "-c", LOGIN_SCRIPT]]);
@@ -138,7 +144,7 @@ fn files_config(seed: &Seed, authority: Option<&str>, has_lan: bool) -> Option<S
         // The schema of cloud-init refuses an empty list.
         config.as_object_mut()?.remove("write_files");
     }
-    (!files.is_empty() || has_lan).then(|| format!("#cloud-config\n{config}\n"))
+    Some(format!("#cloud-config\n{config}\n"))
 }
 
 /// Combines the user data and the files as two parts of one MIME message. cloud-init joins their lists.
@@ -147,23 +153,26 @@ fn with_files(user_data: &str, files: &str) -> String {
     while user_data.contains(&boundary) {
         boundary.push('=');
     }
-    let encoded = |text: &str| {
-        let text = BASE64_MIME.encode(text.as_bytes());
-        // cloud-init detects the type of plain text by its first line.
-        format!(
-            "Content-Type: text/plain; charset=utf-8\nContent-Transfer-Encoding: base64\n\n{text}\n"
-        )
-    };
+
     // A MIME message has its own headers.
     let own = if is_mime(user_data) {
         format!("{user_data}\n")
     } else {
-        encoded(user_data)
+        encoded_part(user_data)
     };
-    let files = encoded(files);
+    let files = encoded_part(files);
     format!(
         "MIME-Version: 1.0\nContent-Type: multipart/mixed; boundary=\"{boundary}\"\n\n\
          --{boundary}\n{own}--{boundary}\n{files}--{boundary}--\n"
+    )
+}
+
+/// Returns a text as a part of a MIME message.
+fn encoded_part(text: &str) -> String {
+    let text = BASE64_MIME.encode(text.as_bytes());
+    // cloud-init detects the type of plain text by its first line.
+    format!(
+        "Content-Type: text/plain; charset=utf-8\nContent-Transfer-Encoding: base64\n\n{text}\n"
     )
 }
 
@@ -173,6 +182,7 @@ mod tests {
     use std::io::Read;
 
     use super::*;
+    use crate::spec::SeedFile;
 
     type Volume = fatfs::FileSystem<Cursor<Vec<u8>>>;
 

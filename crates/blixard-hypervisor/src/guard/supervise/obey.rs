@@ -1,22 +1,22 @@
-//! Carries out the orders of the node, and the signal of a host that shuts down.
+//! Carries out the requests of the node, and the signal of a host that shuts down.
 
 use std::time::{Duration, Instant};
 
 use super::Supervisor;
 use crate::folder::{Folder, GuardRecord};
-use crate::guard::control::{GuardResponse, Order};
+use crate::guard::control::{GuardRequest, GuardResponse};
 use crate::guard::migration::Parts;
-use crate::guard::orders::Orders;
+use crate::guard::orders::Schedule;
 
 /// Timeout for guests when the host shuts down. It is shorter than the 90 s after which systemd kills all processes by
 /// default. Other init systems and settings leave less time.
 const HOST_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Supervisor<'_> {
-    pub(super) fn read_orders(&mut self, index: usize) {
+    pub(super) fn read_requests(&mut self, index: usize) {
         let Supervisor {
             control,
-            orders,
+            schedule,
             record,
             folder,
             monitor,
@@ -25,31 +25,31 @@ impl Supervisor<'_> {
             migration,
             ..
         } = self;
-        control.serve(index, |order| {
-            match order {
-                Order::Stop { timeout_ms } => {
-                    apply_stop(orders, record, folder, Duration::from_millis(timeout_ms))
+        control.serve(index, |request| {
+            match request {
+                GuardRequest::Stop { timeout_ms } => {
+                    apply_stop(schedule, record, folder, Duration::from_millis(timeout_ms))
                 }
-                Order::Kill => orders.kill(),
-                Order::Enforce { .. } if !*has_pause_monitor => {
+                GuardRequest::Kill => schedule.kill(),
+                GuardRequest::Enforce { .. } if !*has_pause_monitor => {
                     return GuardResponse::Refused(
                         "an earlier release has started the guest".to_owned(),
                     );
                 }
-                Order::Enforce { epoch, terms } => {
+                GuardRequest::Enforce { epoch, terms } => {
                     if epoch != record.epoch || !lease.enforce(terms) {
                         return GuardResponse::Refused("no lease covers the guest".to_owned());
                     }
                 }
-                Order::Release { number } => lease.release(number),
-                Order::Hold { is_held } => {
+                GuardRequest::Release { number } => lease.release(number),
+                GuardRequest::Hold { is_held } => {
                     if !migration.hold(is_held, lease) {
                         return GuardResponse::Refused(
                             "the guest is being suspended or resumed".to_owned(),
                         );
                     }
                 }
-                Order::Suspend => {
+                GuardRequest::Suspend => {
                     if record.unsuspended.take().is_some() {
                         let _ = folder.write_guard(record);
                     }
@@ -61,7 +61,7 @@ impl Supervisor<'_> {
                         return GuardResponse::Refused(detail);
                     }
                 }
-                Order::Settle => {
+                GuardRequest::Settle => {
                     // Cleared before the answer, so that the driver then reads the result of this attempt only.
                     if record.unsettled.take().is_some() || !record.lazy {
                         let _ = folder.write_guard(record);
@@ -85,7 +85,7 @@ impl Supervisor<'_> {
         let may_suspend = self.suspends_with_host && self.record.ready && !self.record.stopping;
         if !may_suspend || self.migration.save(parts).is_err() {
             apply_stop(
-                &mut self.orders,
+                &mut self.schedule,
                 &mut self.record,
                 self.folder,
                 HOST_SHUTDOWN_TIMEOUT,
@@ -103,7 +103,7 @@ impl Supervisor<'_> {
         let _ = self.folder.write_guard(&self.record);
         if self.is_host_ending {
             apply_stop(
-                &mut self.orders,
+                &mut self.schedule,
                 &mut self.record,
                 self.folder,
                 HOST_SHUTDOWN_TIMEOUT,
@@ -112,10 +112,15 @@ impl Supervisor<'_> {
     }
 }
 
-fn apply_stop(orders: &mut Orders, record: &mut GuardRecord, folder: &Folder, timeout: Duration) {
-    if orders.stop(Instant::now(), timeout) {
+fn apply_stop(
+    schedule: &mut Schedule,
+    record: &mut GuardRecord,
+    folder: &Folder,
+    timeout: Duration,
+) {
+    if schedule.stop(Instant::now(), timeout) {
         record.stopping = true;
-        // The record is only displayed; the order is valid without it.
+        // The record is only displayed; the request is valid without it.
         let _ = folder.write_guard(record);
     }
 }

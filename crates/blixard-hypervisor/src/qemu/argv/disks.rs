@@ -23,21 +23,17 @@ impl Builder<'_> {
         self.backends.allows_io_thread && is_possible && self.machine.disk_bus.is_virtio()
     }
 
-    /// Returns the properties for the thread and the queues of a virtio device, which has its own name for the latter.
-    fn parallel(&self, queues: &str) -> String {
-        let queues = self
-            .machine
-            .disk_queues
-            .map(|count| format!(",{queues}={count}"))
-            .unwrap_or_default();
-        format!(
-            "{}{queues}",
-            if self.has_io_thread() {
-                ",iothread=io0"
-            } else {
-                ""
-            }
-        )
+    /// Returns the properties for the thread and the queues of a virtio device. Each kind of device has its own name for
+    /// the number of queues.
+    fn parallel(&self, queues_property: &str) -> String {
+        let mut properties = String::new();
+        if self.has_io_thread() {
+            properties += ",iothread=io0";
+        }
+        if let Some(count) = self.machine.disk_queues {
+            properties += &format!(",{queues_property}={count}");
+        }
+        properties
     }
 
     pub(super) fn own_disk(&mut self, index: usize, is_boot_disk: bool) {
@@ -50,6 +46,7 @@ impl Builder<'_> {
         ) {
             self.blockdev(&node);
         }
+
         let position = if self.machine.boots_cd_first {
             CDS_MAX + 1
         } else {
@@ -60,6 +57,7 @@ impl Builder<'_> {
         } else {
             String::new()
         };
+
         match self.machine.disk_bus {
             DiskBus::Virtio => self.virtio(
                 "blk",
@@ -101,7 +99,12 @@ impl Builder<'_> {
     }
 
     pub(super) fn volumes(&mut self) {
-        let serials = short_serials(self.machine.volumes.iter().map(|it| it.serial.as_str()));
+        let serials = short_serials(
+            self.machine
+                .volumes
+                .iter()
+                .map(|volume| volume.serial.as_str()),
+        );
         for (volume, serial) in self.machine.volumes.iter().zip(serials) {
             let node = self
                 .drives
@@ -123,8 +126,9 @@ impl Builder<'_> {
             .into_iter()
             .nth(index)
             .flatten();
-        self.cd_files
-            .push(image.is_some().then_some(self.drives.files.len() as u32));
+        let position = self.drives.files.len() as u32;
+        self.cd_files.push(image.is_some().then_some(position));
+
         // The disks are on the first target of the SCSI controller.
         let place = self.pc_or_arm("bus=ide.", "scsi-id=1,lun=");
         let mut device = format!(
@@ -143,7 +147,7 @@ impl Builder<'_> {
     }
 }
 
-/// Cuts serial numbers to the 20 characters of SATA and NVMe. Linux drops a disk that repeats a number, so such a one
+/// Cuts serial numbers to the 20 characters of SATA and NVMe. Linux drops a disk that repeats a number, so such a disk
 /// gets the end of its number in place of the middle.
 fn short_serials<'a>(serials: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut short: Vec<String> = Vec::new();

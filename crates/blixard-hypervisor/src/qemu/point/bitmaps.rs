@@ -40,8 +40,9 @@ pub(super) fn plan(
     let mut actions = Vec::new();
     for source in sources {
         actions.push(add_record(source, tracking));
-        let remains = |old: &String| remaining.contains(&(source.node.clone(), old.clone()));
-        if let Some(old) = old_name(source, tracking).filter(remains) {
+        if let Some(old) = old_name(source, tracking)
+            && remaining.contains(&(source.node.clone(), old.clone()))
+        {
             let node = source.node.clone();
             let target = changes.to_owned();
             actions.extend([
@@ -70,21 +71,22 @@ pub(super) fn renew_if_unchanged(
         return Ok(false);
     }
     remove_obsolete(monitor, nodes, sources, tracking)?;
-    let actions = Vec::from_iter(sources.iter().map(|it| add_record(it, tracking)));
+    let actions = Vec::from_iter(sources.iter().map(|source| add_record(source, tracking)));
     monitor.execute(&Transaction { actions })?;
 
-    // The new record lacks a write from just before its beginning. The old one has that.
+    // The new bitmap lacks a write from just before its beginning. The old bitmap has that write.
     let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
     Ok(are_unchanged(&nodes, sources, tracking))
 }
 
-/// Returns true if each disk has a usable record of the receiver's point, and that is empty.
+/// Returns true if each disk has a usable bitmap of the receiver's point, and that bitmap is empty.
 fn are_unchanged(nodes: &[NamedNode], sources: &[Source], tracking: &Tracking) -> bool {
     sources.iter().all(|source| {
         let old = old_name(source, tracking);
         let own = nodes.iter().filter(|node| node.node_name == source.node);
         let mut bitmaps = own.flat_map(|node| &node.dirty_bitmaps);
-        old.is_some() && bitmaps.any(|it| it.name == old && !it.inconsistent && it.count == 0)
+        old.is_some()
+            && bitmaps.any(|bitmap| bitmap.name == old && !bitmap.inconsistent && bitmap.count == 0)
     })
 }
 
@@ -120,18 +122,27 @@ fn remove_obsolete(
     sources: &[Source],
     tracking: &Tracking,
 ) -> io::Result<Vec<(String, String)>> {
-    let receivers = &tracking.receivers;
-    let is_obsolete = |node: &str, name: &str| match name
+    remove_from(monitor, nodes, |node, name| {
+        is_obsolete(node, name, sources, tracking)
+    })
+}
+
+fn is_obsolete(node: &str, name: &str, sources: &[Source], tracking: &Tracking) -> bool {
+    let Some((receiver, _)) = name
         .strip_prefix(PREFIX)
         .and_then(|rest| rest.split_once('-'))
-    {
-        Some((own, _)) if own == tracking.receiver => sources
-            .iter()
-            .any(|it| it.node == node && old_name(it, tracking).as_deref() != Some(name)),
-        Some((other, _)) => !receivers.is_empty() && !receivers.iter().any(|known| known == other),
-        None => false,
+    else {
+        return false;
     };
-    remove_from(monitor, nodes, is_obsolete)
+    if receiver == tracking.receiver {
+        return sources.iter().any(|source| {
+            source.node == node && old_name(source, tracking).as_deref() != Some(name)
+        });
+    }
+
+    // Without a list of receivers, the bitmaps of all other receivers stay.
+    let receivers = &tracking.receivers;
+    !receivers.is_empty() && !receivers.iter().any(|known| known == receiver)
 }
 
 fn fine_granularity(disk_bytes: u64) -> u64 {
@@ -148,22 +159,20 @@ fn is_own(node: &NamedNode) -> bool {
         .any(|own| node.node_name.starts_with(own))
 }
 
-/// Begins the record for a replica that has the present content of all disks. QEMU has not opened them for writing yet,
-/// so it does not store this record.
+/// Begins the bitmap for a replica that has the present content of all disks. QEMU has not opened them for writing yet,
+/// so it does not store this bitmap.
 pub(in crate::qemu) fn begin(monitor: &mut Session, receiver: &str, mark: &str) -> io::Result<()> {
-    let add = |node: NamedNode| Action::BlockDirtyBitmapAdd {
-        granularity: fine_granularity(node.image.virtual_size),
-        node: node.node_name,
-        name: name_of(receiver, mark),
-        persistent: false,
-        disabled: false,
-    };
-    let actions = monitor
-        .execute(&QueryNamedBlockNodes { flat: true })?
-        .into_iter()
-        .filter(is_own)
-        .map(add)
-        .collect();
+    let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
+    let mut actions = Vec::new();
+    for node in nodes.into_iter().filter(is_own) {
+        actions.push(Action::BlockDirtyBitmapAdd {
+            granularity: fine_granularity(node.image.virtual_size),
+            node: node.node_name,
+            name: name_of(receiver, mark),
+            persistent: false,
+            disabled: false,
+        });
+    }
     monitor.execute(&Transaction { actions }).map(drop)
 }
 
@@ -185,12 +194,11 @@ fn remove_from(
 ) -> io::Result<Vec<(String, String)>> {
     let mut remaining = Vec::new();
     for node in nodes.iter().filter(|node| is_own(node)) {
-        for (name, is_unusable) in node
-            .dirty_bitmaps
-            .iter()
-            .filter_map(|it| Some((it.name.clone()?, it.inconsistent)))
-        {
-            if is_unusable || is_selected(&node.node_name, &name) {
+        for bitmap in &node.dirty_bitmaps {
+            let Some(name) = bitmap.name.clone() else {
+                continue;
+            };
+            if bitmap.inconsistent || is_selected(&node.node_name, &name) {
                 monitor.execute(&BlockDirtyBitmapRemove {
                     node: node.node_name.clone(),
                     name,
@@ -214,7 +222,7 @@ pub(in crate::qemu) fn marked_bytes(
     let own = nodes
         .into_iter()
         .flat_map(|node| node.dirty_bitmaps)
-        .filter(|it| it.name == name && !it.inconsistent);
+        .filter(|bitmap| bitmap.name == name && !bitmap.inconsistent);
     own.map(|bitmap| bitmap.count).reduce(u64::saturating_add)
 }
 

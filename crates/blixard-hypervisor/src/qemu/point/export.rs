@@ -1,5 +1,6 @@
 //! Exports block nodes of a QEMU, and reads or writes the content of a disk.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -88,19 +89,6 @@ pub(super) fn read_disk(
         )));
     }
     let extra = tracking.and_then(|tracking| tracking.extra_chunks.get(&source.volume));
-    let wanted = |export: &mut Export, window: &Range<u64>| match is_incremental {
-        true => marked_ranges(export, window),
-        false => {
-            let is_own = matching(export, Context::Depth, window, |depth| {
-                (1..=own_layers).contains(&depth)
-            })?;
-            let chunks = window
-                .clone()
-                .zip(is_own)
-                .filter(|(chunk, is_own)| *is_own || extra.is_some_and(|it| it.contains(chunk)));
-            Ok(chunks.map(|(chunk, _)| range_of(chunk, bytes)).collect())
-        }
-    };
 
     // The ranges are found twice, so that only those of one window are in memory.
     let all = bytes.div_ceil(CHUNK_BYTES);
@@ -110,12 +98,14 @@ pub(super) fn read_disk(
         .step_by(WINDOW_CHUNKS as usize)
         .map(|first| first..all.min(first + WINDOW_CHUNKS))
     {
-        let ranges = wanted(export, &window)?;
+        let ranges = wanted_ranges(export, &window, own_layers, extra)?;
         wanted_bytes += ranges
             .iter()
             .map(|range| range.end - range.start)
             .sum::<u64>();
-        windows.extend((!ranges.is_empty()).then_some(window));
+        if !ranges.is_empty() {
+            windows.push(window);
+        }
     }
     let volume = source.volume.clone();
     let chunks = wanted_bytes.div_ceil(CHUNK_BYTES);
@@ -130,25 +120,48 @@ pub(super) fn read_disk(
         let has_data = matching(export, Context::Allocation, &window, |flags| {
             flags & READS_AS_ZEROS == 0
         })?;
-        for range in wanted(export, &window)? {
+        for range in wanted_ranges(export, &window, own_layers, extra)? {
             let chunk = range.start / CHUNK_BYTES;
-            sink(if range != range_of(chunk, bytes) {
+            let piece = if range != range_of(chunk, bytes) {
                 Piece::Part(range.start, export.read(range)?)
-            } else {
-                let content = if has_data[(chunk - window.start) as usize] {
-                    export.read(range)?
-                } else {
-                    Vec::new()
-                };
+            } else if has_data[(chunk - window.start) as usize] {
+                let content = export.read(range)?;
                 if is_zeros(&content) {
                     Piece::Zeros(chunk)
                 } else {
                     Piece::Data(chunk, content)
                 }
-            })?;
+            } else {
+                Piece::Zeros(chunk)
+            };
+            sink(piece)?;
         }
     }
     Ok(())
+}
+
+/// Returns the bytes in some chunks that the receiver needs: those that the export's bitmap marks, or else the chunks
+/// that the disk's own layers have a part of, and the `extra` chunks.
+fn wanted_ranges(
+    export: &mut Export,
+    chunks: &Range<u64>,
+    own_layers: u32,
+    extra: Option<&BTreeSet<u64>>,
+) -> io::Result<Vec<Range<u64>>> {
+    if export.has_bitmap() {
+        return marked_ranges(export, chunks);
+    }
+
+    let is_own = matching(export, Context::Depth, chunks, |depth| {
+        (1..=own_layers).contains(&depth)
+    })?;
+    let mut ranges = Vec::new();
+    for (chunk, is_own) in chunks.clone().zip(is_own) {
+        if is_own || extra.is_some_and(|extra| extra.contains(&chunk)) {
+            ranges.push(range_of(chunk, export.bytes));
+        }
+    }
+    Ok(ranges)
 }
 
 /// Returns the bytes in some chunks that the export's bitmap marks. No range has parts of two chunks.
@@ -184,16 +197,28 @@ pub(super) fn write_content(
         // Linux starts to write the file's dirty pages, and drops the others. So the disk works between the flushes, and
         // the guests of this host keep their cached pages. The call blocks while the disk is busy, and is only advice.
         let (write_back, requests) = mpsc::sync_channel(1);
-        let advise = move || {
-            requests
-                .iter()
-                .for_each(|()| _ = rustix::fs::fadvise(file, 0, None, Advice::DontNeed))
-        };
         std::thread::Builder::new()
             .name("write-back".into())
-            .spawn_scoped(scope, advise)?;
+            .spawn_scoped(scope, move || {
+                for () in requests {
+                    let _ = rustix::fs::fadvise(file, 0, None, Advice::DontNeed);
+                }
+            })?;
         write_pieces(export, pieces, flush_every, &write_back)
     })
+}
+
+fn outside_disk() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "a piece is outside its disk")
+}
+
+/// Returns the bytes of a chunk that a piece names. Fails if the disk has no such chunk.
+fn checked_range_of(chunk: u64, disk_bytes: u64) -> io::Result<Range<u64>> {
+    let range = range_of(chunk, disk_bytes);
+    if range.is_empty() {
+        return Err(outside_disk());
+    }
+    Ok(range)
 }
 
 fn write_pieces(
@@ -202,13 +227,7 @@ fn write_pieces(
     flush_every: Duration,
     write_back: &SyncSender<()>,
 ) -> io::Result<Option<Piece>> {
-    let outside = || io::Error::new(io::ErrorKind::InvalidData, "a piece is outside its disk");
     let bytes = export.bytes;
-    let range = |chunk| {
-        Some(range_of(chunk, bytes))
-            .filter(|range| !range.is_empty())
-            .ok_or_else(outside)
-    };
     let mut flushed_at = Instant::now();
     let mut cached_bytes = 0;
     loop {
@@ -221,11 +240,11 @@ fn write_pieces(
         }
 
         let (start, content) = match pieces.next().transpose()? {
-            Some(Piece::Data(chunk, content)) => (range(chunk)?.start, content),
+            Some(Piece::Data(chunk, content)) => (checked_range_of(chunk, bytes)?.start, content),
             Some(Piece::Part(start, content)) if start < bytes => (start, content),
-            Some(Piece::Part(..)) => return Err(outside()),
+            Some(Piece::Part(..)) => return Err(outside_disk()),
             Some(Piece::Zeros(chunk)) => {
-                export.write_zeros(range(chunk)?)?;
+                export.write_zeros(checked_range_of(chunk, bytes)?)?;
                 continue;
             }
             other => return export.flush().map(|()| other),

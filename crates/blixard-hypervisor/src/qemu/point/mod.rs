@@ -60,7 +60,7 @@ impl Slots {
     }
 
     pub(super) fn is_idle(&self, vm: &str) -> bool {
-        !self.taken().iter().any(|(of, _)| of == vm)
+        !self.taken().iter().any(|(owner, _)| owner == vm)
     }
 
     fn take(&self, vm: &str) -> io::Result<usize> {
@@ -86,7 +86,8 @@ impl QemuDriver {
         let deadline = Instant::now() + GUARD_END_TIMEOUT;
         while folder.is_locked()? {
             let seen = self.observe(vm);
-            let has_exited = seen.is_some_and(|it| matches!(it.vm.state, VmState::Exited { .. }));
+            let has_exited =
+                seen.is_some_and(|seen| matches!(seen.vm.state, VmState::Exited { .. }));
             if !has_exited || Instant::now() >= deadline {
                 return Ok(true);
             }
@@ -111,9 +112,8 @@ impl QemuDriver {
             return Err(io::Error::other("the VM's disk is missing").into());
         }
         if !folder.exists() || !self.has_guard(&launch.vm, &folder)? {
-            return Ok(self
-                .read_stopped(&folder, launch, tracking, sink)
-                .map(|()| GuestActivity::Stopped)?);
+            self.read_stopped(&folder, launch, tracking, sink)?;
+            return Ok(GuestActivity::Stopped);
         }
 
         let folder = self.running(&launch.vm)?;
@@ -122,18 +122,22 @@ impl QemuDriver {
         if self.point_slots.is_idle(&launch.vm) {
             running::end_all(&folder)?;
         }
-        let own = (!launch.disks.is_empty()).then(|| running::GuestDisk::own(&launch.vm, &folder));
+
+        let mut disks = Vec::new();
+        if !launch.disks.is_empty() {
+            disks.push(running::GuestDisk::own(&launch.vm, &folder));
+        }
         let volumes = Place::Volumes.folder(self.root.path());
-        let others = plugged
-            .iter()
-            .map(|it| running::GuestDisk::volume(it, &volumes));
-        let disks = Vec::from_iter(own.into_iter().chain(others));
+        for volume in &plugged {
+            disks.push(running::GuestDisk::volume(volume, &volumes));
+        }
         let slot = self.point_slots.take(&launch.vm)?;
         let taken = running::take(&folder, slot, &disks, tracking);
-        // An order to stop the guest must not wait for the point.
+        // A request to stop the guest must not wait for the point.
         drop(locked);
 
         let read = taken.and_then(|point| point.read(&folder, tracking, sink));
+
         let _locked = vm_lock.lock();
         self.point_slots.taken().remove(&(launch.vm.clone(), slot));
         let ended = if self.point_slots.is_idle(&launch.vm) {
@@ -142,23 +146,19 @@ impl QemuDriver {
             // A part that stays would fail each later point in this slot, as long as another one is being read.
             running::end(&folder, slot).or_else(|_| running::end_all(&folder))
         };
+        let activity = read?;
         // The point is valid even if its guest has ended since.
-        let activity = read.and_then(|activity| {
-            if folder.is_locked()? {
-                ended.map(|()| activity)
-            } else {
-                Ok(activity)
-            }
-        })?;
+        if folder.is_locked()? {
+            ended?;
+        }
 
-        // The guest could not write to a volume that it does not have. It must not have got one meanwhile.
-        let has_got = plugged_volumes(&folder, launch)?;
-        for volume in launch
-            .volumes
-            .iter()
-            .filter(|volume| plugged.iter().all(|it| it.id != volume.id))
-        {
-            if has_got.iter().any(|it| it.id == volume.id) {
+        // The guest could not write to a volume that it does not have. It must not have got such a volume meanwhile.
+        let plugged_now = plugged_volumes(&folder, launch)?;
+        for volume in &launch.volumes {
+            if has_volume(&plugged, volume) {
+                continue;
+            }
+            if has_volume(&plugged_now, volume) {
                 return Err(io::Error::other(format!(
                     "volume {} was attached meanwhile",
                     volume.serial
@@ -179,9 +179,9 @@ impl QemuDriver {
     ) -> io::Result<()> {
         if let Some(disk) = launch.disks.first() {
             for file in FirmwareFile::ALL {
-                firmware_in_file(folder, *file)?
-                    .map(&mut *sink)
-                    .transpose()?;
+                if let Some(piece) = firmware_in_file(folder, *file)? {
+                    sink(piece)?;
+                }
             }
             stopped::read(
                 self,
@@ -192,10 +192,10 @@ impl QemuDriver {
                 sink,
             )?;
         }
-        launch
-            .volumes
-            .iter()
-            .try_for_each(|volume| self.read_stored_disk(&stored(volume), tracking, sink))
+        for volume in &launch.volumes {
+            self.read_stored_disk(&stored(volume), tracking, sink)?;
+        }
+        Ok(())
     }
 
     pub(super) fn read_stored_disk(
@@ -220,11 +220,12 @@ impl QemuDriver {
     pub(super) fn end_earlier_points(&self, vm: &str) -> Result<(), GuestError> {
         let vm_lock = self.root.vm_lock(vm);
         let _locked = vm_lock.lock();
-        let folder = self
-            .running(vm)
-            .ok()
-            .filter(|_| self.point_slots.is_idle(vm));
-        folder.map_or(Ok(()), |folder| running::end_all(&folder))
+        if let Ok(folder) = self.running(vm)
+            && self.point_slots.is_idle(vm)
+        {
+            running::end_all(&folder)?;
+        }
+        Ok(())
     }
 }
 
@@ -233,9 +234,16 @@ fn plugged_volumes(folder: &Folder, launch: &Launch) -> io::Result<Vec<PluggedVo
     if launch.volumes.is_empty() {
         return Ok(Vec::new());
     }
-    let mut plugged = Machine::read(folder)?.map_or_else(Vec::new, |machine| machine.volumes);
-    plugged.retain(|it| launch.volumes.iter().any(|own| own.id == it.id));
+    let Some(machine) = Machine::read(folder)? else {
+        return Ok(Vec::new());
+    };
+    let mut plugged = machine.volumes;
+    plugged.retain(|volume| launch.volumes.iter().any(|own| own.id == volume.id));
     Ok(plugged)
+}
+
+fn has_volume(plugged: &[PluggedVolume], volume: &Volume) -> bool {
+    plugged.iter().any(|other| other.id == volume.id)
 }
 
 fn stored(volume: &Volume) -> StoredDisk {

@@ -25,6 +25,19 @@ fn misplaced() -> io::Error {
     )
 }
 
+/// Returns the error for a VM whose own disk or volume is missing, or smaller than that of the point.
+fn too_small(volume: Option<&str>, bytes: u64) -> io::Error {
+    let what = match volume {
+        Some(serial) => format!("volume {serial}"),
+        None => "disk".to_owned(),
+    };
+    let mib = bytes.div_ceil(1 << 20);
+    io::Error::new(
+        io::ErrorKind::InvalidInput,
+        format!("the VM needs a {what} of at least {mib} MiB"),
+    )
+}
+
 impl QemuDriver {
     pub(in crate::qemu) fn restore_stopped(
         &self,
@@ -54,7 +67,11 @@ impl QemuDriver {
             }
         })?;
 
-        let names = built.iter().skip(1).filter_map(|it| it.path().file_name());
+        // The first folder is the VM's own.
+        let names = built
+            .iter()
+            .skip(1)
+            .filter_map(|volume| volume.path().file_name());
         let volumes = names.map(|name| name.to_string_lossy().into_owned());
         self.root
             .commit_restore(&folder, volumes.collect(), &firmware)?;
@@ -81,37 +98,31 @@ impl QemuDriver {
             else {
                 return Err(misplaced());
             };
-            let (folder, base, new) = match (&volume, built.is_empty()) {
-                (None, true) => (
-                    own.clone(),
-                    base_of(launch)?,
-                    launch
-                        .disks
-                        .first()
-                        .map(|it| (it.bytes.unwrap_or(bytes), &it.pool)),
-                ),
-                (Some(serial), false) => match launch
-                    .volumes
-                    .iter()
-                    .find(|volume| volume.serial == *serial)
-                {
-                    Some(volume) => (
-                        self.root.stored(Place::Volumes, &volume.id)?,
-                        None,
-                        Some((volume.bytes, &volume.pool)),
-                    ),
-                    None => (own.clone(), None, None),
-                },
+            // The VM's own disk comes first, and only volumes follow it.
+            let (folder, base, size, pool) = match (&volume, built.is_empty()) {
+                (None, true) => {
+                    let base = base_of(launch)?;
+                    let Some(disk) = launch.disks.first() else {
+                        return Err(too_small(None, bytes));
+                    };
+                    (own.clone(), base, disk.bytes.unwrap_or(bytes), &disk.pool)
+                }
+                (Some(serial), false) => {
+                    let Some(target) = launch
+                        .volumes
+                        .iter()
+                        .find(|target| target.serial == *serial)
+                    else {
+                        return Err(too_small(Some(serial), bytes));
+                    };
+                    let folder = self.root.stored(Place::Volumes, &target.id)?;
+                    (folder, None, target.bytes, &target.pool)
+                }
                 _ => return Err(misplaced()),
             };
-            let Some((size, pool)) = new.filter(|(size, _)| *size >= bytes) else {
-                let what = volume.map_or("disk".to_owned(), |it| format!("volume {it}"));
-                let mib = bytes.div_ceil(1 << 20);
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidInput,
-                    format!("the VM needs a {what} of at least {mib} MiB"),
-                ));
-            };
+            if size < bytes {
+                return Err(too_small(volume.as_deref(), bytes));
+            }
 
             folder.create()?;
             built.push(folder.clone());
@@ -162,9 +173,12 @@ impl QemuDriver {
                 "the replica is larger than its disk",
             ));
         }
+
         let open = OpenDisk::start(self, &folder, DISK_FILE, disk.base.as_ref())?;
-        open.write(content, REPLICA_FLUSH_EVERY)?
-            .map_or(Ok(()), |_| Err(misplaced()))
+        match open.write(content, REPLICA_FLUSH_EVERY)? {
+            None => Ok(()),
+            Some(_) => Err(misplaced()),
+        }
     }
 
     pub(in crate::qemu) fn promote_replica(&self, id: &str, vm: Option<&Launch>) -> io::Result<()> {

@@ -123,10 +123,13 @@ fn end_slots(folder: &Folder, slots: &[usize]) -> Result<(), GuestError> {
     let parts = slots
         .iter()
         .flat_map(|slot| (0..POINT_NODES).map(|index| (*slot, index)));
-    // Each part gets its set first, and loses it last.
-    for (slot, index) in
-        parts.filter(|(slot, index)| sets.iter().any(|set| set.fdset_id == set_of(*slot, *index)))
-    {
+    for (slot, index) in parts {
+        // Each part gets its set first, and loses it last.
+        let fdset_id = set_of(slot, index);
+        if !sets.iter().any(|set| set.fdset_id == fdset_id) {
+            continue;
+        }
+
         let name = point_name(slot, index);
         // QEMU refuses to remove what does not exist. An export that stays keeps its node, which is an error.
         let _ = monitor.execute(&BlockExportDel {
@@ -135,22 +138,19 @@ fn end_slots(folder: &Folder, slots: &[usize]) -> Result<(), GuestError> {
         });
         monitor.end_job(&name)?;
         delete_node(&mut monitor, &name)?;
-        let _ = monitor.execute(&RemoveFd {
-            fdset_id: set_of(slot, index),
-        });
+        let _ = monitor.execute(&RemoveFd { fdset_id });
     }
-    Ok(bitmaps::remove(&mut monitor, |name| {
+
+    bitmaps::remove(&mut monitor, |name| {
         slots.iter().any(|slot| name == changes_of(*slot))
-    })?)
+    })?;
+    Ok(())
 }
 
 /// Removes a block node, if it exists. Fails at the end of the session's time if its user keeps it.
 pub(in crate::qemu) fn delete_node(monitor: &mut Session, name: &str) -> io::Result<()> {
-    if !monitor
-        .execute(&QueryNamedBlockNodes { flat: true })?
-        .iter()
-        .any(|node| node.node_name == name)
-    {
+    let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
+    if !nodes.iter().any(|node| node.node_name == name) {
         return Ok(());
     }
     loop {
@@ -190,11 +190,8 @@ pub(super) fn take(
     disks: &[GuestDisk<'_>],
     tracking: Option<&Tracking>,
 ) -> Result<TakenPoint, GuestError> {
-    if folder
-        .guard()
-        .map_err(io::Error::other)?
-        .is_some_and(|guard| guard.lazy)
-    {
+    let guard = folder.guard().map_err(io::Error::other)?;
+    if guard.is_some_and(|guard| guard.lazy) {
         return Err(io::Error::other("the guest still reads its image from other nodes").into());
     }
     let mut session = monitor(folder)?;
@@ -206,33 +203,32 @@ pub(super) fn take(
     }
 
     let nodes = session.execute(&QueryNamedBlockNodes { flat: true })?;
-    let source = |disk: &GuestDisk<'_>| {
+    let mut sources = Vec::new();
+    for disk in disks {
         let node = disk.node.present(&nodes).ok_or(GuestError::NeedsRestart(
             "the guest was started without one of its disks",
         ))?;
-        Ok(Source {
+        sources.push(Source {
             volume: disk.volume.clone(),
             node: node.node_name.clone(),
             bytes: node.image.virtual_size,
             changes: None,
-        })
-    };
-    let sources = disks
-        .iter()
-        .map(source)
-        .collect::<Result<Vec<_>, GuestError>>()?;
+        });
+    }
 
-    if let Some(tracking) = tracking.filter(|tracking| tracking.is_replica)
+    if let Some(tracking) = tracking
+        && tracking.is_replica
         && let Some(pieces) = take_unchanged(&mut session, folder, &nodes, &sources, tracking)?
     {
         return Ok(TakenPoint::Unchanged(pieces));
     }
     // The monitor serves one client at a time.
     drop(session);
-    let variables = nodes.iter().find(|node| node.node_name == VARIABLES_NODE);
-    let variables_bytes = variables
-        .filter(|_| has_own_disk(&sources))
-        .map(|it| it.image.virtual_size);
+
+    let variables_bytes = match nodes.iter().find(|node| node.node_name == VARIABLES_NODE) {
+        Some(variables) if has_own_disk(&sources) => Some(variables.image.virtual_size),
+        _ => None,
+    };
     keep(folder, slot, disks, sources, variables_bytes, tracking).map(TakenPoint::Kept)
 }
 
@@ -244,20 +240,16 @@ fn take_unchanged(
     sources: &[Source],
     tracking: &Tracking,
 ) -> io::Result<Option<Vec<Piece>>> {
-    let firmware = |file| match has_own_disk(sources) {
-        true => firmware_in_file(folder, file),
-        false => Ok(None),
-    };
-    let variables = firmware(FirmwareFile::Variables)?;
-    // QEMU writes the variables in place. If they are the same before and after the instant, they are those of it.
+    let variables = firmware_of(folder, sources, FirmwareFile::Variables)?;
+    // QEMU writes the variables in place. If they are the same before and after the instant, they belong to the point.
     if !bitmaps::renew_if_unchanged(monitor, nodes, sources, tracking)?
-        || firmware(FirmwareFile::Variables)? != variables
+        || firmware_of(folder, sources, FirmwareFile::Variables)? != variables
     {
         return Ok(None);
     }
 
     let mut pieces = Vec::from_iter(variables);
-    pieces.extend(firmware(FirmwareFile::Tpm)?);
+    pieces.extend(firmware_of(folder, sources, FirmwareFile::Tpm)?);
     pieces.extend(sources.iter().map(|source| Piece::Disk {
         volume: source.volume.clone(),
         bytes: source.bytes,
@@ -269,6 +261,18 @@ fn take_unchanged(
 
 fn has_own_disk(sources: &[Source]) -> bool {
     sources.iter().any(|source| source.volume.is_none())
+}
+
+/// Reads a firmware file for a point. Only a point with the VM's own disk has firmware files.
+fn firmware_of(
+    folder: &Folder,
+    sources: &[Source],
+    file: FirmwareFile,
+) -> io::Result<Option<Piece>> {
+    if !has_own_disk(sources) {
+        return Ok(None);
+    }
+    firmware_in_file(folder, file)
 }
 
 /// Has QEMU keep the present content of some disks, and that of the UEFI variables if they have a size.
@@ -288,13 +292,12 @@ fn keep(
         tracking,
         &changes_of(slot),
     )?;
+
     let variables = variables_bytes.map(|bytes| (VARIABLES_NODE, bytes));
-    for (index, (device, bytes)) in sources
+    let devices = sources
         .iter()
-        .map(|it| (&it.node[..], it.bytes))
-        .chain(variables)
-        .enumerate()
-    {
+        .map(|source| (source.node.as_str(), source.bytes));
+    for (index, (device, bytes)) in devices.chain(variables).enumerate() {
         let name = point_name(slot, index);
         let fdset_id = set_of(slot, index);
         let in_pool = disks.get(index).and_then(GuestDisk::scratch_in_pool);
@@ -323,37 +326,39 @@ fn keep(
     let taken =
         monitor(folder).and_then(|mut monitor| Ok(monitor.execute(&Transaction { actions })?));
     // The TPM is at least as new as the disks, so it has each key that they need.
-    let tpm = if has_own_disk(&sources) {
-        firmware_in_file(folder, FirmwareFile::Tpm)
-    } else {
-        Ok(None)
+    let tpm = firmware_of(folder, &sources, FirmwareFile::Tpm);
+    // Errors wait until here, so that the guest is thawed in any case.
+    let was_frozen = match freeze {
+        Some(freeze) => freeze.end(folder),
+        None => false,
     };
-    let was_frozen = freeze.is_some_and(|freeze| freeze.end(folder));
     taken?;
 
     let mut monitor = monitor(folder)?;
     if !folder.path().join(POINT_SOCKET).exists() {
         export::start_server(&mut monitor, folder)?;
     }
-    let mut connect = |index, changes: Option<&str>| {
-        export::connect(
+    let mut variables = None;
+    if variables_bytes.is_some() {
+        let node = point_name(slot, sources.len());
+        variables = Some(export::connect(&mut monitor, folder, &node, None, false)?);
+    }
+    let mut exports = Vec::new();
+    for (index, source) in sources.into_iter().enumerate() {
+        let node = point_name(slot, index);
+        let export = export::connect(
             &mut monitor,
             folder,
-            &point_name(slot, index),
-            changes,
+            &node,
+            source.changes.as_deref(),
             false,
-        )
-    };
-    let variables = variables
-        .map(|_| connect(sources.len(), None))
-        .transpose()?;
-    let disks = sources
-        .into_iter()
-        .enumerate()
-        .map(|(index, it)| connect(index, it.changes.as_deref()).map(|export| (it, export)));
+        )?;
+        exports.push((source, export));
+    }
+
     Ok(KeptPoint {
         slot,
-        disks: disks.collect::<io::Result<_>>()?,
+        disks: exports,
         variables,
         tpm: tpm?,
         was_frozen,
@@ -394,10 +399,9 @@ impl KeptPoint {
             }
             None => None,
         };
-        variables
-            .into_iter()
-            .chain(self.tpm)
-            .try_for_each(&mut *sink)?;
+        for piece in [variables, self.tpm].into_iter().flatten() {
+            sink(piece)?;
+        }
         for (source, export) in &mut self.disks {
             export::read_disk(export, source, 2, tracking, sink)?;
         }
@@ -405,11 +409,8 @@ impl KeptPoint {
         // Without its job, a scratch node shows newer content, and reports no error.
         let mut monitor = monitor(folder)?;
         for index in 0..self.disks.len() + usize::from(self.variables.is_some()) {
-            if monitor
-                .job_status(&point_name(self.slot, index))?
-                .as_deref()
-                != Some("running")
-            {
+            let status = monitor.job_status(&point_name(self.slot, index))?;
+            if status.as_deref() != Some("running") {
                 let reason = "QEMU has stopped keeping the old content of the disk, as it does when the host's disk is full";
                 return Err(io::Error::other(reason).into());
             }

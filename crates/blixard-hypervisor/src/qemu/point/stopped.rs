@@ -58,6 +58,7 @@ impl OpenDisk {
         if let Some(base) = base {
             check_base(&folder.path().join(file), base)?;
         }
+
         let (ours, theirs) = UnixStream::pair()?;
         let arguments = [
             ["-machine", "none"],
@@ -188,13 +189,15 @@ pub(in crate::qemu) fn create_if_missing(
     }
     folder.create()?;
     files.create(&path, pool, |real| overlay::create(real, bytes, base))?;
-    // A power loss must not take the names of the new folders away.
-    folder
-        .path()
-        .ancestors()
-        .skip(1)
-        .take(2)
-        .try_for_each(|parent| File::open(parent)?.sync_all())
+    sync_parents(folder)
+}
+
+/// Flushes the two folders above a new folder, so that a power loss does not take the new names away.
+pub(in crate::qemu) fn sync_parents(folder: &Folder) -> io::Result<()> {
+    for parent in folder.path().ancestors().skip(1).take(2) {
+        File::open(parent)?.sync_all()?;
+    }
+    Ok(())
 }
 
 /// Grows the disk in a folder if it is smaller. Returns its size.

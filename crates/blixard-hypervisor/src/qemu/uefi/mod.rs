@@ -32,13 +32,6 @@ pub(super) fn prepare(
     is_secure: bool,
     start: Start,
 ) -> io::Result<BaseDisk> {
-    let lacking = |which: &str| {
-        let kind = if is_secure { " with Secure Boot" } else { "" };
-        io::Error::new(
-            io::ErrorKind::Unsupported,
-            format!("this host has none{kind}{which}; {ADVICE}"),
-        )
-    };
     let path = folder.join(VARIABLES_FILE);
     let present = if path.try_exists()? {
         Some(read_firmware_file(&path)?)
@@ -46,6 +39,7 @@ pub(super) fn prepare(
         None
     };
     let present_bytes = present.as_ref().map(|file| file.len() as u64);
+
     let mut suitable = firmwares
         .iter()
         .filter(|firmware| firmware.is_secure == is_secure);
@@ -54,12 +48,15 @@ pub(super) fn prepare(
         .find(|firmware| Some(firmware.variables_bytes) == present_bytes);
     let firmware = of_same_size
         .or(suitable.next())
-        .ok_or_else(|| lacking(""))?;
+        .ok_or_else(|| no_firmware(is_secure, ""))?;
 
     let switch = match start {
         Start::Boot { secure_boot } => secure_boot,
         Start::Resume if present.is_some() && of_same_size.is_none() => {
-            return Err(lacking(" of the size with which the guest has booted"));
+            return Err(no_firmware(
+                is_secure,
+                " of the size with which the guest has booted",
+            ));
         }
         Start::Resume => None,
     };
@@ -71,13 +68,14 @@ pub(super) fn prepare(
         }
         Some(file) if of_same_size.is_some() => file.clone(),
         Some(file) => variables::copy_into(file, &firmware.read_template(folder)?)
-            .ok_or_else(|| lacking(" that can take the VM's variables"))?,
+            .ok_or_else(|| no_firmware(is_secure, " that can take the VM's variables"))?,
     };
     if let Some(is_on) = switch {
         for at in values(&file, "SecureBootEnable") {
             file[at] = is_on.into();
         }
     }
+
     if present.as_ref() != Some(&file) {
         replace_file(&path, &file)?;
     }
@@ -88,6 +86,14 @@ pub(super) fn prepare(
             .set_len(firmware.flash_bytes)?;
     }
     Ok(firmware.code.clone())
+}
+
+fn no_firmware(is_secure: bool, which: &str) -> io::Error {
+    let kind = if is_secure { " with Secure Boot" } else { "" };
+    io::Error::new(
+        io::ErrorKind::Unsupported,
+        format!("this host has none{kind}{which}; {ADVICE}"),
+    )
 }
 
 #[cfg(test)]

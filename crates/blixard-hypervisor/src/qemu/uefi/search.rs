@@ -144,7 +144,6 @@ fn described(architecture: Architecture, folders: &[PathBuf]) -> Vec<Firmware> {
 }
 
 fn named(architecture: Architecture, folder: &Path) -> Vec<Firmware> {
-    let raw = |name| image(folder.join(name), DiskFormat::Raw);
     let mut found = Vec::new();
     let kinds: &[(&[_], _)] = if architecture.is_arm() {
         &[(&ARM_NAMES, false)]
@@ -153,7 +152,9 @@ fn named(architecture: Architecture, folder: &Path) -> Vec<Firmware> {
     };
     for &(names, is_secure) in kinds {
         for &[code, template] in names {
-            found.extend(Firmware::new(raw(code), raw(template), is_secure));
+            let code = image(folder.join(code), DiskFormat::Raw);
+            let template = image(folder.join(template), DiskFormat::Raw);
+            found.extend(Firmware::new(code, template, is_secure));
         }
     }
     found
@@ -167,25 +168,34 @@ fn image(path: PathBuf, format: DiskFormat) -> BaseDisk {
     }
 }
 
+impl Target {
+    fn is_for(&self, architecture: Architecture) -> bool {
+        self.architecture == architecture.linux_name()
+            && self
+                .machines
+                .iter()
+                .any(|name| is_type_for(architecture, name))
+    }
+}
+
 impl Descriptor {
+    fn has_feature(&self, feature: &str) -> bool {
+        self.features.iter().any(|name| name == feature)
+    }
+
     fn firmware(self, architecture: Architecture) -> Option<Firmware> {
-        let is_suitable = |target: &Target| {
-            target.architecture == architecture.linux_name()
-                && target
-                    .machines
-                    .iter()
-                    .any(|name| is_type_for(architecture, name))
-        };
         if !self.interface_types.iter().any(|name| name == "uefi")
-            || !self.targets.iter().any(is_suitable)
+            || !self
+                .targets
+                .iter()
+                .any(|target| target.is_for(architecture))
         {
             return None;
         }
 
         // Keys without SMM would not protect a guest, and only a guest with Secure Boot gets SMM.
-        let has = |feature| self.features.iter().any(|name| name == feature);
-        let is_secure = has("enrolled-keys");
-        if is_secure != has("requires-smm") {
+        let is_secure = self.has_feature("enrolled-keys");
+        if is_secure != self.has_feature("requires-smm") {
             return None;
         }
         Firmware::new(
@@ -216,15 +226,16 @@ impl Firmware {
             DiskFormat::Qcow2 => Header::read(&mut file).ok()?.virtual_bytes,
         };
         let variables_bytes = used_bytes(flash_bytes);
-        (1..=CHUNK_BYTES)
-            .contains(&variables_bytes)
-            .then_some(Self {
-                code,
-                template,
-                variables_bytes,
-                flash_bytes,
-                is_secure,
-            })
+        if !(1..=CHUNK_BYTES).contains(&variables_bytes) {
+            return None;
+        }
+        Some(Self {
+            code,
+            template,
+            variables_bytes,
+            flash_bytes,
+            is_secure,
+        })
     }
 
     /// Returns the variables of a new VM. `scratch` is a folder for a temporary file.
