@@ -82,11 +82,17 @@ fn catalog(read: ReadBlocks<'_>, head: &[u8]) -> io::Result<Vec<u8>> {
     read(number(&head[17 * BLOCK_BYTES + 71..][..4]), 1)
 }
 
+fn mbr_entries(head: &[u8]) -> impl Iterator<Item = &[u8]> {
+    head[446..510].chunks(16)
+}
+
 fn gpt_entries(head: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let table = head[512..]
-        .starts_with(b"EFI PART")
-        .then(|| &head[1024..1024 + 128 * 128]);
-    table.unwrap_or_default().chunks(128)
+    let table = if head[512..].starts_with(b"EFI PART") {
+        &head[1024..1024 + 128 * 128]
+    } else {
+        &[]
+    };
+    table.chunks(128)
 }
 
 /// Finds the architecture of a disk or CD for UEFI.
@@ -95,48 +101,61 @@ fn architecture(read: ReadBlocks<'_>, head: &[u8], is_cd: bool) -> io::Result<Ar
         number(&catalog(read, head)?[40..44]) * BLOCK_BYTES as u64
     } else {
         let in_gpt = gpt_entries(head).find(|entry| entry.starts_with(EFI_PARTITION));
-        let in_mbr = head[446..510].chunks(16).find(|entry| entry[4] == EFI);
+        let in_mbr = mbr_entries(head).find(|entry| entry[4] == EFI);
         // No disk needs more than 40 bits for the number of a sector.
-        let sector = in_gpt
-            .map(|entry| &entry[32..37])
-            .or(in_mbr.map(|entry| &entry[8..12]));
-        sector.map_or(0, number) * SECTOR_BYTES
-    };
-    let read_at = |at: u64, bytes: usize| {
-        if at > crate::DISK_BYTES_MAX {
-            return Ok(vec![0; bytes]);
-        }
-        let skipped = at as usize % BLOCK_BYTES;
-        let blocks = read(
-            at / BLOCK_BYTES as u64,
-            (skipped + bytes).div_ceil(BLOCK_BYTES) as u64,
-        )?;
-        Ok(blocks[skipped..][..bytes].to_vec())
+        let sector = match (in_gpt, in_mbr) {
+            (Some(entry), _) => number(&entry[32..37]),
+            (None, Some(entry)) => number(&entry[8..12]),
+            (None, None) => 0,
+        };
+        sector * SECTOR_BYTES
     };
 
-    let has_arm_root = gpt_entries(head).any(|entry| entry.starts_with(ARM_ROOT_PARTITION));
-    let by_loaders = efi::architecture(&read_at, start)?;
-    Ok(by_loaders
-        .or(has_arm_root.then_some(Architecture::Arm64))
-        .unwrap_or_default())
+    if let Some(by_loaders) = efi::architecture(&|at, bytes| read_bytes(read, at, bytes), start)? {
+        return Ok(by_loaders);
+    }
+    if gpt_entries(head).any(|entry| entry.starts_with(ARM_ROOT_PARTITION)) {
+        return Ok(Architecture::Arm64);
+    }
+    Ok(Architecture::default())
+}
+
+/// Reads bytes at any position of a disk. Beyond the end of the largest disk they are zeros.
+fn read_bytes(read: ReadBlocks<'_>, at: u64, bytes: usize) -> io::Result<Vec<u8>> {
+    if at > crate::DISK_BYTES_MAX {
+        return Ok(vec![0; bytes]);
+    }
+    let skipped = at as usize % BLOCK_BYTES;
+    let blocks = read(
+        at / BLOCK_BYTES as u64,
+        (skipped + bytes).div_ceil(BLOCK_BYTES) as u64,
+    )?;
+    Ok(blocks[skipped..][..bytes].to_vec())
+}
+
+fn cannot_boot(reason: &str, advice: &str) -> Flaw {
+    Flaw::Refused(format!("it cannot boot: {reason}; {advice}"))
+}
+
+/// Returns true if an entry of a GPT is GRUB's partition for a BIOS, or is marked as bootable by a BIOS.
+fn is_for_bios(entry: &[u8]) -> bool {
+    entry.starts_with(BIOS_PARTITION) || entry[48] & 0b100 != 0
 }
 
 fn firmware_needs(read: ReadBlocks<'_>, head: &[u8]) -> Result<BootNeeds, Flaw> {
-    let has = |at: usize, mark: &[u8]| head[at..].starts_with(mark);
-    let has_table = has(510, &[0x55, 0xaa]);
+    let has_table = head[510..].starts_with(&[0x55, 0xaa]);
     let has_code = has_table && head[..CODE_BYTES].iter().any(|&byte| byte != 0);
-    let refused =
-        |what: &str, advice: &str| Err(Flaw::Refused(format!("it cannot boot: {what}; {advice}")));
     let with_kernel = "a root disk needs `blixard image import --kernel FILE --root DISK`";
-    if has(16 * BLOCK_BYTES + 1, b"CD001") {
+
+    if head[16 * BLOCK_BYTES + 1..].starts_with(b"CD001") {
         if has_code {
             return Ok(BootNeeds::default());
         }
-        if !has(17 * BLOCK_BYTES, b"\0CD001\x01EL TORITO") {
-            return refused(
+        if !head[17 * BLOCK_BYTES..].starts_with(b"\0CD001\x01EL TORITO") {
+            return Err(cannot_boot(
                 "it is a CD without a boot record",
                 "`blixard image import --data` adds it for a CD drive",
-            );
+            ));
         }
         return Ok(BootNeeds {
             uefi: catalog(read, head)?[1] == EFI,
@@ -144,29 +163,31 @@ fn firmware_needs(read: ReadBlocks<'_>, head: &[u8]) -> Result<BootNeeds, Flaw> 
             ..BootNeeds::default()
         });
     }
-    if has(512, b"EFI PART") {
-        let partitions = || gpt_entries(head);
-        // Partitioning tools write boot code whether or not it has anything to start.
-        let is_for_bios =
-            |entry: &[u8]| entry.starts_with(BIOS_PARTITION) || entry[48] & 0b100 != 0;
-        return match partitions().any(|entry| entry.starts_with(EFI_PARTITION)) {
-            true => Ok(BootNeeds {
-                uefi: !(has_code && partitions().any(is_for_bios)),
+
+    if head[512..].starts_with(b"EFI PART") {
+        if gpt_entries(head).any(|entry| entry.starts_with(EFI_PARTITION)) {
+            // Partitioning tools write boot code whether or not it has anything to start.
+            let boots_by_bios = has_code && gpt_entries(head).any(is_for_bios);
+            return Ok(BootNeeds {
+                uefi: !boots_by_bios,
                 ..BootNeeds::default()
-            }),
-            false if has_code => Ok(BootNeeds::default()),
-            false => refused(
-                "it has neither boot code nor an EFI system partition",
-                with_kernel,
-            ),
-        };
+            });
+        }
+        if has_code {
+            return Ok(BootNeeds::default());
+        }
+        return Err(cannot_boot(
+            "it has neither boot code nor an EFI system partition",
+            with_kernel,
+        ));
     }
+
     // An empty disk is accepted: a BIOS shows that it cannot boot, and users create such images to try Blixard.
     if !has_table && head.iter().any(|&byte| byte != 0) {
-        return refused("it has no boot sector", with_kernel);
+        return Err(cannot_boot("it has no boot sector", with_kernel));
     }
     Ok(BootNeeds {
-        uefi: !has_code && (0..4).any(|entry| head[450 + 16 * entry] == EFI),
+        uefi: !has_code && mbr_entries(head).any(|entry| entry[4] == EFI),
         ..BootNeeds::default()
     })
 }
@@ -200,10 +221,9 @@ pub(super) fn boot_signs(disk: &File) -> io::Result<BootSigns> {
     let code = &head[..CODE_BYTES];
     let has_code = code.iter().any(|byte| *byte != 0);
     let has_loader = code.windows(4).any(|word| word == b"GRUB");
-    let partitions = || head[446..510].chunks(16);
-    let has_active = partitions().any(|entry| entry[0] == 0x80);
-    let has_efi = partitions().any(|entry| entry[4] == EFI)
-        || gpt_entries(&head).any(|it| it.starts_with(EFI_PARTITION));
+    let has_active = mbr_entries(&head).any(|entry| entry[0] == 0x80);
+    let has_efi = mbr_entries(&head).any(|entry| entry[4] == EFI)
+        || gpt_entries(&head).any(|entry| entry.starts_with(EFI_PARTITION));
     if has_loader || has_efi || (has_code && has_active) {
         return Ok(BootSigns::System);
     }
@@ -233,13 +253,14 @@ pub(super) fn qcow2_head(tool: &Path, path: &Path) -> io::Result<Vec<u8>> {
     read_qcow2(tool, &File::open(path)?, 0, HEAD_BYTES / BLOCK_BYTES as u64)
 }
 
+fn operand(name: &str, path: &Path) -> OsString {
+    let mut operand = OsString::from(name);
+    operand.push(path);
+    operand
+}
+
 fn read_qcow2(tool: &Path, disk: &File, first: u64, count: u64) -> io::Result<Vec<u8>> {
     let part = tempfile::NamedTempFile::new()?;
-    let operand = |name: &str, path: &Path| {
-        [name.as_ref(), path.as_os_str()]
-            .into_iter()
-            .collect::<OsString>()
-    };
     let mut command: Vec<OsString> = vec![tool.into()];
     command.extend(["dd", "-U", "-f", "qcow2", "-O", "raw"].map(OsString::from));
     // The count includes the skipped blocks.

@@ -114,20 +114,10 @@ fn is_raw_copy(file: &mut File, described_bytes: Option<u64>) -> Result<bool, Fl
 type Opened = (String, Option<Entry>, ForeignFiles);
 
 fn in_archive(mut archive: Archive, path: &Path) -> Result<Opened, Flaw> {
-    let with = |ending| {
-        Vec::from_iter(
-            archive
-                .entries()
-                .iter()
-                .filter(|it| it.has_ending(ending))
-                .cloned(),
-        )
-    };
-    let descriptions = ["ovf", "vmx"]
-        .into_iter()
-        .map(with)
-        .find(|found| !found.is_empty())
-        .unwrap_or_default();
+    let mut descriptions = entries_ending_in(&archive, "ovf");
+    if descriptions.is_empty() {
+        descriptions = entries_ending_in(&archive, "vmx");
+    }
     let [description] = &descriptions[..] else {
         let count = descriptions.len();
         return Err(Flaw::Refused(format!(
@@ -146,14 +136,24 @@ fn in_archive(mut archive: Archive, path: &Path) -> Result<Opened, Flaw> {
     ))
 }
 
+fn entries_ending_in(archive: &Archive, ending: &str) -> Vec<Entry> {
+    let entries = archive.entries().iter();
+    entries
+        .filter(|entry| entry.has_ending(ending))
+        .cloned()
+        .collect()
+}
+
 fn beside(file: &File, path: &Path, folder: Option<&Path>) -> Result<Opened, Flaw> {
     check_size(file.metadata()?.len())?;
     let mut text = Vec::new();
     file.take(TEXT_BYTES_MAX).read_to_end(&mut text)?;
 
-    let folder = folder
-        .or(path.parent().filter(|parent| *parent != Path::new("")))
-        .unwrap_or(Path::new("."));
+    let folder = match (folder, path.parent()) {
+        (Some(folder), _) => folder,
+        (None, Some(parent)) if parent != Path::new("") => parent,
+        (None, _) => Path::new("."),
+    };
     let mut archive = Archive::folder(folder)
         .map_err(|error| Flaw::Refused(format!("open {}: {error}", folder.display())))?;
     let manifest = path.with_extension("mf");
@@ -174,17 +174,13 @@ fn beside(file: &File, path: &Path, folder: Option<&Path>) -> Result<Opened, Fla
 }
 
 fn check_size(bytes: u64) -> Result<(), Flaw> {
-    let refusal = || {
-        Flaw::Refused(format!(
+    if bytes > TEXT_BYTES_MAX {
+        return Err(Flaw::Refused(format!(
             "the description of a VM has at most {} MiB",
             TEXT_BYTES_MAX >> 20
-        ))
-    };
-    if bytes > TEXT_BYTES_MAX {
-        Err(refusal())
-    } else {
-        Ok(())
+        )));
     }
+    Ok(())
 }
 
 fn chunk_name(name: &str, index: usize) -> String {
@@ -196,13 +192,17 @@ impl ForeignFiles {
     fn locate(&mut self, given: &str, description: Option<&Entry>) -> Result<String, Flaw> {
         let last = given.rsplit('/').next().unwrap_or(given);
         let is_below = !given.starts_with('/') && given.split('/').all(|part| part != "..");
-        let names = [given.to_owned(), unescaped(given, '%')]
-            .into_iter()
-            .filter(|_| is_below);
-        let copies = ["", ".raw", ".img", ".qcow2"].map(|ending| format!("{last}{ending}"));
-        for name in names.chain(copies) {
-            let name =
-                description.map_or_else(|| name.clone(), |description| description.sibling(&name));
+        let mut names = Vec::new();
+        if is_below {
+            names.extend([given.to_owned(), unescaped(given, '%')]);
+        }
+        names.extend(["", ".raw", ".img", ".qcow2"].map(|ending| format!("{last}{ending}")));
+
+        for name in names {
+            let name = match description {
+                Some(description) => description.sibling(&name),
+                None => name,
+            };
             if let Some(entry) = self.archive.find(&name)? {
                 // A dry run reports missing extents, too.
                 if entry.role == Role::Descriptor {
@@ -234,11 +234,14 @@ impl ForeignFiles {
         report: &dyn Fn(&str, u64),
     ) -> Result<(), InspectError> {
         let with_files = vm.disks.iter().enumerate();
-        let names =
-            Vec::from_iter(with_files.filter_map(|(index, it)| Some((index, it.file.clone()?))));
+        let names = Vec::from_iter(
+            with_files.filter_map(|(index, disk)| Some((index, disk.file.clone()?))),
+        );
         if let Some(wanted) = wanted {
-            let is_wanted = |name: &str| name == wanted || name.rsplit('/').next() == Some(wanted);
-            let Some((index, _)) = names.iter().find(|(_, name)| is_wanted(name)) else {
+            let found = names
+                .iter()
+                .find(|(_, name)| name == wanted || name.rsplit('/').next() == Some(wanted));
+            let Some((index, _)) = found else {
                 let names = Vec::from_iter(names.iter().map(|(_, name)| name.as_str())).join(", ");
                 let text = format!("the VM has no disk {wanted:?}; choose one of {names}");
                 return Err(InspectError::new(&self.path, Flaw::Refused(text)));

@@ -3,6 +3,7 @@
 
 use blixard_core::{DeviceIds, PciAddress, UsbPort};
 
+use super::proxmox::option;
 use super::xml::Element;
 
 pub(super) const UNKNOWN: &str = "a device of the host that is passed through";
@@ -16,17 +17,12 @@ fn loss(kind: &str, flag: &str, value: impl std::fmt::Display) -> String {
 
 /// Describes the value of `usbN` or `hostpciN` in a configuration of Proxmox VE.
 pub(super) fn of_proxmox(kind: &str, value: &str) -> String {
-    let option = |name: &str| {
-        value
-            .split(',')
-            .find_map(|it| it.strip_prefix(name)?.strip_prefix('='))
-    };
-    if let Some(mapping) = option("mapping") {
+    if let Some(mapping) = option(value, "mapping") {
         return format!(
             "the host's device with the mapping {mapping:?}: name it with `blixard device add`"
         );
     }
-    let host = option("host")
+    let host = option(value, "host")
         .or(value.split(',').next())
         .unwrap_or_default();
     let first = host.split(';').next().unwrap_or_default().replace("0x", "");
@@ -35,7 +31,10 @@ pub(super) fn of_proxmox(kind: &str, value: &str) -> String {
         let address = first
             .parse::<PciAddress>()
             .or_else(|_| format!("{first}.0").parse());
-        return address.map_or(UNKNOWN.to_owned(), |it| loss("PCI", "pci", it));
+        return match address {
+            Ok(address) => loss("PCI", "pci", address),
+            Err(_) => UNKNOWN.to_owned(),
+        };
     }
     match (first.parse::<DeviceIds>(), first.parse::<UsbPort>()) {
         (Ok(ids), _) => loss("USB", "usb", ids),
@@ -46,34 +45,40 @@ pub(super) fn of_proxmox(kind: &str, value: &str) -> String {
 
 /// Describes a `hostdev` of libvirt.
 pub(super) fn of_libvirt(device: &Element) -> String {
-    let number = |path: &str, name: &str| {
-        let text = device.attribute_at(path, name)?;
-        match text.strip_prefix("0x") {
-            Some(digits) => u16::from_str_radix(digits, 16).ok(),
-            None => text.parse().ok(),
-        }
-    };
-    let of_usb = || {
-        let [vendor, product] = ["source/vendor", "source/product"].map(|path| number(path, "id"));
-        Some(loss(
-            "USB",
-            "usb",
-            format!("{:04x}:{:04x}", vendor?, product?),
-        ))
-    };
-    let of_pci = || {
-        let [domain, bus, slot, function] =
-            ["domain", "bus", "slot", "function"].map(|it| number("source/address", it));
-        let address = format!(
-            "{:04x}:{:02x}:{:02x}.{}",
-            domain.unwrap_or(0),
-            bus?,
-            slot?,
-            function?
-        );
-        Some(loss("PCI", "pci", address))
-    };
-    of_usb().or_else(of_pci).unwrap_or(UNKNOWN.to_owned())
+    if let Some(ids) = usb_ids(device) {
+        return loss("USB", "usb", ids);
+    }
+    match pci_address(device) {
+        Some(address) => loss("PCI", "pci", address),
+        None => UNKNOWN.to_owned(),
+    }
+}
+
+fn usb_ids(device: &Element) -> Option<String> {
+    let [vendor, product] =
+        ["source/vendor", "source/product"].map(|path| number_at(device, path, "id"));
+    Some(format!("{:04x}:{:04x}", vendor?, product?))
+}
+
+fn pci_address(device: &Element) -> Option<String> {
+    let [domain, bus, slot, function] =
+        ["domain", "bus", "slot", "function"].map(|name| number_at(device, "source/address", name));
+    Some(format!(
+        "{:04x}:{:02x}:{:02x}.{}",
+        domain.unwrap_or(0),
+        bus?,
+        slot?,
+        function?
+    ))
+}
+
+/// Reads an attribute that is a decimal or hexadecimal number.
+fn number_at(device: &Element, path: &str, name: &str) -> Option<u16> {
+    let text = device.attribute_at(path, name)?;
+    match text.strip_prefix("0x") {
+        Some(digits) => u16::from_str_radix(digits, 16).ok(),
+        None => text.parse().ok(),
+    }
 }
 
 #[cfg(test)]

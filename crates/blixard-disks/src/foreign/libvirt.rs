@@ -44,10 +44,9 @@ pub(super) fn read(domain: &Element) -> Result<ForeignVm, String> {
             .ok_or("its memory has an unknown unit")?;
         vm.memory_mib = Some(scaled("memory", &memory.text, unit)?.div_ceil(1 << 20));
     }
-    domain
-        .text_at("uuid")
-        .into_iter()
-        .for_each(|uuid| vm.set_uuid(uuid));
+    if let Some(uuid) = domain.text_at("uuid") {
+        vm.set_uuid(uuid);
+    }
 
     read_firmware(domain, &mut vm);
     read_clock(domain, &mut vm);
@@ -121,8 +120,8 @@ fn read_firmware(domain: &Element, vm: &mut ForeignVm) {
         .into_iter()
         .flat_map(|firmware| firmware.all("feature"));
     let keys = features
-        .filter(|it| it.attribute("name") == Some("enrolled-keys"))
-        .find_map(|it| it.attribute("enabled"));
+        .filter(|feature| feature.attribute("name") == Some("enrolled-keys"))
+        .find_map(|feature| feature.attribute("enabled"));
     let has_keys = match (keys, domain.attribute_at("os/nvram", "template")) {
         (Some(enabled), _) => Some(enabled == "yes"),
         (None, Some(template)) => Some(template.contains(".ms.") || template.contains("secboot")),
@@ -133,17 +132,12 @@ fn read_firmware(domain: &Element, vm: &mut ForeignVm) {
     if has_keys.is_none() && domain.attribute_at("os/loader", "secure") == Some("yes") {
         vm.lose("Secure Boot, if its variables had keys: --secure-boot turns it on");
     }
-    vm.hardware.secure_boot = has_keys.filter(|has_keys| *has_keys);
+    vm.hardware.secure_boot = (has_keys == Some(true)).then_some(true);
     domain.dismiss_all("os/firmware os/nvram");
 }
 
 fn read_devices(devices: &Element, vm: &mut ForeignVm) -> Result<(), String> {
-    let has_virtio_scsi = devices.all("controller").any(|it| {
-        it.attribute("type") == Some("scsi")
-            && it
-                .attribute("model")
-                .is_some_and(|model| model.starts_with("virtio"))
-    });
+    let has_virtio_scsi = devices.all("controller").any(is_virtio_scsi);
     let mut disks = Vec::new();
     for device in &devices.children {
         let loss = match device.name.as_str() {
@@ -185,6 +179,13 @@ fn read_devices(devices: &Element, vm: &mut ForeignVm) -> Result<(), String> {
     Ok(())
 }
 
+fn is_virtio_scsi(controller: &Element) -> bool {
+    controller.attribute("type") == Some("scsi")
+        && controller
+            .attribute("model")
+            .is_some_and(|model| model.starts_with("virtio"))
+}
+
 fn is_usual_channel(channel: &Element) -> bool {
     let name = channel.attribute_at("target", "name");
     name.is_some_and(|name| USUAL_CHANNELS.contains(&name))
@@ -223,15 +224,10 @@ fn read_drive(
         ));
     }
 
-    let is_named_virtio = |name: &str| name.starts_with("vd");
+    let device_name = drive.attribute_at("target", "dev").unwrap_or_default();
     let bus = match drive.attribute_at("target", "bus") {
         Some("virtio") => DiskBus::Virtio,
-        None if drive
-            .attribute_at("target", "dev")
-            .is_some_and(is_named_virtio) =>
-        {
-            DiskBus::Virtio
-        }
+        None if device_name.starts_with("vd") => DiskBus::Virtio,
         Some("scsi") if has_virtio_scsi => DiskBus::Scsi,
         Some("nvme") => DiskBus::Nvme,
         _ => DiskBus::Sata,

@@ -36,7 +36,7 @@ pub struct ForeignVm {
     pub format: &'static str,
     /// Name of the VM, which may be any text.
     pub name: Option<String>,
-    /// Number of processors.
+    /// Number of CPUs.
     pub vcpus: Option<u32>,
     /// Size of the memory.
     pub memory_mib: Option<u64>,
@@ -48,7 +48,7 @@ pub struct ForeignVm {
     pub cards: Vec<ForeignCard>,
     /// Disks, at least one. The first one boots.
     pub disks: Vec<ForeignDisk>,
-    /// What the VM loses, and what to do about it.
+    /// Properties that the VM loses, each with advice.
     pub not_kept: Vec<String>,
     /// True if the description says which disk boots.
     has_boot_order: bool,
@@ -158,15 +158,16 @@ impl ForeignVm {
             DiskBus::Virtio => DiskBus::Scsi,
             bus => bus,
         };
-        let further = (1..).zip(self.disks.iter().skip(1));
-        let changed = further.filter(|(_, disk)| disk.bus != new_bus);
-        let describe = |(number, disk): (usize, &ForeignDisk)| {
+        let mut changes = Vec::new();
+        for (number, disk) in self.disks.iter().enumerate().skip(1) {
             let old_bus = disk.bus;
-            format!(
-                "the bus of further disk {number}: {old_bus} becomes {new_bus}, so mount it by its UUID or label"
-            )
-        };
-        changed.map(describe).collect()
+            if old_bus != new_bus {
+                changes.push(format!(
+"the bus of further disk {number}: {old_bus} becomes {new_bus}, so mount it by its UUID or label"
+));
+            }
+        }
+        changes
     }
 
     fn lose(&mut self, what: impl Into<String>) {

@@ -69,7 +69,7 @@ pub(super) fn read(envelope: &Element) -> Result<ForeignVm, String> {
         .into_iter()
         .flatten()
         .map(str::to_lowercase)
-        .any(|it| it.starts_with("win") || it.contains(" windows"))
+        .any(|kind| kind.starts_with("win") || kind.contains(" windows"))
     {
         vm.expect_windows();
     }
@@ -95,28 +95,49 @@ fn items<'a>(envelope: &'a Element, section: &'a Element) -> Vec<&'a Element> {
     let options = Vec::from_iter(
         envelope
             .all("DeploymentOptionSection")
-            .flat_map(|it| it.all("Configuration")),
+            .flat_map(|section| section.all("Configuration")),
     );
     let default = options
         .iter()
-        .find(|it| it.attribute("default") == Some("true"))
+        .find(|option| option.attribute("default") == Some("true"))
         .or(options.first());
     let default = default.and_then(|option| option.attribute("id"));
-    let applies = |item: &Element| {
-        let is_normal = item
-            .attribute("bound")
-            .is_none_or(|bound| bound == "normal");
-        let configurations = item.attribute("configuration");
-        is_normal
-            && configurations.is_none_or(|ids| ids.split_whitespace().any(|id| Some(id) == default))
-    };
-    let all = section
-        .children
-        .iter()
-        .filter(|it| it.name.ends_with("Item"));
-    let (chosen, others): (Vec<_>, Vec<_>) = all.map(Element::read).partition(|it| applies(it));
-    others.into_iter().for_each(Element::dismiss);
+
+    let mut chosen = Vec::new();
+    for item in &section.children {
+        if !item.name.ends_with("Item") {
+            continue;
+        }
+        if applies_to(item, default) {
+            chosen.push(item.read());
+        } else {
+            item.dismiss();
+        }
+    }
     chosen
+}
+
+/// Returns true if an item belongs to a configuration, and is not the limit of a range.
+fn applies_to(item: &Element, configuration: Option<&str>) -> bool {
+    if item
+        .attribute("bound")
+        .is_some_and(|bound| bound != "normal")
+    {
+        return false;
+    }
+    match item.attribute("configuration") {
+        Some(ids) => ids.split_whitespace().any(|id| Some(id) == configuration),
+        None => true,
+    }
+}
+
+/// Returns the children of the envelope's lists with a name, by one of their attributes.
+fn by_id<'a>(envelope: &'a Element, list: &'a str, id_attribute: &str) -> ById<'a> {
+    envelope
+        .all(list)
+        .flat_map(|list| &list.children)
+        .filter_map(|child| Some((child.attribute(id_attribute)?, child)))
+        .collect()
 }
 
 fn read_items(
@@ -125,15 +146,8 @@ fn read_items(
     section: &Element,
     vm: &mut ForeignVm,
 ) -> Result<(), String> {
-    let by_id = |list: &'static str, id| -> ById<'_> {
-        envelope
-            .all(list)
-            .flat_map(|it| &it.children)
-            .filter_map(|it| Some((it.attribute(id)?, it)))
-            .collect()
-    };
-    let files = by_id("References", "id");
-    let disks = by_id("DiskSection", "diskId");
+    let files = by_id(envelope, "References", "id");
+    let disks = by_id(envelope, "DiskSection", "diskId");
     let items = items(envelope, section);
     let controllers: ById = items
         .iter()
@@ -141,7 +155,7 @@ fn read_items(
         .collect();
     let first = system
         .all("BootOrderSection")
-        .find(|it| it.attribute("type") == Some("disk"));
+        .find(|order| order.attribute("type") == Some("disk"));
     let first = first.and_then(|order| order.attribute("instanceId"));
 
     for item in items {
@@ -156,9 +170,10 @@ fn read_items(
                 }
             }
             "4" => {
-                let unit = item
-                    .text_at("AllocationUnits")
-                    .map_or(Ok(1 << 20), unit_bytes)?;
+                let unit = match item.text_at("AllocationUnits") {
+                    Some(unit) => unit_bytes(unit)?,
+                    None => 1 << 20,
+                };
                 vm.memory_mib =
                     Some(scaled("memory", get("VirtualQuantity"), unit)?.div_ceil(1 << 20));
             }
@@ -181,7 +196,7 @@ fn read_items(
                 let mut disk = disk(resource, system, &disks, &files)?;
                 let controller = controllers
                     .get(get("Parent"))
-                    .and_then(|it| it.text_at("ResourceSubType"));
+                    .and_then(|controller| controller.text_at("ResourceSubType"));
                 disk.bus = match controller.unwrap_or_default().to_lowercase() {
                     kind if kind.contains("nvme") => DiskBus::Nvme,
                     kind if kind.contains("virtio") => DiskBus::Scsi,
@@ -209,14 +224,15 @@ fn read_items(
     Ok(())
 }
 
+fn undescribed(id: &str) -> String {
+    format!(
+        "its OVF refers to the disk {:?}, which it does not describe",
+        shortened(id)
+    )
+}
+
 fn disk(id: &str, system: &Element, disks: &ById, files: &ById) -> Result<ForeignDisk, String> {
-    let unknown = |id| {
-        format!(
-            "its OVF refers to the disk {:?}, which it does not describe",
-            shortened(id)
-        )
-    };
-    let described = disks.get(id).ok_or_else(|| unknown(id))?;
+    let described = disks.get(id).ok_or_else(|| undescribed(id))?;
     if described.attribute("parentRef").is_some() {
         return Err(
             "one of its disks is the difference to another; export the VM without snapshots"
@@ -225,9 +241,10 @@ fn disk(id: &str, system: &Element, disks: &ById, files: &ById) -> Result<Foreig
     }
 
     let Some(id) = described.attribute("fileRef") else {
-        let unit = described
-            .attribute("capacityAllocationUnits")
-            .map_or(Ok(1), unit_bytes)?;
+        let unit = match described.attribute("capacityAllocationUnits") {
+            Some(unit) => unit_bytes(unit)?,
+            None => 1,
+        };
         let capacity = described.attribute("capacity").unwrap_or_default();
         let capacity = value_of_property(system, capacity).unwrap_or(capacity);
         let bytes = scaled("size of a disk", capacity, unit)?;
@@ -236,17 +253,16 @@ fn disk(id: &str, system: &Element, disks: &ById, files: &ById) -> Result<Foreig
             ..ForeignDisk::default()
         });
     };
-    let file = files.get(id).ok_or_else(|| unknown(id))?;
+
+    let file = files.get(id).ok_or_else(|| undescribed(id))?;
+    let name = file.attribute("href").ok_or_else(|| undescribed(id))?;
+    let chunked_bytes = match (file.attribute("chunkSize"), file.attribute("size")) {
+        (Some(_), Some(size)) => size.parse().ok(),
+        _ => None,
+    };
     Ok(ForeignDisk {
-        file: Some(
-            file.attribute("href")
-                .ok_or_else(|| unknown(id))?
-                .to_owned(),
-        ),
-        chunked_bytes: file
-            .attribute("chunkSize")
-            .and(file.attribute("size"))
-            .and_then(|size| size.parse().ok()),
+        file: Some(name.to_owned()),
+        chunked_bytes,
         ..ForeignDisk::default()
     })
 }
@@ -256,8 +272,8 @@ fn value_of_property<'a>(system: &'a Element, text: &str) -> Option<&'a str> {
     let key = text.strip_prefix("${")?.strip_suffix('}')?;
     let mut properties = system
         .all("ProductSection")
-        .flat_map(|it| it.all("Property"));
-    let property = properties.find(|it| it.attribute("key") == Some(key))?;
+        .flat_map(|product| product.all("Property"));
+    let property = properties.find(|property| property.attribute("key") == Some(key))?;
     property.attribute("value")
 }
 
@@ -294,7 +310,9 @@ fn read_vmware(section: &Element, vm: &mut ForeignVm) {
             "uuid" | "uuid.bios" => vmx::set_uuid(vm, value, version),
             key => {
                 let lower = key.to_lowercase();
-                let is_usual = VMWARE_WITHOUT_EFFECT.iter().any(|it| lower.starts_with(it));
+                let is_usual = VMWARE_WITHOUT_EFFECT
+                    .iter()
+                    .any(|prefix| lower.starts_with(prefix));
                 if !is_usual && !vmx::is_without_effect(key) && !value.eq_ignore_ascii_case("false")
                 {
                     vm.lose_setting(key);
@@ -309,11 +327,9 @@ fn read_virtualbox(machine: &Element, vm: &mut ForeignVm) {
     let Some(hardware) = machine.at("Hardware") else {
         return;
     };
-    hardware
-        .attribute("uuid")
-        .or(machine.attribute("uuid"))
-        .into_iter()
-        .for_each(|uuid| vm.set_uuid(uuid));
+    if let Some(uuid) = hardware.attribute("uuid").or(machine.attribute("uuid")) {
+        vm.set_uuid(uuid);
+    }
     vm.set_uefi(
         hardware
             .attribute_at("Firmware", "type")
@@ -325,11 +341,13 @@ fn read_virtualbox(machine: &Element, vm: &mut ForeignVm) {
     let clock = hardware
         .attribute_at("RTC", "localOrUTC")
         .or(hardware.attribute_at("Platform/RTC", "localOrUTC"));
-    vm.hardware.local_time = clock.map_or(vm.hardware.local_time, |clock| clock != "UTC");
+    if let Some(clock) = clock {
+        vm.hardware.local_time = clock != "UTC";
+    }
 
     if let Some(network) = hardware.at("Network") {
         vm.cards.clear();
-        for adapter in network.all("Adapter").filter(|it| is_enabled(it)) {
+        for adapter in network.all("Adapter").filter(|adapter| is_enabled(adapter)) {
             vm.add_card(
                 adapter.attribute("type").unwrap_or_default(),
                 adapter.attribute("MACAddress"),

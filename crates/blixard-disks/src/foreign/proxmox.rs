@@ -54,7 +54,7 @@ fn options(value: &str) -> impl Iterator<Item = (&str, &str)> {
     value.split(',').filter_map(|part| part.split_once('='))
 }
 
-fn option<'a>(value: &'a str, name: &str) -> Option<&'a str> {
+pub(super) fn option<'a>(value: &'a str, name: &str) -> Option<&'a str> {
     let (_, found) = options(value).find(|(own, _)| *own == name)?;
     Some(found)
 }
@@ -68,29 +68,30 @@ fn main_option<'a>(value: &'a str, name: &str) -> &'a str {
 
 pub(super) fn read(text: &str) -> Result<ForeignVm, String> {
     let settings = settings(text);
-    let get = |key: &str| settings.get(key);
-    if get("rootfs").is_some() {
+    if settings.get("rootfs").is_some() {
         return Err("it describes a container, which has no kernel and no boot loader".to_owned());
     }
-    if get("arch").is_some_and(|architecture| architecture != "x86_64") {
+    if settings
+        .get("arch")
+        .is_some_and(|architecture| architecture != "x86_64")
+    {
         return Err("its guest is not for x86, and only x86 guests are imported from a description; `blixard image import` takes its disk".to_owned());
     }
 
     let mut vm = ForeignVm {
         format: "Proxmox VE",
-        name: get("name").map(str::to_owned),
+        name: settings.get("name").map(str::to_owned),
         ..Default::default()
     };
-    let count = |key| number::<u32>("number of processors", get(key).unwrap_or("1"));
-    let sockets = count("sockets")?;
-    vm.vcpus = Some(sockets.saturating_mul(count("cores")?));
-    if get("vcpus").is_some() {
-        vm.vcpus = Some(count("vcpus")?);
+    let sockets = cpu_count(&settings, "sockets")?;
+    vm.vcpus = Some(sockets.saturating_mul(cpu_count(&settings, "cores")?));
+    if settings.get("vcpus").is_some() {
+        vm.vcpus = Some(cpu_count(&settings, "vcpus")?);
     }
     if sockets > 1 {
         vm.lose(TOPOLOGY);
     }
-    let memory = main_option(get("memory").unwrap_or("512"), "current");
+    let memory = main_option(settings.get("memory").unwrap_or("512"), "current");
     vm.memory_mib = Some(number("memory", memory)?);
 
     read_machine(&settings, &mut vm);
@@ -103,7 +104,7 @@ pub(super) fn read(text: &str) -> Result<ForeignVm, String> {
         ("hookscript", "its hook script"),
         ("hugepages", HUGE_PAGES),
     ] {
-        if get(key).is_some() {
+        if settings.get(key).is_some() {
             vm.lose(what);
         }
     }
@@ -122,6 +123,10 @@ pub(super) fn read(text: &str) -> Result<ForeignVm, String> {
         }
     }
     Ok(vm)
+}
+
+fn cpu_count(settings: &Settings, key: &str) -> Result<u32, String> {
+    number("number of processors", settings.get(key).unwrap_or("1"))
 }
 
 /// Reads the firmware, the clock and the identity.
@@ -169,6 +174,7 @@ fn read_devices(settings: &Settings, vm: &mut ForeignVm) {
         .get("scsihw")
         .is_some_and(|model| model.starts_with("virtio"));
     for ((kind, _), key) in devices {
+        // This is read only for known kinds, so that all other keys are reported as unread.
         let value = || settings.get(key).unwrap_or_default();
         let loss = match kind {
             "virtio" => read_drive(vm, key, value(), DiskBus::Virtio),
@@ -211,9 +217,10 @@ fn read_drive(vm: &mut ForeignVm, key: &str, value: &str, bus: DiskBus) -> Optio
         return None;
     }
 
-    let file = volume
-        .split_once(':')
-        .map_or(volume, |(_storage, name)| name);
+    let file = match volume.split_once(':') {
+        Some((_storage, name)) => name,
+        None => volume,
+    };
     // A volume without an ending is a block device.
     let ending = file.rsplit_once('.').map(|(_, ending)| ending);
     let mut disk = ForeignDisk {
@@ -269,6 +276,8 @@ fn read_card(vm: &mut ForeignVm, key: &str, value: &str) -> Option<String> {
             _ => vm.lose_setting(&format!("{key}/{name}")),
         }
     }
-    let has_firewall = option(value, "firewall") == Some("1");
-    has_firewall.then(|| "its firewall rules, if it has any".to_owned())
+    if option(value, "firewall") == Some("1") {
+        return Some("its firewall rules, if it has any".to_owned());
+    }
+    None
 }

@@ -13,11 +13,12 @@ struct Setting {
 
 impl FromIterator<(String, String)> for Settings {
     fn from_iter<Pairs: IntoIterator<Item = (String, String)>>(pairs: Pairs) -> Self {
-        let unread = |(key, value)| {
+        let mut settings = BTreeMap::new();
+        for (key, value) in pairs {
             let is_read = Cell::new(false);
-            (key, Setting { value, is_read })
-        };
-        Self(pairs.into_iter().map(unread).collect())
+            settings.insert(key, Setting { value, is_read });
+        }
+        Self(settings)
     }
 }
 
@@ -48,7 +49,7 @@ impl Settings {
 
     /// Returns the keys and values for which no reader has asked.
     pub(super) fn unread(&self) -> impl Iterator<Item = (&str, &str)> {
-        let unread = self.0.iter().filter(|(_, it)| !it.is_read.get());
+        let unread = self.0.iter().filter(|(_, setting)| !setting.is_read.get());
         unread.map(|(key, setting)| (key.as_str(), setting.value.as_str()))
     }
 }

@@ -86,7 +86,7 @@ fn a_device_of_libvirt_gets_its_command() {
     let has_command = vm
         .not_kept
         .iter()
-        .any(|it| it.contains("--pci 0000:0a:00.1`"));
+        .any(|note| note.contains("--pci 0000:0a:00.1`"));
     assert!(has_command, "{:?}", vm.not_kept);
 }
 

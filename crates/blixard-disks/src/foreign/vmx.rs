@@ -28,7 +28,7 @@ fn settings(text: &str) -> Settings {
     let pairs = text
         .lines()
         .filter(|line| !line.trim_start().starts_with('#'))
-        .filter_map(|it| it.split_once('='));
+        .filter_map(|line| line.split_once('='));
     pairs
         .map(|(key, value)| (key.trim().to_lowercase(), unquoted(value.trim())))
         .collect()
@@ -90,10 +90,9 @@ pub(super) fn read(text: &str) -> Result<ForeignVm, String> {
     if settings.get("cpuid.corespersocket").is_some() {
         vm.lose(TOPOLOGY);
     }
-    vm.memory_mib = settings
-        .get("memsize")
-        .map(|mib| number("memory", mib))
-        .transpose()?;
+    if let Some(mib) = settings.get("memsize") {
+        vm.memory_mib = Some(number("memory", mib)?);
+    }
     vm.set_uefi(settings.is("firmware", "efi"));
     vm.hardware.secure_boot = settings
         .is("uefi.secureboot.enabled", "true")
@@ -113,20 +112,10 @@ pub(super) fn read(text: &str) -> Result<ForeignVm, String> {
     }
 
     read_drives(&settings, &mut vm);
-    for card in (0..CARDS_MAX)
-        .map(|index| format!("ethernet{index}"))
-        .filter(|card| settings.has(card))
-    {
-        let get = |key: &str| settings.get(&format!("{card}.{key}"));
-        let is_static = settings.is(&format!("{card}.addresstype"), "static");
-        let address = if is_static {
-            get("address")
-        } else {
-            get("generatedaddress").or(get("address"))
-        };
-        vm.add_card(get("virtualdev").unwrap_or_default(), address);
-        if settings.is(&format!("{card}.startconnected"), "false") {
-            vm.lose_link_state();
+    for index in 0..CARDS_MAX {
+        let card = format!("ethernet{index}");
+        if settings.has(&card) {
+            read_card(&settings, &card, &mut vm);
         }
     }
     if settings
@@ -138,6 +127,20 @@ pub(super) fn read(text: &str) -> Result<ForeignVm, String> {
     report_the_rest(&settings, &mut vm);
     report_ignored_lines(text, &mut vm);
     Ok(vm)
+}
+
+fn read_card(settings: &Settings, card: &str, vm: &mut ForeignVm) {
+    let mut address = settings.get(&format!("{card}.address"));
+    if !settings.is(&format!("{card}.addresstype"), "static") {
+        address = settings
+            .get(&format!("{card}.generatedaddress"))
+            .or(address);
+    }
+    let model = settings.get(&format!("{card}.virtualdev"));
+    vm.add_card(model.unwrap_or_default(), address);
+    if settings.is(&format!("{card}.startconnected"), "false") {
+        vm.lose_link_state();
+    }
 }
 
 /// Lists the lines that are no settings, and those whose value a later line replaces.
@@ -174,7 +177,7 @@ fn report_the_rest(settings: &Settings, vm: &mut ForeignVm) {
         let mut usual = DEVICE_WITHOUT_EFFECT.split_whitespace();
         if is_absent
             || is_without_effect(key)
-            || (is_kept_device && usual.any(|it| it == first_part))
+            || (is_kept_device && usual.any(|part| part == first_part))
         {
             continue;
         }
@@ -192,11 +195,8 @@ fn report_the_rest(settings: &Settings, vm: &mut ForeignVm) {
 /// three fields as little-endian.
 pub(super) fn set_uuid(vm: &mut ForeignVm, bytes: &str, version: Option<u32>) {
     vm.set_uuid(bytes);
-    if let Some(uuid) = vm
-        .hardware
-        .uuid
-        .as_mut()
-        .filter(|_| version.is_some_and(|version| version >= 13))
+    if version.is_some_and(|version| version >= 13)
+        && let Some(uuid) = &mut vm.hardware.uuid
     {
         for field in [0..4, 4..6, 6..8] {
             uuid.0[field].reverse();
@@ -204,30 +204,32 @@ pub(super) fn set_uuid(vm: &mut ForeignVm, bytes: &str, version: Option<u32>) {
     }
 }
 
+/// Returns the kind of controller, the controller and the unit of a drive such as `scsi0:1`.
+fn place_of(drive: &str) -> Option<(usize, u8, u8)> {
+    let kind = CONTROLLERS
+        .iter()
+        .position(|kind| drive.starts_with(kind))?;
+    let (controller, unit) = drive[CONTROLLERS[kind].len()..].split_once(':')?;
+    Some((kind, controller.parse().ok()?, unit.parse().ok()?))
+}
+
 fn read_drives(settings: &Settings, vm: &mut ForeignVm) {
     let order = settings.get("bios.hddorder").map(str::to_lowercase);
     let first = order.as_deref().and_then(|order| order.split(',').next());
     let first = first.map(str::trim);
-    let place = |drive: &str| {
-        let kind = CONTROLLERS
-            .iter()
-            .position(|kind| drive.starts_with(kind))?;
-        let (controller, unit) = drive[CONTROLLERS[kind].len()..].split_once(':')?;
-        Some((
-            first != Some(drive),
-            kind,
-            controller.parse::<u8>().ok()?,
-            unit.parse::<u8>().ok()?,
-        ))
-    };
-    let drives = settings
-        .keys()
-        .filter_map(|key| key.strip_suffix(".present"))
-        .filter(|drive| place(drive).is_some() && settings.has(drive));
 
-    for drive in
-        BTreeMap::from_iter(drives.filter_map(|drive| Some((place(drive)?, drive)))).into_values()
-    {
+    // The drive that boots comes first, and the others follow by their places.
+    let mut drives = BTreeMap::new();
+    for key in settings.keys() {
+        if let Some(drive) = key.strip_suffix(".present")
+            && let Some(place) = place_of(drive)
+            && settings.has(drive)
+        {
+            drives.insert((first != Some(drive), place), drive);
+        }
+    }
+
+    for drive in drives.into_values() {
         let file = settings
             .get(&format!("{drive}.filename"))
             .unwrap_or_default();

@@ -126,7 +126,7 @@ pub(super) fn parse(text: &str) -> Result<Element, String> {
                 }
                 let attributes = attributes
                     .into_iter()
-                    .map(|it| (it.name.local_name, it.value))
+                    .map(|attribute| (attribute.name.local_name, attribute.value))
                     .collect();
                 open.push(Element {
                     name: name.local_name,
@@ -134,10 +134,11 @@ pub(super) fn parse(text: &str) -> Result<Element, String> {
                     ..Element::default()
                 });
             }
-            XmlEvent::Characters(text) => open
-                .last_mut()
-                .into_iter()
-                .for_each(|element| element.text += &text),
+            XmlEvent::Characters(text) => {
+                if let Some(element) = open.last_mut() {
+                    element.text += &text;
+                }
+            }
             XmlEvent::EndElement { .. } => {
                 let element = open.pop().unwrap_or_default();
                 let Some(parent) = open.last_mut() else {
