@@ -168,7 +168,7 @@ impl<R: Read> Archive<R> {
         block[CHECKSUM].fill(b' ');
         let sum: u32 = block.iter().copied().map(u32::from).sum();
         ensure!(
-            header.cksum().is_ok_and(|it| it == sum),
+            header.cksum().is_ok_and(|stated| stated == sum),
             "it is no tar archive, or a header is damaged"
         );
         Ok(Some(header))
@@ -199,12 +199,9 @@ fn extend(
     mut content: Vec<u8>,
 ) -> anyhow::Result<()> {
     if kind.is_gnu_longname() || kind.is_gnu_longlink() {
-        content.truncate(
-            content
-                .iter()
-                .position(|it| *it == 0)
-                .unwrap_or(content.len()),
-        );
+        if let Some(end) = content.iter().position(|byte| *byte == 0) {
+            content.truncate(end);
+        }
         let key = if kind.is_gnu_longname() {
             "path"
         } else {
@@ -223,13 +220,13 @@ fn extend(
 
 /// Takes a record of the form `LENGTH KEY=VALUE\n`, whose length counts all of it.
 fn next_record<'a>(rest: &mut &'a [u8]) -> Option<(&'a str, &'a [u8])> {
-    let digits = rest.iter().position(|it| *it == b' ')?;
+    let digits = rest.iter().position(|byte| *byte == b' ')?;
     let length = std::str::from_utf8(&rest[..digits]).ok()?.parse().ok()?;
     let (record, after) = rest.split_at_checked(length)?;
     *rest = after;
 
     let pair = record.get(digits + 1..)?.strip_suffix(b"\n")?;
-    let key_bytes = pair.iter().position(|it| *it == b'=')?;
+    let key_bytes = pair.iter().position(|byte| *byte == b'=')?;
     Some((
         std::str::from_utf8(&pair[..key_bytes]).ok()?,
         &pair[key_bytes + 1..],
@@ -242,11 +239,8 @@ fn entry_of(header: &Header, mut extensions: Extensions) -> anyhow::Result<Entry
             .remove("path")
             .unwrap_or_else(|| header.path_bytes().into_owned()),
     )?;
-    let described = || {
-        let kind = kind_of(header, &extensions, &path)?;
-        anyhow::Ok((kind, metadata_of(header, &extensions)?))
-    };
-    let (kind, metadata) = described().with_context(|| format!("{path:?}"))?;
+    let kind = kind_of(header, &extensions, &path).with_context(|| format!("{path:?}"))?;
+    let metadata = metadata_of(header, &extensions).with_context(|| format!("{path:?}"))?;
     Ok(Entry {
         path,
         metadata,
@@ -277,19 +271,14 @@ fn number(extensions: &Extensions, key: &str, in_header: io::Result<u64>) -> any
     number.with_context(|| format!("its {key} is no number"))
 }
 
-fn kind_of(header: &Header, extensions: &Extensions, path: &str) -> anyhow::Result<EntryKind> {
-    let target = || {
-        let in_header = || header.link_name_bytes().unwrap_or_default().into_owned();
-        path_of(
-            extensions
-                .get("linkpath")
-                .cloned()
-                .unwrap_or_else(in_header),
-        )
-    };
-    let major = || header.device_major().map(Option::unwrap_or_default);
-    let minor = || header.device_minor().map(Option::unwrap_or_default);
+fn link_target(header: &Header, extensions: &Extensions) -> anyhow::Result<String> {
+    match extensions.get("linkpath") {
+        Some(target) => path_of(target.clone()),
+        None => path_of(header.link_name_bytes().unwrap_or_default().into_owned()),
+    }
+}
 
+fn kind_of(header: &Header, extensions: &Extensions, path: &str) -> anyhow::Result<EntryKind> {
     let is_sparse = extensions.keys().any(|key| key.starts_with("GNU.sparse."));
     ensure!(
         !is_sparse && !header.entry_type().is_gnu_sparse(),
@@ -302,42 +291,46 @@ fn kind_of(header: &Header, extensions: &Extensions, path: &str) -> anyhow::Resu
         EntryType::Regular | EntryType::Continuous => EntryKind::File {
             bytes: number(extensions, "size", header.entry_size())?,
         },
-        EntryType::Symlink => EntryKind::Link(target()?),
-        EntryType::Link => EntryKind::HardLink(target()?),
+        EntryType::Symlink => EntryKind::Link(link_target(header, extensions)?),
+        EntryType::Link => EntryKind::HardLink(link_target(header, extensions)?),
         EntryType::Char => EntryKind::Special(SpecialKind::Char {
-            major: major()?,
-            minor: minor()?,
+            major: header.device_major()?.unwrap_or_default(),
+            minor: header.device_minor()?.unwrap_or_default(),
         }),
         EntryType::Block => EntryKind::Special(SpecialKind::Block {
-            major: major()?,
-            minor: minor()?,
+            major: header.device_major()?.unwrap_or_default(),
+            minor: header.device_minor()?.unwrap_or_default(),
         }),
         EntryType::Fifo => EntryKind::Special(SpecialKind::Fifo),
         other => bail!("its type {:?} is unknown", char::from(other.as_byte())),
     })
 }
 
+fn owner_id(extensions: &Extensions, key: &str, in_header: io::Result<u64>) -> anyhow::Result<u32> {
+    // Some programs leave the owner's fields empty.
+    let id = number(extensions, key, in_header.or(Ok(0)))?;
+    u32::try_from(id)
+        .ok()
+        .with_context(|| format!("its {key} is too large"))
+}
+
 fn metadata_of(header: &Header, extensions: &Extensions) -> anyhow::Result<Metadata> {
-    let id = |key, in_header: io::Result<u64>| {
-        // Some programs leave the owner's fields empty.
-        let id = number(extensions, key, in_header.or(Ok(0)))?;
-        u32::try_from(id)
-            .ok()
-            .with_context(|| format!("its {key} is too large"))
-    };
     let attributes = extensions.iter().filter_map(|(key, value)| {
         Some((
             key.strip_prefix(ATTRIBUTE_PREFIX)?.to_owned(),
             value.clone(),
         ))
     });
-    let exact_time = extensions.get("mtime").and_then(|it| time_of(it));
-    let whole_seconds = header.mtime().ok().and_then(|it| i64::try_from(it).ok());
+    let exact_time = extensions.get("mtime").and_then(|text| time_of(text));
+    let whole_seconds = header
+        .mtime()
+        .ok()
+        .and_then(|seconds| i64::try_from(seconds).ok());
     let (seconds, nanoseconds) = exact_time.unwrap_or((whole_seconds.unwrap_or(0), 0));
     Ok(Metadata {
         mode: (header.mode()? & 0o7777) as u16,
-        uid: id("uid", header.uid())?,
-        gid: id("gid", header.gid())?,
+        uid: owner_id(extensions, "uid", header.uid())?,
+        gid: owner_id(extensions, "gid", header.gid())?,
         mtime: (seconds.clamp(0, SECONDS_MAX), nanoseconds),
         attributes: attributes.collect(),
     })

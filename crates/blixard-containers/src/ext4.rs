@@ -13,7 +13,7 @@ use mkext4::{FsBuilder, InodeCount, InodeHandle, Layout, Meta, Options, RegionSi
 
 use crate::archive::Metadata;
 use crate::spool::{Extent, Spool};
-use crate::tree::{Kind, ROOT, Tree};
+use crate::tree::{InodeId, Kind, ROOT, Step, Tree};
 use crate::unusable;
 
 const WORKLOAD_FOLDER: &str = "workload";
@@ -87,23 +87,20 @@ impl RegionSink for Disk<'_> {
 
 /// Returns a temporary file with the disk.
 pub(crate) fn write(system: &Tree, workload: &Tree, spool: &Spool) -> anyhow::Result<File> {
-    let Plan {
-        layout,
-        files,
-        used_bytes,
-    } = plan(system, workload)?;
-    let disk = spool.further_file(used_bytes)?;
-    let fill = || {
-        disk.set_len(layout.image_len())?;
-        let mut writer = layout.writer(Disk(&disk))?;
-        for (handle, extent) in files {
-            writer.fill(handle, &mut spool.read(extent))?;
-        }
-        writer.finish()?;
-        anyhow::Ok(())
-    };
-    fill().context("write the root disk")?;
+    let plan = plan(system, workload)?;
+    let disk = spool.further_file(plan.used_bytes)?;
+    fill(&disk, plan, spool).context("write the root disk")?;
     Ok(disk)
+}
+
+fn fill(disk: &File, plan: Plan, spool: &Spool) -> anyhow::Result<()> {
+    disk.set_len(plan.layout.image_len())?;
+    let mut writer = plan.layout.writer(Disk(disk))?;
+    for (handle, extent) in plan.files {
+        writer.fill(handle, &mut spool.read(extent))?;
+    }
+    writer.finish()?;
+    Ok(())
 }
 
 pub(crate) fn plan(system: &Tree, workload: &Tree) -> anyhow::Result<Plan> {
@@ -152,37 +149,50 @@ fn declare(
 ) -> anyhow::Result<()> {
     let mut handles = BTreeMap::from([(ROOT, folder)]);
     for step in tree.walk() {
-        let parent = handles[&step.parent];
-        let name = step.name;
-        let meta = meta_of(&step.inode.metadata);
-        let mut add = || {
-            if let Some(handle) = handles.get(&step.id) {
-                return builder.hardlink(parent, name, *handle);
-            }
-            let handle = match &step.inode.kind {
-                Kind::Folder(_) => builder.mkdir(parent, name, meta)?,
-                Kind::Link(target) => builder.symlink(
-                    parent,
-                    name,
-                    target,
-                    Meta {
-                        mode: 0o777,
-                        ..meta
-                    },
-                )?,
-                Kind::Special(kind) => builder.mknod(parent, name, meta, *kind)?,
-                Kind::File(extent) => {
-                    let handle = builder.file(parent, name, meta, extent.bytes)?;
-                    files.extend((extent.bytes > 0).then_some((handle, *extent)));
-                    handle
-                }
-            };
-            handles.insert(step.id, handle);
-            set_attributes(builder, handle, &step.inode.metadata)
-        };
-        add().map_err(|error| unusable(format!("ext4 cannot hold the file {name:?}: {error}")))?;
+        declare_name(builder, &step, &mut handles, files).map_err(|error| {
+            unusable(format!(
+                "ext4 cannot hold the file {:?}: {error}",
+                step.name
+            ))
+        })?;
     }
     Ok(())
+}
+
+/// Adds one name: a new inode, or a hard link to an inode in `handles`.
+fn declare_name(
+    builder: &mut FsBuilder,
+    step: &Step<'_>,
+    handles: &mut BTreeMap<InodeId, InodeHandle>,
+    files: &mut Vec<(InodeHandle, Extent)>,
+) -> mkext4::Result<()> {
+    let parent = handles[&step.parent];
+    let name = step.name;
+    if let Some(handle) = handles.get(&step.id) {
+        return builder.hardlink(parent, name, *handle);
+    }
+
+    let meta = meta_of(&step.inode.metadata);
+    let handle = match &step.inode.kind {
+        Kind::Folder(_) => builder.mkdir(parent, name, meta)?,
+        Kind::Link(target) => {
+            let meta = Meta {
+                mode: 0o777,
+                ..meta
+            };
+            builder.symlink(parent, name, target, meta)?
+        }
+        Kind::Special(kind) => builder.mknod(parent, name, meta, *kind)?,
+        Kind::File(extent) => {
+            let handle = builder.file(parent, name, meta, extent.bytes)?;
+            if extent.bytes > 0 {
+                files.push((handle, *extent));
+            }
+            handle
+        }
+    };
+    handles.insert(step.id, handle);
+    set_attributes(builder, handle, &step.inode.metadata)
 }
 
 fn meta_of(metadata: &Metadata) -> Meta {

@@ -91,10 +91,11 @@ pub(crate) fn apply(input: impl Read, tree: &mut Tree, store: Store<'_>) -> anyh
             match names.pop().unwrap_or_default() {
                 OPAQUE => tree.empty(&names),
                 name if name.starts_with(OF_AUFS) => {}
-                name => name
-                    .strip_prefix(WHITEOUT)
-                    .into_iter()
-                    .for_each(|it| tree.remove(&names, it)),
+                name => {
+                    if let Some(hidden) = name.strip_prefix(WHITEOUT) {
+                        tree.remove(&names, hidden);
+                    }
+                }
             }
             continue;
         }
@@ -106,24 +107,25 @@ pub(crate) fn apply(input: impl Read, tree: &mut Tree, store: Store<'_>) -> anyh
         files.push((entry, extent));
     }
 
-    for (
-        Entry {
+    for (entry, extent) in files {
+        let Entry {
             path,
             metadata,
             kind,
-        },
-        extent,
-    ) in files
-    {
-        let add = |tree: &mut Tree, kind| tree.add(&path, Inode { metadata, kind });
-        let added = match kind {
-            EntryKind::Folder => add(tree, Kind::empty_folder()),
-            EntryKind::File { .. } => add(tree, Kind::File(extent)),
-            EntryKind::Link(target) => add(tree, Kind::Link(target)),
-            EntryKind::Special(kind) => add(tree, Kind::Special(kind)),
-            EntryKind::HardLink(target) => tree.add_hard_link(&path, &target),
+        } = entry;
+        let kind = match kind {
+            EntryKind::Folder => Kind::empty_folder(),
+            EntryKind::File { .. } => Kind::File(extent),
+            EntryKind::Link(target) => Kind::Link(target),
+            EntryKind::Special(kind) => Kind::Special(kind),
+            EntryKind::HardLink(target) => {
+                tree.add_hard_link(&path, &target)
+                    .with_context(|| format!("{path:?}"))?;
+                continue;
+            }
         };
-        added.with_context(|| format!("{path:?}"))?;
+        tree.add(&path, Inode { metadata, kind })
+            .with_context(|| format!("{path:?}"))?;
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use anyhow::{Context, ensure};
@@ -85,7 +85,7 @@ impl Pull {
 
         // After other failures, the next attempt can use the layers.
         if let Some(ErrorCode::InvalidRequest | ErrorCode::Conflict | ErrorCode::Damaged) =
-            ImageError::find_in(&error).map(|it| it.code)
+            ImageError::find_in(&error).map(|cause| cause.code)
         {
             layers.remove();
         }
@@ -140,13 +140,13 @@ impl Pull {
         };
 
         let waiter = Arc::new(());
-        let open = |path: &Path| {
-            anyhow::Ok(LayerFile {
+        let mut files = Vec::new();
+        for path in layers.paths() {
+            files.push(LayerFile {
                 file: File::open(path).with_context(|| format!("open {}", path.display()))?,
                 waiter: Arc::downgrade(&waiter),
-            })
-        };
-        let files = layers.paths().map(open).collect::<Result<_, _>>()?;
+            });
+        }
 
         let scratch = self.scratch.clone();
         let merge = move || {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer};
 
 use crate::unusable;
 
-/// What the builder of an image has said about it.
+/// Settings that the builder of an image has given it.
 #[derive(Debug)]
 pub struct Settings {
     id: Digest,
@@ -112,7 +112,7 @@ impl Settings {
         if os == "linux"
             && architecture
                 .parse::<Architecture>()
-                .is_ok_and(|it| it == wanted)
+                .is_ok_and(|own| own == wanted)
         {
             return Ok(());
         }

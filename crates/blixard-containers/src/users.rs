@@ -12,50 +12,99 @@ pub(crate) struct User {
     pub(crate) home: String,
 }
 
-/// Returns the fields of each line that has at least this many.
-fn records(text: &str, fields_min: usize) -> impl Iterator<Item = Vec<&str>> {
-    let split = text
-        .lines()
-        .map(|line| Vec::from_iter(line.trim().split(':')));
-    split.filter(move |fields| fields.len() >= fields_min)
+/// Line of `/etc/passwd`.
+struct Account<'a> {
+    name: &'a str,
+    uid: Option<u32>,
+    gid: Option<u32>,
+    home: &'a str,
+}
+
+/// Line of `/etc/group`.
+struct Group<'a> {
+    name: &'a str,
+    gid: Option<u32>,
+    members: Vec<&'a str>,
+}
+
+impl<'a> Account<'a> {
+    fn parse(line: &'a str) -> Option<Self> {
+        let [name, _, uid, gid, _, home, ..] = fields(line)[..] else {
+            return None;
+        };
+        Some(Self {
+            name,
+            uid: uid.parse().ok(),
+            gid: gid.parse().ok(),
+            home,
+        })
+    }
+}
+
+impl<'a> Group<'a> {
+    fn parse(line: &'a str) -> Option<Self> {
+        let (name, gid, members) = match fields(line)[..] {
+            [name, _, gid] => (name, gid, Vec::new()),
+            [name, _, gid, members, ..] => (name, gid, members.split(',').collect()),
+            _ => return None,
+        };
+        Some(Self {
+            name,
+            gid: gid.parse().ok(),
+            members,
+        })
+    }
+}
+
+fn fields(line: &str) -> Vec<&str> {
+    line.trim().split(':').collect()
+}
+
+fn unknown(name: &str, file: &str) -> ImageError {
+    unusable(format!("it runs as {name:?}, which its /etc/{file} lacks"))
 }
 
 /// Resolves `USER` or `USER:GROUP`. A number needs no line in the files, and a name does.
 pub(crate) fn resolve(text: &str, passwd: &str, groups: &str) -> Result<User, ImageError> {
     let (user, group) = text.split_once(':').unwrap_or((text, ""));
     let user = if user.is_empty() { "0" } else { user };
-    let unknown =
-        |name: &str, file| unusable(format!("it runs as {name:?}, which its /etc/{file} lacks"));
     let number = user.parse::<u32>().ok();
 
-    let account = records(passwd, 6).find(|it| match number {
-        Some(number) => it[2].parse() == Ok(number),
-        None => it[0] == user,
+    let mut accounts = passwd.lines().filter_map(Account::parse);
+    let account = accounts.find(|account| match number {
+        Some(_) => account.uid == number,
+        None => account.name == user,
     });
-    let field = |index: usize| account.as_ref().map(|it| it[index]);
-    let id = |index| field(index).and_then(|it| it.parse().ok());
-    let mut found = User {
-        uid: number.or(id(2)).ok_or_else(|| unknown(user, "passwd"))?,
-        gid: id(3).unwrap_or(0),
-        further_gids: Vec::new(),
-        home: field(5).unwrap_or("/").to_owned(),
+    let mut found = match &account {
+        Some(account) => User {
+            uid: account.uid.ok_or_else(|| unknown(user, "passwd"))?,
+            gid: account.gid.unwrap_or(0),
+            further_gids: Vec::new(),
+            home: account.home.to_owned(),
+        },
+        None => User {
+            uid: number.ok_or_else(|| unknown(user, "passwd"))?,
+            gid: 0,
+            further_gids: Vec::new(),
+            home: "/".to_owned(),
+        },
     };
 
+    let mut groups = groups.lines().filter_map(Group::parse);
     if !group.is_empty() {
-        // An explicit group is the only one.
-        let named = || {
-            records(groups, 3).find(|it| it[0] == group)?[2]
-                .parse()
-                .ok()
+        // With an explicit group, the user gets no further groups.
+        found.gid = match group.parse() {
+            Ok(gid) => gid,
+            Err(_) => groups
+                .find(|listed| listed.name == group)
+                .and_then(|listed| listed.gid)
+                .ok_or_else(|| unknown(group, "group"))?,
         };
-        found.gid = group
-            .parse()
-            .ok()
-            .or_else(named)
-            .ok_or_else(|| unknown(group, "group"))?;
-    } else if let Some(name) = field(0) {
-        let own = records(groups, 4).filter(|it| it[3].split(',').any(|member| member == name));
-        found.further_gids = own.filter_map(|it| it[2].parse().ok()).collect();
+    } else if let Some(account) = account {
+        found.further_gids = groups
+            .filter(|listed| listed.members.contains(&account.name))
+            .filter_map(|listed| listed.gid)
+            .collect();
     }
     Ok(found)
 }
@@ -78,9 +127,12 @@ mod tests {
             ("1000", "1000 0 [] /"),
             ("1000:5", "1000 5 [] /"),
         ] {
-            let it = resolve(text, PASSWD, GROUPS).unwrap();
+            let user = resolve(text, PASSWD, GROUPS).unwrap();
             assert_eq!(
-                format!("{} {} {:?} {}", it.uid, it.gid, it.further_gids, it.home),
+                format!(
+                    "{} {} {:?} {}",
+                    user.uid, user.gid, user.further_gids, user.home
+                ),
                 expected
             );
         }

@@ -30,18 +30,9 @@ pub(crate) fn assignments(
     let process = settings.process();
     let signal = stop_signal(&process.stop_signal)?;
 
-    let accounts = |path| {
-        let mut content = Vec::new();
-        if let Some(Kind::File(extent)) = tree.find(path).map(|id| &tree.inode(id).kind) {
-            spool
-                .read(*extent)
-                .take(ACCOUNTS_BYTES_MAX)
-                .read_to_end(&mut content)?;
-        }
-        anyhow::Ok(String::from_utf8_lossy(&content).into_owned())
-    };
-    let passwd = accounts("etc/passwd")?;
-    let user = users::resolve(&process.user, &passwd, &accounts("etc/group")?)?;
+    let passwd = read_accounts(tree, spool, "etc/passwd")?;
+    let groups = read_accounts(tree, spool, "etc/group")?;
+    let user = users::resolve(&process.user, &passwd, &groups)?;
     let root = users::resolve("0", &passwd, "")?;
 
     let variables = environment(process);
@@ -49,7 +40,7 @@ pub(crate) fn assignments(
     let of_login = [format!("HOME={}", root.home)]
         .into_iter()
         .chain(variables.clone());
-    let login_words = Vec::from_iter(of_login.map(|it| shell_word(&it)));
+    let login_words = Vec::from_iter(of_login.map(|variable| shell_word(&variable)));
     let mut values = vec![
         ("entrypoint", items(process.entrypoint.clone())),
         ("command", items(process.cmd.clone())),
@@ -65,13 +56,31 @@ pub(crate) fn assignments(
     ];
     values.extend(health_check(process));
 
-    let line = |(name, value): &(&str, String)| format!("{name}={}\n", shell_word(value));
-    Ok(values.iter().map(line).collect())
+    Ok(values
+        .iter()
+        .map(|(name, value)| format!("{name}={}\n", shell_word(value)))
+        .collect())
+}
+
+/// Reads a list of users or groups. An image without that file has none.
+fn read_accounts(tree: &Tree, spool: &Spool, path: &str) -> anyhow::Result<String> {
+    let mut content = Vec::new();
+    if let Some(id) = tree.find(path)
+        && let Kind::File(extent) = tree.inode(id).kind
+    {
+        spool
+            .read(extent)
+            .take(ACCOUNTS_BYTES_MAX)
+            .read_to_end(&mut content)?;
+    }
+    Ok(String::from_utf8_lossy(&content).into_owned())
 }
 
 fn items(values: Vec<impl Into<Value>>) -> String {
-    let item = |value: Value| format!(",{value}");
-    values.into_iter().map(Into::into).map(item).collect()
+    values
+        .into_iter()
+        .map(|value| format!(",{}", value.into()))
+        .collect()
 }
 
 fn shell_word(text: &str) -> String {
@@ -96,7 +105,10 @@ fn stop_signal(text: &str) -> anyhow::Result<String> {
 /// Returns the variables as `NAME=VALUE`. Of several values for a name, the last one counts.
 fn environment(process: &Process) -> Vec<String> {
     let mut variables = BTreeMap::from([("PATH", DEFAULT_PATH)]);
-    let own = process.env.iter().filter_map(|it| it.split_once('='));
+    let own = process
+        .env
+        .iter()
+        .filter_map(|variable| variable.split_once('='));
     variables.extend(own.filter(|(name, _)| !name.is_empty()));
     variables
         .iter()
@@ -117,11 +129,6 @@ fn health_check(process: &Process) -> Vec<(&'static str, String)> {
         _ => return Vec::new(),
     };
 
-    let in_units = |value: i64, unit: u64, default: u64| match u64::try_from(value) {
-        Ok(0) | Err(_) => default,
-        Ok(value) => value.div_ceil(unit).min(CHECK_VALUE_MAX),
-    };
-    let seconds = |nanoseconds, default| in_units(nanoseconds, 1_000_000_000, default);
     let interval = seconds(check.interval, 30);
     let start_interval = seconds(check.start_interval, 5).min(interval);
     let retries = in_units(check.retries, 1, 3);
@@ -134,6 +141,18 @@ fn health_check(process: &Process) -> Vec<(&'static str, String)> {
         ("check_retries", retries.to_string()),
         ("check_patience_s", patience.to_string()),
     ]
+}
+
+/// Converts a value of a health check to a unit, rounded up. A value that is not positive stands for the default.
+fn in_units(value: i64, unit: u64, default: u64) -> u64 {
+    match u64::try_from(value) {
+        Ok(0) | Err(_) => default,
+        Ok(value) => value.div_ceil(unit).min(CHECK_VALUE_MAX),
+    }
+}
+
+fn seconds(nanoseconds: i64, default: u64) -> u64 {
+    in_units(nanoseconds, 1_000_000_000, default)
 }
 
 #[cfg(test)]

@@ -78,7 +78,7 @@ impl Merged {
 
 #[track_caller]
 fn check(layers: &[&str], expected: &str) {
-    let archives = Vec::from_iter(layers.iter().map(|it| archive(it)));
+    let archives = Vec::from_iter(layers.iter().map(|layer| archive(layer)));
     assert_eq!(Merged::of(&archives).unwrap().lines(), expected);
 }
 

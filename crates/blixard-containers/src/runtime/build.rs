@@ -62,9 +62,10 @@ fn file_name(path: &str) -> &str {
 
 fn has_name(path: &str, pattern: &str) -> bool {
     let name = file_name(path);
-    let is_match = pattern
-        .strip_suffix('*')
-        .map_or(name == pattern, |it| name.starts_with(it));
+    let is_match = match pattern.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
+        None => name == pattern,
+    };
     // Manuals, settings and scripts for the service have the names of their programs.
     is_match && path.starts_with("usr/") && !path.starts_with("usr/share/")
 }
@@ -72,9 +73,10 @@ fn has_name(path: &str, pattern: &str) -> bool {
 pub(super) fn build(files: &BTreeMap<&str, Download>) -> anyhow::Result<Built> {
     let mut programs = BTreeMap::new();
     for (package, patterns) in packages() {
-        let is_wanted = |path: &str| patterns.split(' ').any(|it| has_name(path, it));
-        let found = read_package(files[package].path(), is_wanted)
-            .with_context(|| format!("read the package {package}"))?;
+        let found = read_package(files[package].path(), |path| {
+            patterns.split(' ').any(|pattern| has_name(path, pattern))
+        })
+        .with_context(|| format!("read the package {package}"))?;
         for pattern in patterns.split(' ') {
             ensure!(
                 found.keys().any(|path| has_name(path, pattern)),
@@ -87,21 +89,21 @@ pub(super) fn build(files: &BTreeMap<&str, Download>) -> anyhow::Result<Built> {
         anyhow::bail!("no package has /{BUSYBOX}");
     };
 
-    let is_kernel = |path: &str| file_name(path).starts_with("vmlinuz");
     let of_kernel = read_package(files[KERNEL_PACKAGE].path(), |path| {
-        is_kernel(path) || path.contains(".ko")
+        file_name(path).starts_with("vmlinuz") || path.contains(".ko")
     });
     let mut kernel = None;
     let mut modules = BTreeMap::new();
     for (path, content) in of_kernel.context("read the package of the kernel")? {
         match (content, file_name(&path).split_once(".ko")) {
             (Content::File(content), Some((name, _))) => {
-                drop(modules.insert(name.replace('-', "_"), content))
+                modules.insert(name.replace('-', "_"), content);
             }
             (Content::File(content), None) => kernel = Some(content),
             (Content::Link(_), _) => {}
         }
     }
+
     let mut seen = BTreeSet::new();
     let initrd = initrd(busybox, numbered(&MODULES, &modules, &mut seen)?)?;
     for (name, content) in numbered(&VOLUME_MODULES, &modules, &mut seen)? {
@@ -172,24 +174,29 @@ fn archive_of(files: &BTreeMap<String, Content>) -> anyhow::Result<Vec<u8>> {
     Ok(builder.into_inner()?)
 }
 
-/// Returns an initial ramdisk. Neither it nor its modules are compressed, which saves an emulated guest a second.
-fn initrd(busybox: &[u8], modules: Vec<(String, Vec<u8>)>) -> anyhow::Result<Vec<u8>> {
-    let file = |contents: Vec<u8>| cpio::Entry::File {
+fn executable(contents: Vec<u8>) -> cpio::Entry {
+    cpio::Entry::File {
         mode: 0o755,
         contents,
-    };
+    }
+}
+
+/// Returns an initial ramdisk. Neither it nor its modules are compressed, which saves an emulated guest a second.
+fn initrd(busybox: &[u8], modules: Vec<(String, Vec<u8>)>) -> anyhow::Result<Vec<u8>> {
     let mut tree = cpio::Tree::from([
-        ("busybox".to_owned(), file(busybox.to_vec())),
-        ("init".to_owned(), file(EARLY_INIT.into())),
+        ("busybox".to_owned(), executable(busybox.to_vec())),
+        ("init".to_owned(), executable(EARLY_INIT.into())),
         ("sh".to_owned(), cpio::Entry::Link("busybox".to_owned())),
         (
             "dev/console".to_owned(),
             cpio::Entry::Device { major: 5, minor: 1 },
         ),
     ]);
-    tree.extend(["dev", "disk", "modules", "proc"].map(|it| (it.to_owned(), cpio::Entry::Folder)));
+    tree.extend(
+        ["dev", "disk", "modules", "proc"].map(|folder| (folder.to_owned(), cpio::Entry::Folder)),
+    );
     for (name, content) in modules {
-        tree.insert(format!("modules/{name}"), file(content));
+        tree.insert(format!("modules/{name}"), executable(content));
     }
     cpio::archive(&tree)
 }
@@ -204,8 +211,11 @@ fn numbered(
     for name in names {
         add_module(name, modules, seen, &mut ordered)?;
     }
-    let number = |(index, (name, content))| (format!("{index:02}-{name}.ko"), content);
-    Ok(ordered.into_iter().enumerate().map(number).collect())
+    let numbered = ordered
+        .into_iter()
+        .enumerate()
+        .map(|(index, (name, content))| (format!("{index:02}-{name}.ko"), content));
+    Ok(numbered.collect())
 }
 
 /// Appends a module after those that it needs.
@@ -227,7 +237,7 @@ fn add_module(
     // A package has no modules.dep, but each module has a string such as `depends=fat,nls_base`.
     let needed = content
         .split(|byte| *byte == 0)
-        .find_map(|it| it.strip_prefix(b"depends="));
+        .find_map(|string| string.strip_prefix(b"depends="));
     for needed in String::from_utf8_lossy(needed.unwrap_or_default()).split(',') {
         add_module(&needed.replace('-', "_"), modules, seen, ordered)?;
     }

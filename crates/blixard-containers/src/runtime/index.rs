@@ -107,32 +107,39 @@ impl<'a> Mirror<'a> {
     ) -> anyhow::Result<BTreeMap<&'static str, Download>> {
         let index = self.download(index).await?;
         let wanted = names.to_vec();
-        let read = move || {
+        let packages = tokio::task::spawn_blocking(move || {
             let packages = read_index(&index, &wanted);
             index.remove();
             packages
-        };
-        let packages = tokio::task::spawn_blocking(read).await??;
-        let find = |name: &str| {
-            packages
-                .get(name)
-                .with_context(|| format!("the archive lacks the package {name}"))
-        };
+        })
+        .await??;
 
         // This package is empty, and depends on the current kernel.
-        let pointer = find(&format!("{KERNEL_PREFIX}cloud-{}", self.architecture))?;
+        let pointer = find(
+            &packages,
+            &format!("{KERNEL_PREFIX}cloud-{}", self.architecture),
+        )?;
         let mut needed = pointer.depends.split([' ', ',']);
         let kernel = needed
-            .find(|it| it.starts_with(KERNEL_PREFIX))
+            .find(|name| name.starts_with(KERNEL_PREFIX))
             .unwrap_or(KERNEL_PREFIX);
 
-        let mut files =
-            BTreeMap::from([(KERNEL_PACKAGE, self.download(&find(kernel)?.file).await?)]);
+        let mut files = BTreeMap::new();
+        files.insert(
+            KERNEL_PACKAGE,
+            self.download(&find(&packages, kernel)?.file).await?,
+        );
         for name in names {
-            files.insert(*name, self.download(&find(name)?.file).await?);
+            files.insert(*name, self.download(&find(&packages, name)?.file).await?);
         }
         Ok(files)
     }
+}
+
+fn find<'a>(packages: &'a BTreeMap<String, Package>, name: &str) -> anyhow::Result<&'a Package> {
+    packages
+        .get(name)
+        .with_context(|| format!("the archive lacks the package {name}"))
 }
 
 /// Returns some packages of an index, and all kernels. Of several versions, the index lists the newest one last.

@@ -15,7 +15,7 @@ mod index;
 mod signature;
 
 use std::fs::{self, File};
-use std::io::{BufReader, Write};
+use std::io::{self, BufReader, Write};
 use std::path::Path;
 
 use anyhow::Context;
@@ -110,14 +110,10 @@ impl Runtime {
             ));
         }
 
-        let open = |name| {
-            File::open(folder.join(name))
-                .with_context(|| format!("open {name} in {}", folder.display()))
-        };
         Ok(Self {
-            kernel: open(KERNEL)?,
-            initrd: open(INITRD)?,
-            programs: open(PROGRAMS)?,
+            kernel: open(&folder, KERNEL)?,
+            initrd: open(&folder, INITRD)?,
+            programs: open(&folder, PROGRAMS)?,
         })
     }
 
@@ -129,35 +125,43 @@ impl Runtime {
             spool.add(content, bytes)
         })?;
 
-        let mut add = |path: &str, mode, kind| {
-            // libnss_wrapper does not read a file whose time is 0.
-            let metadata = Metadata {
-                mtime: (1, 0),
-                ..Metadata::with_mode(mode)
-            };
-            tree.add(path, Inode { metadata, kind })
-        };
         for path in FOLDERS {
-            add(path, 0o755, Kind::empty_folder())?;
+            tree.add(path, system_inode(0o755, Kind::empty_folder()))?;
         }
         for (path, target) in LINKS {
-            add(path, 0o777, Kind::Link(target.to_owned()))?;
+            tree.add(path, system_inode(0o777, Kind::Link(target.to_owned())))?;
         }
 
         let sshd_config = format!("Port {SSH_PORT}\n{}", include_str!("files/sshd_config"));
-        let texts = ACCOUNTS.into_iter().chain([
+        let configs = [
             ("etc/ssh/sshd_config", sshd_config.as_str()),
             ("etc/workload", settings),
-        ]);
-        let with_modes = texts
-            .map(|it| (it, 0o644))
-            .chain(SCRIPTS.map(|it| (it, 0o755)));
-        for ((path, text), mode) in with_modes {
-            let extent = spool.add(&mut text.as_bytes(), text.len() as u64)?;
-            add(path, mode, Kind::File(extent))?;
+        ];
+        for (files, mode) in [
+            (&ACCOUNTS[..], 0o644),
+            (&configs[..], 0o644),
+            (&SCRIPTS[..], 0o755),
+        ] {
+            for (path, text) in files {
+                let extent = spool.add(&mut text.as_bytes(), text.len() as u64)?;
+                tree.add(path, system_inode(mode, Kind::File(extent)))?;
+            }
         }
         Ok(tree)
     }
+}
+
+fn system_inode(mode: u16, kind: Kind) -> Inode {
+    // libnss_wrapper does not read a file whose time is 0.
+    let metadata = Metadata {
+        mtime: (1, 0),
+        ..Metadata::with_mode(mode)
+    };
+    Inode { metadata, kind }
+}
+
+fn open(folder: &Path, name: &str) -> anyhow::Result<File> {
+    File::open(folder.join(name)).with_context(|| format!("open {name} in {}", folder.display()))
 }
 
 /// Names everything but the packages that decides the content of the cache.
@@ -187,7 +191,7 @@ async fn update(mirror: &Mirror<'_>, folder: &Path) -> anyhow::Result<()> {
         .download_packages(&index, &build::package_names())
         .await?;
     let folder = folder.to_owned();
-    let work = move || {
+    tokio::task::spawn_blocking(move || {
         let built = build::build(&packages)?;
         // The mark of a first runtime does not exist yet.
         let _ = fs::remove_file(folder.join(SOURCES));
@@ -195,22 +199,24 @@ async fn update(mirror: &Mirror<'_>, folder: &Path) -> anyhow::Result<()> {
         replace(&folder, INITRD, &built.initrd)?;
         replace(&folder, PROGRAMS, &built.programs)?;
         replace(&folder, SOURCES, sources.as_bytes())?;
-        packages
-            .into_values()
-            .for_each(blixard_images::Download::remove);
+        for package in packages.into_values() {
+            package.remove();
+        }
         anyhow::Ok(())
-    };
-    tokio::task::spawn_blocking(work).await?
+    })
+    .await?
 }
 
 /// Replaces a file as a whole. An earlier import may still read the old one.
 fn replace(folder: &Path, name: &str, content: &[u8]) -> anyhow::Result<()> {
     let new = folder.join("new");
-    let write = || {
-        let mut file = File::create(&new)?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        fs::rename(&new, folder.join(name))
-    };
-    write().with_context(|| format!("write {name} in {}", folder.display()))
+    write_flushed(&new, content)
+        .and_then(|()| fs::rename(&new, folder.join(name)))
+        .with_context(|| format!("write {name} in {}", folder.display()))
+}
+
+fn write_flushed(path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    file.write_all(content)?;
+    file.sync_all()
 }
