@@ -52,8 +52,10 @@ fn invalid(text: &str) -> io::Error {
 
 /// Returns true if a text may become a part of a header and of a host name.
 fn is_region(text: &str) -> bool {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
-    text.len() <= 63 && text.chars().all(is_allowed)
+    text.len() <= 63
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "_-".contains(c))
 }
 
 impl Bucket {
@@ -71,6 +73,7 @@ impl Bucket {
         }
         let root = Path::parse(root)
             .map_err(|_| invalid("the path in the bucket has an empty part, `.` or `..`"))?;
+
         let (Some(id), Some(secret)) = (&target.access_key_id, &target.secret_access_key) else {
             return Err(invalid(
                 "a bucket needs credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
@@ -82,8 +85,11 @@ impl Bucket {
                 "the id of the access key or the region has a space or an unusual character",
             ));
         }
+
         let mut endpoint = target.endpoint.as_deref().map(parse_endpoint).transpose()?;
-        if let Some(endpoint) = endpoint.as_mut().filter(|_| target.virtual_host) {
+        if target.virtual_host
+            && let Some(endpoint) = &mut endpoint
+        {
             put_into_host_name(bucket, endpoint)?;
         }
 
@@ -216,7 +222,9 @@ impl Bucket {
     fn describe(&self, error: &object_store::Error) -> Failure {
         let causes: Vec<&(dyn Error + 'static)> =
             std::iter::successors(Some(error as &dyn Error), |error| (*error).source()).collect();
-        let refusal = causes.iter().find_map(|it| it.downcast_ref::<Refusal>());
+        let refusal = causes
+            .iter()
+            .find_map(|cause| cause.downcast_ref::<Refusal>());
         if refusal.is_some_and(Refusal::is_missing_object) {
             return Failure {
                 error: io::Error::new(io::ErrorKind::NotFound, "it does not exist"),
@@ -231,11 +239,11 @@ impl Bucket {
             is_temporary = refusal.is_temporary();
         } else if causes
             .iter()
-            .any(|it| blixard_outbound::tls::is_about_certificate(*it))
+            .any(|cause| blixard_outbound::tls::is_about_certificate(*cause))
         {
             advice = Some("give its certificate or that of its authority with --ca-file".into());
         } else {
-            is_temporary = causes.iter().any(|it| it.is::<HttpError>());
+            is_temporary = causes.iter().any(|cause| cause.is::<HttpError>());
         }
 
         let mut reason = causes.last().map(ToString::to_string).unwrap_or_default();
@@ -257,23 +265,25 @@ impl Bucket {
 }
 
 fn parse_endpoint(text: &str) -> io::Result<Url> {
-    let is_plain = |url: &Url| {
-        url.username().is_empty()
-            && url.password().is_none()
-            && url.query().or(url.fragment()).is_none()
-    };
-    let url = Url::parse(text)
-        .ok()
-        .filter(|url| matches!(url.scheme(), "http" | "https") && is_plain(url));
-    url.ok_or_else(|| {
-        invalid(
+    match Url::parse(text) {
+        Ok(url) if is_plain_http(&url) => Ok(url),
+        _ => Err(invalid(
             "the endpoint must be a URL such as https://s3.example.org, without a user or a query",
-        )
-    })
+        )),
+    }
+}
+
+fn is_plain_http(url: &Url) -> bool {
+    matches!(url.scheme(), "http" | "https")
+        && url.username().is_empty()
+        && url.password().is_none()
+        && url.query().is_none()
+        && url.fragment().is_none()
 }
 
 fn put_into_host_name(bucket: &str, endpoint: &mut Url) -> io::Result<()> {
-    let unfit = || invalid("--virtual-host needs an endpoint with a name, not with an address");
-    let host = format!("{bucket}.{}", endpoint.domain().ok_or_else(unfit)?);
-    endpoint.set_host(Some(&host)).map_err(|_| unfit())
+    const NO_NAME: &str = "--virtual-host needs an endpoint with a name, not with an address";
+    let domain = endpoint.domain().ok_or_else(|| invalid(NO_NAME))?;
+    let host = format!("{bucket}.{domain}");
+    endpoint.set_host(Some(&host)).map_err(|_| invalid(NO_NAME))
 }

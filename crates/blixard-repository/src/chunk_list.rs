@@ -42,21 +42,21 @@ impl ListedFile {
 
 /// Returns the name of the VM's own disk, or of the volume with this serial number.
 pub(crate) fn disk_name(volume: Option<&str>) -> String {
-    volume.map_or(DISK.to_owned(), |serial| format!("{VOLUME}{serial}"))
+    match volume {
+        Some(serial) => format!("{VOLUME}{serial}"),
+        None => DISK.to_owned(),
+    }
 }
 
 impl ChunkList {
     /// Returns the own disk and then the volumes, each with its serial number.
     pub(crate) fn disks(&self) -> impl Iterator<Item = (Option<&str>, &ListedFile)> {
         self.0.iter().filter_map(|(name, file)| {
-            Some((
-                if name == DISK {
-                    None
-                } else {
-                    Some(name.strip_prefix(VOLUME)?)
-                },
-                file,
-            ))
+            if name == DISK {
+                return Some((None, file));
+            }
+            let serial = name.strip_prefix(VOLUME)?;
+            Some((Some(serial), file))
         })
     }
 
@@ -80,35 +80,34 @@ impl ChunkList {
     }
 
     pub(crate) fn parse(text: &[u8]) -> io::Result<Self> {
-        let read = || {
-            let mut list = Self::default();
-            let mut open = None;
-            for line in str::from_utf8(text).ok()?.lines() {
-                let (first, rest) = line.split_once(' ')?;
-                if first == "file" {
-                    let (name, bytes) = rest.split_once(' ')?;
-                    open = Some(list.0.entry(name.to_owned()).or_insert(ListedFile {
-                        bytes: bytes.parse().ok()?,
-                        ..Default::default()
-                    }));
-                    continue;
-                }
-                let file = open.as_mut()?;
-                let number = first
-                    .parse()
-                    .ok()
-                    .filter(|number| *number < file.bytes.div_ceil(CHUNK_BYTES))?;
-                file.chunks.insert(
-                    number,
-                    if rest == "zeros" {
-                        None
-                    } else {
-                        Some(rest.parse().ok()?)
-                    },
-                );
+        Self::read(text).ok_or_else(|| damaged("it is not a list of chunks"))
+    }
+
+    fn read(text: &[u8]) -> Option<Self> {
+        let mut list = Self::default();
+        let mut open = None;
+        for line in str::from_utf8(text).ok()?.lines() {
+            let (first, rest) = line.split_once(' ')?;
+            if first == "file" {
+                let (name, bytes) = rest.split_once(' ')?;
+                open = Some(list.0.entry(name.to_owned()).or_insert(ListedFile {
+                    bytes: bytes.parse().ok()?,
+                    ..Default::default()
+                }));
+                continue;
             }
-            list.0.contains_key(DISK).then_some(list)
-        };
-        read().ok_or_else(|| damaged("it is not a list of chunks"))
+
+            let file = open.as_mut()?;
+            let number: u64 = first.parse().ok()?;
+            if number >= file.bytes.div_ceil(CHUNK_BYTES) {
+                return None;
+            }
+            let hash = match rest {
+                "zeros" => None,
+                hash => Some(hash.parse().ok()?),
+            };
+            file.chunks.insert(number, hash);
+        }
+        list.0.contains_key(DISK).then_some(list)
     }
 }

@@ -84,9 +84,7 @@ impl VmStore {
         storage.put(&self.name_of(Object::List(id)), list)?;
 
         let marked: HashSet<Hash> = self.listed(DAMAGED, |name| name.parse::<Hash>().ok())?;
-        let present: HashSet<Hash> = self.listed(CHUNKS, |name| {
-            name.parse().ok().filter(|it| !marked.contains(it))
-        })?;
+        let present = self.unmarked_chunks(&marked)?;
         let list = self.chunk_list(&manifest)?;
         let missing: BTreeSet<[u8; 32]> = list
             .hashes()
@@ -112,9 +110,9 @@ impl VmStore {
             }
         }
 
-        [CHUNKS, POINTS]
-            .iter()
-            .try_for_each(|kind| storage.sync(&self.prefix(kind)))?;
+        // The manifest makes the point complete, so all other objects are flushed before it.
+        storage.sync(&self.prefix(CHUNKS))?;
+        storage.sync(&self.prefix(POINTS))?;
         storage.put(&self.name_of(Object::Manifest(id)), stored_manifest)?;
         storage.sync(&self.prefix(POINTS))
     }

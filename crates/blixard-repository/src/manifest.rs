@@ -100,9 +100,13 @@ impl Subject {
         let image = state.images.get(&image)?;
         let mut definition = state.definition(vm).into_owned();
         definition.image = state.name_of_image_in(vm.name.project(), image).clone();
-        let inherited = state
-            .backup_policy(vm)
-            .filter(|_| state.definition(vm).backup.is_none());
+        let mut inherited_backup = None;
+        if definition.backup.is_none()
+            && let Some(policy) = state.backup_policy(vm)
+        {
+            inherited_backup = Some(serde_json::to_value(policy).ok()?);
+        }
+
         Some(Self {
             id: vm.id,
             name: vm.name.clone(),
@@ -113,7 +117,7 @@ impl Subject {
             architecture: state.architecture_of_image(vm.image()),
             login: None,
             volume_pools: state.pools_of_volumes(vm),
-            inherited_backup: inherited.map(serde_json::to_value).transpose().ok()?,
+            inherited_backup,
         })
     }
 
@@ -122,12 +126,11 @@ impl Subject {
     /// # Errors
     /// When it has a property that this release does not know.
     pub fn definition(&self) -> io::Result<VmDefinition> {
-        let newer = |error| {
+        VmDefinition::deserialize(&self.definition).map_err(|error| {
             io::Error::other(format!(
                 "a newer release of Blixard has defined the VM ({error}): run that one"
             ))
-        };
-        VmDefinition::deserialize(&self.definition).map_err(newer)
+        })
     }
 
     /// Returns the scheduled backups that the VM has, by its definition or by a policy.
@@ -148,7 +151,10 @@ impl Subject {
 
     /// Returns the file of the image that is below the VM's own disk, with its format.
     pub fn base_file(&self) -> Option<(ImageFile, DiskFormat)> {
-        let disk = self.image.disk().filter(|_| !self.boot_mode.cdrom)?;
+        if self.boot_mode.cdrom {
+            return None;
+        }
+        let disk = self.image.disk()?;
         Some((self.image_files().pop()?, disk.format))
     }
 
@@ -162,33 +168,44 @@ impl Subject {
 
     /// Returns true if an image has the content of the VM's, whatever its name and its index of chunks.
     pub fn has_image(&self, image: &Manifest) -> bool {
-        let cmdline = |image: &Manifest| match image {
-            Manifest::Kernel { cmdline, .. } => Some(cmdline.clone()),
-            Manifest::Disk(_) => None,
-        };
         image_files(image, self.boot_mode.cdrom) == self.image_files()
             && cmdline(image) == cmdline(&self.image)
     }
 }
 
+fn cmdline(image: &Manifest) -> Option<&str> {
+    match image {
+        Manifest::Kernel { cmdline, .. } => Some(cmdline),
+        Manifest::Disk(_) => None,
+    }
+}
+
 /// Returns the files of an image. The name of a disk says whether the VM's own disk is on top of it.
 fn image_files(image: &Manifest, is_cdrom: bool) -> Vec<ImageFile> {
-    let disk = image.disk().map(|disk| match (is_cdrom, disk.format) {
-        (false, DiskFormat::Raw) => ("image.raw", disk.part),
-        (false, DiskFormat::Qcow2) => ("image.qcow2", disk.part),
-        (true, DiskFormat::Raw) => ("cdrom.raw", disk.part),
-        (true, DiskFormat::Qcow2) => ("cdrom.qcow2", disk.part),
-    });
-    let (kernel, initrd) = match image {
-        Manifest::Kernel { kernel, initrd, .. } => (
-            Some(("kernel", *kernel)),
-            initrd.map(|initrd| ("initrd", initrd)),
-        ),
-        Manifest::Disk(_) => (None, None),
-    };
-    [kernel, initrd, disk]
-        .into_iter()
-        .flatten()
-        .map(|(name, part)| ImageFile { name, part })
-        .collect()
+    let mut files = Vec::new();
+    if let Manifest::Kernel { kernel, initrd, .. } = image {
+        files.push(ImageFile {
+            name: "kernel",
+            part: *kernel,
+        });
+        if let Some(initrd) = initrd {
+            files.push(ImageFile {
+                name: "initrd",
+                part: *initrd,
+            });
+        }
+    }
+    if let Some(disk) = image.disk() {
+        let name = match (is_cdrom, disk.format) {
+            (false, DiskFormat::Raw) => "image.raw",
+            (false, DiskFormat::Qcow2) => "image.qcow2",
+            (true, DiskFormat::Raw) => "cdrom.raw",
+            (true, DiskFormat::Qcow2) => "cdrom.qcow2",
+        };
+        files.push(ImageFile {
+            name,
+            part: disk.part,
+        });
+    }
+    files
 }

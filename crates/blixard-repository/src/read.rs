@@ -6,7 +6,7 @@ use std::io;
 use blake3::Hash;
 use blixard_disks::{CHUNK_BYTES, Piece};
 
-use crate::chunk_list::disk_name;
+use crate::chunk_list::{ListedFile, disk_name};
 use crate::workers::in_order;
 use crate::{ImageFile, PointManifest, Progress, VmStore, damaged, is_damage};
 
@@ -24,56 +24,61 @@ impl VmStore {
     ) -> io::Result<impl Iterator<Item = io::Result<Piece>> + use<>> {
         let mut list = self.chunk_list(manifest)?;
         let mut firmware = Vec::new();
-        for file in blixard_disks::FirmwareFile::ALL
-            .iter()
-            .filter(|_| is_wanted(None))
-        {
-            if let Some(hash) = list
-                .0
-                .get(file.name())
-                .and_then(|listed| listed.hashes().next())
-            {
-                firmware.push(Piece::Firmware(*file, self.chunk(hash)?));
+        if is_wanted(None) {
+            for file in blixard_disks::FirmwareFile::ALL {
+                if let Some(listed) = list.0.get(file.name())
+                    && let Some(hash) = listed.hashes().next()
+                {
+                    firmware.push(Piece::Firmware(*file, self.chunk(hash)?));
+                }
             }
         }
         let volumes: Vec<_> = list
             .disks()
             .filter(|(volume, _)| is_wanted(*volume))
-            .map(|(it, _)| it.map(str::to_owned))
+            .map(|(volume, _)| volume.map(str::to_owned))
             .collect();
 
         let store = self.clone();
         let progress = progress.clone();
         let counter = progress.clone();
-        let disk = move |volume: Option<String>| {
+        let disks = volumes.into_iter().flat_map(move |volume| {
             let disk = list
                 .0
                 .remove(&disk_name(volume.as_deref()))
                 .unwrap_or_default();
-            let head = Piece::Disk {
-                volume,
-                bytes: disk.bytes,
-                chunks: disk.chunks.len() as u64,
-                is_incremental: false,
-            };
-            let store = store.clone();
-            let read = move |(number, hash): (u64, Option<Hash>)| {
-                let store = store.clone();
-                move || {
-                    hash.map_or(Ok(Piece::Zeros(number)), |hash| {
-                        Ok(Piece::Data(number, store.chunk(hash)?))
-                    })
-                }
-            };
-            [Ok(head)]
-                .into_iter()
-                .chain(in_order(disk.chunks.into_iter().map(read), &progress))
+            store.pieces_of_disk(volume, disk, &progress)
+        });
+        let pieces = firmware.into_iter().map(Ok).chain(disks);
+        Ok(pieces.map(move |piece| {
+            let piece = piece?;
+            counter.count(&piece)?;
+            Ok(piece)
+        }))
+    }
+
+    /// Returns the head of a disk and then its chunks, which workers read ahead.
+    fn pieces_of_disk(
+        &self,
+        volume: Option<String>,
+        disk: ListedFile,
+        progress: &Progress,
+    ) -> impl Iterator<Item = io::Result<Piece>> + use<> {
+        let head = Piece::Disk {
+            volume,
+            bytes: disk.bytes,
+            chunks: disk.chunks.len() as u64,
+            is_incremental: false,
         };
-        let pieces = firmware
-            .into_iter()
-            .map(Ok)
-            .chain(volumes.into_iter().flat_map(disk));
-        Ok(pieces.map(move |piece| piece.and_then(|piece| counter.count(&piece).map(|()| piece))))
+        let store = self.clone();
+        let reads = disk.chunks.into_iter().map(move |(number, hash)| {
+            let store = store.clone();
+            move || match hash {
+                Some(hash) => Ok(Piece::Data(number, store.chunk(hash)?)),
+                None => Ok(Piece::Zeros(number)),
+            }
+        });
+        std::iter::once(Ok(head)).chain(in_order(reads, progress))
     }
 
     /// Returns the content of a file of a backup's image, in chunks. The caller must stop at the first error.
@@ -99,14 +104,15 @@ impl VmStore {
         progress.expect(file.part.bytes);
         let store = self.clone();
         let counter = progress.clone();
-        let read = move |hash| {
+        let reads = hashes.into_iter().map(move |hash| {
             let store = store.clone();
             move || store.chunk(hash)
-        };
-        let counted =
-            move |content: Vec<u8>| counter.advance(content.len() as u64).map(|()| content);
-        Ok(in_order(hashes.into_iter().map(read), progress)
-            .map(move |content| content.and_then(&counted)))
+        });
+        Ok(in_order(reads, progress).map(move |content| {
+            let content = content?;
+            counter.advance(content.len() as u64)?;
+            Ok(content)
+        }))
     }
 
     /// Reads all points. Returns the number of those that are damaged.
@@ -128,30 +134,35 @@ impl VmStore {
     ) -> io::Result<Vec<Option<String>>> {
         let mut seen = HashSet::new();
         let mut broken = HashSet::new();
-        let mut verify_one = |manifest| {
+        let mut damages = Vec::new();
+        for manifest in manifests {
             let list = match self.chunk_list(manifest) {
-                Err(error) if is_damage(&error) => return Ok(Some(error.to_string())),
+                Err(error) if is_damage(&error) => {
+                    damages.push(Some(error.to_string()));
+                    continue;
+                }
                 list => list?,
             };
 
             let unread: Vec<Hash> = list.hashes().filter(|hash| seen.insert(*hash)).collect();
             progress.expect(unread.len() as u64 * CHUNK_BYTES);
-            let check = |hash| {
+            let checks = unread.into_iter().map(|hash| {
                 let store = self.clone();
                 move || match store.chunk(hash) {
                     Err(error) if is_damage(&error) => Ok(Some(hash)),
                     read => read.map(|_| None),
                 }
-            };
-            for damage in in_order(unread.into_iter().map(check), progress) {
+            });
+            for damage in in_order(checks, progress) {
                 broken.extend(damage?);
                 progress.advance(CHUNK_BYTES)?;
             }
 
             let count = list.hashes().filter(|hash| broken.contains(hash)).count();
             let all = list.hashes().count();
-            Ok((count > 0).then(|| format!("damaged or missing: {count} of {all} chunks")))
-        };
-        manifests.iter().map(&mut verify_one).collect()
+            damages
+                .push((count > 0).then(|| format!("damaged or missing: {count} of {all} chunks")));
+        }
+        Ok(damages)
     }
 }

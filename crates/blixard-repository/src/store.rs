@@ -91,15 +91,19 @@ impl VmStore {
         Ok(all)
     }
 
+    /// Lists the chunks that the storage has, except those that are marked as damaged.
+    pub(crate) fn unmarked_chunks(&self, marked: &HashSet<Hash>) -> io::Result<HashSet<Hash>> {
+        self.listed(CHUNKS, |name| {
+            name.parse().ok().filter(|hash| !marked.contains(hash))
+        })
+    }
+
     fn get(&self, name: &str, bytes_max: u64, hash: Option<Hash>) -> io::Result<Vec<u8>> {
-        self.decode(
-            name,
-            self.objects
-                .storage
-                .get(name, stored_bytes_max(bytes_max))?,
-            bytes_max,
-            hash,
-        )
+        let stored = self
+            .objects
+            .storage
+            .get(name, stored_bytes_max(bytes_max))?;
+        self.decode(name, stored, bytes_max, hash)
     }
 
     pub(crate) fn decode(
@@ -124,7 +128,8 @@ impl VmStore {
     pub(crate) fn put(&self, name: &str, content: &[u8]) -> io::Result<u64> {
         let encoded = self.objects.codec.encode(content)?;
         let bytes = encoded.len() as u64;
-        self.objects.storage.put(name, encoded).map(|()| bytes)
+        self.objects.storage.put(name, encoded)?;
+        Ok(bytes)
     }
 
     /// Reads and verifies a chunk. Marks a damaged one, so that no new point relies on it.
@@ -195,15 +200,14 @@ impl VmStore {
                 "{name} has format {format}: run a newer release of Blixard"
             )));
         }
-        let is_valid = |manifest: &PointManifest| {
-            manifest.point.id == id && manifest.point.created_at < TIME_MAX
-        };
-        let manifest = serde_json::from_slice(&json).ok().filter(is_valid);
-        manifest.ok_or_else(|| {
-            damaged(format!(
+        match serde_json::from_slice::<PointManifest>(&json) {
+            Ok(manifest) if manifest.point.id == id && manifest.point.created_at < TIME_MAX => {
+                Ok(manifest)
+            }
+            _ => Err(damaged(format!(
                 "{name} is damaged: it is not the manifest of this point"
-            ))
-        })
+            ))),
+        }
     }
 
     /// Returns the manifests that are not damaged, the newest first.
@@ -211,20 +215,15 @@ impl VmStore {
     /// # Errors
     /// When the storage fails.
     pub fn manifests(&self, progress: &Progress) -> io::Result<Vec<PointManifest>> {
-        let read = |id| {
+        let reads = self.points()?.into_iter().map(|id| {
             let store = self.clone();
-            move || {
-                store.manifest(id).map(Some).or_else(|error| {
-                    if crate::is_damage(&error) {
-                        Ok(None)
-                    } else {
-                        Err(error)
-                    }
-                })
+            move || match store.manifest(id) {
+                Ok(manifest) => Ok(Some(manifest)),
+                Err(error) if crate::is_damage(&error) => Ok(None),
+                Err(error) => Err(error),
             }
-        };
-        let all =
-            in_order(self.points()?.into_iter().map(read), progress).filter_map(Result::transpose);
+        });
+        let all = in_order(reads, progress).filter_map(Result::transpose);
         let mut all: Vec<PointManifest> = all.collect::<io::Result<_>>()?;
         all.sort_by_key(|manifest| std::cmp::Reverse(manifest.point.order()));
         Ok(all)
@@ -241,11 +240,11 @@ impl VmStore {
     /// # Errors
     /// When the storage fails.
     pub fn delete(&self, points: &[PointId]) -> io::Result<()> {
-        points.iter().try_for_each(|id| {
+        for id in points {
             self.objects
                 .storage
-                .delete(&self.name(POINTS, format!("{id}.json")))
-        })?;
+                .delete(&self.name(POINTS, format!("{id}.json")))?;
+        }
         // A manifest that came back after a power loss would lack its chunks.
         self.objects.storage.sync(&self.prefix(POINTS))
     }
@@ -260,13 +259,17 @@ impl VmStore {
         let mut needed = HashSet::new();
         let mut newest: Option<PointManifest> = None;
         for id in &points {
-            let unreadable = || context(format!("no space is freed while {id} cannot be read"));
-            let manifest = self.manifest(*id).map_err(unreadable())?;
-            needed.extend(self.chunk_list(&manifest).map_err(unreadable())?.hashes());
+            let unreadable = format!("no space is freed while {id} cannot be read");
+            let manifest = self.manifest(*id).map_err(context(&unreadable))?;
+            needed.extend(
+                self.chunk_list(&manifest)
+                    .map_err(context(&unreadable))?
+                    .hashes(),
+            );
             let created_at = manifest.point.created_at;
             if newest
                 .as_ref()
-                .is_none_or(|it| it.point.created_at < created_at)
+                .is_none_or(|newest| newest.point.created_at < created_at)
             {
                 newest = Some(manifest);
             }
@@ -282,21 +285,11 @@ impl VmStore {
             kinds.retain(|kind| *kind != CHUNKS);
         }
 
-        // An interrupted write leaves a temporary file. The storage may also have files that a person has put there.
-        let is_temporary = |name: &str| name.starts_with(".tmp");
         // The lists go last, so that they show an interruption.
         for kind in kinds {
-            let is_unused = |name: &str| match name.strip_suffix(".list") {
-                Some(id) => id.parse().is_ok_and(|id| !points.contains(&id)),
-                None => {
-                    is_temporary(name)
-                        || name
-                            .parse::<Hash>()
-                            .is_ok_and(|hash| !needed.contains(&hash))
-                }
-            };
-            let unused: Vec<_> =
-                self.listed(kind, |name| is_unused(name).then(|| self.name(kind, name)))?;
+            let unused: Vec<_> = self.listed(kind, |name| {
+                is_unused(name, &points, &needed).then(|| self.name(kind, name))
+            })?;
             self.delete_objects(unused.into_iter(), progress)?;
         }
         Ok(())
@@ -325,12 +318,24 @@ impl VmStore {
         names: impl Iterator<Item = String>,
         progress: &Progress,
     ) -> io::Result<()> {
-        let delete = |name: String| {
+        let deletions = names.map(|name| {
             let objects = self.objects.clone();
             move || objects.storage.delete(&name)
-        };
-        in_order(names.map(delete), progress).collect()
+        });
+        in_order(deletions, progress).collect()
     }
+}
+
+/// Returns true for a list or a chunk that no complete point needs, and for the temporary file of an interrupted write.
+/// The storage may also have files that a person has put there.
+fn is_unused(name: &str, points: &[PointId], needed: &HashSet<Hash>) -> bool {
+    if let Some(id) = name.strip_suffix(".list") {
+        return id.parse().is_ok_and(|id| !points.contains(&id));
+    }
+    name.starts_with(".tmp")
+        || name
+            .parse::<Hash>()
+            .is_ok_and(|hash| !needed.contains(&hash))
 }
 
 /// Returns a limit for content of this length after compression and encryption.

@@ -32,20 +32,23 @@ fn frame(kind: u8, number: u64, content: &[u8]) -> Vec<u8> {
     .concat()
 }
 
+/// Returns a frame whose content is compressed, if that saves space.
+fn compressed(kind: u8, number: u64, content: &[u8]) -> Vec<u8> {
+    match compress(content) {
+        Ok(packed) if packed.len() < content.len() => frame(kind | COMPRESSED, number, &packed),
+        _ => frame(kind, number, content),
+    }
+}
+
+fn malformed() -> io::Error {
+    damaged("the stream of the disk is malformed")
+}
+
 /// Encodes a piece. Its content is compressed if that saves space.
 ///
 /// # Errors
 /// For a kind of piece that this release does not know.
 pub fn encode(piece: &Piece) -> io::Result<Vec<u8>> {
-    let compressed = |kind, number, content: &[u8]| {
-        let smaller = compress(content)
-            .ok()
-            .filter(|packed| packed.len() < content.len());
-        smaller.map_or_else(
-            || frame(kind, number, content),
-            |packed| frame(kind | COMPRESSED, number, &packed),
-        )
-    };
     Ok(match piece {
         Piece::Firmware(FirmwareFile::Variables, content) => compressed(VARIABLES, 0, content),
         Piece::Firmware(FirmwareFile::Tpm, content) => compressed(TPM, 0, content),
@@ -91,12 +94,11 @@ pub fn decode(
     let mut kind = [0; 1];
     let mut number = [0; 8];
     let mut length = [0; 4];
-    [&mut kind[..], &mut number, &mut length]
-        .into_iter()
-        .try_for_each(&mut *read_exact)?;
+    read_exact(&mut kind)?;
+    read_exact(&mut number)?;
+    read_exact(&mut length)?;
     let number = u64::from_be_bytes(number);
     let length = u32::from_be_bytes(length);
-    let malformed = || damaged("the stream of the disk is malformed");
     if u64::from(length) > CHUNK_BYTES {
         return Err(malformed());
     }
@@ -113,8 +115,10 @@ pub fn decode(
         TPM => Piece::Firmware(FirmwareFile::Tpm, content),
         kind @ (DISK | CHANGED_DISK) => {
             let (chunks, serial) = content.split_first_chunk().ok_or_else(malformed)?;
-            let volume = Some(String::from_utf8_lossy(serial).into_owned())
-                .filter(|serial| !serial.is_empty());
+            let volume = match serial {
+                [] => None,
+                serial => Some(String::from_utf8_lossy(serial).into_owned()),
+            };
             Piece::Disk {
                 volume,
                 bytes: number,

@@ -83,6 +83,27 @@ pub struct Selection {
     pub projects: Option<std::collections::BTreeSet<blixard_core::ProjectName>>,
 }
 
+impl Selection {
+    /// Returns true if the VM with these backups is selected.
+    fn has_vm_of(&self, backups: &[Backup]) -> bool {
+        if self.vm.is_some()
+            && !backups
+                .iter()
+                .any(|backup| backup.vm == self.vm || Some(backup.vm_id) == self.vm_id)
+        {
+            return false;
+        }
+        let Some(projects) = &self.projects else {
+            return true;
+        };
+        // A VM never leaves its project, so any intact manifest tells that of all its backups.
+        match backups.iter().find_map(|backup| backup.vm.as_ref()) {
+            Some(name) => projects.contains(name.project()),
+            None => projects.contains(blixard_core::ProjectName::DEFAULT),
+        }
+    }
+}
+
 fn owner(cluster: ClusterId, vm: VmId) -> String {
     format!("{vm}.{}", cluster.short())
 }
@@ -260,24 +281,26 @@ impl Repository {
         }
     }
 
-    /// Lists all backups. Those of one store follow each other.
-    fn entries(&self) -> io::Result<Vec<Entry>> {
-        let entry = |name: &str| {
-            let (owner, file) = name.split_once('/')?;
-            let store = VmStore {
+    /// Returns the backup whose manifest has this name.
+    fn entry_of(&self, name: &str) -> Option<Entry> {
+        let (owner, file) = name.split_once('/')?;
+        let (vm, _cluster) = owner.split_once('.')?;
+        Some(Entry {
+            id: point_of(file)?,
+            vm: vm.parse().ok()?,
+            store: VmStore {
                 objects: self.0.clone(),
                 owner: owner.to_owned(),
-            };
-            Some(Entry {
-                id: point_of(file)?,
-                vm: owner.split_once('.')?.0.parse().ok()?,
-                store,
-            })
-        };
+            },
+        })
+    }
+
+    /// Lists all backups. Those of one store follow each other.
+    fn entries(&self) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
         self.0
             .storage
-            .list(POINTS, &mut |name| entries.extend(entry(name)))?;
+            .list(POINTS, &mut |name| entries.extend(self.entry_of(name)))?;
         entries.sort_by(|a, b| (&a.store.owner, a.id).cmp(&(&b.store.owner, b.id)));
         Ok(entries)
     }
@@ -304,25 +327,14 @@ impl Repository {
         let mut entries = self.entries()?;
         entries.retain(|entry| selection.backup.is_none_or(|id| id == entry.id));
         for of_one_store in entries.chunk_by(|a, b| a.store.owner == b.store.owner) {
-            let read = |entry: Entry| move || entry.describe();
-            let described = in_order(of_one_store.iter().cloned().map(read), progress)
-                .filter_map(Result::transpose);
+            let reads = of_one_store
+                .iter()
+                .cloned()
+                .map(|entry| move || entry.describe());
+            let described = in_order(reads, progress).filter_map(Result::transpose);
             let (mut backups, manifests): (Vec<_>, Vec<_>) =
                 described.collect::<io::Result<_>>()?;
-            let is_selected = |backup: &Backup| {
-                backup.vm == selection.vm || Some(backup.vm_id) == selection.vm_id
-            };
-            if selection.vm.is_some() && !backups.iter().any(is_selected) {
-                continue;
-            }
-            // A VM never leaves its project, so any intact manifest tells that of all its backups.
-            let name = backups.iter().find_map(|backup| backup.vm.as_ref());
-            let project = name.map_or(blixard_core::ProjectName::DEFAULT, VmName::project);
-            if selection
-                .projects
-                .as_ref()
-                .is_some_and(|it| !it.contains(project))
-            {
+            if !selection.has_vm_of(&backups) {
                 continue;
             }
 
@@ -333,9 +345,9 @@ impl Repository {
                     progress,
                 )?;
                 let readable = backups.iter_mut().filter(|backup| backup.point.is_some());
-                readable
-                    .zip(found)
-                    .for_each(|(backup, damage)| backup.damage = damage);
+                for (backup, damage) in readable.zip(found) {
+                    backup.damage = damage;
+                }
                 // A retention may have deleted a backup and its chunks meanwhile.
                 let remaining = store.points()?;
                 backups.retain(|backup| remaining.contains(&backup.id));

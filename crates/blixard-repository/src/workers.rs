@@ -17,15 +17,15 @@ const WORKERS_MAX: usize = 8;
 /// Interval at which a waiting caller checks whether it has to give up.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// Time limit for one object, also where the storage has none. It is above the wait for a bucket's server.
-const TASK_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const OBJECT_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// Time for which a caller that gives up waits for the objects in progress, so that it can delete them.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Task = Box<dyn FnOnce() + Send>;
+type Call = Box<dyn FnOnce() + Send>;
 
 pub(crate) struct Workers<T> {
-    tasks: Sender<Task>,
-    queue: Arc<Mutex<Receiver<Task>>>,
+    calls: Sender<Call>,
+    queue: Arc<Mutex<Receiver<Call>>>,
     threads: usize,
     pending: VecDeque<Receiver<io::Result<T>>>,
     progress: Progress,
@@ -33,9 +33,9 @@ pub(crate) struct Workers<T> {
 
 impl<T: Send + 'static> Workers<T> {
     pub(crate) fn new(progress: &Progress) -> Self {
-        let (tasks, queue) = mpsc::channel();
+        let (calls, queue) = mpsc::channel();
         Self {
-            tasks,
+            calls,
             queue: Arc::new(Mutex::new(queue)),
             threads: 0,
             pending: VecDeque::new(),
@@ -43,35 +43,36 @@ impl<T: Send + 'static> Workers<T> {
         }
     }
 
-    /// Returns true if the caller has to take a result before it adds a task.
+    /// Returns true if the caller has to take a result before it adds a call.
     pub(crate) fn is_full(&self) -> bool {
         self.pending.len() >= WORKERS_MAX
     }
 
     pub(crate) fn push(
         &mut self,
-        task: impl FnOnce() -> io::Result<T> + Send + 'static,
+        call: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<()> {
         if self.threads <= self.pending.len() {
             let queue = self.queue.clone();
+            // The lock is released before the call runs, so that the other threads can take calls meanwhile.
             let next = move || queue.lock().recv().ok();
             std::thread::Builder::new()
                 .name("repository".into())
-                .spawn(move || std::iter::from_fn(next).for_each(|task| task()))?;
+                .spawn(move || std::iter::from_fn(next).for_each(|call| call()))?;
             self.threads += 1;
         }
 
         let (send, result) = mpsc::channel();
         self.pending.push_back(result);
         // The result is dropped if the caller has given up.
-        self.tasks
-            .send(Box::new(move || drop(send.send(task()))))
+        self.calls
+            .send(Box::new(move || drop(send.send(call()))))
             .map_err(|_| io::Error::other("the workers have ended"))
     }
 
-    /// Returns the result of the oldest task, or none if there is no task.
+    /// Returns the result of the oldest call, or none if there is no call.
     pub(crate) fn pop(&mut self) -> io::Result<Option<T>> {
-        let deadline = Instant::now() + TASK_TIMEOUT;
+        let deadline = Instant::now() + OBJECT_TIMEOUT;
         while let Some(oldest) = self.pending.front() {
             self.progress.advance(0)?;
             match oldest.recv_timeout(CHECK_EVERY) {
@@ -104,21 +105,21 @@ impl<T> Drop for Workers<T> {
     }
 }
 
-/// Runs tasks ahead of the caller, and returns their results in order. The caller must stop at the first error.
-pub(crate) fn in_order<T, Tasks>(
-    mut tasks: Tasks,
+/// Runs calls ahead of the caller, and returns their results in order. The caller must stop at the first error.
+pub(crate) fn in_order<T, Calls>(
+    mut calls: Calls,
     progress: &Progress,
-) -> impl Iterator<Item = io::Result<T>> + use<T, Tasks>
+) -> impl Iterator<Item = io::Result<T>> + use<T, Calls>
 where
     T: Send + 'static,
-    Tasks: Iterator<Item: FnOnce() -> io::Result<T> + Send + 'static>,
+    Calls: Iterator<Item: FnOnce() -> io::Result<T> + Send + 'static>,
 {
     let mut workers = Workers::new(progress);
     std::iter::from_fn(move || {
         while !workers.is_full()
-            && let Some(task) = tasks.next()
+            && let Some(call) = calls.next()
         {
-            if let Err(error) = workers.push(task) {
+            if let Err(error) = workers.push(call) {
                 return Some(Err(error));
             }
         }

@@ -67,19 +67,20 @@ impl VmStore {
         let marked: HashSet<Hash> = self.listed(DAMAGED, |name| name.parse::<Hash>().ok())?;
         let newest = self.manifests(progress)?.into_iter().next();
         let mut base = match newest.as_ref().map(|newest| self.chunk_list(newest)) {
+            Some(Ok(list)) => list,
             Some(Err(error)) if !is_damage(&error) => return Err(error),
-            list => list.and_then(Result::ok).unwrap_or_default(),
+            Some(Err(_)) | None => ChunkList::default(),
         };
+
         let mut listed_at = None;
-        if let Some(newest) = newest.as_ref().filter(|_| marked.is_empty()) {
+        if marked.is_empty()
+            && let Some(newest) = &newest
+        {
             listed_at = self.time_of_valid_list(newest, &base, progress)?;
         }
         let present: HashSet<Hash> = match listed_at {
             Some(_) => base.hashes().collect(),
-            None => self.listed(CHUNKS, |name| {
-                let hash = name.parse::<Hash>().ok();
-                hash.filter(|hash| !marked.contains(hash))
-            })?,
+            None => self.unmarked_chunks(&marked)?,
         };
         base.0
             .retain(|_, file| file.hashes().all(|hash| present.contains(&hash)));
@@ -94,10 +95,13 @@ impl VmStore {
                 base.0.remove(file.name);
             }
         }
-        let mark_of = |(volume, _): (Option<&str>, _)| {
-            Some((volume.map(str::to_owned), newest.as_ref()?.mark.to_string()))
-        };
-        let since = base.disks().filter_map(mark_of).collect();
+
+        let mut since = BTreeMap::new();
+        if let Some(newest) = &newest {
+            for (volume, _) in base.disks() {
+                since.insert(volume.map(str::to_owned), newest.mark.to_string());
+            }
+        }
 
         let mut writer = Writer {
             store: self,
@@ -136,11 +140,11 @@ impl VmStore {
         // Each point takes another sample.
         let step = count.div_ceil(SAMPLE_CHUNKS);
         let sample = files.hashes().skip(now.0 as usize % step).step_by(step);
-        let look_up = |hash: Hash| {
+        let lookups = sample.map(|hash| {
             let store = self.clone();
             move || store.objects.storage.exists(&store.name(CHUNKS, hash))
-        };
-        for exists in in_order(sample.map(look_up), progress) {
+        });
+        for exists in in_order(lookups, progress) {
             if !exists? {
                 return Ok(None);
             }
@@ -201,20 +205,12 @@ impl Writer<'_> {
                 is_incremental,
             } => {
                 let name = disk_name(volume.as_deref());
-                let earlier = self
-                    .base
-                    .0
-                    .remove(&name)
-                    .filter(|earlier| earlier.bytes <= bytes);
-                let earlier = if is_incremental {
-                    earlier
-                } else {
-                    Some(ListedFile::default())
+                let earlier = match self.base.0.remove(&name) {
+                    _ if !is_incremental => ListedFile::default(),
+                    Some(earlier) if earlier.bytes <= bytes => earlier,
+                    _ => return Err(io::Error::other("the changes have no base")),
                 };
-                *self.file(&name) = ListedFile {
-                    bytes,
-                    ..earlier.ok_or_else(|| io::Error::other("the changes have no base"))?
-                };
+                *self.file(&name) = ListedFile { bytes, ..earlier };
                 self.disk = name;
                 check_size(chunks)
             }
@@ -302,7 +298,7 @@ impl Writer<'_> {
         manifest.point.disk_bytes = disk.bytes;
         manifest.point.data_bytes = list
             .disks()
-            .map(|(_, it)| it.bytes.min(it.hashes().count() as u64 * CHUNK_BYTES))
+            .map(|(_, disk)| disk.bytes.min(disk.hashes().count() as u64 * CHUNK_BYTES))
             .sum();
         for (serial, volume) in list
             .disks()
