@@ -83,41 +83,8 @@ impl Connection {
         subnet: Subnet,
         namespace: Option<OwnedFd>,
     ) -> Result<Self, StartError> {
-        let started = || {
-            DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(folder)?;
-            let (report, theirs) = UnixStream::pair()?;
-            report.set_read_timeout(Some(START_TIMEOUT))?;
-            let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-            let mut router = Command::new(program)
-                .args(arguments)
-                .arg(folder)
-                .arg(serde_json::to_string(&subnet)?)
-                // The node's environment may hold secrets.
-                .env_clear()
-                .env("PATH", blixard_hypervisor::devices::program_path())
-                .stdin(namespace.map_or_else(Stdio::null, Stdio::from))
-                .stdout(OwnedFd::from(theirs))
-                // The router works without its log, such as on a full disk.
-                .stderr(
-                    File::create(folder.join(LOG_FILE)).map_or_else(|_| Stdio::null(), Stdio::from),
-                )
-                .spawn()?;
-
-            let result = receive::<Result<(), StartError>>(&report);
-            if result.is_err() {
-                router.kill()?;
-            }
-            std::thread::Builder::new()
-                .name("router".into())
-                .spawn(move || router.wait())?;
-            io::Result::Ok(result?.0)
-        };
-        let failed = |error| StartError::Failed(format!("start the router: {error}"));
-        started().map_err(failed)??;
-        Self::open(folder).map_err(failed)
+        spawn_router(command, folder, subnet, namespace).map_err(start_failed)??;
+        Self::open(folder).map_err(start_failed)
     }
 
     /// Replaces the configuration. Returns the published ports for which the router needs a socket.
@@ -142,8 +109,8 @@ impl Connection {
     }
 
     fn device(&self, request: &NodeRequest) -> io::Result<OwnedFd> {
-        self.call(request, &[])?
-            .1
+        let (_, mut descriptors) = self.call(request, &[])?;
+        descriptors
             .pop()
             .ok_or_else(|| io::Error::other("the answer lacks a descriptor"))
     }
@@ -165,4 +132,48 @@ impl Connection {
         let (response, descriptors): (NodeResponse, _) = receive(&self.0)?;
         Ok((response.map_err(io::Error::other)?, descriptors))
     }
+}
+
+fn start_failed(error: io::Error) -> StartError {
+    StartError::Failed(format!("start the router: {error}"))
+}
+
+/// Starts the process of a router, and returns its report.
+fn spawn_router(
+    command: &[OsString],
+    folder: &Path,
+    subnet: Subnet,
+    namespace: Option<OwnedFd>,
+) -> io::Result<Result<(), StartError>> {
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(folder)?;
+    let (report, theirs) = UnixStream::pair()?;
+    report.set_read_timeout(Some(START_TIMEOUT))?;
+
+    let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    let mut router = Command::new(program)
+        .args(arguments)
+        .arg(folder)
+        .arg(serde_json::to_string(&subnet)?)
+        // The node's environment may hold secrets.
+        .env_clear()
+        .env("PATH", blixard_hypervisor::devices::program_path())
+        .stdin(namespace.map_or_else(Stdio::null, Stdio::from))
+        .stdout(OwnedFd::from(theirs))
+        // The router works without its log, such as on a full disk.
+        .stderr(File::create(folder.join(LOG_FILE)).map_or_else(|_| Stdio::null(), Stdio::from))
+        .spawn()?;
+
+    let received = receive::<Result<(), StartError>>(&report);
+    if received.is_err() {
+        router.kill()?;
+    }
+    // This thread reaps the process when it ends.
+    std::thread::Builder::new()
+        .name("router".into())
+        .spawn(move || router.wait())?;
+    let (result, _) = received?;
+    Ok(result)
 }

@@ -55,11 +55,14 @@ pub(crate) fn resolve(
     let mut ports = setup.config.ports.iter().map(|listened| listened.port);
     let is_published = ports.any(|port| {
         let is_at_address = port.host_address.is_none_or(|own| {
-            own == to.ip() || own.is_unspecified() && own.is_ipv4() == to.is_ipv4()
+            own == to.ip() || (own.is_unspecified() && own.is_ipv4() == to.is_ipv4())
         });
         Some(port.protocol) == protocol && port.host_port == to.port() && is_at_address
     });
-    (is_published || !is_own(to.ip())).then_some(to)
+    if !is_published && is_own(to.ip()) {
+        return None;
+    }
+    Some(to)
 }
 
 /// Returns true if each guest of this host could have the host connect to an address, without an exception or a
@@ -85,7 +88,7 @@ pub(crate) fn permits(outbound: Outbound, address: IpAddr) -> bool {
         }
         IpAddr::V6(ip) => ip.segments()[0] >> 13 != 1,
     };
-    outbound == Outbound::All || outbound == Outbound::Internet && !is_private
+    outbound == Outbound::All || (outbound == Outbound::Internet && !is_private)
 }
 
 /// Returns true unless an address is one that no connection of a guest with this rule could reach.

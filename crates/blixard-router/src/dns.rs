@@ -83,19 +83,20 @@ pub(crate) async fn serve_tcp(listener: TcpListener, router: Arc<Router>, guest:
         let router = router.clone();
         let guest = guest.clone();
         tasks::spawn(async move {
-            let mut exchange = async || {
-                let query = read_message(&mut client, QUERY_BYTES_MAX).await.ok()?;
-                write_message(
-                    &mut client,
-                    &answer(&router, &guest, &query, Protocol::Tcp).await?,
-                )
-                .await
-                .ok()
-            };
-            while let Ok(Some(())) = timeout(CONNECTION_TIMEOUT, exchange()).await {}
+            while let Ok(Some(())) =
+                timeout(CONNECTION_TIMEOUT, exchange(&mut client, &router, &guest)).await
+            {
+            }
             drop(permit);
         });
     }
+}
+
+/// Answers one query on a connection. Returns none if the connection has to end.
+async fn exchange(client: &mut TcpStream, router: &Arc<Router>, guest: &Guest) -> Option<()> {
+    let query = read_message(client, QUERY_BYTES_MAX).await.ok()?;
+    let answer = answer(router, guest, &query, Protocol::Tcp).await?;
+    write_message(client, &answer).await.ok()
 }
 
 async fn answer(
@@ -184,15 +185,17 @@ impl Lookup<'_> {
             let answer = self.ask(&candidate).await?;
             if answer.metadata.response_code == ResponseCode::NoError {
                 let records = answer.answers.iter();
-                return Some(self.reachable(records.filter_map(|it| it.data.ip_addr())));
+                return Some(self.reachable(records.filter_map(|record| record.data.ip_addr())));
             }
         }
         None
     }
 
     fn reachable(&self, addresses: impl IntoIterator<Item = IpAddr>) -> Vec<IpAddr> {
-        let is_reachable = |address: &IpAddr| destinations::may_reach(self.outbound, *address);
-        addresses.into_iter().filter(is_reachable).collect()
+        addresses
+            .into_iter()
+            .filter(|address| destinations::may_reach(self.outbound, *address))
+            .collect()
     }
 
     async fn ask(&self, name: &str) -> Option<Message> {
@@ -221,9 +224,11 @@ pub(crate) fn decide(
     outbound: Outbound,
     query: &[u8],
 ) -> Option<Decision> {
-    let message = Message::from_vec(query)
-        .ok()
-        .filter(|it| it.metadata.message_type == MessageType::Query)?;
+    let message = Message::from_vec(query).ok()?;
+    if message.metadata.message_type != MessageType::Query {
+        return None;
+    }
+
     let mut response = Message::response(message.metadata.id, message.metadata.op_code);
     response.metadata.recursion_desired = message.metadata.recursion_desired;
     response.metadata.recursion_available = true;
@@ -236,6 +241,7 @@ pub(crate) fn decide(
 
     let name = question.name().to_ascii().to_ascii_lowercase();
     let labels: Vec<&str> = name.trim_end_matches('.').split('.').collect();
+    // The outer option says whether the name exists, and the inner option has its record.
     let found = match labels[..] {
         [DOMAIN] => Some(None),
         [ref vm @ .., DOMAIN] if let Some(address) = config.resolve(asker, &vm.join(".")) => {
@@ -273,9 +279,9 @@ pub(crate) fn decide(
     } else {
         ResponseCode::NXDomain
     };
-    let is_asked =
-        |data: &RData| [data.record_type(), RecordType::ANY].contains(&question.query_type());
-    if let Some(data) = found.flatten().filter(is_asked) {
+    if let Some(Some(data)) = found
+        && [data.record_type(), RecordType::ANY].contains(&question.query_type())
+    {
         response.add_answer(Record::from_rdata(question.name().clone(), TTL_S, data));
     }
     response.to_vec().ok().map(Decision::Answer)

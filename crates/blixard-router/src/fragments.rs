@@ -40,7 +40,11 @@ impl<'a> Fragment<'a> {
     }
 
     fn parse_v4(bytes: &'a [u8]) -> Option<Self> {
-        let place = number(bytes, 6).filter(|place| place & 0x3fff != 0)?;
+        let place = number(bytes, 6)?;
+        // A whole packet has neither an offset nor the bit for further fragments.
+        if place & 0x3fff == 0 {
+            return None;
+        }
         let mut header = bytes.get(..V4_HEADER_BYTES)?.to_vec();
         let payload_start = usize::from(header[0] & 0xf) * 4;
         header[0] = 0x45;
@@ -55,8 +59,11 @@ impl<'a> Fragment<'a> {
     }
 
     fn parse_v6(bytes: &'a [u8]) -> Option<Self> {
-        let header = bytes.get(..V6_HEADER_BYTES);
-        let mut header = header.filter(|it| it[6] == V6_FRAGMENT)?.to_vec();
+        let header = bytes.get(..V6_HEADER_BYTES)?;
+        if header[6] != V6_FRAGMENT {
+            return None;
+        }
+        let mut header = header.to_vec();
         let extension: [u8; V6_FRAGMENT_BYTES] = array(bytes, V6_HEADER_BYTES)?;
         let place = number(&extension, 2)?;
         let end = V6_HEADER_BYTES + usize::from(number(bytes, 4)?);
@@ -130,23 +137,25 @@ pub(crate) fn split(packet: Vec<u8>, id: u16) -> Vec<Vec<u8>> {
         return vec![packet];
     }
 
-    let fragment = |(part, offset): (&[u8], u16)| {
+    let mut fragments = Vec::new();
+    let offsets = (0..=u16::MAX).step_by(PAYLOAD_BYTES);
+    for (part, offset) in payload.chunks(PAYLOAD_BYTES).zip(offsets) {
         let has_more = usize::from(offset) + part.len() < payload.len();
         let mut header = header.to_vec();
-        if is_v4 {
+        let fragment = if is_v4 {
             let place = (offset / 8) | if has_more { V4_HAS_MORE } else { 0 };
             header[4..6].copy_from_slice(&id.to_be_bytes());
             header[6..8].copy_from_slice(&place.to_be_bytes());
-            return packet_of(header, part);
-        }
-        let place = offset | if has_more { V6_HAS_MORE } else { 0 };
-        let protocol = std::mem::replace(&mut header[6], V6_FRAGMENT);
-        let extension = [[protocol, 0], place.to_be_bytes(), [0, 0], id.to_be_bytes()];
-        packet_of(header, &[extension.as_flattened(), part].concat())
-    };
-    let offsets = (0..=u16::MAX).step_by(PAYLOAD_BYTES);
-    let parts = payload.chunks(PAYLOAD_BYTES).zip(offsets);
-    parts.filter_map(fragment).collect()
+            packet_of(header, part)
+        } else {
+            let place = offset | if has_more { V6_HAS_MORE } else { 0 };
+            let protocol = std::mem::replace(&mut header[6], V6_FRAGMENT);
+            let extension = [[protocol, 0], place.to_be_bytes(), [0, 0], id.to_be_bytes()];
+            packet_of(header, &[extension.as_flattened(), part].concat())
+        };
+        fragments.extend(fragment);
+    }
+    fragments
 }
 
 #[cfg(test)]
@@ -167,7 +176,7 @@ mod tests {
         let [first, second] = [0, 1].map(|id| split(packets[usize::from(id)].clone(), id));
         let alternating = first.iter().zip(&second).flat_map(|(a, b)| [a, b]);
         let mut reassembly = Reassembly::default();
-        let whole = Vec::from_iter(alternating.filter_map(|it| reassembly.add(it)));
+        let whole = Vec::from_iter(alternating.filter_map(|fragment| reassembly.add(fragment)));
         assert_eq!(whole, packets);
     }
 

@@ -72,7 +72,9 @@ impl Guests {
         ))?;
 
         let mut loopbacks = vec![Ipv4Addr::LOCALHOST.into()];
-        loopbacks.extend(has_ipv6.then_some(IpAddr::V6(Ipv6Addr::LOCALHOST)));
+        if has_ipv6 {
+            loopbacks.push(IpAddr::V6(Ipv6Addr::LOCALHOST));
+        }
         Outbound::start(router.clone(), out, &loopbacks)
             .context("listen for connections of guests")?;
         Ok(Self {
@@ -99,27 +101,18 @@ impl Guests {
         self.router.set_setup(setup);
 
         let setup = self.router.setup();
-        let is_listed = |address: &Ipv4Addr| {
-            setup
-                .config
-                .guests
-                .iter()
-                .any(|guest| guest.address == *address)
-                && !setup.config.arriving.contains(address)
-        };
         for (address, _) in self
             .attached
-            .extract_if(.., |address, _| !is_listed(address))
+            .extract_if(.., |address, _| !runs_here(&setup.config, *address))
         {
             self.router.guests().remove(&address);
             // Its VM now runs elsewhere. The command fails if the hypervisor has ended meanwhile.
             let _ = ip(&format!("link set {} down\n", tap_name(address)));
         }
-        setup
-            .config
-            .guests
-            .iter()
-            .try_for_each(|guest| self.attach(guest))
+        for guest in &setup.config.guests {
+            self.attach(guest)?;
+        }
+        Ok(())
     }
 
     /// Creates the tap of a VM, and switches it on.
@@ -140,7 +133,8 @@ impl Guests {
             .find(|guest| guest.address == address && guest.vm.is_none());
         let client = client.context("the router does not know the client")?;
         let tun = devices::create(&tap_name(address), Kind::TunWithOffloads)?;
-        self.attach(client).map(|()| tun)
+        self.attach(client)?;
+        Ok(tun)
     }
 
     pub(crate) fn guest(&self, vm: VmId) -> anyhow::Result<RoutedGuest> {
@@ -157,10 +151,10 @@ impl Guests {
 
     /// Ends the services of the taps whose hypervisors have ended.
     pub(crate) fn forget_ended(&mut self) {
-        let has_ended = |address: &Ipv4Addr, it: &mut Attached| {
-            if_nametoindex(&*tap_name(*address)) != Ok(it.interface)
-        };
-        for (address, _) in self.attached.extract_if(.., has_ended) {
+        let ended = self.attached.extract_if(.., |address, attached| {
+            if_nametoindex(&*tap_name(*address)) != Ok(attached.interface)
+        });
+        for (address, _) in ended {
             self.router.guests().remove(&address);
         }
     }
@@ -173,14 +167,14 @@ impl Guests {
     fn attach(&mut self, guest: &RoutedGuest) -> anyhow::Result<()> {
         let address = guest.address;
         let tap = tap_name(guest.address);
-        let is_here = !self.router.setup().config.arriving.contains(&address);
-        let Some(interface) = if_nametoindex(&*tap).ok().filter(|_| is_here) else {
+        if self.router.setup().config.arriving.contains(&address) {
+            return Ok(());
+        }
+        let Ok(interface) = if_nametoindex(&*tap) else {
             return Ok(());
         };
-        if let Some(attached) = self
-            .attached
-            .get(&address)
-            .filter(|it| it.interface == interface)
+        if let Some(attached) = self.attached.get(&address)
+            && attached.interface == interface
         {
             attached
                 .rule
@@ -285,6 +279,11 @@ impl Guests {
         }
         Ok(services)
     }
+}
+
+fn runs_here(config: &RouterConfig, address: Ipv4Addr) -> bool {
+    config.guests.iter().any(|guest| guest.address == address)
+        && !config.arriving.contains(&address)
 }
 
 fn prepare_namespace(subnet: Subnet, has_ipv6: bool) -> anyhow::Result<()> {

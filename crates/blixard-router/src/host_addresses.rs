@@ -27,8 +27,8 @@ pub(crate) fn is_routed_to_host(address: IpAddr) -> io::Result<bool> {
 pub(crate) fn list() -> io::Result<Vec<IpAddr>> {
     let addresses = nix::ifaddrs::getifaddrs()?.filter_map(|interface| {
         let address = interface.address?;
-        let v4 = address.as_sockaddr_in().map(|it| it.ip().into());
-        let v6 = address.as_sockaddr_in6().map(|it| it.ip().into());
+        let v4 = address.as_sockaddr_in().map(|v4| v4.ip().into());
+        let v6 = address.as_sockaddr_in6().map(|v6| v6.ip().into());
         v4.or(v6)
     });
     Ok(addresses.collect())

@@ -28,7 +28,7 @@ use tokio::time::timeout;
 use crate::fragments::{self, Reassembly};
 use crate::packet::Packet;
 use crate::relay::{self, UDP_IDLE};
-use crate::router::{Guest, Router, lock};
+use crate::router::{Guest, Router};
 use crate::{devices, sockets};
 
 /// Port of the transparent listeners, on the loopback addresses.
@@ -99,26 +99,32 @@ impl Outbound {
             let this = self.clone();
             if let Some(ends) = packet.opened_connection() {
                 // The guest repeats its SYN while the host connects.
-                if !lock(&self.opening).contains_key(&ends) {
-                    lock(&self.opening).insert(ends, None);
-                    tasks::spawn(async move { (this.carry(guest, ends, bytes).await, permit) });
+                if !self.opening.lock().contains_key(&ends) {
+                    self.opening.lock().insert(ends, None);
+                    tasks::spawn(async move {
+                        this.carry(guest, ends, bytes).await;
+                        drop(permit);
+                    });
                 }
             } else if packet.echo_request().is_some() {
                 tasks::spawn(async move {
-                    (timeout(PING_TIMEOUT, this.ping(guest, bytes)).await, permit)
+                    let _ = timeout(PING_TIMEOUT, this.ping(guest, bytes)).await;
+                    drop(permit);
                 });
             }
         }
     }
 
     fn write(&self, packet: Option<Vec<u8>>) {
-        // The guest repeats a packet that gets no answer.
-        let _ = packet.map(|packet| rustix::io::write(self.device.get_ref(), &packet));
+        if let Some(packet) = packet {
+            // The guest repeats a packet that gets no answer.
+            let _ = rustix::io::write(self.device.get_ref(), &packet);
+        }
     }
 
     async fn carry(&self, guest: Guest, ends: Ends, syn: Vec<u8>) {
         let opened = self.open(&guest, ends, syn).await;
-        lock(&self.opening).remove(&ends);
+        self.opening.lock().remove(&ends);
         if let Some((inside, outside)) = opened {
             tokio::select! { _ = relay::tcp(inside, outside) => {}, () = guest.loses(ends.1.ip()) => {} }
         }
@@ -152,12 +158,10 @@ impl Outbound {
         };
 
         let (sender, inside) = oneshot::channel();
-        lock(&self.opening).insert(ends, Some(sender));
+        self.opening.lock().insert(ends, Some(sender));
         self.write(Some(syn));
-        Some((
-            timeout(HANDSHAKE_TIMEOUT, inside).await.ok()?.ok()?,
-            outside,
-        ))
+        let inside = timeout(HANDSHAKE_TIMEOUT, inside).await.ok()?.ok()?;
+        Some((inside, outside))
     }
 
     async fn accept(self: Arc<Self>, listener: TcpListener) {
@@ -168,10 +172,11 @@ impl Outbound {
             };
             let ends = (plain(guest), plain(destination));
             // A stream that is too late is closed.
-            let _ = lock(&self.opening)
-                .get_mut(&ends)
-                .and_then(Option::take)
-                .map(|sender| sender.send(stream));
+            if let Some(waiting) = self.opening.lock().get_mut(&ends)
+                && let Some(sender) = waiting.take()
+            {
+                let _ = sender.send(stream);
+            }
         }
     }
 
@@ -224,22 +229,22 @@ pub(crate) fn udp_listener(loopback: IpAddr, tap: &str) -> io::Result<UdpSocket>
 pub(crate) async fn serve_udp(listener: UdpSocket, router: Arc<Router>, guest: Guest) {
     let mut flows: HashMap<Ends, Weak<UdpSocket>> = HashMap::new();
     let mut ports = HostPorts::default();
-    let read = |buffer: &mut [u8]| {
-        receive_with_ends(&listener, buffer).map(|(length, ends)| (buffer[..length].to_vec(), ends))
-    };
     loop {
-        let Ok((datagram, ends)) = listener
-            .async_io(Interest::READABLE, || relay::with_buffer(read))
-            .await
-        else {
+        let received = listener.async_io(Interest::READABLE, || {
+            relay::with_buffer(|buffer| {
+                let (length, ends) = receive_with_ends(&listener, buffer)?;
+                Ok((buffer[..length].to_vec(), ends))
+            })
+        });
+        let Ok((datagram, ends)) = received.await else {
             continue;
         };
-        let known = flows.get(&ends).and_then(Weak::upgrade);
-        let Some(outside) = (if known.is_some() {
-            known
-        } else {
-            open_flow(&router, &guest, ends, &mut ports).await
-        }) else {
+
+        let mut outside = flows.get(&ends).and_then(Weak::upgrade);
+        if outside.is_none() {
+            outside = open_flow(&router, &guest, ends, &mut ports).await;
+        }
+        let Some(outside) = outside else {
             continue;
         };
         relay::send(&outside, &datagram);
@@ -279,11 +284,10 @@ fn receive_with_ends(listener: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usi
             .as_sockaddr_in6()
             .map(|from| SocketAddrV6::from(*from).into()))
     });
-    let ends = source
-        .map(plain)
-        .zip(destination.map(plain))
-        .ok_or(io::ErrorKind::InvalidData)?;
-    Ok((message.bytes, ends))
+    let (Some(source), Some(destination)) = (source, destination) else {
+        return Err(io::ErrorKind::InvalidData.into());
+    };
+    Ok((message.bytes, (plain(source), plain(destination))))
 }
 
 /// Port on the host for each socket of a guest, while it has a flow.
@@ -343,25 +347,37 @@ async fn open_flow(
     let guest = guest.clone();
     let result = outside.clone();
     tasks::spawn(async move {
-        // Before a socket was connected, it may have got datagrams of another flow.
-        let send_out = |datagram: &[u8], from| {
-            (plain(from) == source).then(|| relay::send(&outside, datagram))
-        };
-        let send_in = |datagram: &[u8], from| {
-            if plain(from) == plain(to) {
-                relay::send(&inside, datagram);
-            }
-        };
-        let copy_one = async || {
-            tokio::select! {
-                sent = relay::receive(&inside, send_out) => sent.map(drop),
-                sent = relay::receive(&outside, send_in) => sent,
-            }
-        };
-        // An error says that one of the two ports is closed.
-        let copy = async { while let Ok(Ok(())) = timeout(UDP_IDLE, copy_one()).await {} };
+        let copy = copy_datagrams(&inside, source, &outside, to);
         tokio::select! { () = copy => {}, () = guest.loses(destination.ip()) => {} }
         drop((port, permit));
     });
     Some(result)
+}
+
+/// Copies the datagrams of a flow in both directions, until the flow is idle or one of the two ports is closed.
+async fn copy_datagrams(
+    inside: &UdpSocket,
+    source: SocketAddr,
+    outside: &UdpSocket,
+    to: SocketAddr,
+) {
+    loop {
+        // Before a socket was connected, it may have got datagrams of another flow.
+        let outgoing = relay::receive(inside, |datagram, from| {
+            if plain(from) == source {
+                relay::send(outside, datagram);
+            }
+        });
+        let incoming = relay::receive(outside, |datagram, from| {
+            if plain(from) == plain(to) {
+                relay::send(inside, datagram);
+            }
+        });
+        let either = async {
+            tokio::select! { sent = outgoing => sent, sent = incoming => sent }
+        };
+        let Ok(Ok(())) = timeout(UDP_IDLE, either).await else {
+            return;
+        };
+    }
 }

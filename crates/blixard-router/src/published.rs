@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::destinations::HOST_IN_GUEST;
 use crate::relay::{self, UDP_IDLE};
-use crate::router::{Router, lock};
+use crate::router::Router;
 use crate::sockets;
 
 /// The /16 in which each node has the address of its number. Two nodes that used one source address for a guest would
@@ -68,7 +68,9 @@ impl Listeners {
                 listened,
             )),
         };
-        self.0.insert(listened, task).inspect(JoinHandle::abort);
+        if let Some(earlier) = self.0.insert(listened, task) {
+            earlier.abort();
+        }
         Ok(())
     }
 }
@@ -77,14 +79,15 @@ impl Listeners {
 fn socket_for(router: &Router, client: SocketAddr, listened: ListenedPort) -> io::Result<Socket> {
     let config = &router.setup().config;
     // Guests accept the cluster's logins only from the address of tunnels, so no other client may have it.
-    let is_usable = |ip: Ipv4Addr| {
-        !ip.is_loopback()
-            && ip != HOST_IN_GUEST
-            && !config.subnet.contains(ip)
-            && !listened.hides_clients
-    };
     let source = match client.ip().to_canonical() {
-        IpAddr::V4(ip) if is_usable(ip) => ip,
+        IpAddr::V4(ip)
+            if !ip.is_loopback()
+                && ip != HOST_IN_GUEST
+                && !config.subnet.contains(ip)
+                && !listened.hides_clients =>
+        {
+            ip
+        }
         _ => Ipv4Addr::from_bits(NODES_IN_GUEST.to_bits() | u32::from(config.node as u16)),
     };
     sockets::transparent(
@@ -120,17 +123,15 @@ async fn serve_tcp(listener: TcpListener, router: Arc<Router>, listened: Listene
         let (client, address) = sockets::accept(&listener).await;
         // Each failure resets the client.
         let _ = SockRef::from(&client).set_linger(Some(Duration::ZERO));
-        let (Ok(permit), router) = (slots.clone().try_acquire_owned(), router.clone()) else {
+        let Ok(permit) = slots.clone().try_acquire_owned() else {
             continue;
         };
+        let router = router.clone();
         tasks::spawn(async move {
             let carry = async {
                 let socket = socket_for(&router, address, listened)?;
-                relay::tcp(
-                    client,
-                    timeout(CONNECT_TIMEOUT, sockets::connect(socket, guest)).await??,
-                )
-                .await
+                let inside = timeout(CONNECT_TIMEOUT, sockets::connect(socket, guest)).await??;
+                relay::tcp(client, inside).await
             };
             // The end of a guest on this host ends its connections at once.
             let local = router.guest(guest.ip());
@@ -152,28 +153,35 @@ struct Flow {
     last_used: Mutex<Instant>,
 }
 
+impl Flow {
+    fn send(&self, datagram: &[u8]) {
+        relay::send(&self.inside, datagram);
+        *self.last_used.lock() = Instant::now();
+    }
+}
+
 async fn serve_udp(listener: UdpSocket, router: Arc<Router>, listened: ListenedPort) {
     let listener = Arc::new(listener);
     let guest = guest_end(listened);
     let mut flows = HashMap::<SocketAddr, Arc<Flow>>::new();
     let mut replies = JoinSet::new();
     loop {
+        // Returns the flow only if it is new.
         let forward = |datagram: &[u8], client| {
-            let new = if flows.contains_key(&client) || flows.len() >= router.sockets_max {
-                None
-            } else {
-                let inside =
-                    sockets::connected_udp(socket_for(&router, client, listened).ok()?, guest)
-                        .ok()?;
-                Some(Arc::new(Flow {
-                    inside,
-                    last_used: Mutex::new(Instant::now()),
-                }))
-            };
-            let flow = new.as_ref().or(flows.get(&client))?;
-            relay::send(&flow.inside, datagram);
-            *lock(&flow.last_used) = Instant::now();
-            Some((client, new?))
+            if let Some(flow) = flows.get(&client) {
+                flow.send(datagram);
+                return None;
+            }
+            if flows.len() >= router.sockets_max {
+                return None;
+            }
+            let socket = socket_for(&router, client, listened).ok()?;
+            let flow = Arc::new(Flow {
+                inside: sockets::connected_udp(socket, guest).ok()?,
+                last_used: Mutex::new(Instant::now()),
+            });
+            flow.send(datagram);
+            Some((client, flow))
         };
         tokio::select! {
             received = relay::receive(&listener, forward) => {
@@ -192,10 +200,10 @@ async fn send_replies(flow: Arc<Flow>, listener: Arc<UdpSocket>, client: SocketA
     let reply = |datagram: &[u8], _| {
         // A full queue drops it.
         let _ = SockRef::from(&listener).send_to(datagram, &client.into());
-        *lock(&flow.last_used) = Instant::now();
+        *flow.last_used.lock() = Instant::now();
     };
     loop {
-        let idle = lock(&flow.last_used).elapsed();
+        let idle = flow.last_used.lock().elapsed();
         let Some(left) = UDP_IDLE.checked_sub(idle) else {
             return client;
         };

@@ -44,26 +44,28 @@ pub(crate) async fn tcp(one: TcpStream, other: TcpStream) -> io::Result<()> {
         // After one direction has ended, no call would notice the reset of its peer.
         error = failure(&one, &other) => return Err(error),
     }
-    [&one, &other]
-        .map(SockRef::from)
-        .iter()
-        .try_for_each(|stream| stream.set_linger(None))
+    for stream in [&one, &other].map(SockRef::from) {
+        stream.set_linger(None)?;
+    }
+    Ok(())
+}
+
+/// Waits until one of two streams has failed.
+async fn failure(one: &TcpStream, other: &TcpStream) -> io::Error {
+    tokio::select! { () = failed(one) => {}, () = failed(other) => {} }
+    io::ErrorKind::ConnectionReset.into()
 }
 
 /// Waits until a stream has failed, and has no data left that could still be passed on.
-async fn failure(one: &TcpStream, other: &TcpStream) -> io::Error {
-    let failed = async |stream: &TcpStream| {
-        let _ = stream.ready(Interest::ERROR).await;
-        if SockRef::from(stream)
-            .peek(&mut [MaybeUninit::uninit()])
-            .is_ok_and(|unread| unread > 0)
-        {
-            // The copy meets the error after this data.
-            std::future::pending::<()>().await;
-        }
-    };
-    tokio::select! { () = failed(one) => {}, () = failed(other) => {} }
-    io::ErrorKind::ConnectionReset.into()
+async fn failed(stream: &TcpStream) {
+    let _ = stream.ready(Interest::ERROR).await;
+    if SockRef::from(stream)
+        .peek(&mut [MaybeUninit::uninit()])
+        .is_ok_and(|unread| unread > 0)
+    {
+        // The copy meets the error after this data.
+        std::future::pending::<()>().await;
+    }
 }
 
 async fn copy(from: &TcpStream, to: &TcpStream) -> io::Result<()> {

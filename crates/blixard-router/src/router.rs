@@ -52,10 +52,6 @@ impl Guest {
     }
 }
 
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 impl Router {
     pub(crate) fn new(host: HostThread, sockets_max: usize) -> Self {
         Self {
@@ -68,15 +64,15 @@ impl Router {
     }
 
     pub(crate) fn setup(&self) -> Arc<Setup> {
-        lock(&self.setup).clone()
+        self.setup.lock().clone()
     }
 
     pub(crate) fn set_setup(&self, setup: Setup) {
-        *lock(&self.setup) = Arc::new(setup);
+        *self.setup.lock() = Arc::new(setup);
     }
 
     pub(crate) fn guests(&self) -> MutexGuard<'_, BTreeMap<Ipv4Addr, Guest>> {
-        lock(&self.guests)
+        self.guests.lock()
     }
 
     /// Returns the guest that has sent a packet. The rules have checked its source.
@@ -128,7 +124,7 @@ impl Router {
             return Ok(true);
         }
 
-        let mut known = lock(&self.host_addresses);
+        let mut known = self.host_addresses.lock();
         if known
             .as_ref()
             .is_none_or(|(at, _)| at.elapsed() > ADDRESSES_MAX_AGE)

@@ -133,27 +133,48 @@ impl Chains {
             return scripts;
         };
 
-        let admit = |rule: &str| format!("add rule inet {table} admit_{suffix} {rule}\n");
-        scripts.extend(["ct direction reply accept", "ct state related accept"].map(admit));
-        // These rules apply to each packet, not only to the first, so the removal of one cuts its connections.
+        for rule in ["ct direction reply accept", "ct state related accept"] {
+            scripts.push(self.admit(rule));
+        }
+        // These rules apply to each packet, not only to the first, so the removal of a rule cuts its connections.
         for (Grant { sources, ports, .. }, set) in grants.iter().zip(self.sets_of_sources()) {
             scripts.push(format!(
                 "add set inet {table} {set} {{ type ipv4_addr; }}\n"
             ));
-            let fill = |part| format!("add element inet {table} {set} {{ {} }}\n", list(part));
-            scripts.extend(sources.chunks(ELEMENTS_PER_SCRIPT).map(fill));
-            let ports =
-                ports.map(|it| format!("{} dport {}-{}", it.protocol.word(), it.first, it.last));
+            for part in sources.chunks(ELEMENTS_PER_SCRIPT) {
+                scripts.push(format!(
+                    "add element inet {table} {set} {{ {} }}\n",
+                    list(part)
+                ));
+            }
+            let ports = ports.map(|ports| {
+                format!(
+                    "{} dport {}-{}",
+                    ports.protocol.word(),
+                    ports.first,
+                    ports.last
+                )
+            });
             for what in ["icmp type echo-request", &ports.unwrap_or_default()] {
-                scripts.push(admit(&format!("ip saddr @{set} {what} accept")));
+                scripts.push(self.admit(&format!("ip saddr @{set} {what} accept")));
             }
         }
         // The guest's own connections survive when the kernel has forgotten them. These segments cannot open a connection.
-        scripts.push(admit(&format!(
+        scripts.push(self.admit(&format!(
             "tcp dport >= {CLIENT_PORTS_FROM} {NO_FIRST_SYN} accept"
         )));
-        scripts.extend(["meta l4proto tcp reject with tcp reset", "reject"].map(admit));
+        for rule in ["meta l4proto tcp reject with tcp reset", "reject"] {
+            scripts.push(self.admit(rule));
+        }
         scripts
+    }
+
+    /// Returns the script that appends a rule to the chain for packets to the guest.
+    fn admit(&self, rule: &str) -> String {
+        format!(
+            "add rule inet {} admit_{} {rule}\n",
+            self.table, self.suffix
+        )
     }
 
     /// Returns the script that leads the guest's packets to them.
@@ -164,10 +185,13 @@ impl Chains {
             suffix,
         } = self;
         let tap = tap_name(guest.address);
-        let jump = |kind| {
-            format!("add element inet {table} {kind} {{ \"{tap}\" : jump {kind}_{suffix} }}\n")
-        };
-        KINDS.map(jump).concat() + &format!("add {}", self.senders())
+        let mut script = String::new();
+        for kind in KINDS {
+            script += &format!(
+                "add element inet {table} {kind} {{ \"{tap}\" : jump {kind}_{suffix} }}\n"
+            );
+        }
+        script + &format!("add {}", self.senders())
     }
 
     /// Returns the script that deletes them.
@@ -178,24 +202,21 @@ impl Chains {
             suffix,
         } = self;
         let tap = tap_name(guest.address);
-        let chain = |kind| {
-            format!(
+        let mut script = String::new();
+        for kind in KINDS {
+            script += &format!(
                 "delete element inet {table} {kind} {{ \"{tap}\" }}\n\
                  flush chain inet {table} {kind}_{suffix}\n\
                  delete chain inet {table} {kind}_{suffix}\n"
-            )
-        };
-        let sets = self
+            );
+        }
+        for set in self
             .sets_of_sources()
-            .chain([format!("addresses_{suffix}")]);
-        let sets: String = sets
-            .map(|set| format!("delete set inet {table} {set}\n"))
-            .collect();
-        format!(
-            "{}{sets}delete {}",
-            KINDS.map(chain).concat(),
-            self.senders()
-        )
+            .chain([format!("addresses_{suffix}")])
+        {
+            script += &format!("delete set inet {table} {set}\n");
+        }
+        script + &format!("delete {}", self.senders())
     }
 
     fn sets_of_sources(&self) -> impl Iterator<Item = String> {
@@ -213,26 +234,31 @@ impl Chains {
     }
 }
 
+/// Returns a rule for the packets from a guest's remote ports of one protocol, or nothing if it has none.
+fn from_remote_ports(guest: &RoutedGuest, protocol: Protocol, action: &str) -> String {
+    let ports = list(
+        guest
+            .remote_ports
+            .iter()
+            .filter(|(own, _)| *own == protocol)
+            .map(|(_, port)| port),
+    );
+    if ports.is_empty() {
+        return String::new();
+    }
+    format!("{} sport {{ {ports} }} {action}", protocol.word())
+}
+
 fn guest_chains(subnet: Subnet, guest: &RoutedGuest, suffix: &str) -> String {
     let gateway = subnet.gateway();
     let address = guest.address;
     let prefix = prefix(guest.address);
-    let from_remote_port = |protocol: Protocol, rest: &str| {
-        let ports = list(
-            guest
-                .remote_ports
-                .iter()
-                .filter(|(own, _)| *own == protocol)
-                .map(|(_, port)| port),
-        );
-        if ports.is_empty() {
-            String::new()
-        } else {
-            format!("{} sport {{ {ports} }} {rest}", protocol.word())
-        }
-    };
-    let tracked_udp = from_remote_port(Protocol::Udp, "accept");
-    let remote_tcp = from_remote_port(Protocol::Tcp, &format!("meta mark set {MESH_MARK} accept"));
+    let tracked_udp = from_remote_ports(guest, Protocol::Udp, "accept");
+    let remote_tcp = from_remote_ports(
+        guest,
+        Protocol::Tcp,
+        &format!("meta mark set {MESH_MARK} accept"),
+    );
     let flood = format!(
         "limit rate over {CONNECTIONS_PER_S_MAX}/second burst {CONNECTIONS_PER_S_MAX} packets drop"
     );

@@ -26,10 +26,9 @@ impl Ruleset {
     /// Replaces all rules of the namespace. The old ones apply until the new ones are complete.
     pub(crate) fn load(config: &RouterConfig) -> io::Result<Self> {
         let old_tables = run("nft", "nftables", &["list", "tables"], "")?;
-        let is_free = |name: &String| !old_tables.split_whitespace().any(|word| word == name);
         let table = (0..)
             .map(|number| format!("blixard{number}"))
-            .find(is_free)
+            .find(|name| !old_tables.split_whitespace().any(|word| word == name))
             .expect("numbers do not end");
 
         let mut ruleset = Self {
@@ -44,12 +43,14 @@ impl Ruleset {
             .map(|table| format!("delete {table}\n"))
             .collect();
         scripts.push(rules::hooks(&ruleset.table, config.subnet) + &deletions);
-        submit(scripts).map(|()| ruleset)
+        submit(scripts)?;
+        Ok(ruleset)
     }
 
     /// Replaces the rules of each changed guest at one instant. After a failure, the kernel's state is unknown.
     pub(crate) fn update(mut self, config: &RouterConfig) -> io::Result<Self> {
-        submit(self.change_to(config)).map(|()| self)
+        submit(self.change_to(config))?;
+        Ok(self)
     }
 
     fn change_to(&mut self, config: &RouterConfig) -> Vec<String> {
@@ -62,8 +63,9 @@ impl Ruleset {
                 old => {
                     let new = Chains::new(&self.table, guest, self.version);
                     scripts.extend(new.create(config.subnet));
-                    scripts
-                        .push(old.as_ref().map(Chains::delete).unwrap_or_default() + &new.enable());
+                    // One script does both, so that the guest is never without rules.
+                    let deletion = old.as_ref().map(Chains::delete).unwrap_or_default();
+                    scripts.push(deletion + &new.enable());
                     new
                 }
             };

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{self};
+use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -26,7 +26,7 @@ use crate::control::{NODE_SOCKET, NodeRequest, NodeResponse, StartError};
 use crate::guests::Guests;
 use crate::namespace;
 use crate::published::{self, Listeners};
-use crate::router::{Router, lock};
+use crate::router::Router;
 
 const LOCK_FILE: &str = "lock";
 /// Time for the last router to end.
@@ -65,8 +65,20 @@ pub fn run(arguments: &[OsString]) -> ExitCode {
     runtime.block_on(std::future::pending())
 }
 
+fn failed(error: anyhow::Error) -> StartError {
+    StartError::Failed(format!("start the router: {error:#}"))
+}
+
+/// Returns true for a lack of resources, which may pass.
+fn is_shortage(cause: &(dyn std::error::Error + 'static)) -> bool {
+    let kind = cause.downcast_ref::<io::Error>().map(io::Error::kind);
+    matches!(
+        kind,
+        Some(io::ErrorKind::OutOfMemory | io::ErrorKind::WouldBlock)
+    )
+}
+
 fn start(arguments: &[OsString]) -> Result<(Runtime, Arc<Server>), StartError> {
-    let failed = |error: anyhow::Error| StartError::Failed(format!("start the router: {error:#}"));
     let (subnet, lock, sockets_max) = prepare_process(arguments).map_err(failed)?;
     let builder = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -75,9 +87,10 @@ fn start(arguments: &[OsString]) -> Result<(Runtime, Arc<Server>), StartError> {
     let entered = runtime.enter();
 
     let stdin = io::stdin();
-    let earlier = fstatfs(stdin.as_fd())
-        .is_ok_and(|it| it.filesystem_type() == NSFS_MAGIC)
-        .then(|| stdin.as_fd());
+    // The node passes the namespace of an earlier router as standard input.
+    let is_namespace =
+        fstatfs(stdin.as_fd()).is_ok_and(|file_system| file_system.filesystem_type() == NSFS_MAGIC);
+    let earlier = is_namespace.then(|| stdin.as_fd());
     let opened = namespace::enter(earlier).and_then(|host| {
         let router = Arc::new(Router::new(host, sockets_max));
         Ok((
@@ -86,13 +99,6 @@ fn start(arguments: &[OsString]) -> Result<(Runtime, Arc<Server>), StartError> {
         ))
     });
     let (guests, router) = opened.map_err(|error| {
-        let is_shortage = |cause: &(dyn std::error::Error + 'static)| {
-            let kind = cause.downcast_ref::<io::Error>().map(io::Error::kind);
-            matches!(
-                kind,
-                Some(io::ErrorKind::OutOfMemory | io::ErrorKind::WouldBlock)
-            )
-        };
         let is_lasting = earlier.is_none() && !error.chain().any(is_shortage);
         if is_lasting {
             StartError::Unsupported(format!("{error:#}"))
@@ -101,21 +107,22 @@ fn start(arguments: &[OsString]) -> Result<(Runtime, Arc<Server>), StartError> {
         }
     })?;
 
-    let listen = || {
-        let server = Arc::new(Server {
-            router,
-            runtime: runtime.handle().clone(),
-            namespace: File::open("/proc/thread-self/ns/net").context("open its namespace")?,
-            guests: Mutex::new(guests),
-            listeners: Mutex::default(),
-            clients: AtomicUsize::new(0),
-            _lock: lock,
-        });
-        server.listen(GUESTS_SOCKET, Server::serve_guest)?;
-        server.listen(NODE_SOCKET, Server::serve_node)?;
-        anyhow::Ok(server)
-    };
-    let server = listen().map_err(failed)?;
+    let namespace = File::open("/proc/thread-self/ns/net").context("open its namespace");
+    let server = Arc::new(Server {
+        router,
+        runtime: runtime.handle().clone(),
+        namespace: namespace.map_err(failed)?,
+        guests: Mutex::new(guests),
+        listeners: Mutex::default(),
+        clients: AtomicUsize::new(0),
+        _lock: lock,
+    });
+    server
+        .listen(GUESTS_SOCKET, Server::serve_guest)
+        .map_err(failed)?;
+    server
+        .listen(NODE_SOCKET, Server::serve_node)
+        .map_err(failed)?;
     drop(entered);
     Ok((runtime, server))
 }
@@ -187,25 +194,27 @@ impl Server {
     fn serve_node(&self, node: &UnixStream) -> io::Result<()> {
         let (request, mut descriptors) = receive(node)?;
         let response = match request {
-            NodeRequest::Configure(setup) => lock(&self.guests)
-                .configure(setup)
-                .map(|()| lock(&self.listeners).retain(&self.router.setup().config.ports)),
+            NodeRequest::Configure(setup) => self.guests.lock().configure(setup).map(|()| {
+                self.listeners
+                    .lock()
+                    .retain(&self.router.setup().config.ports)
+            }),
             NodeRequest::Listen(port) => descriptors
                 .pop()
                 .context("the request has no socket")
                 .and_then(|socket| {
-                    lock(&self.listeners).add(&self.router, port, socket)?;
+                    self.listeners.lock().add(&self.router, port, socket)?;
                     Ok(Vec::new())
                 }),
             NodeRequest::Mesh => {
                 return send(
                     node,
                     &NodeResponse::Ok(Vec::new()),
-                    &[lock(&self.guests).mesh.as_fd()],
+                    &[self.guests.lock().mesh.as_fd()],
                 );
             }
             NodeRequest::Client(address) => {
-                let created = lock(&self.guests).create_tun(address);
+                let created = self.guests.lock().create_tun(address);
                 match created {
                     Ok(tun) => return send(node, &NodeResponse::Ok(Vec::new()), &[tun.as_fd()]),
                     Err(error) => Err(error),
@@ -216,20 +225,21 @@ impl Server {
         send(node, &response.map_err(|error| format!("{error:#}")), &[])
     }
 
+    fn descriptors_for(&self, request: GuestRequest) -> anyhow::Result<Vec<OwnedFd>> {
+        Ok(match request {
+            GuestRequest::Tap(vm) => vec![
+                self.guests.lock().create_tap(vm)?,
+                self.namespace.try_clone()?.into(),
+            ],
+            GuestRequest::Connect(vm, port) => {
+                let address = self.guests.lock().guest(vm)?.address;
+                vec![published::tunnel(SocketAddr::new(address.into(), port))?]
+            }
+        })
+    }
+
     fn serve_guest(&self, client: &UnixStream) -> io::Result<()> {
-        let handle = |request| -> anyhow::Result<Vec<OwnedFd>> {
-            Ok(match request {
-                GuestRequest::Tap(vm) => vec![
-                    lock(&self.guests).create_tap(vm)?,
-                    self.namespace.try_clone()?.into(),
-                ],
-                GuestRequest::Connect(vm, port) => {
-                    let address = lock(&self.guests).guest(vm)?.address;
-                    vec![published::tunnel(SocketAddr::new(address.into(), port))?]
-                }
-            })
-        };
-        match handle(receive(client)?.0) {
+        match self.descriptors_for(receive(client)?.0) {
             Ok(files) => send(
                 client,
                 &Ok::<(), String>(()),
@@ -249,16 +259,18 @@ impl Server {
         let mut is_asked_to_end = false;
         loop {
             std::thread::sleep(CHECK_INTERVAL);
-            let mut guests = lock(&self.guests);
+            let mut guests = self.guests.lock();
             guests.forget_ended();
             let is_used = !guests.is_empty() || self.clients.load(Ordering::SeqCst) > 0;
             if is_used {
                 last_used = Instant::now();
             }
 
-            is_asked_to_end |= signals
-                .as_ref()
-                .is_ok_and(|signals| signals.read_signal().is_ok_and(|it| it.is_some()));
+            if let Ok(signals) = &signals
+                && let Ok(Some(_)) = signals.read_signal()
+            {
+                is_asked_to_end = true;
+            }
             let awaits_node = !self.router.setup().config.ports.is_empty()
                 && last_used.elapsed() < NODE_TIMEOUT
                 && !is_asked_to_end;

@@ -8,7 +8,6 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 
 use super::PORT;
-use crate::router::lock;
 
 /// Limits of the C library.
 const RESOLVERS_MAX: usize = 3;
@@ -102,8 +101,10 @@ pub(super) fn listed_addresses(name: &str) -> Vec<IpAddr> {
     // A file that blocks advertising has megabytes, so it is read only after a change.
     static KNOWN: Mutex<Option<(Option<SystemTime>, Hosts)>> = Mutex::new(None);
 
-    let changed_at = fs::metadata(HOSTS_FILE).and_then(|it| it.modified()).ok();
-    let mut known = lock(&KNOWN);
+    let changed_at = fs::metadata(HOSTS_FILE)
+        .and_then(|metadata| metadata.modified())
+        .ok();
+    let mut known = KNOWN.lock();
     known.take_if(|(read_version, _)| *read_version != changed_at);
     let (_, hosts) = known.get_or_insert_with(|| (changed_at, parse_hosts(&read_text(HOSTS_FILE))));
     hosts.get(name).cloned().unwrap_or_default()
@@ -140,8 +141,9 @@ mod tests {
                     nameserver\t127.0.0.53 # stub\r\nnameserver fe80::53%eth0\n";
         let settings = HostSettings::parse(text);
         let resolvers = settings.resolvers.iter();
-        let resolvers =
-            Vec::from_iter(resolvers.map(|it| (it.address.to_string(), it.device.as_deref())));
+        let resolvers = Vec::from_iter(
+            resolvers.map(|resolver| (resolver.address.to_string(), resolver.device.as_deref())),
+        );
         assert_eq!(
             resolvers,
             [

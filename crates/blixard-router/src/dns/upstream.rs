@@ -85,9 +85,10 @@ pub(super) async fn ask(
                 Verdict::Missing | Verdict::Refused => {}
             }
         }
-        let is_final =
-            |(best, _): &mut (usize, _)| waiting.first().is_none_or(|first| *first > *best);
-        if let Some((_, answer)) = missing.take_if(is_final) {
+        // A missing name is final once no earlier resolver can answer any more.
+        if let Some((_, answer)) =
+            missing.take_if(|(best, _)| waiting.first().is_none_or(|first| *first > *best))
+        {
             return Some(answer);
         }
     }
@@ -100,13 +101,13 @@ async fn ask_one(
     protocol: Protocol,
 ) -> io::Result<Vec<u8>> {
     // Only the host's thread sees the host's devices.
-    let open = move || {
-        Ok((
-            sockets::new(resolver.address.ip(), protocol)?,
-            scoped(&resolver)?,
-        ))
-    };
-    let (socket, address) = router.host.run(open).await?;
+    let (socket, address) = router
+        .host
+        .run(move || {
+            let socket = sockets::new(resolver.address.ip(), protocol)?;
+            Ok((socket, scoped(&resolver)?))
+        })
+        .await?;
     if protocol == Protocol::Tcp {
         let mut stream = sockets::connect(socket, address).await?;
         write_message(&mut stream, &query).await?;
