@@ -50,7 +50,7 @@ pub struct DeviceCode {
     verifier: Option<String>,
 }
 
-/// What an issuer says about a user or CI job.
+/// Statements of an issuer about a user or CI job.
 pub struct Proof {
     /// The verified claims.
     pub claims: Claims,
@@ -96,31 +96,30 @@ impl CodeFlow<'_> {
     /// # Errors
     /// When the query belongs to the login of another browser, or has an error.
     pub fn code_in(&self, query: &str) -> Result<String, LoginError> {
-        let value = |name: &str| {
-            let mut pairs = form_urlencoded::parse(query.as_bytes());
-            pairs
-                .find(|(key, _)| key == name)
-                .map(|(_, it)| it.into_owned())
-        };
-        if value("state") != Some(self.derive("state")) {
+        if value_in(query, "state") != Some(self.derive("state")) {
             return Err(LoginError::BadToken(
                 "its state belongs to another login".to_owned(),
             ));
         }
-        value("code").ok_or_else(|| {
-            let code = value("error").unwrap_or_else(|| "no code".to_owned());
-            LoginError::refused(&code, value("error_description").as_deref())
+        value_in(query, "code").ok_or_else(|| {
+            let code = value_in(query, "error").unwrap_or_else(|| "no code".to_owned());
+            LoginError::refused(&code, value_in(query, "error_description").as_deref())
         })
     }
 }
 
+fn value_in(query: &str, name: &str) -> Option<String> {
+    let (_, value) = form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == name)?;
+    Some(value.into_owned())
+}
+
 fn endpoint(url: Option<&String>, flow: &str) -> Result<Url, LoginError> {
-    let missing = || {
-        LoginError::Unusable(format!(
+    let Some(url) = url else {
+        return Err(LoginError::Unusable(format!(
             "the identity provider does not offer the {flow}: an admin has to enable it there"
-        ))
+        )));
     };
-    check_url(url.ok_or_else(missing)?)
+    check_url(url)
 }
 
 fn encoded(text: &str) -> String {
@@ -143,14 +142,17 @@ impl RelyingParty<'_> {
         let supported = &self.issuer.metadata.scopes_supported;
         let mut scopes = vec!["openid"];
         if self.scopes.is_empty() {
-            let is_supported = |scope: &&str| supported.iter().any(|it| it == scope);
-            scopes.extend(USUAL_SCOPES.into_iter().filter(is_supported));
+            for scope in USUAL_SCOPES {
+                if supported.iter().any(|offered| offered == scope) {
+                    scopes.push(scope);
+                }
+            }
         }
         scopes.extend(
             self.scopes
                 .iter()
                 .map(String::as_str)
-                .filter(|it| *it != "openid"),
+                .filter(|scope| *scope != "openid"),
         );
         scopes.join(" ")
     }
@@ -167,7 +169,9 @@ impl RelyingParty<'_> {
         form.extend_pairs(fields)
             .append_pair("client_id", self.client_id);
         match self.client_secret {
-            Some(secret) if is_secret_in_form => _ = form.append_pair("client_secret", secret),
+            Some(secret) if is_secret_in_form => {
+                form.append_pair("client_secret", secret);
+            }
             Some(secret) => {
                 request = request.basic_auth(encoded(self.client_id), Some(encoded(secret)))
             }

@@ -53,18 +53,21 @@ pub struct Issuer {
 /// # Errors
 /// Unless it has TLS or names this host. Without TLS, each host on the way could sign users in.
 pub fn check_url(text: &str) -> Result<Url, LoginError> {
-    let is_safe = |url: &Url| match url.scheme() {
+    match Url::parse(text) {
+        Ok(url) if is_protected(&url) && url.password().is_none() => Ok(url),
+        _ => Err(LoginError::Unusable(
+            "the URLs of an identity provider must begin with https://, and have no password"
+                .to_owned(),
+        )),
+    }
+}
+
+fn is_protected(url: &Url) -> bool {
+    match url.scheme() {
         "https" => true,
         "http" => blixard_outbound::is_loopback(url),
         _ => false,
-    };
-    let url = Url::parse(text).ok().filter(is_safe);
-    url.filter(|url| url.password().is_none()).ok_or_else(|| {
-        LoginError::Unusable(
-            "the URLs of an identity provider must begin with https://, and have no password"
-                .to_owned(),
-        )
-    })
+    }
 }
 
 fn unreachable(error: reqwest::Error) -> LoginError {
@@ -98,7 +101,8 @@ pub(crate) async fn call<T: DeserializeOwned>(
         body.extend_from_slice(&chunk);
     }
 
-    if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS && !has_refusal(&body) {
+    if status.is_server_error() || (status == StatusCode::TOO_MANY_REQUESTS && !has_refusal(&body))
+    {
         return Err(LoginError::Unreachable(format!("it answers {status}")));
     }
     if let Ok(refusal) = serde_json::from_slice::<Refusal>(&body) {
@@ -108,14 +112,12 @@ pub(crate) async fn call<T: DeserializeOwned>(
         ));
     }
     // The error of the decoder might quote a token.
-    let decoded = serde_json::from_slice(&body)
-        .ok()
-        .filter(|_| status.is_success());
-    decoded.ok_or_else(|| {
-        LoginError::Unusable(format!(
+    match serde_json::from_slice(&body) {
+        Ok(decoded) if status.is_success() => Ok(decoded),
+        _ => Err(LoginError::Unusable(format!(
             "the identity provider answers {status} without {what}: check the URL of the issuer"
-        ))
-    })
+        ))),
+    }
 }
 
 impl Issuer {

@@ -67,6 +67,12 @@ fn decode_part<T: DeserializeOwned>(part: &str) -> Option<T> {
     serde_json::from_slice(&BASE64URL_NOPAD.decode(part.as_bytes()).ok()?).ok()
 }
 
+/// Decodes a number of a key.
+fn number_of(key: &Value, name: &str) -> Option<Vec<u8>> {
+    let text = key[name].as_str()?.trim_end_matches('=');
+    BASE64URL_NOPAD.decode(text.as_bytes()).ok()
+}
+
 impl Token {
     /// Decodes a token.
     ///
@@ -76,18 +82,19 @@ impl Token {
         if text.len() > TOKEN_BYTES_MAX {
             return Err(bad(format!("it has more than {TOKEN_BYTES_MAX} bytes")));
         }
-        let decode = || {
-            let (signed, signature) = text.trim().rsplit_once('.')?;
-            let (header, claims) = signed.split_once('.')?;
-            Some(Self {
-                header: decode_part(header)?,
-                claims: decode_part(claims)?,
-                signed: signed.to_owned(),
-                signature: BASE64URL_NOPAD.decode(signature.as_bytes()).ok()?,
-            })
-        };
-        decode()
+        Self::decode_parts(text)
             .ok_or_else(|| bad("it is no ID token, which has three parts with dots between them"))
+    }
+
+    fn decode_parts(text: &str) -> Option<Self> {
+        let (signed, signature) = text.trim().rsplit_once('.')?;
+        let (header, claims) = signed.split_once('.')?;
+        Some(Self {
+            header: decode_part(header)?,
+            claims: decode_part(claims)?,
+            signed: signed.to_owned(),
+            signature: BASE64URL_NOPAD.decode(signature.as_bytes()).ok()?,
+        })
     }
 
     /// Returns the issuer that the token claims. Only its keys can confirm that.
@@ -97,6 +104,10 @@ impl Token {
 
     fn text(&self, claim: &str) -> Option<&str> {
         self.claims.get(claim)?.as_str()
+    }
+
+    fn time(&self, claim: &str) -> Option<f64> {
+        self.claims.get(claim)?.as_f64()
     }
 
     /// Returns the claims, if a key has signed them and they have the expected values. They then have a `sub`.
@@ -135,8 +146,12 @@ impl Token {
             return Err(bad("it needs an extension that Blixard does not have"));
         }
 
-        let is_named = |key: &&Value| kid.as_ref().is_none_or(|id| key["kid"] == *id);
-        let mut candidates = keys.keys.iter().filter(is_named).take(KEYS_MAX);
+        // A token that names no key may be signed by any key.
+        let mut candidates = keys
+            .keys
+            .iter()
+            .filter(|key| kid.as_ref().is_none_or(|id| key["kid"] == *id))
+            .take(KEYS_MAX);
         if candidates.any(|key| self.is_signed_by(key) == Some(true)) {
             return Ok(());
         }
@@ -145,10 +160,6 @@ impl Token {
 
     /// Returns `None` for a key that is not for this kind of signature.
     fn is_signed_by(&self, key: &Value) -> Option<bool> {
-        let number = |name: &str| {
-            let text = key[name].as_str()?.trim_end_matches('=');
-            BASE64URL_NOPAD.decode(text.as_bytes()).ok()
-        };
         if key["use"] == "enc" {
             return None;
         }
@@ -156,14 +167,17 @@ impl Token {
         let verified = match (self.header.alg.as_str(), key["kty"].as_str()?) {
             ("RS256", "RSA") => {
                 // Some issuers write a leading zero, which ring refuses.
-                let mut n = number("n")?;
+                let mut n = number_of(key, "n")?;
                 n.drain(..n.iter().take_while(|byte| **byte == 0).count());
-                let key = RsaPublicKeyComponents { n, e: number("e")? };
+                let key = RsaPublicKeyComponents {
+                    n,
+                    e: number_of(key, "e")?,
+                };
                 key.verify(&RSA_PKCS1_2048_8192_SHA256, message, &self.signature)
             }
             ("ES256", "EC") if key["crv"] == "P-256" => {
                 // The number 4 marks a point with both coordinates.
-                let point = [vec![4], number("x")?, number("y")?].concat();
+                let point = [vec![4], number_of(key, "x")?, number_of(key, "y")?].concat();
                 UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point)
                     .verify(message, &self.signature)
             }
@@ -176,10 +190,10 @@ impl Token {
         let is_for_us = match self.claims.get("aud") {
             Some(Value::Array(all)) if all.len() > 1 => {
                 // Another receiver of the token must not sign in with it.
-                all.iter().any(|it| it == audience)
-                    && self.text("azp").is_none_or(|it| it == audience)
+                all.iter().any(|receiver| receiver == audience)
+                    && self.text("azp").is_none_or(|party| party == audience)
             }
-            Some(Value::Array(all)) => all.iter().any(|it| it == audience),
+            Some(Value::Array(all)) => all.iter().any(|receiver| receiver == audience),
             Some(one) => one == audience,
             None => false,
         };
@@ -190,8 +204,7 @@ impl Token {
     }
 
     fn check_times(&self, now_s: f64) -> Result<(), LoginError> {
-        let time = |claim: &str| self.claims.get(claim).and_then(Value::as_f64);
-        match time("exp") {
+        match self.time("exp") {
             None => return Err(bad("it has no claim exp")),
             Some(end) if end + CLOCK_SKEW_S < now_s => {
                 return Err(bad(
@@ -200,7 +213,10 @@ impl Token {
             }
             Some(_) => {}
         }
-        if time("nbf").is_some_and(|start| start - CLOCK_SKEW_S > now_s) {
+        if self
+            .time("nbf")
+            .is_some_and(|start| start - CLOCK_SKEW_S > now_s)
+        {
             return Err(bad("it is not valid yet: check the clock of the node"));
         }
         Ok(())
@@ -248,7 +264,8 @@ mod tests {
             let part = if is_header { &mut header } else { &mut claims };
             part[name] = value.clone();
         }
-        let parts = [header, claims].map(|it| BASE64URL_NOPAD.encode(it.to_string().as_bytes()));
+        let parts =
+            [header, claims].map(|part| BASE64URL_NOPAD.encode(part.to_string().as_bytes()));
         let signed = parts.join(".");
         let signature = pair.sign(&SystemRandom::new(), signed.as_bytes()).unwrap();
         format!("{signed}.{}", BASE64URL_NOPAD.encode(signature.as_ref()))
