@@ -62,13 +62,6 @@ impl WebhookFormat {
             .split('/')
             .filter(|segment| !segment.is_empty())
             .collect();
-        let is_number = |id: &str| id.bytes().all(|byte| byte.is_ascii_digit());
-        let is_mattermost_id = |id: &str| {
-            id.len() == MATTERMOST_ID_CHARS
-                && id
-                    .bytes()
-                    .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
-        };
 
         match segments[..] {
             // Slack's workflows, at other paths, pick their variables from Blixard's own fields.
@@ -93,8 +86,6 @@ impl WebhookFormat {
     pub(super) fn body(self, message: &Message) -> Vec<u8> {
         let title = message.title();
         let text = shortened(&message.text, TEXT_BYTES_MAX);
-        // Markdown has no effect in a block of code, and only backticks can end one.
-        let markdown = || format!("**{title}**\n```\n{}\n```", text.replace('`', "'"));
 
         let body = match self {
             Self::Json => {
@@ -107,8 +98,10 @@ impl WebhookFormat {
                     .replace('>', "&gt;");
                 json!({ "text": format!("{title}\n{text}"), "mrkdwn": false, "unfurl_links": false })
             }
-            Self::Discord => json!({ "content": markdown(), "allowed_mentions": { "parse": [] } }),
-            Self::Mattermost => json!({ "text": markdown() }),
+            Self::Discord => {
+                json!({ "content": markdown(&title, &text), "allowed_mentions": { "parse": [] } })
+            }
+            Self::Mattermost => json!({ "text": markdown(&title, &text) }),
             // Gotify's app pops up messages from priority 8 on.
             Self::Gotify => {
                 json!({ "title": title, "message": text, "priority": if message.resolved { 4 } else { 8 } })
@@ -117,6 +110,22 @@ impl WebhookFormat {
         };
         body.to_string().into_bytes()
     }
+}
+
+fn is_number(id: &str) -> bool {
+    id.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+fn is_mattermost_id(id: &str) -> bool {
+    id.len() == MATTERMOST_ID_CHARS
+        && id
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+}
+
+fn markdown(title: &str, text: &str) -> String {
+    // Markdown has no effect in a block of code, and only backticks can end such a block.
+    format!("**{title}**\n```\n{}\n```", text.replace('`', "'"))
 }
 
 fn adaptive_card(title: &str, text: &str) -> Value {

@@ -196,7 +196,7 @@ fn secrets(url: &Url, headers: &HeaderMap) -> Vec<String> {
         .query()
         .unwrap_or_default()
         .split('&')
-        .map(|pair| pair.split_once('=').map_or(pair, |it| it.1));
+        .map(|pair| pair.split_once('=').map_or(pair, |(_, value)| value));
     let sensitive = headers.values().filter(|value| value.is_sensitive());
     let tokens = sensitive.filter_map(|value| value.to_str().ok()?.rsplit(' ').next());
     let long = segments
@@ -204,9 +204,14 @@ fn secrets(url: &Url, headers: &HeaderMap) -> Vec<String> {
         .chain(tokens)
         .filter(|part| part.len() >= SECRET_BYTES_MIN);
 
-    let path = Some(url.path()).filter(|path| path.len() > 1);
-    let parts = path.into_iter().chain(url.password()).chain(long);
+    let mut parts = Vec::new();
+    if url.path().len() > 1 {
+        parts.push(url.path());
+    }
+    parts.extend(url.password());
+    parts.extend(long);
     parts
+        .into_iter()
         .flat_map(|part| [part.to_owned(), percent_decoded(part)])
         .collect()
 }
@@ -216,10 +221,8 @@ pub fn excerpt(text: &str, secrets: &[String]) -> String {
     let secrets = secrets.iter().filter(|secret| !secret.is_empty());
     let text = secrets.fold(text.to_owned(), |text, secret| text.replace(secret, "***"));
 
-    let is_separator =
-        |c: char| c.is_whitespace() || c.is_control() || c == char::REPLACEMENT_CHARACTER;
     let words: Vec<&str> = text
-        .split(is_separator)
+        .split(|c: char| c.is_whitespace() || c.is_control() || c == char::REPLACEMENT_CHARACTER)
         .filter(|word| !word.is_empty())
         .collect();
     shortened(&words.join(" "), REASON_BYTES_MAX)

@@ -47,10 +47,10 @@ impl HttpRecipient {
                     let named = WebhookFormat::ALL
                         .into_iter()
                         .find(|format| format.word() == value);
-                    let words = || WebhookFormat::ALL.map(WebhookFormat::word).join(", ");
-                    format = Some(
-                        named.with_context(|| format!("the format must be one of {}", words()))?,
-                    );
+                    format = Some(named.with_context(|| {
+                        let words = WebhookFormat::ALL.map(WebhookFormat::word).join(", ");
+                        format!("the format must be one of {words}")
+                    })?);
                 }
                 "header" => headers.push(parse_header(&value)?),
                 // A later release may have further options.
@@ -116,9 +116,8 @@ impl HttpRecipient {
         let mut options = self.url.clone();
         let mut pairs = options.query_pairs_mut();
         pairs.clear();
-        if let Some(format) = self
-            .format()
-            .filter(|format| *format != WebhookFormat::Json)
+        if let Some(format) = self.format()
+            && format != WebhookFormat::Json
         {
             pairs.append_pair("format", format.word());
         }
@@ -143,12 +142,14 @@ impl HttpRecipient {
     /// Sends a message, and returns when the server has accepted it.
     pub async fn send(self, message: &Message) -> Result<(), SendError> {
         self.post(message).await.map_err(|error| {
-            let rejected = error.downcast_ref::<Rejected>();
-            let retry = rejected.map_or(Retry::Always, |rejected| retry_of(rejected.status));
+            let (retry, retry_after) = match error.downcast_ref::<Rejected>() {
+                Some(rejected) => (retry_of(rejected.status), rejected.retry_after),
+                None => (Retry::Always, None),
+            };
             SendError {
                 reason: format!("{error:#}"),
                 retry,
-                retry_after: rejected.and_then(|it| it.retry_after),
+                retry_after,
             }
         })
     }

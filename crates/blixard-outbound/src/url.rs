@@ -48,10 +48,10 @@ pub fn http_url(text: &str) -> anyhow::Result<Url> {
         Ok(url) => return Ok(url),
         Err(error) => error,
     };
-    let Some((scheme, (credentials, rest))) = text
-        .split_once("://")
-        .and_then(|it| Some((it.0, it.1.split_once('@')?)))
-    else {
+    let Some((scheme, after_scheme)) = text.split_once("://") else {
+        bail!("the URL is not valid: {error}");
+    };
+    let Some((credentials, rest)) = after_scheme.split_once('@') else {
         bail!("the URL is not valid: {error}");
     };
 
