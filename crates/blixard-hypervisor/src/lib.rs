@@ -110,12 +110,12 @@ mod hardware;
 mod host;
 mod identity;
 mod launch;
+mod launch_check;
 mod log;
 mod migration;
 mod nbd;
 mod observe;
 mod observed;
-mod order;
 #[doc(hidden)]
 pub mod passthrough;
 mod permit;

@@ -1,6 +1,6 @@
 //! Main loop of the guard: starts the hypervisor, handles events, and determines the exit reason.
 
-mod obey;
+mod requests;
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -22,7 +22,7 @@ use super::health::abort_message;
 use super::lease::LeaseThread;
 use super::migration::{Migration, Parts};
 use super::mirror::Mirror;
-use super::orders::{Schedule, Step};
+use super::schedule::{Schedule, Step};
 use super::thaw::Thaw;
 use super::{Isolation, Report, context, launch_timeout, send_report, spawn};
 use crate::folder::{CONSOLE_SOCKET, CONTROL_SOCKET, Folder, GuardRecord, Origin, Plan, now_ms};

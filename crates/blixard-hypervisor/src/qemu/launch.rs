@@ -17,10 +17,10 @@ use crate::guard::{LAUNCH_TIMEOUT, Report, launch_timeout};
 use crate::host::cores;
 use crate::identity::ProcessIdentity;
 use crate::launch::Launch;
+use crate::launch_check::{LaunchCheck, check_launch};
 use crate::migration::SavedGuest;
 use crate::observe::observe;
 use crate::observed::ExitReason;
-use crate::order::{LaunchCheck, check_launch};
 use crate::process;
 
 /// Additional time for the guard's report, after the time limit that the guard gives the hypervisor.

@@ -6,7 +6,7 @@ use super::Supervisor;
 use crate::folder::{Folder, GuardRecord};
 use crate::guard::control::{GuardRequest, GuardResponse};
 use crate::guard::migration::Parts;
-use crate::guard::orders::Schedule;
+use crate::guard::schedule::Schedule;
 
 /// Timeout for guests when the host shuts down. It is shorter than the 90 s after which systemd kills all processes by
 /// default. Other init systems and settings leave less time.
