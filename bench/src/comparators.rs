@@ -5,11 +5,12 @@
 
 use super::swarm::{FORMATION, POLL, Swarm};
 use anyhow::{Context, Result, ensure};
+use blixard_lab::KillOnDrop;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use xtask::process::{self, KillOnDrop};
+use xtask::process;
 
 const RSYNC_PORT: u16 = 873;
 const HTTP_PORT: u16 = 8080;

@@ -16,7 +16,7 @@ use super::transfer::start_daemon;
 use super::update::wait_for_copy;
 use super::usage::{Usage, age_seconds, cpu_seconds_of_commands, parent_of};
 use anyhow::{Context, Result, ensure};
-use blixard_lab::{Link, browser};
+use blixard_lab::{KillOnDrop, Link, browser};
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -24,7 +24,7 @@ use std::thread;
 use std::time::Instant;
 use xtask::cluster::{self, Cluster};
 use xtask::cross::Architecture;
-use xtask::process::{self, KillOnDrop};
+use xtask::process;
 use xtask::scenarios::containers::{IMAGES, root_with};
 use xtask::{guest, setup};
 

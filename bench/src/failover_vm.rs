@@ -5,7 +5,7 @@
 use super::Request;
 use super::samples::{Goal, Results, Samples};
 use anyhow::{Context, Result, ensure};
-use blixard_lab::{Family, Lab, Link};
+use blixard_lab::{Family, KillOnDrop, Lab, Link};
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -145,8 +145,7 @@ fn many_vms_s(request: &Request) -> Result<f64> {
 
     // The time of an event is that of its decision. So the end is the time at which a follower of the events has all.
     let mut follow = cluster.command_to(1, &["events", "--follow"]);
-    let mut follower =
-        xtask::process::KillOnDrop(follow.stdout(std::process::Stdio::piped()).spawn()?);
+    let mut follower = KillOnDrop(follow.stdout(std::process::Stdio::piped()).spawn()?);
     let lines = std::io::BufRead::lines(std::io::BufReader::new(
         follower.0.stdout.take().context("read the events")?,
     ));

@@ -6,11 +6,12 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use blixard_lab::KillOnDrop;
 
 use super::transfer::start_daemon;
 use super::usage::{Usage, cpu_seconds_of_commands};
 use xtask::cluster::Cluster;
-use xtask::process::{self, KillOnDrop};
+use xtask::process;
 
 /// The programs of the download.
 pub(super) struct Https {

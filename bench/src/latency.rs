@@ -6,9 +6,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use blixard_lab::KillOnDrop;
 
 use super::samples::Samples;
-use xtask::process::KillOnDrop;
 
 /// Times of requests at a fixed rate, and the number of those that have failed.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -6,6 +6,7 @@ use super::latency::{self, Latency, LatencyRows};
 use super::samples::{Goal, Results};
 use super::{Request, fleet};
 use anyhow::{Context, Result, ensure};
+use blixard_lab::KillOnDrop;
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::ops::Range;
@@ -14,7 +15,6 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 use xtask::cluster::Cluster;
-use xtask::process::KillOnDrop;
 
 const PROJECTS: u32 = 1000;
 const VMS_PER_PROJECT: usize = 10;

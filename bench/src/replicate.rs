@@ -8,13 +8,13 @@ use super::latency::{self, Latency, LatencyRows};
 use super::samples::{Goal, Results, Samples};
 use super::{Request, s3};
 use anyhow::{Context, Result, ensure};
+use blixard_lab::KillOnDrop;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use xtask::cluster::{self, Cluster, JoinMode};
-use xtask::process::KillOnDrop;
 use xtask::{guest, scenarios};
 
 const VM: &str = "db";

@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
+use blixard_lab::KillOnDrop;
 
 use xtask::cluster::Cluster;
-use xtask::process::{self, KillOnDrop};
+use xtask::process;
 
 /// Starts a server with a command that runs rclone, and adds it as a target.
 pub(super) fn add_target(

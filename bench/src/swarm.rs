@@ -14,7 +14,7 @@ use super::samples::{Goal, Results, Samples};
 use super::transfer::write_disk;
 use super::{Request, SwarmSize};
 use anyhow::{Context, Result, ensure};
-use blixard_lab::{Family, Host, Lab, Link};
+use blixard_lab::{Family, Host, KillOnDrop, Lab, Link};
 use serde_json::Value;
 use std::fs::File;
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use xtask::interrupt::Interrupt;
-use xtask::process::{self, KillOnDrop};
+use xtask::process;
 
 const IMAGE: &str = "bulk";
 /// Largest number of copies that a cluster can be set to keep. Further nodes get a vm with the image.

@@ -17,6 +17,7 @@ use super::https::Https;
 use super::idle::usages;
 use super::samples::{Goal, Results, Samples};
 use anyhow::{Context, Result, bail, ensure};
+use blixard_lab::KillOnDrop;
 use std::fs::{self, File};
 use std::io::{BufWriter, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -24,7 +25,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use xtask::cluster::{self, Cluster, JoinMode, TIMEOUT};
-use xtask::process::{self, KillOnDrop};
+use xtask::process;
 
 pub(super) const IMAGE: &str = "bulk";
 const IMAGE_MIB: u32 = 1024;

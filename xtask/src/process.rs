@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use std::ffi::OsStr;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 /// Formats the command as a user would type it, for messages.
 pub fn shown(command: &Command) -> String {
@@ -77,18 +77,6 @@ pub(crate) fn without_package_variables(program: impl AsRef<std::ffi::OsStr>) ->
         }
     }
     command
-}
-
-/// Process that is killed when this value is dropped.
-#[derive(Debug)]
-pub struct KillOnDrop(pub Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        // This fails when the process has already ended.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 /// Finds a program on the PATH or in the system folders that a user's PATH often lacks.

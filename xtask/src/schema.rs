@@ -6,9 +6,10 @@
 
 use crate::cluster::{self, Cluster, JoinMode, Profile};
 use crate::interrupt::Interrupt;
-use crate::process::{self, KillOnDrop};
+use crate::process;
 use crate::{setup, workspace_root};
 use anyhow::{Context, Result, ensure};
+use blixard_lab::KillOnDrop;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};

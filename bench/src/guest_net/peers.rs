@@ -4,10 +4,11 @@ use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
+use blixard_lab::KillOnDrop;
 
 use super::site::Site;
 use super::traffic::End;
-use xtask::process::{self, KillOnDrop};
+use xtask::process;
 
 /// Part of a script that waits for a condition, for at most ten seconds.
 fn until(condition: &str) -> String {

@@ -7,12 +7,12 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use blixard_lab::{Host, Lab};
+use blixard_lab::{Host, KillOnDrop, Lab};
 use serde_json::{Value, json};
 
 use super::{FILL_MEMORY, Figures, MEMORY_MIB};
 use xtask::guest::{self, qmp::Qmp};
-use xtask::process::{self, KillOnDrop};
+use xtask::process;
 
 /// Time after which a migration is given up, and counts with that time.
 const LIMIT: Duration = Duration::from_secs(30);

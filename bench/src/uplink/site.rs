@@ -9,13 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use blixard_lab::{Family, Host, Lab, Link};
+use blixard_lab::{Family, Host, KillOnDrop, Lab, Link};
 use nix::sys::socket::{setsockopt, sockopt::TcpCongestion};
 
 use super::super::{Request, s3, transfer};
 use super::Traffic;
 use xtask::cluster::{self, Cluster, JoinMode};
-use xtask::process::KillOnDrop;
 use xtask::{guest, scenarios, service};
 
 pub(super) const UPLINK_MBIT: u32 = 10;

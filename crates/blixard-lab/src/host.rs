@@ -26,6 +26,13 @@ pub(super) fn in_namespace<T: Send>(namespace: &str, act: impl FnOnce() -> T + S
     })
 }
 
+/// Returns a command that runs a program in a namespace.
+pub(super) fn command_in_namespace(namespace: &str, program: &Path) -> Command {
+    let mut command = Command::new("ip");
+    command.args(["netns", "exec", namespace]).arg(program);
+    command
+}
+
 impl Lab {
     /// Runs a function on a host. Threads and processes that it starts stay there.
     ///
@@ -37,11 +44,7 @@ impl Lab {
 
     /// Returns a command that runs a program on a host.
     pub fn command(&self, host: Host, program: &Path) -> Command {
-        let mut command = Command::new("ip");
-        command
-            .args(["netns", "exec", &self.namespace(host)])
-            .arg(program);
-        command
+        command_in_namespace(&self.namespace(host), program)
     }
 
     /// Returns the number of bytes that a host has sent over its link.

@@ -24,9 +24,12 @@
 //! A lab removes itself when it is dropped, even during a panic. After a process was killed, the next lab of any
 //! process removes the namespaces that it left, with the processes in them.
 //!
-//! The other items are further equipment that tests and benchmarks share.
+//! [`cluster`] runs nodes as processes, on this machine or in a lab. The other items are further equipment that
+//! tests and benchmarks share.
 
 pub mod browser;
+pub mod child;
+pub mod cluster;
 mod firewall;
 mod host;
 mod link;
@@ -41,6 +44,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, Result, bail, ensure};
 
+pub use child::KillOnDrop;
 pub use firewall::{Cut, Firewall};
 pub use link::Link;
 pub use nat::{Home, Nat};

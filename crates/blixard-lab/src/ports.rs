@@ -13,7 +13,7 @@ use std::sync::Mutex;
 use anyhow::{Context, Result};
 
 /// Distance between a node's UDP port and its HTTP port.
-const HTTP_PORT_OFFSET: u16 = 1000;
+pub(crate) const HTTP_PORT_OFFSET: u16 = 1000;
 /// All ports lie above those of the example programs, and below the ephemeral ports that clients get.
 const PORTS: Range<u16> = 14_000..32_000;
 const BLOCK_PORTS: u16 = 20;

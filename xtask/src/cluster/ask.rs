@@ -1,35 +1,21 @@
 //! Queries nodes through the `blixard` binary, with a time limit on each command.
 
-use super::{Cluster, POLL, TIMEOUT};
+use super::{Cluster, PACE, TIMEOUT};
 use crate::{guest, process};
 use anyhow::{Context, Result, bail, ensure};
+use blixard_lab::cluster::Wait;
 use serde_json::Value;
 use std::io::{Read, Write};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
-use std::time::Instant;
 
 impl Cluster {
     /// Builds a command of the binary under test on a node's host. It runs in the environment of the cluster, without
     /// the user's own settings for Blixard.
     pub(super) fn command<S: AsRef<str>>(&self, node: u64, arguments: &[S]) -> Command {
-        let mut command = match self.simulated_hosts.get(&node) {
-            Some(simulated) => simulated.lab.command(simulated.host, &self.binary),
-            None => Command::new(&self.binary),
-        };
-        command
-            .args(arguments.iter().map(AsRef::as_ref))
-            .current_dir(&self.dir)
-            .stdin(Stdio::null());
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("BLIXARD_") {
-                command.env_remove(name);
-            }
-        }
-        // The command must not use the contexts of the user who runs this task.
-        command
-            .env("BLIXARD_STATE_DIR", self.state_dir())
-            .env("BLIXARD_CONFIG_DIR", self.state_dir());
+        let mut command = self.nodes.command(node, &self.binary);
+        command.args(arguments.iter().map(AsRef::as_ref));
+        command.env("BLIXARD_CONFIG_DIR", self.state_dir());
         command
     }
 
@@ -86,48 +72,48 @@ impl Cluster {
         let mut child = command
             .spawn()
             .with_context(|| format!("start `{shown}`"))?;
-        let mut stdin = child.stdin.take().expect("stdin was piped just now");
+
+        // Threads read the output, because a command blocks when a pipe is full.
         let stdout = child.stdout.take();
         let stderr = child.stderr.take();
-        let out = thread::spawn(|| read_all(stdout));
-        let err = thread::spawn(|| read_all(stderr));
+        let stdout_reader = thread::spawn(|| read_all(stdout));
+        let stderr_reader = thread::spawn(|| read_all(stderr));
+
         // The input fits into the pipe's buffer. If the command ended without reading it, the command's own error is
         // reported.
+        let mut stdin = child.stdin.take().expect("stdin was piped just now");
         let _ = stdin.write_all(input.as_bytes());
         drop(stdin);
-        let deadline = Instant::now() + TIMEOUT;
-        let ended = loop {
-            if let Some(status) = child
-                .try_wait()
-                .with_context(|| format!("wait for `{shown}`"))?
-            {
-                break Ok(status);
-            }
-            let timed_out = || anyhow::anyhow!("no end within {TIMEOUT:?}");
-            let error = self
-                .interrupt
-                .check()
-                .err()
-                .or_else(|| (Instant::now() > deadline).then(timed_out));
-            if let Some(error) = error {
-                child
-                    .kill()
-                    .and_then(|()| child.wait())
-                    .with_context(|| format!("kill `{shown}`"))?;
-                break Err(error);
-            }
-            thread::sleep(POLL);
-        };
-        let out = out.join().expect("reading does not panic");
-        let err = err.join().expect("reading does not panic");
-        let status = ended.with_context(|| format!("`{shown}` on node {node}: {}", err.trim()))?;
+
+        let ended = self.wait_for_command(&mut child);
+        if ended.is_err() {
+            // The readers return only when the command has ended.
+            blixard_lab::child::kill(&mut child);
+        }
+        let stdout = stdout_reader.join().expect("reading does not panic");
+        let stderr = stderr_reader.join().expect("reading does not panic");
+
+        let status =
+            ended.with_context(|| format!("`{shown}` on node {node}: {}", stderr.trim()))?;
         ensure!(
             status.success(),
             "`{shown}` on node {node} ended with {status}: {}{}",
-            err.trim(),
-            out.trim()
+            stderr.trim(),
+            stdout.trim()
         );
-        Ok(out)
+        Ok(stdout)
+    }
+
+    /// Waits for the end of a command. Returns an error after the time limit, or when the user interrupts the task.
+    fn wait_for_command(&self, child: &mut Child) -> Result<ExitStatus> {
+        let mut wait = Wait::begin(TIMEOUT, PACE);
+        loop {
+            if let Some(status) = child.try_wait().context("wait for the command")? {
+                return Ok(status);
+            }
+            self.interrupt.check()?;
+            ensure!(wait.pause(), "no end within {TIMEOUT:?}");
+        }
     }
 
     /// Runs a command that queries the given node, and returns its JSON output.
@@ -147,7 +133,8 @@ fn read_all(stream: Option<impl Read>) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-fn at<'a, T>(
+/// Reads the value at a JSON pointer. `kind` names the expected type in the error.
+fn read_at<'a, T>(
     view: &'a Value,
     pointer: &str,
     kind: &str,
@@ -161,15 +148,15 @@ fn at<'a, T>(
 
 /// Returns the number at a JSON pointer.
 pub fn unsigned(view: &Value, pointer: &str) -> Result<u64> {
-    at(view, pointer, "number", Value::as_u64)
+    read_at(view, pointer, "number", Value::as_u64)
 }
 
 /// Returns the text at a JSON pointer.
 pub fn text<'a>(view: &'a Value, pointer: &str) -> Result<&'a str> {
-    at(view, pointer, "text", Value::as_str)
+    read_at(view, pointer, "text", Value::as_str)
 }
 
 /// Returns the list at a JSON pointer.
 pub fn array<'a>(view: &'a Value, pointer: &str) -> Result<&'a Vec<Value>> {
-    at(view, pointer, "list", Value::as_array)
+    read_at(view, pointer, "list", Value::as_array)
 }

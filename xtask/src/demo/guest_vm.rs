@@ -3,6 +3,7 @@
 use crate::cluster::{self, Cluster};
 use crate::guest;
 use anyhow::{Context, Result, bail, ensure};
+use blixard_lab::cluster::processes;
 
 /// Command that prints the guest's uptime. Its echo on the console differs from the answer.
 const ASK_UPTIME: &str = "echo up=$(cut -d' ' -f1 /proc/uptime)\n";
@@ -42,7 +43,7 @@ impl Vm {
 
     /// Returns true while the hypervisor's process exists.
     pub(super) fn is_alive(&self) -> bool {
-        i32::try_from(self.pid).is_ok_and(cluster::is_alive)
+        i32::try_from(self.pid).is_ok_and(processes::is_alive)
     }
 
     /// Returns the first line with `word` in the guest's console output.

@@ -7,9 +7,10 @@ pub(crate) mod kvm;
 
 use crate::cluster::{self, Profile};
 use crate::interrupt::Interrupt;
-use crate::process::{self, KillOnDrop};
+use crate::process;
 use crate::{dist, guest, releases, setup, workspace_root};
 use anyhow::{Context, Result, ensure};
+use blixard_lab::KillOnDrop;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -2,9 +2,10 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
-use std::time::Instant;
 
-use crate::test_node::{CommandResult, TIMEOUT, TestEnv, rest_after, terminate};
+use blixard_lab::cluster::{Pace, Wait};
+
+use crate::test_node::{CommandResult, TIMEOUT, TestEnv, terminate};
 
 #[test]
 fn values_are_returned_unchanged() {
@@ -235,16 +236,10 @@ fn a_ticket_lets_another_cluster_follow_a_document() {
     ours.run(&["doc", "join", ticket, "--as", "theirs"])
         .ends_with(0);
     let folder = ours.path("theirs");
-    let deadline = Instant::now() + TIMEOUT;
+    let mut wait = Wait::begin(TIMEOUT, Pace::Sparing);
     while std::fs::read_to_string(folder.join("motd")).ok().as_deref() != Some("hello\n") {
-        assert!(
-            Instant::now() < deadline,
-            "{:?}",
-            ours.run(&["doc", "list"])
-        );
-        let check_started = Instant::now();
+        assert!(wait.pause(), "{:?}", ours.run(&["doc", "list"]));
         ours.run(&["doc", "export", "theirs", folder.to_str().unwrap()]);
-        rest_after(check_started);
     }
     let listed = ours.run(&["doc", "list"]).ends_with(0).stdout;
     assert!(

@@ -1,6 +1,6 @@
 //! The first minutes of a new user: nodes without numbers, several vms at once, requests that cannot succeed.
 
-use crate::test_node::{Node, TestEnv, eventually, free_address};
+use crate::test_node::{Node, TestEnv, eventually, fake_node, free_address};
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -9,24 +9,14 @@ fn words(line: &str) -> Vec<&str> {
 /// Starts a node without a number.
 fn start(env: &TestEnv, data_dir: &str, peer: Option<&Node>) -> Node {
     let address = free_address();
-    let mut command = env.command(&[
-        "node",
-        "--bind",
-        &address,
-        "--data-dir",
-        data_dir,
-        "--hypervisor",
-        "fake",
-    ]);
-    command.args(peer.into_iter().flat_map(|peer| ["--peers", &peer.address]));
-    let log = env.path(&format!("{data_dir}.log"));
+    let mut flags = fake_node(&address, data_dir);
+    if let Some(peer) = peer {
+        flags = flags.peer(&peer.address);
+    }
     Node {
-        child: command
-            .stderr(std::fs::File::create(&log).unwrap())
-            .spawn()
-            .unwrap(),
+        child: env.spawn_logged(env.node_command(&flags, &[]), data_dir),
         address,
-        registry: log,
+        registry: env.log_path(data_dir),
     }
 }
 

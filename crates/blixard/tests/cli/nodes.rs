@@ -3,7 +3,7 @@
 use std::process::{Child, Stdio};
 
 use crate::test_node::{
-    CommandResult, Node, TIMEOUT, TestEnv, eventually, free_address, terminate,
+    CommandResult, Node, TIMEOUT, TestEnv, eventually, fake_node, free_address, terminate,
 };
 
 /// Starts another node of the same user, without waiting for it.
@@ -13,19 +13,8 @@ fn join(env: &TestEnv, id: &str, data_dir: &str, arguments: &[&str]) -> Joiner {
 
 /// Starts another node, of the user with this state folder.
 fn join_as(env: &TestEnv, user: &str, id: &str, data_dir: &str, arguments: &[&str]) -> Joiner {
-    let address = free_address();
-    let fixed = [
-        "node",
-        "--id",
-        id,
-        "--bind",
-        &address,
-        "--data-dir",
-        data_dir,
-        "--hypervisor",
-        "fake",
-    ];
-    let mut command = env.command(&[&fixed[..], arguments].concat());
+    let flags = fake_node(&free_address(), data_dir).id(id);
+    let mut command = env.node_command(&flags, arguments);
     command.env("BLIXARD_STATE_DIR", env.path(user));
     Joiner(Some(
         command
@@ -50,9 +39,7 @@ impl Joiner {
 impl Drop for Joiner {
     fn drop(&mut self) {
         if let Some(child) = &mut self.0 {
-            // The node may have ended already.
-            let _ = child.kill();
-            let _ = child.wait();
+            blixard_lab::child::kill(child);
         }
     }
 }

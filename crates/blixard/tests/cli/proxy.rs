@@ -6,21 +6,21 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::Stdio;
 
+use blixard_lab::KillOnDrop;
 use serde_json::{Value, json};
 
-use crate::program::Running;
 use crate::test_node::{TIMEOUT, TestEnv, eventually, free_address, terminate};
 
 /// A program that uses the API of the test's node, and nothing else of Blixard.
 pub(crate) struct Program {
     socket: PathBuf,
-    _proxy: Running,
+    _proxy: KillOnDrop,
 }
 
 impl Program {
     pub(crate) fn start(env: &TestEnv) -> Self {
         let mut command = env.command(&["api", "proxy", "--socket", "program.sock"]);
-        let proxy = Running(command.stderr(Stdio::null()).spawn().unwrap());
+        let proxy = KillOnDrop(command.stderr(Stdio::null()).spawn().unwrap());
         let socket = env.path("program.sock");
         eventually("the socket", || UnixStream::connect(&socket).ok());
         Self {
@@ -86,7 +86,7 @@ fn a_loopback_port_requires_the_token() {
     let _node = env.node();
     let address = free_address();
     let mut command = env.command(&["api", "proxy", "--listen", &address]);
-    let mut proxy = Running(
+    let mut proxy = KillOnDrop(
         command
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -152,7 +152,7 @@ fn the_socket_file_is_private_and_removed_with_the_proxy() {
     let env = TestEnv::new();
     let _node = env.node();
     let path = env.path("api.sock");
-    let mut proxy = Running(
+    let mut proxy = KillOnDrop(
         env.command(&["api", "proxy", "--socket", "api.sock"])
             .stderr(Stdio::null())
             .spawn()
@@ -168,7 +168,7 @@ fn the_socket_file_is_private_and_removed_with_the_proxy() {
     terminate(&proxy.0);
     eventually("the end of the proxy", || proxy.0.try_wait().unwrap());
     // A proxy that was killed leaves its socket file behind. The next proxy replaces it.
-    let again = Running(
+    let again = KillOnDrop(
         env.command(&["api", "proxy", "--socket", "api.sock"])
             .stderr(Stdio::null())
             .spawn()

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::test_node::{CommandResult, Node, TestEnv, eventually, free_address};
+use crate::test_node::{CommandResult, Node, TestEnv, eventually, fake_node, free_address};
 
 /// Returns the value and origin of a setting.
 fn setting(ran: &CommandResult, key: &str) -> (serde_json::Value, String) {
@@ -128,26 +128,11 @@ fn errors_output_and_logs_hide_tickets() {
     }
 
     // The registry file is missing, so the node logs its name.
-    let path = env.path("node.log");
+    let path = env.log_path("node");
     let address = free_address();
-    let arguments = [
-        "node",
-        "--config",
-        &file,
-        "--bind",
-        &address,
-        "--data-dir",
-        "data",
-        "--hypervisor",
-        "fake",
-    ];
-    let child = env
-        .command(&arguments)
-        .stderr(std::fs::File::create(&path).unwrap())
-        .spawn()
-        .unwrap();
+    let command = env.node_command(&fake_node(&address, "data"), &["--config", &file]);
     let _node = Node {
-        child,
+        child: env.spawn_logged(command, "node"),
         address,
         registry: PathBuf::new(),
     };
@@ -203,17 +188,8 @@ fn a_tilde_is_the_home_folder_unless_data_is_stored_under_that_name() {
     env.shell("mkdir -p './~/old'");
     for (data_dir, expected) in [("~/new", "home/new"), ("~/old", "~/old")] {
         let address = free_address();
-        let mut node = env.command(&[
-            "node",
-            "--id",
-            "1",
-            "--hypervisor",
-            "fake",
-            "--bind",
-            &address,
-        ]);
-        node.args(["--data-dir", data_dir])
-            .env("HOME", env.path("home"))
+        let mut node = env.node_command(&fake_node(&address, data_dir).id(1), &[]);
+        node.env("HOME", env.path("home"))
             .stderr(std::process::Stdio::null());
         let registry = env.path(expected).join("node-1-registry.json");
         let node = Node {

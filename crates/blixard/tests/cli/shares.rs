@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use crate::program::signal;
-use crate::test_node::{CommandResult, TestEnv, as_text, eventually};
+use crate::test_node::{CommandResult, TestEnv, as_text, eventually, fake_node};
 
 /// Size of the shared file. The rate limit below makes its transfer long enough to kill the fetch before it ends.
 const BYTES: usize = 24 << 20;
@@ -77,20 +77,8 @@ fn a_shared_folder_is_fetched_without_a_node() {
 
     // A share survives a restart of its node.
     assert_eq!(node.stop(), Some(0));
-    let address = node.address.clone();
-    let arguments = [
-        "node",
-        "--id",
-        "1",
-        "--bind",
-        &address,
-        "--data-dir",
-        "data",
-        "--hypervisor",
-        "fake",
-    ];
-    let log = std::fs::File::create(env.path("again.log")).unwrap();
-    node.child = env.command(&arguments).stderr(log).spawn().unwrap();
+    let flags = fake_node(&node.address, "data").id(1);
+    node.child = env.spawn_logged(env.node_command(&flags, &[]), "again");
     eventually("the node to be back", || {
         (env.run(&["cluster", "status"]).code == 0).then_some(())
     });

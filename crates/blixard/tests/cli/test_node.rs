@@ -1,13 +1,19 @@
 //! A node with the fake driver, and its input files.
 
+use std::fs::File;
 use std::path::PathBuf;
-use std::process::Child;
-use std::time::Instant;
+use std::process::{Child, Command};
+
+use blixard_lab::cluster::{NodeFlags, Pace, Wait, registry_file};
 
 pub(crate) use crate::program::{
-    CommandResult, TIMEOUT, TestEnv, as_text, command, eventually, free_address, rest_after,
-    terminate,
+    CommandResult, TIMEOUT, TestEnv, as_text, command, eventually, free_address, terminate,
 };
+
+/// Returns the flags of a node with the fake driver.
+pub(crate) fn fake_node(address: &str, data_dir: &str) -> NodeFlags {
+    NodeFlags::new(address, data_dir).hypervisor("fake")
+}
 
 impl TestEnv {
     /// Starts a node with the fake driver, and waits until it answers.
@@ -23,45 +29,27 @@ impl TestEnv {
     /// Does the same with these environment variables.
     pub(crate) fn node_with(&self, data_dir: &str, variables: &[(&str, &str)]) -> Node {
         let address = free_address();
-        let log_name = format!("{data_dir}.log");
-        let log = std::fs::File::create(self.path(&log_name)).unwrap();
-        let arguments = [
-            "node",
-            "--id",
-            "1",
-            "--bind",
-            &address,
-            "--data-dir",
-            data_dir,
-            "--hypervisor",
-            "fake",
-        ];
-        let mut command = self.command(&arguments);
-        let child = command
+        let mut command = self.node_command(&fake_node(&address, data_dir).id(1), &[]);
+        command
             .env("BLIXARD_LABELS", "zone=here")
-            .envs(variables.iter().copied())
-            .stderr(log)
-            .spawn()
-            .unwrap();
+            .envs(variables.iter().copied());
         let node = Node {
-            child,
+            child: self.spawn_logged(command, data_dir),
             address,
-            registry: self.path(data_dir).join("node-1-registry.json"),
+            registry: registry_file(&self.path(data_dir), 1),
         };
-        let deadline = Instant::now() + TIMEOUT;
+
+        let mut wait = Wait::begin(TIMEOUT, Pace::Sparing);
         loop {
-            let check_started = Instant::now();
-            let asked = self.run(&["cluster", "status", "--addr", &node.address]);
-            if asked.code == 0 {
+            let status = self.run(&["cluster", "status", "--addr", &node.address]);
+            if status.code == 0 {
                 return node;
             }
-            let log = || std::fs::read_to_string(self.path(&log_name)).unwrap();
             assert!(
-                Instant::now() < deadline,
-                "the node does not answer: {asked:?}\n{}",
-                log()
+                wait.pause(),
+                "the node does not answer: {status:?}\n{}",
+                std::fs::read_to_string(self.log_path(data_dir)).unwrap()
             );
-            rest_after(check_started);
         }
     }
 
@@ -74,45 +62,43 @@ impl TestEnv {
     pub(crate) fn join_with(&self, first: &Node, id: &str, variables: &[(&str, &str)]) -> Node {
         let address = free_address();
         let data_dir = format!("data-{id}");
-        let mut command = self.command(&[
-            "node",
-            "--id",
-            id,
-            "--bind",
-            &address,
-            "--data-dir",
-            &data_dir,
-        ]);
-        command.args([
-            "--peers",
-            &first.address,
-            "--hypervisor",
-            "fake",
-            "--label",
-            "site=office",
-        ]);
-        let child = command
-            .envs(variables.iter().copied())
-            .stderr(std::fs::File::create(self.path(&format!("{data_dir}.log"))).unwrap())
-            .spawn()
-            .unwrap();
+        let flags = fake_node(&address, &data_dir).id(id).peer(&first.address);
+        let mut command = self.node_command(&flags, &["--label", "site=office"]);
+        command.envs(variables.iter().copied());
         let node = Node {
-            child,
+            child: self.spawn_logged(command, &data_dir),
             address,
-            registry: self
-                .path(&data_dir)
-                .join(format!("node-{id}-registry.json")),
+            registry: registry_file(&self.path(&data_dir), id),
         };
+
         eventually("the node", || {
             (self.run(&["vm", "list", "--addr", &node.address]).code == 0).then_some(())
         });
         node
     }
 
+    /// Returns the command that starts a node with these flags and further arguments.
+    pub(crate) fn node_command(&self, flags: &NodeFlags, extra: &[&str]) -> Command {
+        let mut command = self.command(&[]);
+        command.args(flags.arguments(extra));
+        command
+    }
+
+    /// Starts a command whose standard error goes to a new log of this name.
+    pub(crate) fn spawn_logged(&self, mut command: Command, name: &str) -> Child {
+        let log = File::create(self.log_path(name)).unwrap();
+        command.stderr(log).spawn().unwrap()
+    }
+
+    /// Returns the path of a log. The log of a node has the name of its data directory.
+    pub(crate) fn log_path(&self, name: &str) -> PathBuf {
+        self.path(&format!("{name}.log"))
+    }
+
     /// Runs a shell script in the test's folder, and asserts that it succeeds.
     #[track_caller]
     pub(crate) fn shell(&self, script: &str) -> CommandResult {
-        let mut shell = std::process::Command::new("sh");
+        let mut shell = Command::new("sh");
         shell.args(["-exc", script]).current_dir(self.path(""));
         CommandResult::of(shell.output().unwrap()).ends_with(0)
     }
@@ -148,8 +134,6 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // The test may have ended the node already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        blixard_lab::child::kill(&mut self.child);
     }
 }

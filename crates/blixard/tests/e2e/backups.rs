@@ -5,11 +5,12 @@ use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+use blixard_lab::KillOnDrop;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
 use crate::full_disk::SmallDisk;
-use crate::program::{CommandResult, Running, TIMEOUT, TestEnv, as_text, eventually};
+use crate::program::{CommandResult, TIMEOUT, TestEnv, as_text, eventually};
 
 /// A cluster of one node.
 struct Site(Cluster);
@@ -327,7 +328,7 @@ fn projects_that_share_a_target_see_only_their_own_backups() {
 
     let mut command = job.command(&["api", "proxy", "--socket", "api.sock"]);
     command.env("BLIXARD_KEY", key.trim());
-    let _proxy = Running(command.stderr(std::process::Stdio::null()).spawn().unwrap());
+    let _proxy = KillOnDrop(command.stderr(std::process::Stdio::null()).spawn().unwrap());
     let socket = job.path("api.sock");
     for id in [&foreign, &shared] {
         for line in [

@@ -1,24 +1,22 @@
-//! A cluster of node processes that tests can kill and restart.
+//! The cluster of an end-to-end test. The lab runs its nodes.
+//!
+//! This module adds what only a test needs: the test's environment, faults of the network, and waits that panic. The
+//! nodes have the numbers 1 to n.
 
-use std::fs::File;
-use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
-use std::time::Instant;
+use std::process::Command;
 
 use blixard_core::GroupName;
 use blixard_hypervisor::PermitFile;
+use blixard_lab::cluster::{self as lab_cluster, JoinMode, Pace, Wait};
 use blixard_lab::{Cut, Family, Firewall, Host, Lab, Link, Segment};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::guests;
 use crate::http_client::{self, HttpResponse};
-use crate::node_log;
 use crate::open_clients::OpenClients;
-use crate::program::{
-    CommandResult, PROGRAM, TIMEOUT, TestEnv, as_text, eventually, free_port, rest_after, signal,
-};
+use crate::program::{CommandResult, PROGRAM, TIMEOUT, TestEnv, as_text, eventually};
 
 /// Configuration of a test cluster.
 #[derive(Clone, Copy)]
@@ -53,63 +51,50 @@ impl Plan {
     }
 }
 
-struct Member {
-    address: String,
-    http: String,
-    /// Host in the lab, if the cluster runs in one.
-    host: Option<Host>,
-    child: Option<Child>,
-}
-
-impl Member {
-    fn on(lab: &Lab, host: Host) -> Self {
-        let address = lab
-            .ipv4(host)
-            .map(IpAddr::from)
-            .or_else(|_| lab.ipv6(host).map(IpAddr::from))
-            .unwrap();
-        let at = |port: u16| SocketAddr::new(address, port).to_string();
-        Self {
-            address: at(LAB_PORT),
-            http: at(LAB_PORT + 1000),
-            host: Some(host),
-            child: None,
-        }
-    }
-}
-
 /// Nodes 1 to n. Dropping this value kills them and their guests.
 pub(crate) struct Cluster {
     pub(crate) env: TestEnv,
     pub(crate) open_clients: OpenClients,
     plan: Plan,
-    members: Vec<Member>,
+    nodes: lab_cluster::Cluster,
     lab: Option<Lab>,
 }
 
 /// Port of nodes that have a host of their own.
 const LAB_PORT: u16 = 7000;
+const NEEDS_LAB: &str = "only a cluster in a lab has hosts of its own";
 
 impl Cluster {
-    /// Prepares addresses for the nodes, and starts none.
-    pub(crate) fn planned(plan: Plan) -> Self {
-        let member = |_| {
-            let port = free_port(plan.host);
-            let at = |port: u16| SocketAddr::new(plan.host.parse().unwrap(), port).to_string();
-            Member {
-                address: at(port),
-                http: at(port + 1000),
-                host: None,
-                child: None,
-            }
-        };
+    fn without_nodes(plan: Plan, lab: Option<Lab>) -> Self {
+        let env = TestEnv::new().with_host_numbers();
         Self {
-            env: TestEnv::new().with_host_numbers(),
+            nodes: lab_cluster::Cluster::new(env.dir(), "data"),
+            env,
             open_clients: OpenClients::default(),
             plan,
-            members: (0..plan.nodes).map(member).collect(),
-            lab: None,
+            lab,
         }
+    }
+
+    /// Prepares addresses for the nodes, and starts none.
+    pub(crate) fn planned(plan: Plan) -> Self {
+        let mut cluster = Self::without_nodes(plan, None);
+        for id in 1..=plan.nodes {
+            cluster.place(id);
+        }
+        cluster
+    }
+
+    fn place(&mut self, id: usize) {
+        let ip = self.plan.host.parse().unwrap();
+        self.nodes.place(id as u64, ip).unwrap();
+    }
+
+    fn place_on_host(&mut self, id: usize, host: Host) {
+        let lab = self.lab.as_ref().expect(NEEDS_LAB);
+        self.nodes
+            .place_on_host(id as u64, lab, host, LAB_PORT)
+            .unwrap();
     }
 
     /// Starts a complete cluster. Each node has a host of its own, which tests can disconnect.
@@ -124,22 +109,16 @@ impl Cluster {
 
     /// Prepares nodes on these hosts of a lab, in this order, and starts none.
     pub(crate) fn on_hosts(plan: Plan, lab: Lab, hosts: &[Host]) -> Self {
-        let members = hosts.iter().map(|host| Member::on(&lab, *host)).collect();
-        Self {
-            env: TestEnv::new().with_host_numbers(),
-            open_clients: OpenClients::default(),
-            plan,
-            members,
-            lab: Some(lab),
+        let mut cluster = Self::without_nodes(plan, Some(lab));
+        for (id, host) in (1..).zip(hosts) {
+            cluster.place_on_host(id, *host);
         }
+        cluster
     }
 
     /// Runs `act` on the host of a node.
     pub(crate) fn on_host<T: Send>(&self, id: usize, act: impl FnOnce() -> T + Send) -> T {
-        match (&self.lab, self.member(id).host) {
-            (Some(lab), Some(host)) => lab.on(host, act).unwrap(),
-            _ => act(),
-        }
+        self.nodes.on_host(id as u64, act).unwrap()
     }
 
     /// Runs `act` on a host of the lab that has no node.
@@ -191,33 +170,22 @@ impl Cluster {
     /// Gives the host of a node new addresses, as if it moved to another network.
     pub(crate) fn renumber(&mut self, id: usize) {
         self.open_clients.close(id);
-        let member = &mut self.members[id - 1];
-        let (lab, host) = self
-            .lab
-            .as_mut()
-            .zip(member.host)
-            .expect("only a cluster in a lab has hosts of its own");
-        lab.renumber(host).unwrap();
-        *member = Member {
-            child: member.child.take(),
-            ..Member::on(lab, host)
-        };
+        let (_, host) = self.host(id);
+        self.lab.as_mut().expect(NEEDS_LAB).renumber(host).unwrap();
+        self.place_on_host(id, host);
     }
 
     /// Lets a node that does not run start on a new host the next time.
     pub(crate) fn change_host(&mut self, id: usize, segment: Segment) {
-        let lab = self
-            .lab
-            .as_mut()
-            .expect("only a cluster in a lab has hosts of its own");
+        let lab = self.lab.as_mut().expect(NEEDS_LAB);
         let host = lab.host(segment, Link::default()).unwrap();
-        self.members[id - 1] = Member::on(lab, host);
+        self.place_on_host(id, host);
     }
 
     /// Returns the lab and the host of a node.
     fn host(&self, id: usize) -> (&Lab, Host) {
-        let both = self.lab.as_ref().zip(self.member(id).host);
-        both.expect("only a cluster in a lab has hosts of its own")
+        let lab = self.lab.as_ref().expect(NEEDS_LAB);
+        (lab, self.nodes.host(id as u64).expect(NEEDS_LAB))
     }
 
     /// Starts a cluster, and waits until all nodes are ready and the voters are elected.
@@ -236,7 +204,7 @@ impl Cluster {
         self
     }
 
-    /// Starts a complete cluster with an image named `disk`, from which tests create vms.
+    /// Starts a complete cluster with an image named `disk`, from which tests create VMs.
     pub(crate) fn with_disk(plan: Plan) -> Self {
         let cluster = Self::start(plan);
         cluster.import_disk();
@@ -254,25 +222,14 @@ impl Cluster {
 
     /// Prepares one more node, and returns its number. The node counts as part of the cluster, but does not run yet.
     pub(crate) fn add_node(&mut self) -> usize {
-        let mut more = Self::planned(Plan {
-            nodes: 1,
-            ..self.plan
-        });
-        self.members.append(&mut more.members);
         self.plan.nodes += 1;
+        self.place(self.plan.nodes);
         self.plan.nodes
     }
 
     /// Forgets the last node, which must have ended and been removed from the cluster.
     pub(crate) fn remove_last(&mut self) {
-        let id = self.plan.nodes;
-        assert!(
-            self.members
-                .pop()
-                .is_some_and(|member| member.child.is_none()),
-            "node {id} runs"
-        );
-        std::fs::remove_dir_all(self.data_dir(id)).unwrap();
+        self.nodes.remove(self.plan.nodes as u64).unwrap();
         self.plan.nodes -= 1;
     }
 
@@ -281,25 +238,21 @@ impl Cluster {
         self.plan.nodes
     }
 
-    fn member(&self, id: usize) -> &Member {
-        &self.members[id - 1]
-    }
-
     pub(crate) fn address(&self, id: usize) -> &str {
-        &self.member(id).address
+        self.nodes.address(id as u64).unwrap()
     }
 
     /// Returns the address of a node's public HTTP endpoint.
     pub(crate) fn http_address(&self, id: usize) -> &str {
-        &self.member(id).http
+        self.nodes.http_address(id as u64).unwrap()
     }
 
     pub(crate) fn data_dir(&self, id: usize) -> PathBuf {
-        self.env.path(&format!("data{id}"))
+        self.nodes.data_dir(id as u64)
     }
 
     pub(crate) fn registry(&self, id: usize) -> String {
-        as_text(&self.data_dir(id).join(format!("node-{id}-registry.json"))).to_owned()
+        as_text(&self.nodes.registry(id as u64)).to_owned()
     }
 
     /// Starts a node as a user does. All nodes but the first name the first as their peer.
@@ -326,87 +279,53 @@ impl Cluster {
         environment: &[(&str, &str)],
     ) {
         self.open_clients.close(id);
-        let number = id.to_string();
-        let data_dir = self.data_dir(id);
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.log_path(id))
-            .unwrap();
-        let mut command = self.env.command_of(program, &["node"]);
-        let defaults = [
-            ("--id", number.as_str()),
-            ("--bind", self.address(id)),
-            ("--data-dir", as_text(&data_dir)),
-            ("--hypervisor", self.plan.hypervisor),
-        ];
-        for (name, value) in defaults
-            .into_iter()
-            .filter(|(name, _)| !arguments.contains(name))
-        {
-            command.args([name, value]);
-        }
-        if id > 1 && !arguments.contains(&"--join") && !arguments.contains(&"--peers") {
-            command.args(["--peers", self.address(1)]);
-        }
+        let join_mode = match id {
+            1 => JoinMode::NewCluster,
+            _ => JoinMode::Peer(1),
+        };
+        let flags = self.nodes.flags(id as u64, &join_mode).unwrap();
+
+        let mut command = self.env.command_of(program, &[]);
+        command.args(flags.hypervisor(self.plan.hypervisor).arguments(arguments));
         // Only the tests for port mapping turn it on.
         command.env("BLIXARD_ENABLE_PORT_MAPPING", "false");
         command.env("BLIXARD_ROUTER_ALLOW", crate::observer::OBSERVER);
-        command
-            .args(arguments)
-            .envs(self.plan.environment.iter().copied())
-            .envs(environment.iter().copied());
-        command.stdout(Stdio::null()).stderr(log);
-        let child = self.on_host(id, || command.spawn().unwrap());
-        self.members[id - 1].child = Some(child);
+        self.spawn_command(id, command, environment);
     }
 
     /// Starts a relay on the host of a node, instead of the node.
     pub(crate) fn spawn_relay(&mut self, id: usize, arguments: &[&str]) {
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.log_path(id))
-            .unwrap();
         let mut command = self.env.command(&["relay"]);
-        command
-            .args(arguments)
-            .envs(self.plan.environment.iter().copied())
-            .stdout(Stdio::null())
-            .stderr(log);
-        let child = self.on_host(id, || command.spawn().unwrap());
-        self.members[id - 1].child = Some(child);
+        command.args(arguments);
+        self.spawn_command(id, command, &[]);
     }
 
-    fn log_path(&self, id: usize) -> PathBuf {
-        self.env.path(&format!("node-{id}.log"))
+    /// Starts the process of a node. The variables of this start override those of the plan.
+    fn spawn_command(&mut self, id: usize, mut command: Command, environment: &[(&str, &str)]) {
+        command
+            .envs(self.plan.environment.iter().copied())
+            .envs(environment.iter().copied());
+        self.nodes.spawn(id as u64, command).unwrap();
     }
 
     pub(crate) fn log(&self, id: usize) -> String {
-        std::fs::read_to_string(self.log_path(id)).unwrap_or_default()
+        self.nodes.log(id as u64)
     }
 
     pub(crate) fn http(&self, id: usize, path: &str) -> Option<HttpResponse> {
-        let http = &self.member(id).http;
-        self.on_host(id, || http_client::get(http, path))
+        let address = self.http_address(id);
+        self.on_host(id, || http_client::get(address, path))
     }
 
     /// Waits until a node reports that it is ready.
     #[track_caller]
     pub(crate) fn wait_ready(&mut self, id: usize) {
-        let ready = || {
-            self.http(id, "/readyz")
-                .filter(|answer| answer.status == 200)
-                .map(drop)
-        };
-        eventually(&format!("readiness of node {id}"), ready);
-        let ended = self.members[id - 1]
-            .child
-            .as_mut()
-            .unwrap()
-            .try_wait()
-            .unwrap();
-        assert_eq!(ended, None, "node {id} has ended");
+        eventually(&format!("readiness of node {id}"), || {
+            let response = self.http(id, "/readyz")?;
+            (response.status == 200).then_some(())
+        });
+        let status = self.nodes.exit_status(id as u64).unwrap();
+        assert_eq!(status, None, "node {id} has ended");
     }
 
     /// Waits until every node answers, and the expected number of nodes votes.
@@ -425,15 +344,15 @@ impl Cluster {
                 .iter()
                 .filter(|node| node["role"] == "voter" || node["role"] == "leader")
                 .count();
-            let settled = status["voters_changing"] == false;
-            let has_reports = !nodes.iter().any(|node| self.tries_its_host(node));
-            (ready == self.plan.nodes && voters == expected_voters && settled && has_reports)
+            let is_settled = status["voters_changing"] == false;
+            let has_reports = !nodes.iter().any(|node| self.owes_host_report(node));
+            (ready == self.plan.nodes && voters == expected_voters && is_settled && has_reports)
                 .then_some(())
         });
     }
 
-    /// Whether a node of the cluster's status has yet to report what its host can run.
-    fn tries_its_host(&self, node: &Value) -> bool {
+    /// Returns true if a node of the cluster's status has yet to report what its host can run.
+    fn owes_host_report(&self, node: &Value) -> bool {
         // Nodes have names from the feature level at which they report. A witness has no capacity.
         let will_report = self.plan.hypervisor == "qemu"
             && node["version"] == env!("CARGO_PKG_VERSION")
@@ -458,8 +377,11 @@ impl Cluster {
 
     /// Runs a command that contacts this node, and returns its output as JSON. Returns `None` if it failed.
     pub(crate) fn ask(&self, id: usize, arguments: &[&str]) -> Option<Value> {
-        let ran = self.run(id, &[arguments, &["-o", "json"]].concat());
-        (ran.code == 0).then(|| ran.json())
+        let result = self.run(id, &[arguments, &["-o", "json"]].concat());
+        if result.code != 0 {
+            return None;
+        }
+        Some(result.json())
     }
 
     /// Returns the cluster's state from the leader, through this node.
@@ -473,7 +395,7 @@ impl Cluster {
         Some(status.leader?.0 as usize)
     }
 
-    /// Returns a vm with the fields of `vm status`.
+    /// Returns a VM with the fields of `vm status`.
     pub(crate) fn vm(&self, id: usize, name: &str) -> Option<Value> {
         self.look(id, async |client| {
             let vm = client.vm(&name.parse().unwrap()).await?;
@@ -485,60 +407,51 @@ impl Cluster {
         })
     }
 
-    /// Waits until a vm meets a condition.
+    /// Waits until a VM meets a condition.
     #[track_caller]
     pub(crate) fn wait_for_vm(
         &self,
         id: usize,
         name: &str,
         what: &str,
-        is: impl Fn(&Value) -> bool,
+        condition: impl Fn(&Value) -> bool,
     ) -> Value {
-        let deadline = Instant::now() + TIMEOUT;
+        let mut wait = Wait::begin(TIMEOUT, Pace::Sparing);
         loop {
-            let check_started = Instant::now();
-            let view = self.vm(id, name);
-            match view {
-                Some(view) if is(&view) => return view,
-                view => assert!(
-                    Instant::now() < deadline,
-                    "vm {name} did not become {what}: {view:?}"
-                ),
+            match self.vm(id, name) {
+                Some(view) if condition(&view) => return view,
+                view => assert!(wait.pause(), "vm {name} did not become {what}: {view:?}"),
             }
-            rest_after(check_started);
         }
     }
 
     /// Sends a signal to a node.
-    pub(crate) fn signal(&self, id: usize, what: Signal) {
-        signal(self.member(id).child.as_ref().expect("it runs"), what);
+    pub(crate) fn signal(&self, id: usize, signal: Signal) {
+        self.nodes.signal(id as u64, signal).unwrap();
         self.open_clients.close(id);
     }
 
     /// Kills nodes without warning, all at the same time, as a power cut would.
     pub(crate) fn kill(&mut self, ids: &[usize]) {
+        let numbers = Vec::from_iter(ids.iter().map(|&id| id as u64));
+        self.nodes.kill(&numbers).unwrap();
         for &id in ids {
-            self.signal(id, Signal::SIGKILL);
-        }
-        for &id in ids {
-            self.members[id - 1].child.take().unwrap().wait().unwrap();
+            self.open_clients.close(id);
         }
     }
 
     /// Returns the exit code of a node if it has ended.
     pub(crate) fn has_ended(&mut self, id: usize) -> Option<Option<i32>> {
-        let child = self.members[id - 1].child.as_mut().expect("it was started");
-        child.try_wait().unwrap().map(|status| status.code())
+        let status = self.nodes.exit_status(id as u64).unwrap()?;
+        Some(status.code())
     }
 
     /// Waits until a node has ended, by itself or by a signal, and returns its exit code.
     #[track_caller]
     pub(crate) fn ends(&mut self, id: usize) -> Option<i32> {
-        let child = self.members[id - 1].child.as_mut().unwrap();
         let status = eventually(&format!("the end of node {id}"), || {
-            child.try_wait().unwrap()
+            self.nodes.collect_end(id as u64).unwrap()
         });
-        self.members[id - 1].child = None;
         status.code()
     }
 
@@ -546,46 +459,46 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn agreed_digest(&self) -> String {
         eventually("the same state on all nodes", || {
-            let seen: Option<Vec<(u64, String)>> = (1..=self.plan.nodes)
-                .map(|id| {
-                    let view = self.look(id, async |client| client.cluster(true).await);
-                    view.map(|view| (view.applied, view.state_digest.to_string()))
-                })
-                .collect();
-            let seen = seen?;
-            for (applied, digest) in &seen {
-                for (other_applied, other) in &seen {
+            let mut states = Vec::new();
+            for id in 1..=self.plan.nodes {
+                let view = self.look(id, async |client| client.cluster(true).await)?;
+                states.push((view.applied, view.state_digest.to_string()));
+            }
+
+            // Nodes may lag behind, but those with the same log entries must never differ.
+            for (applied, digest) in &states {
+                for (other_applied, other_digest) in &states {
                     assert!(
-                        applied != other_applied || digest == other,
-                        "the replicas differ: {seen:?}"
+                        applied != other_applied || digest == other_digest,
+                        "the replicas differ: {states:?}"
                     );
                 }
             }
-            seen.iter()
-                .all(|one| *one == seen[0])
-                .then(|| seen[0].1.clone())
+
+            if states.iter().any(|state| *state != states[0]) {
+                return None;
+            }
+            let (_, digest) = states.swap_remove(0);
+            Some(digest)
         })
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for member in &mut self.members {
-            if let Some(child) = &mut member.child {
-                // The node may have ended already. SIGKILL also ends a stopped process.
-                let _ = child.kill();
-                let _ = child.wait();
+        // The nodes end first, because a node would restart a killed guest.
+        self.nodes.kill_all();
+        for id in self.nodes.ids() {
+            let data_dir = self.nodes.data_dir(id);
+            guests::kill_guests(&data_dir);
+            // Only a node with protected VMs has this file, which is outside of its data directory.
+            if let Ok(permit) = PermitFile::of(&data_dir) {
+                let _ = std::fs::remove_file(permit.path());
             }
         }
-        for id in 1..=self.members.len() {
-            guests::kill_guests(&self.data_dir(id));
-            // Only a node with protected VMs has this file, which is outside of its data directory.
-            let _ = PermitFile::of(&self.data_dir(id))
-                .and_then(|file| std::fs::remove_file(file.path()));
-        }
+
         if std::thread::panicking() {
-            let logs: Vec<String> = (1..=self.members.len()).map(|id| self.log(id)).collect();
-            print!("{}", node_log::report(&logs));
+            print!("{}", self.nodes.log_report());
         }
     }
 }

@@ -52,8 +52,7 @@ impl NameServer {
 
 impl Drop for NameServer {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        blixard_lab::child::kill(&mut self.child);
     }
 }
 

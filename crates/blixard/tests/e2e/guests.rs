@@ -1,9 +1,9 @@
 //! Guests under QEMU: their images, their processes, and commands in their shells.
 
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 use blixard_lab::QUICK_BOOT;
+use blixard_lab::cluster::{Pace, Wait, processes};
 use blixard_node::api::LogStart;
 use futures::TryStreamExt;
 use nix::sys::signal::{Signal, kill};
@@ -12,17 +12,18 @@ use serde_json::Value;
 
 use crate::cluster::Cluster;
 use crate::program::session::Session;
-use crate::program::{GUEST_TIMEOUT, as_text, eventually, rest_after};
+use crate::program::{GUEST_TIMEOUT, as_text, eventually};
 
 /// Output of the test guest when its shell is ready.
 pub(crate) const READY: &str = "blixard-guest: ready";
 
 /// Returns the path of one of the test guest's files.
 pub(crate) fn guest_file(name: &str) -> String {
-    let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/guest");
-    let path = std::env::var_os("BLIXARD_GUEST_DIR")
-        .map_or_else(default, PathBuf::from)
-        .join(name);
+    let folder = match std::env::var_os("BLIXARD_GUEST_DIR") {
+        Some(folder) => PathBuf::from(folder),
+        None => Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/guest"),
+    };
+    let path = folder.join(name);
     assert!(
         path.is_file(),
         "{} is missing: run `cargo xtask guest` first",
@@ -102,7 +103,7 @@ impl Cluster {
         self.run(1, &import).ends_with(0);
     }
 
-    /// Returns the console log of a vm so far.
+    /// Returns the console log of a VM so far.
     pub(crate) fn vm_log(&self, id: usize, name: &str) -> String {
         self.run(id, &["vm", "logs", name]).stdout
     }
@@ -110,9 +111,8 @@ impl Cluster {
     /// Waits until the guest has booted this many times.
     #[track_caller]
     pub(crate) fn wait_for_boots(&self, id: usize, name: &str, times: usize) {
-        let deadline = Instant::now() + GUEST_TIMEOUT;
+        let mut wait = Wait::begin(GUEST_TIMEOUT, Pace::Sparing);
         loop {
-            let check_started = Instant::now();
             let log = self.look(id, async |client| {
                 let log = client
                     .vm_logs(&name.parse().unwrap(), false, LogStart::At(0))
@@ -129,15 +129,11 @@ impl Cluster {
             if log.matches(READY).count() >= times {
                 return;
             }
-            assert!(
-                Instant::now() < deadline,
-                "{name} has not booted {times} times: {log}"
-            );
-            rest_after(check_started);
+            assert!(wait.pause(), "{name} has not booted {times} times: {log}");
         }
     }
 
-    /// Opens the console of a vm through a node.
+    /// Opens the console of a VM through a node.
     pub(crate) fn console(&self, id: usize, name: &str) -> Session {
         let mut console = self.session(id, &["vm", "console", name]);
         console.sees("Ctrl-]");
@@ -154,14 +150,14 @@ impl Cluster {
         })
     }
 
-    /// Returns the processes of a vm on its node, from the guard's record.
+    /// Returns the processes of a VM on its node, from the guard's record.
     pub(crate) fn processes(&self, id: usize, vm: &Value) -> Processes {
         let record = self.vm_dir(id, vm).join("guard.json");
         Processes::read(&record)
             .unwrap_or_else(|| panic!("{} is not a record of a guard", record.display()))
     }
 
-    /// Returns the folder of a vm on its node.
+    /// Returns the folder of a VM on its node.
     pub(crate) fn vm_dir(&self, id: usize, vm: &Value) -> PathBuf {
         self.data_dir(id)
             .join("vms")
@@ -169,7 +165,7 @@ impl Cluster {
     }
 }
 
-/// Processes of a vm.
+/// Processes of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Processes {
     pub(crate) guard: Pid,
@@ -179,12 +175,15 @@ pub(crate) struct Processes {
 impl Processes {
     pub(crate) fn read(record: &Path) -> Option<Self> {
         let record: Value = serde_json::from_slice(&std::fs::read(record).ok()?).ok()?;
-        let pid = |key: &str| Some(Pid::from_raw(record[key]["pid"].as_i64()? as i32));
         Some(Self {
-            guard: pid("guard")?,
-            hypervisor: pid("hypervisor")?,
+            guard: pid_of(&record["guard"])?,
+            hypervisor: pid_of(&record["hypervisor"])?,
         })
     }
+}
+
+fn pid_of(process: &Value) -> Option<Pid> {
+    Some(Pid::from_raw(process["pid"].as_i64()? as i32))
 }
 
 /// Waits until a process has ended. A zombie counts as ended.
@@ -206,7 +205,7 @@ pub(crate) fn stop_process(pid: Pid) -> bool {
 }
 
 pub(crate) fn is_alive(pid: Pid) -> bool {
-    std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+    processes::is_alive(pid.as_raw())
 }
 
 /// Kills all guests that run in a data directory.

@@ -52,7 +52,6 @@ mod mobility;
 mod moves;
 mod nat;
 mod network_settings;
-mod node_log;
 mod node_pulls;
 mod notifications;
 mod observability;

@@ -355,8 +355,7 @@ impl Follower {
 
 impl Drop for Follower {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        blixard_lab::child::kill(&mut self.child);
     }
 }
 
@@ -509,8 +508,7 @@ impl Prometheus {
 
 impl Drop for Prometheus {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        blixard_lab::child::kill(&mut self.child);
     }
 }
 

@@ -93,9 +93,7 @@ impl FollowedLog {
 
 impl Drop for FollowedLog {
     fn drop(&mut self) {
-        // The command has ended already, unless the test failed.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        blixard_lab::child::kill(&mut self.child);
         if std::thread::panicking() {
             println!(
                 "errors of the followed log: {}",

@@ -2,13 +2,13 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::time::Instant;
 
 pub(crate) use blixard_lab::browser::BrowserResponse;
 use blixard_lab::browser::{self, Chromium};
+use blixard_lab::cluster::{Pace, Wait};
 use serde_json::{Value, json};
 
-use super::{GUEST_TIMEOUT, free_port, rest_after};
+use super::{GUEST_TIMEOUT, free_port};
 
 /// The key Enter in WebDriver.
 pub(crate) const ENTER: char = '\u{e007}';
@@ -49,9 +49,7 @@ impl Dashboard {
 
 impl Drop for Dashboard {
     fn drop(&mut self) {
-        // The command may have failed already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        blixard_lab::child::kill(&mut self.child);
     }
 }
 
@@ -84,18 +82,15 @@ impl Browser {
     /// Repeats an attempt until it succeeds. A failure shows the page and its errors.
     #[track_caller]
     pub(crate) fn until(&self, what: &str, attempt: impl Fn() -> Result<(), String>) {
-        let deadline = Instant::now() + GUEST_TIMEOUT;
+        let mut wait = Wait::begin(GUEST_TIMEOUT, Pace::Sparing);
         loop {
-            let started = Instant::now();
             let Err(error) = attempt() else { return };
-            let page = || self.evaluate("document.body.innerText");
             assert!(
-                Instant::now() < deadline,
+                wait.pause(),
                 "timeout: {what}: {error}\n{:?}\n{:#?}",
-                page(),
+                self.evaluate("document.body.innerText"),
                 self.errors()
             );
-            rest_after(started);
         }
     }
 

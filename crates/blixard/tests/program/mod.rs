@@ -6,8 +6,10 @@ pub(crate) mod session;
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use blixard_lab::cluster::{Pace, Wait, isolate, remove_user_settings};
+use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
 /// Default time limit for a condition. Far longer than needed, because test machines are busy.
@@ -20,17 +22,12 @@ pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_blixard");
 
 /// Creates a command of the program, without the `BLIXARD_` variables of the test's environment.
 pub(crate) fn command(arguments: &[&str]) -> Command {
-    command_of(PROGRAM, arguments)
-}
-
-fn command_of(program: &str, arguments: &[&str]) -> Command {
-    let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null());
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("BLIXARD_") || name == "NO_COLOR" {
-            command.env_remove(name);
-        }
-    }
+    let mut command = Command::new(PROGRAM);
+    remove_user_settings(&mut command);
+    command
+        .args(arguments)
+        .env_remove("NO_COLOR")
+        .stdin(Stdio::null());
     command
 }
 
@@ -109,8 +106,12 @@ impl TestEnv {
         self
     }
 
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.dir().join(name)
     }
 
     pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>) -> String {
@@ -125,18 +126,17 @@ impl TestEnv {
 
     /// Creates a command of another build of the program.
     pub(crate) fn command_of(&self, program: &str, arguments: &[&str]) -> Command {
-        let mut command = command_of(program, arguments);
+        let mut command = Command::new(program);
+        isolate(&mut command, self.dir());
         command
-            .env("BLIXARD_STATE_DIR", self.path("state"))
-            .env("BLIXARD_CONFIG_DIR", self.path("config"));
+            .args(arguments)
+            .env_remove("NO_COLOR")
+            .env("XDG_CACHE_HOME", self.path("cache"));
         // With the default, nodes empty their trash on a machine that has less than 20 GiB free.
         command.env("BLIXARD_TRASH_RESERVE_MAX_GIB", "1");
         if self.has_host_numbers {
             command.env("BLIXARD_HOST_NUMBERS", "1");
         }
-        command
-            .env("XDG_CACHE_HOME", self.path("cache"))
-            .current_dir(self.dir.path());
         command
     }
 
@@ -150,12 +150,11 @@ pub(crate) fn as_text(path: &Path) -> &str {
 }
 
 pub(crate) fn terminate(child: &Child) {
-    signal(child, nix::sys::signal::Signal::SIGTERM);
+    signal(child, Signal::SIGTERM);
 }
 
-pub(crate) fn signal(child: &Child, signal: nix::sys::signal::Signal) {
-    let pid = nix::unistd::Pid::from_raw(i32::try_from(child.id()).unwrap());
-    nix::sys::signal::kill(pid, signal).unwrap();
+pub(crate) fn signal(child: &Child, signal: Signal) {
+    blixard_lab::child::signal(child, signal).unwrap();
 }
 
 /// Waits for a condition, for at most [`TIMEOUT`].
@@ -171,26 +170,13 @@ pub(crate) fn eventually_within<T>(
     what: &str,
     mut check: impl FnMut() -> Option<T>,
 ) -> T {
-    let deadline = Instant::now() + timeout;
+    let mut wait = Wait::begin(timeout, Pace::Sparing);
     loop {
-        let check_started = Instant::now();
         if let Some(found) = check() {
             return found;
         }
-        assert!(
-            Instant::now() < deadline,
-            "timeout while waiting for {what}"
-        );
-        rest_after(check_started);
+        assert!(wait.pause(), "timeout while waiting for {what}");
     }
-}
-
-/// Sleeps three times as long as the last check took, so that a wait leaves most of a processor to the program under
-/// test.
-pub(crate) fn rest_after(check_started: Instant) {
-    std::thread::sleep(
-        (3 * check_started.elapsed()).clamp(Duration::from_millis(40), Duration::from_millis(400)),
-    );
 }
 
 /// Returns a port of this host address that no other test gets. The TCP port 1000 above it is free as well.
@@ -201,15 +187,4 @@ pub(crate) fn free_port(host: &str) -> u16 {
 /// Returns a loopback address with such a port.
 pub(crate) fn free_address() -> String {
     format!("127.0.0.1:{}", free_port("127.0.0.1"))
-}
-
-/// Process that is killed when this value is dropped.
-pub(crate) struct Running(pub(crate) Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // The test may have ended the process already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }

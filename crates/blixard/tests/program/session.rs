@@ -160,8 +160,6 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // The command has ended already, unless the test failed.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        blixard_lab::child::kill(&mut self.child);
     }
 }

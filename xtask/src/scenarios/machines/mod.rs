@@ -3,10 +3,10 @@
 //! The hosts share a segment of the lab. `host.sh` gives each machine its own files, processes and firewall.
 //! `systemctl.sh` runs the service in place of systemd.
 
-use crate::process::{self, KillOnDrop};
+use crate::process;
 use crate::{dist, guest, setup};
 use anyhow::{Context, Result, ensure};
-use blixard_lab::{Family, Lab, Link, Nat};
+use blixard_lab::{Family, KillOnDrop, Lab, Link, Nat};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader};

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, mpsc};
 
+use blixard_lab::KillOnDrop;
 use bytes::{Buf, Bytes};
 use h2::client::SendRequest;
 use prost::encoding::{decode_varint, encode_varint};
@@ -13,7 +14,7 @@ use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 use tokio_rustls::TlsConnector;
 
-use crate::program::{Running, TIMEOUT};
+use crate::program::TIMEOUT;
 use crate::test_node::TestEnv;
 
 /// Value by which a plugin recognises OpenTofu.
@@ -90,7 +91,7 @@ impl Message {
 
 /// Running provider, with the one connection that OpenTofu opens.
 pub(super) struct Plugin {
-    pub(super) process: Running,
+    pub(super) process: KillOnDrop,
     pub(super) socket: PathBuf,
     /// Runs the connection during each call. Dropping it closes the connection.
     pub(super) runtime: Runtime,
@@ -108,7 +109,7 @@ impl Plugin {
             // A killed provider leaves the folder of its socket behind.
             .env("TMPDIR", env.path(""))
             .stdout(Stdio::piped());
-        let mut process = Running(command.spawn().unwrap());
+        let mut process = KillOnDrop(command.spawn().unwrap());
 
         let line = first_line(&mut process);
         let parts = Vec::from_iter(line.split('|'));
@@ -175,7 +176,7 @@ impl Plugin {
     }
 }
 
-fn first_line(process: &mut Running) -> String {
+fn first_line(process: &mut KillOnDrop) -> String {
     let stdout = BufReader::new(process.0.stdout.take().unwrap());
     let (send, lines) = mpsc::channel();
     std::thread::spawn(move || {

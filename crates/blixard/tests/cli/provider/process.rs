@@ -3,13 +3,14 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use blixard_lab::KillOnDrop;
 use nix::sys::signal::Signal;
 use serde_json::json;
 
 use super::plugin::Message;
 use super::tofu::Provider;
 use super::values::{Schema, Type, UNKNOWN};
-use crate::program::{PROGRAM, Running, signal};
+use crate::program::{PROGRAM, signal};
 use crate::test_node::{TestEnv, eventually, free_address};
 
 /// Status codes of gRPC.
@@ -17,7 +18,7 @@ const INVALID_ARGUMENT: u32 = 3;
 const UNIMPLEMENTED: u32 = 12;
 
 #[track_caller]
-fn assert_ends_cleanly(process: &mut Running, socket: &Path) {
+fn assert_ends_cleanly(process: &mut KillOnDrop, socket: &Path) {
     let status = eventually("the end of the provider", || process.0.try_wait().unwrap());
     assert_eq!(status.code(), Some(0));
     assert!(!socket.parent().unwrap().exists());

@@ -3,25 +3,27 @@
 //! A guest's hypervisor and its guard outlive their node on purpose, so they are not children of this program. They are
 //! identified by their folder, which belongs to only one cluster.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use super::{Pace, Wait};
 
 /// Longest time until killed processes have ended.
 const END_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(20);
+const PACE: Pace = Pace::Fixed(Duration::from_millis(20));
 
 /// A process of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Process {
-    pub(super) pid: i32,
+struct Process {
+    pid: i32,
     /// Role of the process: `node`, `guard`, `dashboard` or `hypervisor`.
-    pub(super) role: &'static str,
+    role: &'static str,
 }
 
 impl fmt::Display for Process {
@@ -32,7 +34,7 @@ impl fmt::Display for Process {
 
 /// Returns the nodes, guards and hypervisors of the cluster in `dir`. Other programs in that folder, such as shells and
 /// editors, are ignored.
-pub(super) fn of(dir: &Path) -> Result<Vec<Process>> {
+fn of(dir: &Path) -> Result<Vec<Process>> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc").context("list the processes in /proc")? {
         let name = entry.context("list the processes in /proc")?.file_name();
@@ -58,20 +60,24 @@ pub(super) fn of(dir: &Path) -> Result<Vec<Process>> {
 
 fn role(dir: &Path, words: &[String], working_dir: Option<PathBuf>) -> Option<&'static str> {
     let program = Path::new(words.first()?).file_name()?.to_str()?;
-    let names_dir = || words.iter().any(|word| Path::new(word).starts_with(dir));
-    match (program, words.get(1).map(String::as_str)) {
-        ("blixard", Some("node")) if names_dir() => Some("node"),
-        ("blixard", Some("guard")) if names_dir() => Some("guard"),
-        ("blixard", Some("ui")) if names_dir() => Some("dashboard"),
-        _ if program.starts_with("qemu-system") && working_dir?.starts_with(dir) => {
-            Some("hypervisor")
-        }
+    if program.starts_with("qemu-system") {
+        return working_dir?.starts_with(dir).then_some("hypervisor");
+    }
+
+    let names_dir = words.iter().any(|word| Path::new(word).starts_with(dir));
+    if program != "blixard" || !names_dir {
+        return None;
+    }
+    match words.get(1)?.as_str() {
+        "node" => Some("node"),
+        "guard" => Some("guard"),
+        "ui" => Some("dashboard"),
         _ => None,
     }
 }
 
 /// Returns true while the process exists and has not ended.
-pub(crate) fn is_alive(pid: i32) -> bool {
+pub fn is_alive(pid: i32) -> bool {
     // A zombie has ended and only waits for its parent. The state follows the name, which can contain any character.
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(')')
@@ -81,7 +87,7 @@ pub(crate) fn is_alive(pid: i32) -> bool {
 }
 
 /// Sends a signal to a process. A process that has already ended is not an error.
-pub(super) fn send(pid: i32, signal: Signal) -> Result<()> {
+fn send(pid: i32, signal: Signal) -> Result<()> {
     match kill(Pid::from_raw(pid), signal) {
         Ok(()) | Err(Errno::ESRCH) => Ok(()),
         Err(error) => Err(error).with_context(|| format!("send {signal} to process {pid}")),
@@ -89,28 +95,43 @@ pub(super) fn send(pid: i32, signal: Signal) -> Result<()> {
 }
 
 /// Kills all processes of the cluster in `dir`, including those that they were just starting.
-pub(super) fn kill_all(dir: &Path) -> Result<()> {
-    let deadline = Instant::now() + END_TIMEOUT;
+///
+/// # Errors
+/// Fails when a process outlasts the time limit.
+pub fn kill_all(dir: &Path) -> Result<()> {
+    let mut wait = Wait::begin(END_TIMEOUT, PACE);
     loop {
         let left = of(dir)?;
         if left.is_empty() {
             return Ok(());
         }
-        if Instant::now() > deadline {
-            bail!(
-                "processes still run {END_TIMEOUT:?} after SIGKILL: {}",
-                shown(&left)
-            );
-        }
         for process in &left {
             send(process.pid, Signal::SIGKILL)?;
         }
-        std::thread::sleep(POLL);
+        ensure!(
+            wait.pause(),
+            "processes still run {END_TIMEOUT:?} after SIGKILL: {}",
+            shown(&left)
+        );
     }
 }
 
+/// Checks that no process of the cluster in `dir` runs.
+///
+/// # Errors
+/// Names the processes that run.
+pub fn check_none_left(dir: &Path) -> Result<()> {
+    let left = of(dir)?;
+    ensure!(
+        left.is_empty(),
+        "processes still run after all nodes have ended: {}",
+        shown(&left)
+    );
+    Ok(())
+}
+
 /// Formats the roles and pids of processes.
-pub(super) fn shown(processes: &[Process]) -> String {
+fn shown(processes: &[Process]) -> String {
     processes
         .iter()
         .map(Process::to_string)
@@ -122,7 +143,7 @@ pub(super) fn shown(processes: &[Process]) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::process::KillOnDrop;
+    use crate::KillOnDrop;
     use std::process::Command;
 
     #[test]
@@ -188,15 +209,14 @@ mod tests {
         );
         let pid = i32::try_from(child.0.id()).unwrap();
         // The kernel shows the arguments of a new program only shortly after its start.
-        let deadline = Instant::now() + END_TIMEOUT;
+        let mut wait = Wait::begin(END_TIMEOUT, PACE);
         while of(dir.path()).unwrap()
             != [Process {
                 pid,
                 role: "hypervisor",
             }]
         {
-            assert!(Instant::now() < deadline, "{:?}", of(dir.path()).unwrap());
-            std::thread::sleep(POLL);
+            assert!(wait.pause(), "{:?}", of(dir.path()).unwrap());
         }
         assert!(is_alive(pid));
         kill_all(dir.path()).unwrap();

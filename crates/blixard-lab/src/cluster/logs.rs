@@ -1,4 +1,4 @@
-//! Excerpts from the logs of nodes, for the output of a failed test.
+//! Excerpts from the logs of nodes, for the report of a failure.
 
 /// Number of last lines that are shown of each log.
 const LAST_LINES: usize = 40;
@@ -7,30 +7,29 @@ const PANICS_MAX: usize = 3;
 /// Number of lines that are shown of each panic: its place, and the start of its message.
 const PANIC_LINES_MAX: usize = 4;
 
-/// Returns the report about the logs of nodes 1 to n. Panics come first. They also come last, because some readers get
-/// only the end of the output.
-pub(crate) fn report(logs: &[String]) -> String {
+/// Returns the report about the logs of numbered nodes. Panics come first. They also come last, because some readers
+/// get only the end of the output.
+pub(super) fn report(logs: impl IntoIterator<Item = (u64, String)>) -> String {
     let mut panics = String::new();
     let mut last_lines = String::new();
-    for (id, log) in (1..).zip(logs) {
+    for (id, log) in logs {
         let lines: Vec<&str> = log.lines().filter(|line| !is_backtrace(line)).collect();
-        for at in (0..lines.len())
-            .filter(|at| is_panic(lines[*at]))
-            .take(PANICS_MAX)
-        {
-            let panic = lines[at..]
-                .iter()
-                .take(PANIC_LINES_MAX)
-                .take_while(|line| !line.is_empty());
-            panics += &format!(
-                "node {id} panicked: {}\n",
-                panic.copied().collect::<Vec<_>>().join(" ")
-            );
+
+        let panic_starts = (0..lines.len()).filter(|&index| is_panic(lines[index]));
+        for start in panic_starts.take(PANICS_MAX) {
+            panics += &format!("node {id} panicked: {}\n", first_paragraph(&lines[start..]));
         }
+
         let last = lines[lines.len().saturating_sub(LAST_LINES)..].join("\n");
         last_lines += &format!("last log lines of node {id}:\n{last}\n");
     }
     format!("{panics}{last_lines}{panics}")
+}
+
+/// Joins the first lines of a panic into one line.
+fn first_paragraph(lines: &[&str]) -> String {
+    let paragraph = lines.iter().copied().take_while(|line| !line.is_empty());
+    Vec::from_iter(paragraph.take(PANIC_LINES_MAX)).join(" ")
 }
 
 fn is_panic(line: &str) -> bool {
@@ -52,7 +51,7 @@ fn a_panic_comes_first_and_last_and_its_backtrace_hides_no_log_lines() {
     let log = format!(
         "INFO ready\n\nthread 'w' (7) panicked at a.rs:1:2:\nno path\nstack backtrace:\n{frames}"
     );
-    let report = report(&["INFO stopped".to_owned(), log]);
+    let report = report([(1, "INFO stopped".to_owned()), (2, log)]);
 
     let panic = "node 2 panicked: thread 'w' (7) panicked at a.rs:1:2: no path\n";
     assert!(
