@@ -111,7 +111,7 @@ fn run(env: &TestEnv, node: &Node, line: &str) -> String {
             .chain(["--addr", &node.address])
             .collect::<Vec<_>>(),
     )
-    .ends_with(0)
+    .succeeds()
     .stdout
     .trim()
     .to_owned()
@@ -214,7 +214,7 @@ fn pages_follow_what_others_do_until_the_majority_is_lost() {
     let [first, second, third] = cluster(&env);
     let key = friend
         .run(&["client", "id", "-o", "name"])
-        .ends_with(0)
+        .succeeds()
         .stdout
         .trim()
         .to_owned();
@@ -277,7 +277,7 @@ fn a_login_that_has_ended_says_so() {
     let node = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
     let key = friend
         .run(&["client", "id", "-o", "name"])
-        .ends_with(0)
+        .succeeds()
         .stdout
         .trim()
         .to_owned();
@@ -298,7 +298,7 @@ fn a_login_that_has_ended_says_so() {
 }
 
 fn key_of(user: &TestEnv) -> String {
-    let printed = user.run(&["client", "id", "-o", "name"]).ends_with(0);
+    let printed = user.run(&["client", "id", "-o", "name"]).succeeds();
     printed.stdout.trim().to_owned()
 }
 

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::dashboard_containers::import_container;
-use crate::test_node::{CommandResult, TestEnv, free_address};
+use crate::test_node::{CommandResult, Exit, TestEnv, free_address};
 
 const KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB ada";
@@ -27,7 +27,7 @@ fn apply(env: &TestEnv, content: &str, flags: &str) -> CommandResult {
 
 fn names(env: &TestEnv) -> String {
     run(env, "vm list -o name")
-        .ends_with(0)
+        .succeeds()
         .stdout
         .replace('\n', " ")
 }
@@ -39,20 +39,20 @@ fn a_file_creates_changes_and_prunes_only_its_own_vms() {
     let both = format!("{WEB}{DB}");
     assert!(
         apply(&env, &both, "--dry-run")
-            .ends_with(0)
+            .succeeds()
             .stdout
             .ends_with("VMs: 2 to create\n")
     );
     assert_eq!(run(&env, "image list -o name").stdout, "");
-    apply(&env, &both, "").ends_with(0);
-    run(&env, "vm create other --image base --memory 64M").ends_with(0);
+    apply(&env, &both, "").succeeds();
+    run(&env, "vm create other --image base --memory 64M").succeeds();
 
     let writes = || run(&env, "cluster log -n 1000").stdout;
     let before = writes();
     let id = run(&env, "vm status web -o json").json()["id"].clone();
     assert_eq!(
         apply(&env, &both.replace("8M", "8192 kib"), "")
-            .ends_with(0)
+            .succeeds()
             .stdout,
         "VMs: 2 unchanged\n"
     );
@@ -61,7 +61,7 @@ fn a_file_creates_changes_and_prunes_only_its_own_vms() {
         &both.replace("memory: 64M\n", "memory: 32M\n"),
         "--dry-run",
     )
-    .ends_with(0)
+    .succeeds()
     .stdout;
     assert!(
         plan.starts_with("VM web: to change\n  memory: 64M -> 32M (applies at the next start)\n"),
@@ -70,7 +70,9 @@ fn a_file_creates_changes_and_prunes_only_its_own_vms() {
 
     // One refusal keeps the whole file from being applied.
     let smaller = both.replace("8M", "4M").replace("db", "new");
-    let refusal = apply(&env, &smaller, "--prune").ends_with(6).stderr;
+    let refusal = apply(&env, &smaller, "--prune")
+        .ends_with(Exit::Conflict)
+        .stderr;
     assert!(
         refusal.contains("cluster.yaml:4:3: VM web: the disk") && refusal.contains("--replace web"),
         "{refusal}"
@@ -79,22 +81,22 @@ fn a_file_creates_changes_and_prunes_only_its_own_vms() {
 
     assert!(
         apply(&env, WEB, "")
-            .ends_with(0)
+            .succeeds()
             .stdout
             .contains("VM db: no longer in the file")
     );
-    run(&env, "vm set db --protect").ends_with(0);
-    run(&env, "vm delete db").ends_with(6);
-    apply(&env, WEB, "--prune").ends_with(6);
-    run(&env, "vm set db --protect=off").ends_with(0);
+    run(&env, "vm set db --protect").succeeds();
+    run(&env, "vm delete db").ends_with(Exit::Conflict);
+    apply(&env, WEB, "--prune").ends_with(Exit::Conflict);
+    run(&env, "vm set db --protect=off").succeeds();
     env.write("elsewhere.yaml", "vms: []");
-    run(&env, "apply -f elsewhere.yaml --prune").ends_with(0);
+    run(&env, "apply -f elsewhere.yaml --prune").succeeds();
     assert_eq!(names(&env), "db other web ");
-    apply(&env, WEB, "--prune").ends_with(0);
+    apply(&env, WEB, "--prune").succeeds();
     assert_eq!(names(&env), "other web ");
 
     assert_eq!(run(&env, "vm status web -o json").json()["id"], id);
-    apply(&env, &WEB.replace("8M", "4M"), "--replace web").ends_with(0);
+    apply(&env, &WEB.replace("8M", "4M"), "--replace web").succeeds();
     assert_ne!(run(&env, "vm status web -o json").json()["id"], id);
 }
 
@@ -102,10 +104,10 @@ fn a_file_creates_changes_and_prunes_only_its_own_vms() {
 fn the_export_of_a_vm_with_every_flag_changes_nothing_and_makes_it_again() {
     let env = TestEnv::new();
     let _node = env.node();
-    apply(&env, WEB, "").ends_with(0);
+    apply(&env, WEB, "").succeeds();
     env.write("user.yaml", "packages: [git]\r\n\tno: header \n");
     env.write("key.pub", KEY);
-    run(&env, "doc set config motd user.yaml").ends_with(0);
+    run(&env, "doc set config motd user.yaml").succeeds();
     let flags = "--vcpus 2 --memory 96M --disk 1G --node 1 --require a=b --anti-affinity g --strategy pack --publish 81:80 \
                  --publish 127.0.0.1:53:53/udp --user-data user.yaml --no-check --ssh-key key.pub --restart on-failure:2 \
                  --config-file /etc/motd=doc:config/motd --no-lazy --no-login --label v=1.10 --description yes \
@@ -114,24 +116,24 @@ fn the_export_of_a_vm_with_every_flag_changes_nothing_and_makes_it_again() {
         &env,
         &format!("vm create all --cdrom base {flags}").replace(" --no-lazy", ""),
     )
-    .ends_with(0);
-    run(&env, &format!("vm create disk --image base {flags}")).ends_with(0);
+    .succeeds();
+    run(&env, &format!("vm create disk --image base {flags}")).succeeds();
 
-    let exported = run(&env, "export").ends_with(0).stdout;
+    let exported = run(&env, "export").succeeds().stdout;
     assert_eq!(
-        apply(&env, &exported, "--prune").ends_with(0).stdout,
+        apply(&env, &exported, "--prune").succeeds().stdout,
         "VMs: 3 unchanged\n"
     );
 
-    run(&env, "vm set all --protect=off").ends_with(0);
-    run(&env, "vm delete all").ends_with(0);
+    run(&env, "vm set all --protect=off").succeeds();
+    run(&env, "vm delete all").succeeds();
     assert!(
         apply(&env, &exported, "")
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr
             .contains("must be `#cloud-config`")
     );
-    apply(&env, &exported, "--no-check --no-start").ends_with(0);
+    apply(&env, &exported, "--no-check --no-start").succeeds();
     assert_eq!(run(&env, "export").stdout, exported);
 }
 
@@ -139,7 +141,7 @@ fn the_export_of_a_vm_with_every_flag_changes_nothing_and_makes_it_again() {
 fn the_node_refuses_what_a_guest_could_not_use() {
     let env = TestEnv::new();
     let _node = env.node();
-    apply(&env, WEB, "").ends_with(0);
+    apply(&env, WEB, "").succeeds();
     for (field, reason) in [
         (
             format!("first_boot: {{ssh_keys: [{}]}}", &KEY[..50]),
@@ -160,7 +162,7 @@ fn the_node_refuses_what_a_guest_could_not_use() {
         ),
     ] {
         let refusal = apply(&env, &format!("{WEB}  {field}\n"), "")
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr;
         assert!(refusal.contains(reason), "{field}: {refusal}");
     }
@@ -170,7 +172,7 @@ fn the_node_refuses_what_a_guest_could_not_use() {
 fn labels_select_vms_and_become_groups() {
     let env = TestEnv::new();
     let _node = env.node();
-    apply(&env, &format!("{WEB}{DB}"), "").ends_with(0);
+    apply(&env, &format!("{WEB}{DB}"), "").succeeds();
     assert_eq!(
         env.run(&["vm", "list", "--label", "team=a shop", "-o", "name"])
             .stdout,
@@ -178,12 +180,12 @@ fn labels_select_vms_and_become_groups() {
     );
     assert!(
         !run(&env, "export --label team")
-            .ends_with(0)
+            .succeeds()
             .stdout
             .contains("name: db")
     );
 
-    let inventory = run(&env, "inventory --list").ends_with(0).json();
+    let inventory = run(&env, "inventory --list").succeeds().json();
     assert_eq!(inventory["label_team_a_shop"]["hosts"], json!(["web"]));
     assert_eq!(inventory["state_running"]["hosts"], json!(["db", "web"]));
     assert_eq!(
@@ -196,7 +198,10 @@ fn labels_select_vms_and_become_groups() {
 fn a_cluster_that_cannot_be_reached_is_an_error() {
     let env = TestEnv::new();
     let flags = format!("--prune --addr {}", free_address());
-    assert_eq!(apply(&env, WEB, &flags).ends_with(3).stdout, "");
+    assert_eq!(
+        apply(&env, WEB, &flags).ends_with(Exit::Unreachable).stdout,
+        ""
+    );
 }
 
 #[test]
@@ -205,11 +210,11 @@ fn the_update_of_a_container_is_checked_after_the_import_of_its_image() {
     let _node = env.node();
     import_container(&env, "pg");
     let file = "vms:\n- {name: db, image: pg, memory: 64M}\n";
-    apply(&env, file, "--no-start").ends_with(0);
+    apply(&env, file, "--no-start").succeeds();
 
     let update = format!("images:\n- {{name: base, from: base.raw}}\nvms:\n{DB}");
-    let plan = apply(&env, &update, "--dry-run").ends_with(0).stdout;
+    let plan = apply(&env, &update, "--dry-run").succeeds().stdout;
     assert!(plan.contains("image base replaces its root disk"), "{plan}");
-    let refusal = apply(&env, &update, "").ends_with(6).stderr;
+    let refusal = apply(&env, &update, "").ends_with(Exit::Conflict).stderr;
     assert!(refusal.contains("only a container changes"), "{refusal}");
 }

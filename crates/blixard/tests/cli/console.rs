@@ -4,14 +4,14 @@ use std::io::Write;
 use std::process::Stdio;
 
 use crate::program::session::Session;
-use crate::test_node::{CommandResult, Node, TestEnv, terminate};
+use crate::test_node::{CommandResult, Exit, Node, TestEnv, terminate};
 
 fn with_vm(env: &TestEnv) -> Node {
     let node = env.node();
     env.run(&["image", "import", "--name", "tiny", &env.disk("d.raw", 0)])
-        .ends_with(0);
+        .succeeds();
     env.run(&["vm", "create", "web", "--image", "tiny"])
-        .ends_with(0);
+        .succeeds();
     node
 }
 
@@ -29,7 +29,7 @@ fn the_console_passes_keys_and_restores_the_terminal() {
     session.press(b"still here\r");
     session.sees("still here");
     session.press(b"\x1d");
-    session.ends_with(0);
+    session.ends_with(Exit::Success);
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn a_signal_restores_the_terminal() {
     session.sees("ready");
     session.becomes_raw();
     terminate(&session.child);
-    session.ends_with(130);
+    session.ends_with(Exit::Interrupted);
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn the_console_ends_when_its_node_stops() {
     session.sees("ready");
     session.becomes_raw();
     node.stop();
-    session.ends_with(3);
+    session.ends_with(Exit::Unreachable);
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn piped_input_is_sent_and_the_answer_is_printed() {
         .unwrap()
         .write_all(b"from a pipe\n")
         .unwrap();
-    let ran = CommandResult::of(child.wait_with_output().unwrap()).ends_with(0);
+    let ran = CommandResult::of(child.wait_with_output().unwrap()).succeeds();
     assert!(ran.stdout.contains("from a pipe"), "{ran:?}");
     assert_eq!(ran.stderr, "");
 }
@@ -82,7 +82,7 @@ fn a_followed_log_continues_after_a_restart() {
     let _node = with_vm(&env);
     let mut session = Session::start(&env, &["vm", "logs", "-f", "--tail", "1", "web"]);
     session.sees("ready");
-    env.run(&["vm", "restart", "web", "--force"]).ends_with(0);
+    env.run(&["vm", "restart", "web", "--force"]).succeeds();
     session.sees("run 2");
     assert!(!session.is_raw());
 }

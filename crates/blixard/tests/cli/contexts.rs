@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
-use crate::test_node::{CommandResult, TestEnv, eventually, free_address};
+use crate::test_node::{CommandResult, Exit, TestEnv, eventually, free_address};
 
 #[test]
 fn a_context_selects_the_cluster() {
@@ -11,13 +11,13 @@ fn a_context_selects_the_cluster() {
     let home = env.node_in("home");
     let run = |line: &str| env.run(&line.split_whitespace().collect::<Vec<_>>());
     let cluster = |ran: CommandResult| {
-        ran.ends_with(0).json()["cluster_id"]
+        ran.succeeds().json()["cluster_id"]
             .as_str()
             .unwrap()
             .to_owned()
     };
     let at_home = cluster(run("cluster status -o json"));
-    let added = run("context add home home/node-1-registry.json --use").ends_with(0);
+    let added = run("context add home home/node-1-registry.json --use").succeeds();
     assert_eq!(
         added.stdout,
         "context home is saved, and is the current context\n"
@@ -41,7 +41,7 @@ fn a_context_selects_the_cluster() {
         free_address(),
         lab.address
     ))
-    .ends_with(0);
+    .succeeds();
     assert_eq!(
         cluster(run("cluster status -o json")),
         at_home,
@@ -69,35 +69,32 @@ fn a_context_selects_the_cluster() {
         )),
         at_home
     );
-    let shown = with(&in_the_lab, "context show").ends_with(0).stdout;
+    let shown = with(&in_the_lab, "context show").succeeds().stdout;
     assert!(
         shown.contains("environment BLIXARD_CONTEXT") && shown.contains(&lab.address),
         "{shown}"
     );
 
-    run("context use lab").ends_with(0);
+    run("context use lab").succeeds();
     assert_eq!(cluster(run("cluster status -o json")), in_lab);
-    let listed = run("context list").ends_with(0).stdout;
+    let listed = run("context list").succeeds().stdout;
     let marked: Vec<_> = listed.lines().filter(|line| line.contains("yes")).collect();
     assert!(
         matches!(marked.as_slice(), [line] if line.starts_with("lab")),
         "{listed}"
     );
-    assert_eq!(
-        run("context list -o name").ends_with(0).stdout,
-        "home\nlab\n"
-    );
-    run("context remove lab").ends_with(0);
-    let none = run("context show -o json").ends_with(0).json();
+    assert_eq!(run("context list -o name").succeeds().stdout, "home\nlab\n");
+    run("context remove lab").succeeds();
+    let none = run("context show -o json").succeeds().json();
     assert_eq!(
         (&none["context"], &none["origin"]),
         (&().into(), &"default".into())
     );
-    let several = run("cluster status").ends_with(2);
+    let several = run("cluster status").ends_with(Exit::Usage);
     assert!(several.stderr.contains("several clusters"), "{several:?}");
-    run("context use home").ends_with(0);
-    run("context use --none").ends_with(0);
-    run("cluster status").ends_with(2);
+    run("context use home").succeeds();
+    run("context use --none").succeeds();
+    run("cluster status").ends_with(Exit::Usage);
 }
 
 #[test]
@@ -109,11 +106,11 @@ fn an_unresponsive_first_node_does_not_delay_commands() {
     let (host, port) = silent.rsplit_once(':').unwrap();
     let _listener = TcpListener::bind((host, port.parse::<u16>().unwrap() + 1000)).unwrap();
     env.run(&["context", "add", "lab", &silent, &node.address, "--use"])
-        .ends_with(0);
+        .succeeds();
     // A command that waits for the silent node always takes at least 3 s. On a busy machine, any single command may.
     eventually("a command that does not wait for the silent node", || {
         let begin = Instant::now();
-        env.run(&["cluster", "status"]).ends_with(0);
+        env.run(&["cluster", "status"]).succeeds();
         (begin.elapsed() < Duration::from_millis(2900)).then_some(())
     });
 }
@@ -122,22 +119,22 @@ fn an_unresponsive_first_node_does_not_delay_commands() {
 fn errors_about_contexts_name_the_cause() {
     let env = TestEnv::new();
     let run = |line: &str| env.run(&line.split_whitespace().collect::<Vec<_>>());
-    let missing = run("vm list --context lab").ends_with(5);
+    let missing = run("vm list --context lab").ends_with(Exit::NotFound);
     assert!(
         missing.stderr.contains("no context lab") && missing.stderr.contains("blixard context add"),
         "{missing:?}"
     );
-    run("context add lab nowhere").ends_with(2);
-    run("context add lab").ends_with(2);
-    run("context add ../lab 10.0.0.1:7001").ends_with(2);
+    run("context add lab nowhere").ends_with(Exit::Usage);
+    run("context add lab").ends_with(Exit::Usage);
+    run("context add ../lab 10.0.0.1:7001").ends_with(Exit::Usage);
     assert!(
         !env.path("config/contexts.toml").exists(),
         "invalid contexts are not saved"
     );
-    run(&format!("context add lab {} --use", free_address())).ends_with(0);
-    let again = run("context add lab 10.0.0.1:7001").ends_with(2);
+    run(&format!("context add lab {} --use", free_address())).succeeds();
+    let again = run("context add lab 10.0.0.1:7001").ends_with(Exit::Usage);
     assert!(again.stderr.contains("--replace"), "{again:?}");
-    let unreachable = run("vm list").ends_with(3);
+    let unreachable = run("vm list").ends_with(Exit::Unreachable);
     assert!(
         unreachable
             .stderr
@@ -149,11 +146,14 @@ fn errors_about_contexts_name_the_cause() {
         "context remove work",
         "context show --context work",
     ] {
-        assert!(run(line).ends_with(5).stderr.contains("lab"), "{line}");
+        assert!(
+            run(line).ends_with(Exit::NotFound).stderr.contains("lab"),
+            "{line}"
+        );
     }
-    run("vm list --context lab --addr 10.0.0.1:7001").ends_with(2);
-    run("context list --context lab").ends_with(2);
-    run("config show --context lab").ends_with(2);
+    run("vm list --context lab --addr 10.0.0.1:7001").ends_with(Exit::Usage);
+    run("context list --context lab").ends_with(Exit::Usage);
+    run("config show --context lab").ends_with(Exit::Usage);
 
     env.write(
         "config/contexts.toml",
@@ -165,7 +165,7 @@ fn errors_about_contexts_name_the_cause() {
         "context use lab",
         "context add work 10.0.0.1:7001",
     ] {
-        let ran = run(line).ends_with(2);
+        let ran = run(line).ends_with(Exit::Usage);
         assert!(
             ran.stderr.contains("contexts.toml: line ") && ran.stderr.contains("\nnext:  "),
             "{line}: {ran:?}"

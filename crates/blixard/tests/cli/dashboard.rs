@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use crate::program::dashboard::{Browser, BrowserResponse, Dashboard, ENTER, request};
-use crate::test_node::{Node, TestEnv, eventually};
+use crate::test_node::{Exit, Node, TestEnv, eventually};
 
 /// Text that changes the page if it is read as markup, and breaks a command that does not quote it.
 const MARKUP: &str = "<b>it's $HOME</b>";
@@ -142,10 +142,11 @@ fn a_link_logs_in_once_and_reaches_the_browser_in_a_private_file() {
     });
     assert!(!redirect.exists());
     assert_eq!(log_in(address, &next, &origin).status, 200);
-    env.run(&["ui", "--listen", "0.0.0.0:0"]).ends_with(2);
+    env.run(&["ui", "--listen", "0.0.0.0:0"])
+        .ends_with(Exit::Usage);
     assert!(
         env.run(&["ui", "--listen", address])
-            .ends_with(1)
+            .ends_with(Exit::Failure)
             .stderr
             .contains("another port")
     );
@@ -230,7 +231,7 @@ fn requests_need_host_origin_cookie_and_csrf_token() {
     assert_eq!(status("GET /session", &[host, cookie]), 401);
     assert!(
         !env.run(&["doc", "list"])
-            .ends_with(0)
+            .succeeds()
             .stdout
             .contains("notes")
     );
@@ -326,7 +327,7 @@ fn a_browser_walks_through_all_pages() {
     browser.sees("table", "site=office");
     let run = |arguments: &[&str]| {
         env.run(&[arguments, &["--addr", &first.address]].concat())
-            .ends_with(0)
+            .succeeds()
     };
 
     go_to_tab(&browser, "hosts", "network");
@@ -389,7 +390,7 @@ fn a_browser_walks_through_all_pages() {
         "[name=id]",
         TestEnv::new()
             .run(&["client", "id"])
-            .ends_with(0)
+            .succeeds()
             .stdout
             .trim(),
     );
@@ -402,7 +403,7 @@ fn a_browser_walks_through_all_pages() {
     browser.submit();
     browser.sees("dd:last-child", "3 nodes");
     env.run(&["image", "delete", "debian", "--addr", &first.address])
-        .ends_with(6);
+        .ends_with(Exit::Conflict);
     go_to_tab(&browser, "events", "audit");
     browser.sees("tbody", "rejected");
     go(&browser, "nodes");
@@ -437,7 +438,7 @@ fn limit_and_pause_a_transfer(env: &TestEnv, browser: &Browser, first: &Node) {
         "--addr",
         &first.address,
     ])
-    .ends_with(0);
+    .succeeds();
     go(browser, "tasks");
     browser.sees("tbody", "Transfer of debian");
     browser.press("[aria-label^='Pause Transfer of debian to']");
@@ -452,7 +453,7 @@ fn limit_and_pause_a_transfer(env: &TestEnv, browser: &Browser, first: &Node) {
         "--addr",
         &first.address,
     ])
-    .ends_with(0);
+    .succeeds();
     browser.press("[aria-label^='Resume Transfer of debian to']");
     go(browser, "images");
     browser.sees("tbody .badge.good", "(2)");

@@ -21,7 +21,7 @@ pub(crate) fn import_container(env: &TestEnv, name: &str) {
     let cmdline = blixard_images::container::cmdline(name);
     let files = ["--kernel", &kernel, "--root", &root, "--cmdline", &cmdline];
     env.run(&[&["image", "import", "--name", name][..], &files].concat())
-        .ends_with(0);
+        .succeeds();
 }
 
 #[test]
@@ -33,7 +33,7 @@ fn a_user_pulls_an_image_and_configures_and_updates_a_container() {
     import_container(&env, "pg-1");
     import_container(&env, "pg-2");
     env.run(&["volume", "create", "data", "--size", "4M"])
-        .ends_with(0);
+        .succeeds();
     let program = Program::start(&env);
     let definition = || program.ask("GET /v1/definitions/db", None).1["definition"].take();
     let dashboard = Dashboard::start(&mut env.command(&["ui", "--no-open"]));
@@ -86,7 +86,7 @@ fn a_user_pulls_an_image_and_configures_and_updates_a_container() {
     settings["env"]["MODE"] = json!("fast");
     settings["user"] = json!("70:70");
 
-    env.run(&["vm", "stop", "db"]).ends_with(0);
+    env.run(&["vm", "stop", "db"]).succeeds();
     browser.click("Update image");
     browser.sees("dialog", "fresh root disk");
     assert_eq!(definition()["image"], "pg-1");

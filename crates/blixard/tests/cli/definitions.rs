@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::dashboard::page_requests;
 use crate::program::dashboard::Dashboard;
-use crate::test_node::{CommandResult, Node, TestEnv};
+use crate::test_node::{CommandResult, Exit, Node, TestEnv};
 
 const KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB ada";
@@ -20,7 +20,7 @@ fn node_with_image(env: &TestEnv) -> Node {
         "tiny",
         &env.disk("tiny.raw", 0),
     ])
-    .ends_with(0);
+    .succeeds();
     node
 }
 
@@ -41,7 +41,7 @@ fn a_viewer_reads_the_hash_of_user_data_and_other_roles_read_the_data() {
         &file,
         "--no-start",
     ])
-    .ends_with(0);
+    .succeeds();
 
     for (role, user_data) in [
         ("viewer", None),
@@ -56,9 +56,9 @@ fn a_viewer_reads_the_hash_of_user_data_and_other_roles_read_the_data() {
             command
         };
         let run = |arguments: &[&str]| CommandResult::of(command(arguments).output().unwrap());
-        let id = run(&["client", "id", "-o", "name"]).ends_with(0).stdout;
+        let id = run(&["client", "id", "-o", "name"]).succeeds().stdout;
         env.run(&["cluster", "grant", id.trim(), "--role", role])
-            .ends_with(0);
+            .succeeds();
         let dashboard = Dashboard::start(&mut command(&["ui", "--no-open"]));
         let send = page_requests(&dashboard);
 
@@ -87,7 +87,11 @@ fn a_viewer_reads_the_hash_of_user_data_and_other_roles_read_the_data() {
         }
 
         // A file without the user data would remove it when it is applied.
-        let exported = run(&["export"]).ends_with(if user_data.is_some() { 0 } else { 4 });
+        let exit = match user_data {
+            Some(_) => Exit::Success,
+            None => Exit::Refused,
+        };
+        let exported = run(&["export"]).ends_with(exit);
         assert_eq!(
             exported.stdout.contains(PASSWORD),
             user_data.is_some(),

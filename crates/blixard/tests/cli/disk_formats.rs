@@ -1,6 +1,6 @@
 //! Import of disks from other hypervisors, in archives, and compressed. The usual tools make the files.
 
-use crate::test_node::{CommandResult, TestEnv};
+use crate::test_node::{CommandResult, Exit, TestEnv};
 
 /// Scripts that turn `d.raw` into the file `in`.
 const FORMATS: [&str; 14] = [
@@ -32,10 +32,10 @@ fn with_files() -> TestEnv {
 }
 
 /// Imports the file that a script makes, asserts the exit code, and returns the messages.
-fn import(env: &TestEnv, script: &str, code: i32) -> String {
+fn import(env: &TestEnv, script: &str, exit: Exit) -> String {
     env.shell(&format!("rm -f in; {script}"));
     let ran = env.run(&["image", "import", "--name", "x", "in"]);
-    assert_eq!(ran.code, code, "{script}: {ran:?}");
+    assert!(ran.has_exit(exit), "{script}: {ran:?}");
     ran.stderr
 }
 
@@ -44,12 +44,12 @@ fn the_guest_gets_the_same_disk_from_every_format() {
     let env = with_files();
     let _node = env.node();
     for script in FORMATS.into_iter().chain([FIXED_VHD]) {
-        import(&env, script, 0);
-        env.run(&["image", "export", "x", "-o", "out"]).ends_with(0);
+        import(&env, script, Exit::Success);
+        env.run(&["image", "export", "x", "-o", "out"]).succeeds();
         env.shell(&format!(
             ": '{script}'; qemu-img convert -f qcow2 -O raw out out.raw; cmp d.raw out.raw"
         ));
-        env.run(&["image", "delete", "x"]).ends_with(0);
+        env.run(&["image", "delete", "x"]).succeeds();
     }
 }
 
@@ -58,7 +58,7 @@ fn truncated_files_are_refused_before_a_node_is_contacted() {
     let env = with_files();
     for script in FORMATS {
         let cut = format!("{script}; truncate -s $(( $(stat -c %s in) * 3 / 4 / 512 * 512 )) in");
-        let refused = import(&env, &cut, 6);
+        let refused = import(&env, &cut, Exit::Conflict);
         assert!(
             refused.contains("damaged or incomplete"),
             "{script}: {refused}"
@@ -93,7 +93,7 @@ fn files_without_exactly_one_whole_disk_are_refused() {
             "needs other files",
         ),
     ] {
-        let refused = import(&env, script, 6);
+        let refused = import(&env, script, Exit::Conflict);
         assert!(refused.contains(reason), "{script}: {refused}");
     }
 }
@@ -104,8 +104,8 @@ fn missing_tools_and_folders_are_named() {
     env.shell("zstd d.raw");
     for (variable, advice) in [("PATH", "start zstd"), ("TMPDIR", "set TMPDIR")] {
         let mut command = env.command(&["image", "import", "--name", "x", "d.raw.zst"]);
-        let failed =
-            CommandResult::of(command.env(variable, "/nowhere").output().unwrap()).ends_with(1);
+        let failed = CommandResult::of(command.env(variable, "/nowhere").output().unwrap())
+            .ends_with(Exit::Failure);
         assert!(failed.stderr.contains(advice), "{failed:?}");
     }
 }

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use blixard_lab::cluster::{Pace, Wait};
 
-use crate::test_node::{CommandResult, TIMEOUT, TestEnv, terminate};
+use crate::test_node::{CommandResult, Exit, TIMEOUT, TestEnv, terminate};
 
 #[test]
 fn values_are_returned_unchanged() {
@@ -14,7 +14,7 @@ fn values_are_returned_unchanged() {
     let file = env.write("app.conf", "level = 3\n");
     let set = env
         .run(&["doc", "set", "config", "web/app.conf", &file])
-        .ends_with(0);
+        .succeeds();
     assert_eq!(set.stdout, "web/app.conf in config is set: 10 B\n");
     let mut piped = env.command(&["doc", "set", "config", "motd", "-", "-o", "json"]);
     let ran = CommandResult::of(
@@ -23,27 +23,25 @@ fn values_are_returned_unchanged() {
             .output()
             .unwrap(),
     )
-    .ends_with(0);
+    .succeeds();
     assert_eq!(
         (&ran.json()["key"], &ran.json()["node"]),
         (&"motd".into(), &1.into())
     );
 
     assert_eq!(
-        env.run(&["doc", "get", "config", "motd"])
-            .ends_with(0)
-            .stdout,
+        env.run(&["doc", "get", "config", "motd"]).succeeds().stdout,
         "level = 3\n"
     );
     env.run(&["doc", "get", "config", "motd", "-o", "out"])
-        .ends_with(0);
+        .succeeds();
     assert_eq!(
         std::fs::read_to_string(env.path("out")).unwrap(),
         "level = 3\n"
     );
     assert_eq!(
         env.run(&["doc", "ls", "config", "-o", "name"])
-            .ends_with(0)
+            .succeeds()
             .stdout,
         "motd\nweb/app.conf\n"
     );
@@ -52,10 +50,10 @@ fn values_are_returned_unchanged() {
             .stdout,
         "web/app.conf\n"
     );
-    let list = env.run(&["doc", "ls", "config"]).ends_with(0).stdout;
+    let list = env.run(&["doc", "ls", "config"]).succeeds().stdout;
     assert!(list.contains("node 1") && list.contains("ready"), "{list}");
 
-    env.run(&["doc", "export", "config", "folder"]).ends_with(0);
+    env.run(&["doc", "export", "config", "folder"]).succeeds();
     for exported in ["folder/motd", "folder/web/app.conf"] {
         assert_eq!(
             std::fs::read_to_string(env.path(exported)).unwrap(),
@@ -64,19 +62,19 @@ fn values_are_returned_unchanged() {
         );
     }
 
-    env.run(&["doc", "delete", "config", "motd"]).ends_with(0);
-    env.run(&["doc", "get", "config", "motd"]).ends_with(5);
-    env.run(&["doc", "delete", "config", "motd"]).ends_with(5);
-    let all = env
-        .run(&["doc", "ls", "config", "--all"])
-        .ends_with(0)
-        .stdout;
+    env.run(&["doc", "delete", "config", "motd"]).succeeds();
+    env.run(&["doc", "get", "config", "motd"])
+        .ends_with(Exit::NotFound);
+    env.run(&["doc", "delete", "config", "motd"])
+        .ends_with(Exit::NotFound);
+    let all = env.run(&["doc", "ls", "config", "--all"]).succeeds().stdout;
     assert!(all.contains("deleted"), "{all}");
 
-    env.run(&["doc", "set", "web", "a", &file]).ends_with(5);
-    env.run(&["doc", "create", "web"]).ends_with(0);
-    env.run(&["doc", "set", "web", "a", &file]).ends_with(0);
-    let documents = env.run(&["doc", "list", "-o", "json"]).ends_with(0).json();
+    env.run(&["doc", "set", "web", "a", &file])
+        .ends_with(Exit::NotFound);
+    env.run(&["doc", "create", "web"]).succeeds();
+    env.run(&["doc", "set", "web", "a", &file]).succeeds();
+    let documents = env.run(&["doc", "list", "-o", "json"]).succeeds().json();
     assert_eq!(
         (&documents[0]["name"], &documents[1]["name"]),
         (&"config".into(), &"web".into())
@@ -93,9 +91,11 @@ fn conflicting_keys_fail_before_anything_is_exported() {
     let _node = env.node();
     let file = env.write("value", "1");
     for key in ["a", "web", "web-old", "web/conf/nginx.conf"] {
-        env.run(&["doc", "set", "config", key, &file]).ends_with(0);
+        env.run(&["doc", "set", "config", key, &file]).succeeds();
     }
-    let refused = env.run(&["doc", "export", "config", "folder"]).ends_with(1);
+    let refused = env
+        .run(&["doc", "export", "config", "folder"])
+        .ends_with(Exit::Failure);
     assert!(
         refused
             .stderr
@@ -107,7 +107,7 @@ fn conflicting_keys_fail_before_anything_is_exported() {
         "{refused:?}"
     );
     env.run(&["doc", "export", "config", "folder", "--prefix", "web/"])
-        .ends_with(0);
+        .succeeds();
     assert_eq!(
         std::fs::read_to_string(env.path("folder/web/conf/nginx.conf")).unwrap(),
         "1"
@@ -121,18 +121,18 @@ fn one_ticket_covers_images_that_are_published_later() {
     for (name, seed) in [("one", 1), ("two", 2)] {
         let disk = env.disk(&format!("{name}.raw"), seed);
         env.run(&["image", "import", "--name", name, &disk])
-            .ends_with(0);
+            .succeeds();
     }
     let tickets = || {
         env.run(&["doc", "share", "catalog", "--list", "-o", "name"])
-            .ends_with(0)
+            .succeeds()
             .stdout
             .lines()
             .count()
     };
     let publish = |arguments: &[&str]| {
         env.run(&[&["catalog", "publish"][..], arguments].concat())
-            .ends_with(0)
+            .succeeds()
     };
     assert!(publish(&["one"]).stdout.starts_with("blixarddoc"));
     let again = publish(&["two"]);
@@ -147,7 +147,7 @@ fn one_ticket_covers_images_that_are_published_later() {
     assert_eq!(tickets(), 1);
     let listed = env
         .run(&["catalog", "list", "-o", "name"])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     assert_eq!(listed, "catalog/one\ncatalog/two\n");
     for asked_for in [&["two", "--expires", "1h"][..], &[]] {
@@ -167,19 +167,19 @@ fn invalid_values_and_keys_fail_before_a_node_is_contacted() {
     let set = |key: &str, file: &str| {
         env.run(&["doc", "set", "config", key, file, "--addr", "127.0.0.1:1"])
     };
-    let ran = set("a", &empty).ends_with(2);
+    let ran = set("a", &empty).ends_with(Exit::Usage);
     assert!(ran.stderr.contains("blixard doc delete"), "{ran:?}");
-    let ran = set("a", &large).ends_with(2);
+    let ran = set("a", &large).ends_with(Exit::Usage);
     assert!(ran.stderr.contains("is larger than 1 MiB"), "{ran:?}");
     // The file reports a size of 0, and never ends.
     assert!(
         set("a", "/dev/zero")
-            .ends_with(2)
+            .ends_with(Exit::Usage)
             .stderr
             .contains("is larger than 1 MiB")
     );
     for key in ["../a", "/a", "a//b", ""] {
-        let ran = set(key, &large).ends_with(2);
+        let ran = set(key, &large).ends_with(Exit::Usage);
         assert!(ran.stderr.contains("is not a key"), "{ran:?}");
     }
 }
@@ -189,7 +189,7 @@ fn watching_a_document_prints_changes_until_interrupted() {
     let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     let file = env.write("value", "1");
-    env.run(&["doc", "set", "config", "a", &file]).ends_with(0);
+    env.run(&["doc", "set", "config", "a", &file]).succeeds();
     let mut watching = env
         .command(&["doc", "watch", "config", "-o", "name"])
         .stdout(Stdio::piped())
@@ -197,7 +197,7 @@ fn watching_a_document_prints_changes_until_interrupted() {
         .unwrap();
     let mut lines = BufReader::new(watching.stdout.take().unwrap()).lines();
     assert_eq!(lines.next().unwrap().unwrap(), "a");
-    env.run(&["doc", "set", "config", "b", &file]).ends_with(0);
+    env.run(&["doc", "set", "config", "b", &file]).succeeds();
     assert_eq!(lines.next().unwrap().unwrap(), "b");
     terminate(&watching);
     watching.wait().unwrap();
@@ -212,10 +212,10 @@ fn a_ticket_lets_another_cluster_follow_a_document() {
     let file = theirs.write("value", "hello\n");
     theirs
         .run(&["doc", "set", "config", "motd", &file])
-        .ends_with(0);
+        .succeeds();
     let shared = theirs
         .run(&["doc", "share", "config", "--read", "--expires", "1h"])
-        .ends_with(0);
+        .succeeds();
     let ticket = shared.stdout.trim();
     assert!(
         ticket.starts_with("blixarddoc") && shared.stderr.contains("blixard doc join"),
@@ -224,53 +224,53 @@ fn a_ticket_lets_another_cluster_follow_a_document() {
     assert!(
         theirs
             .run(&["fetch", ticket])
-            .ends_with(2)
+            .ends_with(Exit::Usage)
             .stderr
             .contains("blixard doc join")
     );
     let mistyped = ours
         .run(&["doc", "join", &ticket[..50], "--as", "theirs"])
-        .ends_with(2);
+        .ends_with(Exit::Usage);
     assert!(mistyped.stderr.contains("copy it again"), "{mistyped:?}");
-    ours.run(&["doc", "join", ticket]).ends_with(6);
+    ours.run(&["doc", "join", ticket]).ends_with(Exit::Conflict);
     ours.run(&["doc", "join", ticket, "--as", "theirs"])
-        .ends_with(0);
+        .succeeds();
     let folder = ours.path("theirs");
     let mut wait = Wait::begin(TIMEOUT, Pace::Sparing);
     while std::fs::read_to_string(folder.join("motd")).ok().as_deref() != Some("hello\n") {
         assert!(wait.pause(), "{:?}", ours.run(&["doc", "list"]));
         ours.run(&["doc", "export", "theirs", folder.to_str().unwrap()]);
     }
-    let listed = ours.run(&["doc", "list"]).ends_with(0).stdout;
+    let listed = ours.run(&["doc", "list"]).succeeds().stdout;
     assert!(
         listed.contains("another cluster, read-only") && listed.contains("last contact "),
         "{listed}"
     );
     let refused = ours
         .run(&["doc", "set", "theirs", "motd", &file])
-        .ends_with(6);
+        .ends_with(Exit::Conflict);
     assert!(refused.stderr.contains("reading only"), "{refused:?}");
 
     let id = theirs
         .run(&["doc", "share", "config", "--list", "-o", "name"])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     theirs
         .run(&["doc", "share", "config", "--stop", id.trim()])
-        .ends_with(0);
+        .succeeds();
     theirs
         .run(&["doc", "share", "config", "--stop", id.trim()])
-        .ends_with(5);
+        .ends_with(Exit::NotFound);
     assert!(
         ours.run(&["doc", "join", ticket, "--as", "more"])
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr
             .contains("already has this document")
     );
-    ours.run(&["doc", "leave", "theirs"]).ends_with(0);
+    ours.run(&["doc", "leave", "theirs"]).succeeds();
     assert!(
         ours.run(&["doc", "join", ticket, "--as", "more"])
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr
             .contains("refused")
     );

@@ -2,22 +2,22 @@
 
 use serde_json::{Value, json};
 
-use crate::test_node::{CommandResult, Node, TestEnv};
+use crate::test_node::{CommandResult, Exit, Node, TestEnv};
 
 const CREATE: [&str; 5] = ["vm", "create", "web", "--image", "tiny"];
 
 fn with_image(env: &TestEnv) -> Node {
     let node = env.node();
     env.run(&["image", "import", "--name", "tiny", &env.disk("d.raw", 0)])
-        .ends_with(0);
+        .succeeds();
     node
 }
 
 /// Returns the first-boot data that the driver got for the vm, and deletes the vm.
 fn take_seed(env: &TestEnv, created: CommandResult) -> Value {
-    created.ends_with(0);
+    created.succeeds();
     let stored = env.shell("cat data/vms/*/spec.json").json();
-    env.run(&["vm", "delete", "web"]).ends_with(0);
+    env.run(&["vm", "delete", "web"]).succeeds();
     stored["seed"].clone()
 }
 
@@ -47,7 +47,7 @@ fn user_data_arrives_as_utf_8_text() {
         );
     }
     env.write("in", "packages: [git]\n");
-    create(&env, "--user-data", "in").ends_with(2);
+    create(&env, "--user-data", "in").ends_with(Exit::Usage);
     assert_eq!(
         take_seed(&env, create(&env, "--user-data=in", "--no-check"))["user_data"],
         "packages: [git]\n"
@@ -55,7 +55,7 @@ fn user_data_arrives_as_utf_8_text() {
     env.shell("yes '#!' | head -c 10M | gzip >in");
     assert!(
         create(&env, "--user-data", "in")
-            .ends_with(1)
+            .ends_with(Exit::Failure)
             .stderr
             .contains("64 KiB")
     );
@@ -117,7 +117,7 @@ fn private_and_truncated_keys_are_refused_and_not_shown() {
         ("--user-data", "key", "private key"),
         ("--user-data", "encoded", "private key"),
     ] {
-        let refused = create(&env, flag, value).ends_with(2);
+        let refused = create(&env, flag, value).ends_with(Exit::Usage);
         assert!(refused.stderr.contains(reason), "{refused:?}");
         assert!(
             private.lines().all(|line| !refused.stderr.contains(line)),

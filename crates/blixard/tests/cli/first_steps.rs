@@ -1,6 +1,6 @@
 //! The first minutes of a new user: nodes without numbers, several vms at once, requests that cannot succeed.
 
-use crate::test_node::{Node, TestEnv, eventually, fake_node, free_address};
+use crate::test_node::{Exit, Node, TestEnv, eventually, fake_node, free_address};
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -44,7 +44,7 @@ fn nodes_without_a_number_take_the_next_free_one() {
     let mut numbers = others
         .each_ref()
         .map(|(data_dir, node)| number(&env, data_dir, node));
-    assert_eq!(others[0].1.stop(), Some(0));
+    assert_eq!(others[0].1.stop(), Some(Exit::Success));
     assert_eq!(
         number(&env, "b", &start(&env, "b", None)),
         numbers[0],
@@ -60,15 +60,15 @@ fn vms_are_created_together_and_changed_later() {
     let _node = env.node();
     let run = |line: &str| env.run(&words(line));
     env.disk("Tiny.raw", 1);
-    run("image import Tiny.raw").ends_with(0);
+    run("image import Tiny.raw").succeeds();
     let created =
         run("vm create web --image tiny --memory 64M --count 2 --label team=shop -o name")
-            .ends_with(0);
+            .succeeds();
     assert_eq!(created.stdout, "web-1\nweb-2\n");
     let set = run(
         "vm set web-1 --memory 128M --remove-label team --label a=b --description sells -o json",
     )
-    .ends_with(0)
+    .succeeds()
     .json();
     assert_eq!(
         (set["at_next_start"].to_string(), set["now"].to_string()),
@@ -82,32 +82,32 @@ fn vms_are_created_together_and_changed_later() {
         (&128.into(), &64.into())
     );
     assert_eq!(set["options"]["labels"].to_string(), r#"{"a":"b"}"#);
-    run("vm set web-1").ends_with(2);
-    run("vm rename web-1 web-2").ends_with(6);
+    run("vm set web-1").ends_with(Exit::Usage);
+    run("vm rename web-1 web-2").ends_with(Exit::Conflict);
     run(&format!(
         "vm create refused --image tiny --description {}",
         "a".repeat(256)
     ))
-    .ends_with(6);
-    run("vm status refused").ends_with(5);
+    .ends_with(Exit::Conflict);
+    run("vm status refused").ends_with(Exit::NotFound);
 
     let too_large = run("vm create huge --image tiny --memory 9000G")
-        .ends_with(8)
+        .ends_with(Exit::WaitFailed)
         .stderr;
     assert!(
         too_large.contains("needs 9216000 MiB memory") && !too_large.contains("after 5m"),
         "{too_large}"
     );
-    run("vm set huge --memory 64M").ends_with(0);
-    run("vm start huge").ends_with(0);
+    run("vm set huge --memory 64M").succeeds();
+    run("vm start huge").succeeds();
 
     let names = |line: &str| env.run(&["names", line]);
     assert_eq!(
-        names("blixard vm stop web-1 w").ends_with(0).stdout,
+        names("blixard vm stop web-1 w").succeeds().stdout,
         "huge\nweb-1\nweb-2\n"
     );
     assert_eq!(
-        names("blixard vm create db --image ").ends_with(0).stdout,
+        names("blixard vm create db --image ").succeeds().stdout,
         "tiny\n"
     );
     for other in [
@@ -117,7 +117,7 @@ fn vms_are_created_together_and_changed_later() {
         "blixard",
         "",
     ] {
-        names(other).ends_with(1);
+        names(other).ends_with(Exit::Failure);
     }
 }
 
@@ -132,7 +132,7 @@ fn the_holes_of_a_sparse_disk_are_not_sent() {
     disk.set_len(5 << 30).unwrap();
     let image = env
         .run(&words("image import sparse.raw -o json"))
-        .ends_with(0)
+        .succeeds()
         .json();
     assert!(image["bytes"].as_u64().unwrap() < 4 << 20, "{image}");
     assert!(
@@ -146,13 +146,13 @@ fn the_holes_of_a_sparse_disk_are_not_sent() {
 #[test]
 fn the_program_alone_shows_its_first_commands() {
     let env = TestEnv::new();
-    let shown = env.run(&[]).ends_with(2).stderr;
+    let shown = env.run(&[]).ends_with(Exit::Usage).stderr;
     assert!(
         shown.lines().count() <= 24 && shown.contains("blixard run debian"),
         "{shown}"
     );
     assert_eq!(
-        env.run(&["version"]).ends_with(0).stdout,
+        env.run(&["version"]).succeeds().stdout,
         env.run(&["--version"]).stdout
     );
 }

@@ -1,13 +1,13 @@
 //! Help texts, and errors for wrong command lines.
 
-use crate::test_node::{CommandResult, TestEnv, command};
+use crate::test_node::{CommandResult, Exit, TestEnv, command};
 
 /// Valid id of a client.
 const KEY: &str = "1f0c9d2e4b8a37d5a8e0b1c2d3e4f5061728394a5b6c7d8e9fa0b1c2d3e4f506";
 
 fn help(path: &[&str]) -> String {
     let output = command(path).arg("--help").output().unwrap();
-    let ran = CommandResult::of(output).ends_with(0);
+    let ran = CommandResult::of(output).succeeds();
     assert!(ran.stderr.is_empty(), "{ran:?}");
     ran.stdout
 }
@@ -351,7 +351,7 @@ fn errors_about_values_show_a_valid_one() {
     for (before, flag, value, expected_text) in cases {
         let arguments = [before, &[*flag, *value][..]].concat();
         let ran = env.run(&arguments);
-        assert_eq!(ran.code, 2, "{arguments:?}: {ran:?}");
+        assert!(ran.has_exit(Exit::Usage), "{arguments:?}: {ran:?}");
         assert!(
             ran.stdout.is_empty() && ran.stderr.contains(expected_text),
             "{arguments:?}: {expected_text:?} is missing: {ran:?}"
@@ -372,7 +372,7 @@ fn missing_arguments_are_named() {
         (&["vm", "dance", "web"], "dance"),
         (&["cluster", "status"], "--addr"),
     ] {
-        let ran = env.run(arguments).ends_with(2);
+        let ran = env.run(arguments).ends_with(Exit::Usage);
         assert!(
             ran.stderr.contains(expected_text),
             "{arguments:?}: {expected_text:?} is missing: {ran:?}"
@@ -397,19 +397,19 @@ fn files_are_checked_before_a_node_is_contacted() {
     let run = |arguments: &[&str]| env.run(&[&create[..], arguments].concat());
     assert!(
         run(&["--ssh-key", &key])
-            .ends_with(2)
+            .ends_with(Exit::Usage)
             .stderr
             .contains("id.pub")
     );
     assert!(
         run(&["--user-data", &large])
-            .ends_with(1)
+            .ends_with(Exit::Failure)
             .stderr
             .contains("64 KiB")
     );
     assert!(
         run(&["--user-data", "missing"])
-            .ends_with(1)
+            .ends_with(Exit::Failure)
             .stderr
             .contains("missing")
     );
@@ -423,7 +423,7 @@ fn files_are_checked_before_a_node_is_contacted() {
             "--addr",
             "127.0.0.1:1",
         ])
-        .ends_with(1)
+        .ends_with(Exit::Failure)
     };
     assert!(
         import("missing.raw")
@@ -443,24 +443,24 @@ fn common_aliases_work_and_similar_commands_are_suggested() {
     ] {
         assert_eq!(help(&short), help(&long));
     }
-    let status = ran(&["status"]).ends_with(2);
+    let status = ran(&["status"]).ends_with(Exit::Usage);
     assert!(
         status
             .stderr
             .contains("tip: there is `blixard cluster status`\n"),
         "{status:?}"
     );
-    let pin = ran(&["vm", "pin"]).ends_with(2);
+    let pin = ran(&["vm", "pin"]).ends_with(Exit::Usage);
     assert!(
         pin.stderr.contains("there is `blixard image pin`"),
         "{pin:?}"
     );
     for (typed, harmful) in [("destroy", "'restart'"), ("set", "'stop'")] {
-        let unknown = ran(&["vm", typed, "web"]).ends_with(2);
+        let unknown = ran(&["vm", typed, "web"]).ends_with(Exit::Usage);
         assert!(!unknown.stderr.contains(harmful), "{unknown:?}");
     }
     // For a simple typing error, the program suggests the similar command.
-    let slip = ran(&["vm", "lst"]).ends_with(2);
+    let slip = ran(&["vm", "lst"]).ends_with(Exit::Usage);
     assert!(
         slip.stderr.contains("'list'") && !slip.stderr.contains("there is"),
         "{slip:?}"

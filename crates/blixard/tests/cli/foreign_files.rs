@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use crate::program::free_address;
 use crate::program::session::Session;
-use crate::test_node::{CommandResult, Node, TestEnv, eventually};
+use crate::test_node::{CommandResult, Exit, Node, TestEnv, eventually};
 
 /// Words in the placeholder of a path.
 const PATH_WORDS: &[&str] = &["FILE", "DIR", "FOLDER", "PATH", "DISKFILE", "LOCATION"];
@@ -51,85 +51,115 @@ const ONLY_READ: &[&str] = &[
 
 /// Each argument through which a command writes, with commands that aim it at a user's files, and their exit codes.
 /// `home` is a folder with the files [`USER_FILES`].
-const WRITTEN: &[(&str, &[(&str, i32)])] = &[
+const WRITTEN: &[(&str, &[(&str, Exit)])] = &[
     (
         "api proxy --socket",
-        &[("api proxy --socket home/notes", 2)],
+        &[("api proxy --socket home/notes", Exit::Usage)],
     ),
     // The fake driver makes no backups. The tests with guests show that a folder which exists is refused.
     ("backup extract FOLDER", &[]),
     (
         "backup target add --key-file",
-        &[("backup target add other @/other --key-file home/notes", 2)],
+        &[(
+            "backup target add other @/other --key-file home/notes",
+            Exit::Usage,
+        )],
     ),
     (
         "backup target add LOCATION",
-        &[("backup target add home @/home --no-encryption", 0)],
+        &[(
+            "backup target add home @/home --no-encryption",
+            Exit::Success,
+        )],
     ),
     (
         "backup target export-key --key-file",
-        &[("backup target export-key safe --key-file home/notes", 2)],
+        &[(
+            "backup target export-key safe --key-file home/notes",
+            Exit::Usage,
+        )],
     ),
     (
         "cluster join --data-dir",
         &[(
             "cluster join --explain --peers 127.0.0.1:1 --data-dir home",
-            3,
+            Exit::Unreachable,
         )],
     ),
-    ("doc export FOLDER", &[("doc export config home", 0)]),
+    (
+        "doc export FOLDER",
+        &[("doc export config home", Exit::Success)],
+    ),
     (
         "doc get FILE",
         &[
-            ("doc get config new home/new", 0),
-            ("doc get config new home/pipe", 2),
+            ("doc get config new home/new", Exit::Success),
+            ("doc get config new home/pipe", Exit::Usage),
         ],
     ),
-    ("doctor --bundle", &[("doctor --bundle home/notes", 2)]),
-    ("doctor --data-dir", &[("doctor --data-dir home", 0)]),
+    (
+        "doctor --bundle",
+        &[("doctor --bundle home/notes", Exit::Usage)],
+    ),
+    (
+        "doctor --data-dir",
+        &[("doctor --data-dir home", Exit::Success)],
+    ),
     (
         "fetch PATH",
-        &[("fetch TICKET home/notes", 1), ("fetch TICKET home", 1)],
+        &[
+            ("fetch TICKET home/notes", Exit::Failure),
+            ("fetch TICKET home", Exit::Failure),
+        ],
     ),
     (
         "image export FILE",
         &[
-            ("image export base home/new", 0),
-            ("image export base home/pipe", 2),
+            ("image export base home/new", Exit::Success),
+            ("image export base home/pipe", Exit::Usage),
         ],
     ),
-    ("logs export FOLDER", &[("logs export home", 6)]),
-    ("man DIR", &[("man home", 2), ("man --markdown home", 2)]),
+    (
+        "logs export FOLDER",
+        &[("logs export home", Exit::Conflict)],
+    ),
+    (
+        "man DIR",
+        &[
+            ("man home", Exit::Usage),
+            ("man --markdown home", Exit::Usage),
+        ],
+    ),
     (
         "node --data-dir",
         &[(
             "node --id 1 --bind ADDRESS --hypervisor fake --data-dir home",
-            1,
+            Exit::Failure,
         )],
     ),
     (
         "pool add FOLDER",
         &[
-            ("pool add home @/home --host 1", 0),
-            ("pool remove home --host 1", 0),
+            ("pool add home @/home --host 1", Exit::Success),
+            ("pool remove home --host 1", Exit::Success),
         ],
     ),
     (
         "provider install --dir",
-        &[("provider install --dir home", 2)],
+        &[("provider install --dir home", Exit::Usage)],
     ),
     // As under cp, the target is replaced. The tests with guests show that nothing else is.
     ("vm cp PATH", &[]),
     (
         "vm export-disk FILE",
         &[
-            ("vm export-disk db home/notes", 2),
-            ("vm export-disk db home/disk", 2),
+            ("vm export-disk db home/notes", Exit::Usage),
+            ("vm export-disk db home/disk", Exit::Usage),
         ],
     ),
     (
         "vm ssh-login --folder",
-        &[("vm ssh-login db --folder home", 2)],
+        &[("vm ssh-login db --folder home", Exit::Usage)],
     ),
 ];
 
@@ -177,13 +207,13 @@ fn path_argument(line: &str) -> Option<String> {
 
 /// Returns each argument that names a path, after the words of its command.
 fn path_arguments(env: &TestEnv) -> BTreeSet<String> {
-    run(env, "man --markdown reference").ends_with(0);
+    run(env, "man --markdown reference").succeeds();
     let mut pages = String::new();
     for page in std::fs::read_dir(env.path("reference")).unwrap() {
         pages += &std::fs::read_to_string(page.unwrap().path()).unwrap();
     }
     for hidden in ["man", "vm ssh-login"] {
-        let help = run(env, &format!("{hidden} --help")).ends_with(0).stdout;
+        let help = run(env, &format!("{hidden} --help")).succeeds().stdout;
         pages += &format!("# blixard {hidden}\n{help}");
     }
 
@@ -218,7 +248,7 @@ fn node_with_content(env: &TestEnv) -> (Node, String) {
     let disk = env.disk("base.raw", 1);
     env.write("value", "new value");
     eventually("the newest feature level", || {
-        (run(env, "project create lab").code == 0).then_some(())
+        run(env, "project create lab").is_success().then_some(())
     });
     let root = env.path("");
     for target in ["nas", "safe"] {
@@ -237,9 +267,9 @@ fn node_with_content(env: &TestEnv) -> (Node, String) {
             root.display()
         ),
     ] {
-        run(env, line).ends_with(0);
+        run(env, line).succeeds();
     }
-    let share = run(env, "share value -o json").ends_with(0).json();
+    let share = run(env, "share value -o json").succeeds().json();
     (node, share["ticket"].as_str().unwrap().to_owned())
 }
 
@@ -266,10 +296,10 @@ fn no_command_changes_the_files_of_its_user() {
     let mut faults = Vec::new();
     for (_, commands) in WRITTEN {
         let files = make_user_files(&env.path("home"));
-        for (line, code) in *commands {
+        for (line, exit) in *commands {
             let filled = line.replace("@/", &root).replace("TICKET", &ticket);
             let result = run(&env, &filled.replace("ADDRESS", &free_address()));
-            if result.code != *code {
+            if !result.has_exit(*exit) {
                 faults.push(format!("`{line}` ends with {result:?}"));
             }
             for (path, content) in &files {
@@ -302,12 +332,12 @@ fn a_named_result_is_replaced_after_a_question_and_its_link_stays() {
         let mut session = Session::start(&env, &Vec::from_iter(line.split(' ')));
         session.sees("out/new exists. Replace it?");
         session.press(b"n\n");
-        session.ends_with(1);
+        session.ends_with(Exit::Failure);
         assert_eq!(content(), b"mine", "{line}");
     }
 
     std::os::unix::fs::symlink("out/new", env.path("link")).unwrap();
-    run(&env, "doc get config new link").ends_with(0);
+    run(&env, "doc get config new link").succeeds();
     assert!(env.path("link").is_symlink());
     assert_eq!(content(), b"new value");
 }
@@ -320,7 +350,7 @@ fn commands_replace_their_own_earlier_files() {
         "man --markdown pages",
         "provider install --dir plugins",
     ] {
-        run(&env, line).ends_with(0);
-        run(&env, line).ends_with(0);
+        run(&env, line).succeeds();
+        run(&env, line).succeeds();
     }
 }

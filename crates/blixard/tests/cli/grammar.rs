@@ -1,6 +1,7 @@
 //! The common grammar at work. The tests beside `commands/mod.rs` check that each command has it.
 
 use crate::named_cluster::NamedCluster;
+use crate::program::Exit;
 
 #[test]
 fn things_are_listed_shown_and_selected_in_one_way() {
@@ -21,12 +22,14 @@ fn things_are_listed_shown_and_selected_in_one_way() {
     }
     let keys = shown.lines().map(|line| line.split("  ").next().unwrap());
     assert!(keys.into_iter().all(|key| !key.contains('_')), "{shown}");
-    let refused = cluster.run("vm delete db --yes").ends_with(6);
+    let refused = cluster.run("vm delete db --yes").ends_with(Exit::Conflict);
     assert!(refused.stderr.contains("locked"), "{refused:?}");
 
     let stopped = cluster.ok("vm stop --label team=shop -o name");
     assert_eq!(stopped, "web-2\nweb-10\n");
-    cluster.run("vm stop --label team=none").ends_with(5);
+    cluster
+        .run("vm stop --label team=none")
+        .ends_with(Exit::NotFound);
     cluster.ok("volume create a --size 1M");
     cluster.ok("volume create b --size 1M");
     cluster.ok("doc create notes");
@@ -35,7 +38,9 @@ fn things_are_listed_shown_and_selected_in_one_way() {
     for (kind, name, text) in [("volume", "a", "detached"), ("doc", "notes", "motd")] {
         let shown = cluster.ok(&format!("{kind} show {name} -o json"));
         assert!(shown.contains(text), "{shown}");
-        cluster.run(&format!("{kind} show {name}x")).ends_with(5);
+        cluster
+            .run(&format!("{kind} show {name}x"))
+            .ends_with(Exit::NotFound);
     }
     cluster.ok("volume delete a b --yes");
     assert_eq!(cluster.ok("volume list -o name"), "");
@@ -44,6 +49,6 @@ fn things_are_listed_shown_and_selected_in_one_way() {
 
     let confused = cluster
         .run("vm create app --image debian --cpu 2")
-        .ends_with(2);
+        .ends_with(Exit::Usage);
     assert!(confused.stderr.contains("--vcpus 2"), "{confused:?}");
 }

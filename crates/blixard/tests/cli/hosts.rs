@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::named_cluster::NamedCluster;
-use crate::test_node::free_address;
+use crate::test_node::{Exit, free_address};
 
 #[track_caller]
 fn assert_has(text: &str, parts: &[&str]) {
@@ -47,11 +47,17 @@ fn commands_accept_and_print_the_names_of_hosts() {
         assert!(!has_number, "{line} prints a number:\n{text}");
     }
 
-    let unknown = cluster.run("vm migrate web --to attik").ends_with(5);
+    let unknown = cluster
+        .run("vm migrate web --to attik")
+        .ends_with(Exit::NotFound);
     assert_has(&unknown.stderr, &["attik", "attic"]);
-    let taken = cluster.run("host label cloud name=rack").ends_with(6);
+    let taken = cluster
+        .run("host label cloud name=rack")
+        .ends_with(Exit::Conflict);
     assert_has(&taken.stderr, &["rack"]);
-    cluster.run("host label cloud name=Rack").ends_with(6);
+    cluster
+        .run("host label cloud name=Rack")
+        .ends_with(Exit::Conflict);
     files_have_names(&cluster, port);
 }
 
@@ -69,11 +75,11 @@ fn files_have_names(cluster: &NamedCluster, port: &str) {
     assert_has(&exported, &["host: \"cellar\"", "locked: true", &published]);
     cluster.env.write("all.yaml", exported);
     let plan = cluster.run("apply -f all.yaml --dry-run -o json");
-    let plan = plan.ends_with(0).json();
+    let plan = plan.succeeds().json();
     let actions = plan["vms"].as_array().unwrap().iter();
     let actions = Vec::from_iter(actions.map(|it| &it["action"]));
     assert_eq!(json!(actions), json!(["none", "none"]), "{plan}");
     let stale = cluster.run("apply -f db.yaml");
-    assert_ne!(stale.code, 0);
+    assert!(!stale.is_success());
     assert_has(&stale.stderr, &["attic", "cellar"]);
 }

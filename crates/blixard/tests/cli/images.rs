@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::process::Stdio;
 
-use crate::test_node::{CommandResult, TestEnv};
+use crate::test_node::{CommandResult, Exit, TestEnv};
 
 #[test]
 fn an_exported_image_equals_the_imported_one() {
@@ -12,7 +12,7 @@ fn an_exported_image_equals_the_imported_one() {
     let disk = env.disk("d.raw", 1);
     let imported = env
         .run(&["image", "import", "--name", "one", &disk])
-        .ends_with(0);
+        .succeeds();
     assert!(
         imported
             .stdout
@@ -21,13 +21,13 @@ fn an_exported_image_equals_the_imported_one() {
     );
     let piped = env.disk("p.raw", 2);
     let mut command = env.command(&["image", "import", "--name", "two", "-", "-o", "json"]);
-    let ran = CommandResult::of(command.stdin(File::open(&piped).unwrap()).output().unwrap())
-        .ends_with(0);
+    let ran =
+        CommandResult::of(command.stdin(File::open(&piped).unwrap()).output().unwrap()).succeeds();
     assert_eq!(ran.json()["name"], "two");
     assert_eq!(ran.stderr, "", "no progress where there is no terminal");
 
     env.run(&["image", "export", "one", "-o", "out.raw"])
-        .ends_with(0);
+        .succeeds();
     assert!(std::fs::read(env.path("out.raw")).unwrap() == std::fs::read(&disk).unwrap());
     assert!(!env.path("out.raw.part").exists());
     let streamed = env
@@ -36,9 +36,9 @@ fn an_exported_image_equals_the_imported_one() {
         .unwrap();
     assert!(streamed.stdout == std::fs::read(&piped).unwrap());
 
-    let list = env.run(&["image", "list"]).ends_with(0).stdout;
+    let list = env.run(&["image", "list"]).succeeds().stdout;
     assert_eq!(list.lines().count(), 3, "{list}");
-    let shown = env.run(&["image", "show", "one"]).ends_with(0).stdout;
+    let shown = env.run(&["image", "show", "one"]).succeeds().stdout;
     assert!(
         shown.contains("held by       1\n") && shown.contains("3 MiB, raw"),
         "{shown}"
@@ -46,12 +46,12 @@ fn an_exported_image_equals_the_imported_one() {
 
     let missing = env
         .run(&["image", "export", "one", "--part", "kernel", "-o", "x"])
-        .ends_with(5);
+        .ends_with(Exit::NotFound);
     assert!(missing.stderr.contains("it has disk"), "{missing:?}");
     env.run(&["image", "import", "--name", "one", &piped])
-        .ends_with(6);
-    env.run(&["image", "delete", "one"]).ends_with(0);
-    env.run(&["image", "show", "one"]).ends_with(5);
+        .ends_with(Exit::Conflict);
+    env.run(&["image", "delete", "one"]).succeeds();
+    env.run(&["image", "show", "one"]).ends_with(Exit::NotFound);
 }
 
 #[test]
@@ -59,12 +59,9 @@ fn cached_images_are_listed_pinned_and_verified() {
     let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     env.run(&["image", "import", "--name", "one", &env.disk("d.raw", 1)])
-        .ends_with(0);
-    env.run(&["image", "pin", "one"]).ends_with(0);
-    let cache = env
-        .run(&["image", "cache", "-o", "json"])
-        .ends_with(0)
-        .json();
+        .succeeds();
+    env.run(&["image", "pin", "one"]).succeeds();
+    let cache = env.run(&["image", "cache", "-o", "json"]).succeeds().json();
     assert_eq!(
         (
             &cache[0]["images"][0]["image"],
@@ -72,33 +69,35 @@ fn cached_images_are_listed_pinned_and_verified() {
         ),
         (&"one".into(), &"pinned".into())
     );
-    env.run(&["image", "unpin", "one"]).ends_with(0);
+    env.run(&["image", "unpin", "one"]).succeeds();
     let kept = env
         .run(&["image", "cache", "--node", "1"])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     assert!(
         kept.contains("stays: 0 other nodes hold it, and 2 copies are to be kept"),
         "{kept}"
     );
-    env.run(&["image", "cache", "--node", "9"]).ends_with(5);
-    let sound = env.run(&["image", "verify", "one"]).ends_with(0).stdout;
+    env.run(&["image", "cache", "--node", "9"])
+        .ends_with(Exit::NotFound);
+    let sound = env.run(&["image", "verify", "one"]).succeeds().stdout;
     assert!(
         sound.contains("sound") && sound.contains("3 MiB"),
         "{sound}"
     );
     let explained = env
         .run(&["image", "explain", "one", "-o", "json"])
-        .ends_with(0)
+        .succeeds()
         .json();
     assert_eq!(
         (&explained[0]["node"], &explained[0]["state"]),
         (&1.into(), &"held".into())
     );
-    let freed = env.run(&["image", "gc"]).ends_with(0).stdout;
+    let freed = env.run(&["image", "gc"]).succeeds().stdout;
     assert!(freed.starts_with("node 1 freed 0"), "{freed}");
     for verb in ["pin", "verify", "explain"] {
-        env.run(&["image", verb, "nothing"]).ends_with(5);
+        env.run(&["image", verb, "nothing"])
+            .ends_with(Exit::NotFound);
     }
 }
 
@@ -124,7 +123,7 @@ fn an_import_shows_the_amount_of_new_content() {
 
     let imported = env
         .run(&["image", "import", "--name", "old", &old])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     assert!(
         imported.contains("of its disk, 2 MiB are data"),
@@ -135,7 +134,7 @@ fn an_import_shows_the_amount_of_new_content() {
         .run(&[
             "image", "import", "--name", "new", &new, "--base", "old", "-o", "json",
         ])
-        .ends_with(0);
+        .succeeds();
     let compared = &imported.json()["compared"];
     assert_eq!(
         (imported.json()["name"].as_str(), compared["base"].as_str()),
@@ -150,8 +149,8 @@ fn an_import_shows_the_amount_of_new_content() {
     );
 
     env.run(&["image", "import", "--name", "x", &new, "--base", "nothing"])
-        .ends_with(5);
-    env.run(&["image", "show", "x"]).ends_with(5);
+        .ends_with(Exit::NotFound);
+    env.run(&["image", "show", "x"]).ends_with(Exit::NotFound);
 }
 
 #[test]
@@ -162,7 +161,7 @@ fn invalid_images_are_rejected() {
     for arguments in [&["notes.txt"][..], &["--kernel", &text]] {
         let ran = env
             .run(&[&["image", "import", "--name", "x"][..], arguments].concat())
-            .ends_with(6);
+            .ends_with(Exit::Conflict);
         assert!(ran.stderr.contains("cannot be used"), "{ran:?}");
     }
 }
@@ -180,7 +179,7 @@ fn read_errors_name_the_file() {
     ] {
         let ran = env
             .run(&["image", "import", "--name", "x", file])
-            .ends_with(1);
+            .ends_with(Exit::Failure);
         let name = if file == "-" { "standard input" } else { file };
         assert!(
             ran.stderr.starts_with(&format!("error: read {name}: ")) && ran.stderr.contains(reason),
@@ -202,7 +201,7 @@ fn an_image_is_not_read_from_a_terminal() {
         "--addr",
         "127.0.0.1:1",
     ]);
-    let ran =
-        CommandResult::of(command.stdin(Stdio::from(pty.slave)).output().unwrap()).ends_with(2);
+    let ran = CommandResult::of(command.stdin(Stdio::from(pty.slave)).output().unwrap())
+        .ends_with(Exit::Usage);
     assert!(ran.stderr.contains("pipe the image in"), "{ran:?}");
 }

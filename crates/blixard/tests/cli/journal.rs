@@ -60,7 +60,7 @@ fn the_log_has_what_only_the_journal_knows() {
     );
 
     let lines = eventually("the last entry", || {
-        Some(env.run(&["logs", "-o", "json"]).ends_with(0).stdout)
+        Some(env.run(&["logs", "-o", "json"]).succeeds().stdout)
             .filter(|lines| lines.contains("Started Blixard"))
     });
     let lines = lines

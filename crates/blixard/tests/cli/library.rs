@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::program::eventually;
-use crate::test_node::TestEnv;
+use crate::test_node::{Exit, TestEnv};
 use crate::web_server::{WebServer, response};
 
 /// Name, folder, file, and the list of hashes with its form. The releases are later than the built-in ones.
@@ -187,7 +187,7 @@ fn publishers(env: &TestEnv, rename: fn(&str) -> String) -> WebServer {
 fn sizes(env: &TestEnv, vm: &str) -> [u64; 2] {
     let status = env
         .run(&["vm", "status", vm, "-o", "json"])
-        .ends_with(0)
+        .succeeds()
         .json();
     ["memory_mib", "disk_mib"].map(|field| status[field].as_u64().unwrap())
 }
@@ -206,21 +206,18 @@ fn every_built_in_name_leads_to_the_current_release() {
     names.extend(published_for_arm().map(|(name, _)| format!("{name}-arm64\n")));
     names.sort();
     assert_eq!(
-        server.run(&env, "image search -o name").ends_with(0).stdout,
+        server.run(&env, "image search -o name").succeeds().stdout,
         names.concat()
     );
 
     env.shell("mkdir debian");
     for (name, _, file, ..) in PUBLISHED {
-        let imported = server
-            .run(&env, &format!("image import {name}"))
-            .ends_with(0);
+        let imported = server.run(&env, &format!("image import {name}")).succeeds();
         assert!(
             !imported.stderr.contains("warning") && !imported.stderr.contains("not verified"),
             "{imported:?}"
         );
-        env.run(&["image", "export", name, "-o", "copy"])
-            .ends_with(0);
+        env.run(&["image", "export", name, "-o", "copy"]).succeeds();
         env.shell(&format!("cmp copy {file}"));
     }
 }
@@ -242,15 +239,12 @@ fn in_a_cluster_of_arm_hosts_each_name_leads_to_the_image_for_arm() {
     });
 
     for (name, file) in published_for_arm() {
-        let imported = server
-            .run(&env, &format!("image import {name}"))
-            .ends_with(0);
+        let imported = server.run(&env, &format!("image import {name}")).succeeds();
         assert!(
             imported.stdout.contains("disk for arm64") && !imported.stderr.contains("warning"),
             "{imported:?}"
         );
-        env.run(&["image", "export", name, "-o", "copy"])
-            .ends_with(0);
+        env.run(&["image", "export", name, "-o", "copy"]).succeeds();
         env.shell(&format!("cmp copy {file}"));
     }
 }
@@ -260,7 +254,10 @@ fn a_moved_image_points_to_the_list_of_the_user() {
     let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     let server = WebServer::start(&env, |_, _| response("404 Not Found", ""));
-    let failed = server.run(&env, "run fedora").ends_with(1).stderr;
+    let failed = server
+        .run(&env, "run fedora")
+        .ends_with(Exit::Failure)
+        .stderr;
     assert!(
         failed.contains("warning: the current release of fedora is unknown"),
         "{failed}"
@@ -274,7 +271,7 @@ fn a_moved_image_points_to_the_list_of_the_user() {
     assert!(
         server
             .run(&env, "image import own")
-            .ends_with(1)
+            .ends_with(Exit::Failure)
             .stderr
             .contains("images.toml, line 2")
     );
@@ -285,25 +282,25 @@ fn run_refuses_a_system_without_cloud_init_before_the_download() {
     let env = TestEnv::new().with_host_numbers();
     let _node = env.node();
     let server = publishers(&env, str::to_owned);
-    let refused = server.run(&env, "run flatcar").ends_with(2).stderr;
+    let refused = server
+        .run(&env, "run flatcar")
+        .ends_with(Exit::Usage)
+        .stderr;
     assert!(
         refused.contains("no cloud-init") && refused.contains("`blixard image import flatcar`"),
         "{refused}"
     );
     assert!(server.requests().is_empty());
 
-    server.run(&env, "image import flatcar").ends_with(0);
+    server.run(&env, "image import flatcar").succeeds();
     assert!(
         server
             .run(&env, "run flatcar")
-            .ends_with(2)
+            .ends_with(Exit::Usage)
             .stderr
             .contains("blixard vm console")
     );
-    assert_eq!(
-        env.run(&["vm", "list", "-o", "name"]).ends_with(0).stdout,
-        ""
-    );
+    assert_eq!(env.run(&["vm", "list", "-o", "name"]).succeeds().stdout, "");
 }
 
 #[test]
@@ -317,7 +314,10 @@ fn vms_get_the_sizes_that_their_system_needs() {
     let server = publishers(&env, str::to_owned);
     // Guests of the fake driver have no network, so ssh fails after the VM has started.
     for name in ["debian", "debian-2"] {
-        let ran = server.run(&env, "run debian -- true").ends_with(255).stderr;
+        let ran = server
+            .run(&env, "run debian -- true")
+            .ends_with(Exit::NoLogin)
+            .stderr;
         assert!(ran.contains(&format!("{name} runs on node 1")), "{ran}");
         assert!(
             ran.contains("1 GiB of memory (--memory) and 10 GiB of disk (--disk)"),
@@ -338,7 +338,7 @@ fn vms_get_the_sizes_that_their_system_needs() {
           printf CD001 | dd of=hybrid.iso bs=1 seek=32769 conv=notrunc",
     );
     for file in ["plain.raw", "alma.qcow2", "hybrid.iso"] {
-        env.run(&["image", "import", file]).ends_with(0);
+        env.run(&["image", "import", file]).succeeds();
     }
     for (number, (flags, expected)) in [
         ("--image debian", [1024, 10_240]),
@@ -358,7 +358,7 @@ fn vms_get_the_sizes_that_their_system_needs() {
                 &env,
                 &format!("vm create x{number} --no-start --no-wait {flags}"),
             )
-            .ends_with(0);
+            .succeeds();
         assert_eq!(sizes(&env, &format!("x{number}")), expected, "{flags}");
     }
 }
@@ -392,7 +392,7 @@ fn names_come_from_the_lists_of_the_user() {
         ),
     );
 
-    let found = server.run(&env, "image search DEBIAN -o name").ends_with(0);
+    let found = server.run(&env, "image search DEBIAN -o name").succeeds();
     assert_eq!(
         found.stdout,
         "debian\ndebian-12\ndebian-12-arm64\ndebian-arm64\nown\n"
@@ -401,14 +401,14 @@ fn names_come_from_the_lists_of_the_user() {
         found.stderr.starts_with("warning: ") && found.stderr.contains("images.toml, line 1"),
         "{found:?}"
     );
-    server.run(&env, "image import own").ends_with(0);
-    server.run(&env, "image delete own").ends_with(0);
+    server.run(&env, "image import own").succeeds();
+    server.run(&env, "image delete own").succeeds();
 
     is_down.store(false, Ordering::SeqCst);
     assert!(
         server
             .run(&env, "run debain")
-            .ends_with(5)
+            .ends_with(Exit::NotFound)
             .stderr
             .contains("blixard image search")
     );
@@ -416,16 +416,14 @@ fn names_come_from_the_lists_of_the_user() {
     assert!(
         server
             .run(&env, "image import debian")
-            .ends_with(0)
+            .succeeds()
             .stderr
             .contains("the last copy")
     );
     assert_eq!(server.requests().last().unwrap().path(), "/ours");
 
     let requests = server.requests().len();
-    server
-        .run(&env, "vm create web --image debian")
-        .ends_with(0);
+    server.run(&env, "vm create web --image debian").succeeds();
     assert_eq!(
         (sizes(&env, "web"), server.requests().len()),
         ([64, 8], requests)
@@ -458,7 +456,10 @@ fn errors_in_a_list_name_their_line() {
         ("\n[images.Own]\nurl = 'https://127.0.0.1/x'", &["line 2"]),
     ] {
         write_list(&env, list);
-        let failed = env.run(&["image", "import", "own"]).ends_with(2).stderr;
+        let failed = env
+            .run(&["image", "import", "own"])
+            .ends_with(Exit::Usage)
+            .stderr;
         assert!(
             expected.iter().all(|part| failed.contains(part)),
             "{list}: {failed}"
@@ -466,10 +467,10 @@ fn errors_in_a_list_name_their_line() {
     }
 
     env.run(&["image", "import", &env.disk("tiny.raw", 1)])
-        .ends_with(0);
+        .succeeds();
     assert!(
         env.run(&["vm", "create", "web", "--image", "tiny"])
-            .ends_with(0)
+            .succeeds()
             .stderr
             .contains("line 2")
     );

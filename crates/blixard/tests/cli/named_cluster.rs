@@ -39,7 +39,7 @@ impl NamedCluster {
     fn name(&self, id: usize) {
         // The cluster reaches its feature level a moment after its start.
         let line = format!("host label {id} name={}", HOSTS[id - 1]);
-        eventually("the name", || (self.run(&line).code == 0).then_some(()));
+        eventually("the name", || self.run(&line).is_success().then_some(()));
     }
 
     /// Runs a command at the last node.
@@ -52,7 +52,7 @@ impl NamedCluster {
     /// Runs a command that has to succeed, and returns its output.
     #[track_caller]
     pub(crate) fn ok(&self, line: &str) -> String {
-        self.run(line).ends_with(0).stdout
+        self.run(line).succeeds().stdout
     }
 
     /// Repeats a command until its output has a text.

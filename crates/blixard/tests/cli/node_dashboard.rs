@@ -10,7 +10,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use sha2::{Digest, Sha256};
 
-use crate::test_node::{Node, TestEnv};
+use crate::test_node::{Exit, Node, TestEnv};
 
 const LISTEN: (&str, &str) = ("BLIXARD_UI_LISTEN", "127.0.0.1:0");
 const UPGRADE: &str =
@@ -116,7 +116,7 @@ fn ends(mut stream: Stream) {
 
 fn link(env: &TestEnv, node: &Node) -> String {
     env.run(&["ui", "--node", "1", "--addr", &node.address])
-        .ends_with(0)
+        .succeeds()
         .stdout
 }
 
@@ -135,13 +135,13 @@ fn a_session_has_the_rights_of_the_client_that_asked_for_its_link() {
     let mut node = env.node_with("data", &[LISTEN]);
     let key = friend
         .run(&["client", "id", "-o", "name"])
-        .ends_with(0)
+        .succeeds()
         .stdout
         .trim()
         .to_owned();
     let grant = |role| {
         env.run(&["cluster", "grant", &key, "--role", role, "--name", "friend"])
-            .ends_with(0)
+            .succeeds()
     };
     grant("viewer");
     let first = link(&friend, &node);
@@ -188,7 +188,7 @@ fn a_session_has_the_rights_of_the_client_that_asked_for_its_link() {
     );
     ends(stream);
 
-    let printed = env.run(&["ui", "--node", "1"]).ends_with(0);
+    let printed = env.run(&["ui", "--node", "1"]).succeeds();
     let fingerprint: Vec<_> = Sha256::digest(&visitor.certificate)
         .iter()
         .map(|byte| format!("{byte:02X}"))
@@ -205,7 +205,7 @@ fn a_session_has_the_rights_of_the_client_that_asked_for_its_link() {
         [200, 200]
     );
     let _open = visitor.follow();
-    assert_eq!(node.stop(), Some(0));
+    assert_eq!(node.stop(), Some(Exit::Success));
     let log = std::fs::read_to_string(env.path("data.log")).unwrap();
     assert!(
         log.contains("a browser logged in")
@@ -226,7 +226,7 @@ fn the_dashboard_is_off_by_default_and_takes_a_given_certificate() {
     let mut node = env.node();
     assert!(
         env.run(&["ui", "--node", "1"])
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr
             .contains("set ui.listen")
     );

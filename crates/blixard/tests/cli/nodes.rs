@@ -3,7 +3,7 @@
 use std::process::{Child, Stdio};
 
 use crate::test_node::{
-    CommandResult, Node, TIMEOUT, TestEnv, eventually, fake_node, free_address, terminate,
+    CommandResult, Exit, Node, TIMEOUT, TestEnv, eventually, fake_node, free_address, terminate,
 };
 
 /// Starts another node of the same user, without waiting for it.
@@ -29,10 +29,10 @@ fn join_as(env: &TestEnv, user: &str, id: &str, data_dir: &str, arguments: &[&st
 struct Joiner(Option<Child>);
 
 impl Joiner {
-    fn ends_with(mut self, code: i32) -> CommandResult {
+    fn ends_with(mut self, exit: Exit) -> CommandResult {
         let mut child = self.0.take().unwrap();
         eventually("the end of the node", || child.try_wait().unwrap());
-        CommandResult::of(child.wait_with_output().unwrap()).ends_with(code)
+        CommandResult::of(child.wait_with_output().unwrap()).ends_with(exit)
     }
 }
 
@@ -46,7 +46,7 @@ impl Drop for Joiner {
 
 fn is_ready(env: &TestEnv, node: &Node, id: u64) -> bool {
     let status = env.run(&["cluster", "status", "--addr", &node.address, "-o", "json"]);
-    status.code == 0
+    status.is_success()
         && status.json()["nodes"]
             .as_array()
             .unwrap()
@@ -66,14 +66,14 @@ fn nodes_join_by_peer_or_ticket_and_leave() {
     );
     let ticket = env
         .run(&["cluster", "token", "create", "--addr", &first.address])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     // Another user starts this node, so that only the ticket lets it join.
     let third = join_as(&env, "stranger", "3", "data3", &["--join", ticket.trim()]);
     for id in [2, 3] {
         eventually("the node", || is_ready(&env, &first, id).then_some(()));
     }
-    let table = env.run(&["cluster", "status"]).ends_with(0).stdout;
+    let table = env.run(&["cluster", "status"]).succeeds().stdout;
     assert!(
         table.contains("zone=b")
             && table
@@ -84,25 +84,25 @@ fn nodes_join_by_peer_or_ticket_and_leave() {
         "{table}"
     );
 
-    let without_ticket =
-        join_as(&env, "stranger", "4", "data4", &["--peers", &first.address]).ends_with(10);
+    let without_ticket = join_as(&env, "stranger", "4", "data4", &["--peers", &first.address])
+        .ends_with(Exit::JoinRefused);
     assert!(
         without_ticket.stderr.contains("needs a ticket"),
         "{without_ticket:?}"
     );
-    let used = join(&env, "4", "data4", &["--join", ticket.trim()]).ends_with(10);
+    let used = join(&env, "4", "data4", &["--join", ticket.trim()]).ends_with(Exit::JoinRefused);
     assert!(used.stderr.contains("used up"), "{used:?}");
-    let twice = join(&env, "3", "data5", &["--peers", &first.address]).ends_with(10);
+    let twice = join(&env, "3", "data5", &["--peers", &first.address]).ends_with(Exit::JoinRefused);
     assert!(twice.stderr.contains("another --id"), "{twice:?}");
 
     env.run(&["cluster", "remove", "3", "--addr", &first.address])
-        .ends_with(0);
-    let removed = third.ends_with(12);
+        .succeeds();
+    let removed = third.ends_with(Exit::Removed);
     assert!(
         removed.stderr.contains("empty data directory"),
         "{removed:?}"
     );
-    join(&env, "3", "data3", &["--join", ticket.trim()]).ends_with(12);
+    join(&env, "3", "data3", &["--join", ticket.trim()]).ends_with(Exit::Removed);
     drop(second);
 }
 
@@ -110,10 +110,10 @@ fn nodes_join_by_peer_or_ticket_and_leave() {
 fn a_data_directory_belongs_to_one_node() {
     let env = TestEnv::new();
     let mut node = env.node();
-    let locked = join(&env, "1", "data", &[]).ends_with(1);
+    let locked = join(&env, "1", "data", &[]).ends_with(Exit::Failure);
     assert!(locked.stderr.contains("data"), "{locked:?}");
-    assert_eq!(node.stop(), Some(0));
-    let other = join(&env, "2", "data", &[]).ends_with(11);
+    assert_eq!(node.stop(), Some(Exit::Success));
+    let other = join(&env, "2", "data", &[]).ends_with(Exit::ForeignData);
     assert!(other.stderr.contains("node 1"), "{other:?}");
 }
 
@@ -121,7 +121,7 @@ fn a_data_directory_belongs_to_one_node() {
 fn the_log_format_can_be_json() {
     let env = TestEnv::new();
     let node = env.node();
-    let invalid = join(&env, "2", "data2", &["--join", "blixardx"]).ends_with(2);
+    let invalid = join(&env, "2", "data2", &["--join", "blixardx"]).ends_with(Exit::Usage);
     assert!(invalid.stderr.contains("--join"), "{invalid:?}");
     let twice = join(
         &env,
@@ -129,7 +129,7 @@ fn the_log_format_can_be_json() {
         "data2",
         &["--peers", &node.address, "--log-format", "json"],
     )
-    .ends_with(10);
+    .ends_with(Exit::JoinRefused);
     let (error, log): (Vec<&str>, Vec<&str>) = twice
         .stderr
         .lines()
@@ -193,5 +193,5 @@ fn the_node_sends_readiness_and_watchdog_messages_to_systemd() {
     }
     terminate(&child);
     while received().trim() != "STOPPING=1" {}
-    assert_eq!(child.wait().unwrap().code(), Some(0));
+    assert_eq!(Exit::of(child.wait().unwrap()), Some(Exit::Success));
 }

@@ -3,7 +3,7 @@
 use yaml_rust2::{Yaml, YamlLoader};
 
 use crate::program::session::Session;
-use crate::test_node::{CommandResult, TestEnv};
+use crate::test_node::{CommandResult, Exit, TestEnv};
 
 /// Parses a result as YAML, with a library that the program does not use.
 fn yaml(ran: &CommandResult) -> Yaml {
@@ -19,7 +19,7 @@ fn results_are_equal_in_all_formats() {
     let _node = env.node();
     let run = |line: &str| {
         env.run(&line.split_whitespace().collect::<Vec<_>>())
-            .ends_with(0)
+            .succeeds()
     };
     let disk = env.disk("d.raw", 0);
     assert_eq!(
@@ -84,7 +84,7 @@ fn errors_are_text_on_standard_error_in_every_format() {
     for format in ["table", "json", "yaml", "name"] {
         let ran = env
             .run(&["vm", "status", "missing", "-o", format])
-            .ends_with(5);
+            .ends_with(Exit::NotFound);
         let error = "error: there is no vm named missing";
         assert!(ran.stderr.starts_with(error), "{ran:?}");
         let is_for_programs = ["json", "yaml"].contains(&format);
@@ -96,7 +96,7 @@ fn errors_are_text_on_standard_error_in_every_format() {
 fn colours_appear_only_on_terminals_that_allow_them() {
     let env = TestEnv::new();
     let _node = env.node();
-    let piped = env.run(&["cluster", "status"]).ends_with(0).stdout;
+    let piped = env.run(&["cluster", "status"]).succeeds().stdout;
     assert!(
         !piped.contains('\x1b') && piped.contains("ready"),
         "{piped:?}"
@@ -144,10 +144,10 @@ fn an_error_is_the_result_of_a_command_for_programs() {
         "field": null,
         "exit_code": 5,
     });
-    let ran = ran.ends_with(5);
+    let ran = ran.ends_with(Exit::NotFound);
     assert_eq!(ran.json()["error"], expected);
     assert!(ran.stderr.contains("next:  `blixard vm list`"), "{ran:?}");
 
     let ran = env.run(&["vm", "status", "web"]);
-    assert_eq!(ran.ends_with(5).stdout, "");
+    assert_eq!(ran.ends_with(Exit::NotFound).stdout, "");
 }

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use crate::test_node::{CommandResult, TestEnv, eventually, free_address};
+use crate::test_node::{CommandResult, Exit, TestEnv, eventually, free_address};
 
 /// Zones far east and west of UTC, in a form that needs no database.
 const ZONES: [&str; 2] = ["EAST-9:30", "WEST8"];
@@ -22,7 +22,7 @@ fn times_are_local_unless_they_have_an_offset() {
         CommandResult::of(env.command(arguments).env("TZ", zone).output().unwrap())
     };
     let logs = |zone: &str, since: &str| {
-        run(zone, &["logs", "--grep", "registry=", "--since", since]).ends_with(0)
+        run(zone, &["logs", "--grep", "registry=", "--since", since]).succeeds()
     };
     eventually("the line", || {
         logs("UTC0", "-1h").stdout.contains(" ready ").then_some(())
@@ -55,10 +55,10 @@ fn times_are_local_unless_they_have_an_offset() {
                 ],
             )
         };
-        create(before + 1800).ends_with(0);
+        create(before + 1800).succeeds();
         assert!(
             create(before)
-                .ends_with(2)
+                .ends_with(Exit::Usage)
                 .stderr
                 .contains("that time has passed")
         );
@@ -86,16 +86,16 @@ fn tickets_are_taken_with_quotes_and_line_breaks() {
         ]
     };
 
-    for ticket in pasted(env.run(&["cluster", "token", "create"]).ends_with(0)) {
-        env.run(&["vm", "list", "--addr", &ticket]).ends_with(0);
-        let shown = env.run(&["config", "show", "--join", &ticket]).ends_with(0);
+    for ticket in pasted(env.run(&["cluster", "token", "create"]).succeeds()) {
+        env.run(&["vm", "list", "--addr", &ticket]).succeeds();
+        let shown = env.run(&["config", "show", "--join", &ticket]).succeeds();
         assert!(shown.stdout.contains("a ticket for cluster "), "{shown:?}");
     }
 
     let file = env.write("note.txt", "shared");
-    for ticket in pasted(env.run(&["share", &file]).ends_with(0)) {
+    for ticket in pasted(env.run(&["share", &file]).succeeds()) {
         env.run(&["fetch", &ticket, "-o", "fetched.txt", "--force"])
-            .ends_with(0);
+            .succeeds();
         assert_eq!(
             std::fs::read_to_string(env.path("fetched.txt")).unwrap(),
             "shared"
@@ -134,7 +134,7 @@ fn a_character_from_a_web_page_is_named_in_the_error_about_a_setting() {
         ] {
             let ran = env
                 .run(&[command, &["--config", &file]].concat())
-                .ends_with(2);
+                .ends_with(Exit::Usage);
             assert!(ran.stderr.contains(cause), "{ran:?}");
         }
     }
@@ -160,6 +160,9 @@ fn a_wrong_value_that_only_the_start_finds_has_the_exit_code_of_wrong_settings()
             "--hypervisor",
             "fake",
         ]);
-        assert!(ran.ends_with(2).stderr.contains(cause), "{setting}");
+        assert!(
+            ran.ends_with(Exit::Usage).stderr.contains(cause),
+            "{setting}"
+        );
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::test_node::{CommandResult, TestEnv, eventually};
+use crate::test_node::{CommandResult, Exit, TestEnv, eventually};
 
 fn run(env: &TestEnv, line: &str) -> CommandResult {
     env.run(&Vec::from_iter(line.split(' ')))
@@ -13,9 +13,9 @@ fn a_file_declares_pools_and_devices_with_their_users() {
     let env = TestEnv::new();
     let _node = env.node();
     let disk = env.disk("base.raw", 1);
-    run(&env, &format!("image import --name base {disk}")).ends_with(0);
+    run(&env, &format!("image import --name base {disk}")).succeeds();
     eventually("the feature level of pools", || {
-        (run(&env, "project create lab").code == 0).then_some(())
+        run(&env, "project create lab").is_success().then_some(())
     });
     let folder = env.path("fast disk");
     let folder = folder.display();
@@ -27,62 +27,96 @@ fn a_file_declares_pools_and_devices_with_their_users() {
     );
     env.write("all.yaml", file);
 
-    let plan = run(&env, "apply -f all.yaml --dry-run").ends_with(0).stdout;
+    let plan = run(&env, "apply -f all.yaml --dry-run").succeeds().stdout;
     assert!(
         plan.contains("pool fast") && plan.contains("device stick"),
         "{plan}"
     );
     assert!(!env.path("fast disk").exists());
-    run(&env, "apply -f all.yaml").ends_with(0);
-    let again = run(&env, "apply -f all.yaml").ends_with(0).stdout;
+    run(&env, "apply -f all.yaml").succeeds();
+    let again = run(&env, "apply -f all.yaml").succeeds().stdout;
     assert!(
         !again.contains("pool") && !again.contains("device"),
         "{again}"
     );
 
-    let pool = run(&env, "pool show fast -o json").ends_with(0).json();
+    let pool = run(&env, "pool show fast -o json").succeeds().json();
     let disk_mib = run(&env, "vm show db -o json").json()["disk_mib"]
         .as_u64()
         .unwrap();
     assert_eq!(pool[0]["reserved_mib"], disk_mib);
-    let device = run(&env, "device show stick -o json").ends_with(0).json();
+    let device = run(&env, "device show stick -o json").succeeds().json();
     let definition = json!({ "name": "stick", "node": 1, "usb": "ffff:fffe" });
     assert_eq!(device[0]["definition"], definition);
     assert_eq!(device[0]["vm"], "db");
 
-    for (line, code, advice) in [
-        ("pool add slow relative --host 1", 6, "no absolute path"),
-        ("pool add default /mnt --host 1", 6, "data directory"),
-        ("pool add fast /mnt --host 1", 6, "choose another name"),
-        ("pool add slow /nowhere/at/all --host 1", 6, "/nowhere/at"),
-        ("pool remove fast --host 1", 6, "VM db"),
-        ("pool remove slow --host 1", 5, "blixard pool list"),
-        ("volume move data --pool slow", 6, "blixard pool add"),
-        ("device add other --host 1", 2, "--usb"),
+    for (line, exit, advice) in [
+        (
+            "pool add slow relative --host 1",
+            Exit::Conflict,
+            "no absolute path",
+        ),
+        (
+            "pool add default /mnt --host 1",
+            Exit::Conflict,
+            "data directory",
+        ),
+        (
+            "pool add fast /mnt --host 1",
+            Exit::Conflict,
+            "choose another name",
+        ),
+        (
+            "pool add slow /nowhere/at/all --host 1",
+            Exit::Conflict,
+            "/nowhere/at",
+        ),
+        ("pool remove fast --host 1", Exit::Conflict, "VM db"),
+        (
+            "pool remove slow --host 1",
+            Exit::NotFound,
+            "blixard pool list",
+        ),
+        (
+            "volume move data --pool slow",
+            Exit::Conflict,
+            "blixard pool add",
+        ),
+        ("device add other --host 1", Exit::Usage, "--usb"),
         (
             "device add other --host 1 --usb 10c4",
-            2,
+            Exit::Usage,
             "such as 10c4:ea60",
         ),
         (
             "device add other --host 1 --pci ffff:ff:1f.7",
-            6,
+            Exit::Conflict,
             "ffff:ff:1f.7",
         ),
-        ("device remove stick --host 1", 6, "--unset device"),
-        ("vm set db --device other", 6, "blixard device add"),
+        (
+            "device remove stick --host 1",
+            Exit::Conflict,
+            "--unset device",
+        ),
+        (
+            "vm set db --device other",
+            Exit::Conflict,
+            "blixard device add",
+        ),
     ] {
         let refused = run(&env, line);
         assert!(
-            refused.code == code && refused.stderr.contains(advice),
+            refused.has_exit(exit) && refused.stderr.contains(advice),
             "{line}: {refused:?}"
         );
     }
 
-    run(&env, "vm set db --unset device --pool default").ends_with(0);
-    run(&env, "volume move data --pool default").ends_with(0);
-    run(&env, "device remove stick --host 1").ends_with(0);
+    run(&env, "vm set db --unset device --pool default").succeeds();
+    run(&env, "volume move data --pool default").succeeds();
+    run(&env, "device remove stick --host 1").succeeds();
     eventually("an empty pool", || {
-        (run(&env, "pool remove fast --host 1").code == 0).then_some(())
+        run(&env, "pool remove fast --host 1")
+            .is_success()
+            .then_some(())
     });
 }

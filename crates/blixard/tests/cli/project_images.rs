@@ -1,6 +1,6 @@
 //! What belongs to a project stays there, and one project cannot block another.
 
-use crate::test_node::{CommandResult, Node, TestEnv, eventually};
+use crate::test_node::{CommandResult, Exit, Node, TestEnv, eventually};
 
 fn run(env: &TestEnv, line: &str) -> CommandResult {
     env.run(&Vec::from_iter(line.split(' ')))
@@ -14,10 +14,12 @@ struct Team {
 impl Team {
     fn new(env: &TestEnv, project: &str) -> Self {
         eventually("the feature level of projects", || {
-            (run(env, &format!("project create {project}")).code == 0).then_some(())
+            run(env, &format!("project create {project}"))
+                .is_success()
+                .then_some(())
         });
         let line = format!("client create {project} --role operator --project {project} --ttl 1h");
-        let key = run(env, &line).ends_with(0).stdout.trim().to_owned();
+        let key = run(env, &line).succeeds().stdout.trim().to_owned();
         Self { key }
     }
 
@@ -28,14 +30,14 @@ impl Team {
 
     fn images(&self, env: &TestEnv) -> String {
         self.run(env, "image list -o name")
-            .ends_with(0)
+            .succeeds()
             .stdout
             .replace('\n', " ")
     }
 
     fn id_of(&self, env: &TestEnv, image: &str) -> serde_json::Value {
         self.run(env, &format!("image show {image} -o json"))
-            .ends_with(0)
+            .succeeds()
             .json()["id"]
             .clone()
     }
@@ -54,12 +56,9 @@ fn each_project_has_its_own_names_for_images() {
     let env = TestEnv::new();
     let (_node, shop, lab) = two_teams(&env);
 
-    shop.run(&env, "image import --name app one.raw")
-        .ends_with(0);
-    lab.run(&env, "image import --name app two.raw")
-        .ends_with(0);
-    lab.run(&env, "image import --name mine one.raw")
-        .ends_with(0);
+    shop.run(&env, "image import --name app one.raw").succeeds();
+    lab.run(&env, "image import --name app two.raw").succeeds();
+    lab.run(&env, "image import --name mine one.raw").succeeds();
     assert_eq!(
         (shop.images(&env), lab.images(&env)),
         ("app ".into(), "app mine ".into())
@@ -70,20 +69,20 @@ fn each_project_has_its_own_names_for_images() {
 
     // A VM has the name that its project has, also through an export and its apply.
     lab.run(&env, "vm create web --image mine --memory 64M")
-        .ends_with(0);
+        .succeeds();
     lab.run(&env, "vm create db --image app --memory 64M")
-        .ends_with(0);
-    let exported = lab.run(&env, "export").ends_with(0).stdout;
+        .succeeds();
+    let exported = lab.run(&env, "export").succeeds().stdout;
     assert!(
         exported.contains("image: mine\n") && exported.contains("image: app\n"),
         "{exported}"
     );
     env.write("lab.yaml", &exported);
-    let applied = lab.run(&env, "apply -f lab.yaml").ends_with(0).stdout;
+    let applied = lab.run(&env, "apply -f lab.yaml").succeeds().stdout;
     assert!(applied.contains("2 unchanged"), "{applied}");
 
     // The VM of one project does not keep another from deleting its name.
-    shop.run(&env, "image delete app --yes").ends_with(0);
+    shop.run(&env, "image delete app --yes").succeeds();
     assert_eq!(
         (shop.images(&env), lab.images(&env)),
         (String::new(), "app mine ".into())
@@ -91,7 +90,7 @@ fn each_project_has_its_own_names_for_images() {
 
     // No project keeps an admin from sharing a name, and each keeps what it has.
     let own = lab.id_of(&env, "app");
-    run(&env, "image import --name app three.raw").ends_with(0);
+    run(&env, "image import --name app three.raw").succeeds();
     assert_eq!(lab.id_of(&env, "app"), own);
     let shared = shop.id_of(&env, "app");
     assert_ne!(shared, own);
@@ -105,8 +104,8 @@ fn each_project_has_its_own_names_for_images() {
     assert_eq!(lab.id_of(&env, other_name), shared);
 
     // An admin's export has the images of each VM's own project.
-    env.write("all.yaml", run(&env, "export").ends_with(0).stdout);
-    let applied = run(&env, "apply -f all.yaml").ends_with(0).stdout;
+    env.write("all.yaml", run(&env, "export").succeeds().stdout);
+    let applied = run(&env, "apply -f all.yaml").succeeds().stdout;
     assert!(applied.contains("2 unchanged"), "{applied}");
 }
 
@@ -118,18 +117,18 @@ fn an_image_that_an_admin_imports_for_a_project_stays_there() {
         "lab.yaml",
         "images: [{ name: secret, from: one.raw }]\nvms: [{ name: app.lab, image: secret, memory: 64M }]\n",
     );
-    run(&env, "apply -f lab.yaml").ends_with(0);
+    run(&env, "apply -f lab.yaml").succeeds();
     env.write(
         "old.vmx",
         "virtualHW.version = \"19\"\ndisplayName = \"old\"\nmemsize = \"64\"\nide0:0.present = \"TRUE\"\nide0:0.fileName = \"two.raw\"\n",
     );
-    run(&env, "vm import old.vmx --name old.lab").ends_with(0);
+    run(&env, "vm import old.vmx --name old.lab").succeeds();
 
     assert_eq!(lab.images(&env).split_whitespace().count(), 2);
     assert_eq!(shop.images(&env), "");
     shop.run(&env, "image export secret -o copy.raw")
-        .ends_with(5);
-    let applied = run(&env, "apply -f lab.yaml").ends_with(0).stdout;
+        .ends_with(Exit::NotFound);
+    let applied = run(&env, "apply -f lab.yaml").succeeds().stdout;
     assert!(applied.contains("1 unchanged"), "{applied}");
 }
 
@@ -137,19 +136,19 @@ fn an_image_that_an_admin_imports_for_a_project_stays_there() {
 fn a_granted_pool_takes_no_disks_of_other_projects() {
     let env = TestEnv::new();
     let (_node, shop, lab) = two_teams(&env);
-    run(&env, "image import --name base one.raw").ends_with(0);
+    run(&env, "image import --name base one.raw").succeeds();
     run(
         &env,
         &format!("pool add fast {} --host 1", env.path("fast").display()),
     )
-    .ends_with(0);
+    .succeeds();
     shop.run(&env, "volume create early --size 8M --pool fast")
-        .ends_with(0);
-    shop.run(&env, "volume create data --size 8M").ends_with(0);
+        .succeeds();
+    shop.run(&env, "volume create data --size 8M").succeeds();
     shop.run(&env, "vm create db --image base --memory 64M --no-start")
-        .ends_with(0);
+        .succeeds();
 
-    run(&env, "project set lab --pool fast").ends_with(0);
+    run(&env, "project set lab --pool fast").succeeds();
     env.write(
         "shop.yaml",
         "volumes: [{ name: late, size: 8M, pool: fast }]\n",
@@ -165,9 +164,12 @@ fn a_granted_pool_takes_no_disks_of_other_projects() {
         let has_next_step = refused
             .stderr
             .contains("blixard project set shop --pool fast");
-        assert!(refused.code != 0 && has_next_step, "{line}: {refused:?}");
+        assert!(
+            !refused.is_success() && has_next_step,
+            "{line}: {refused:?}"
+        );
     }
-    shop.run(&env, "volume set early --size 16M").ends_with(0);
+    shop.run(&env, "volume set early --size 16M").succeeds();
     lab.run(&env, "volume create late --size 8M --pool fast")
-        .ends_with(0);
+        .succeeds();
 }

@@ -1,7 +1,7 @@
 //! A command that ends a protection says so first, and asks on a terminal.
 
 use crate::program::session::Session;
-use crate::test_node::{CommandResult, TestEnv, eventually};
+use crate::test_node::{CommandResult, Exit, TestEnv, eventually};
 
 fn run(env: &TestEnv, line: &str) -> CommandResult {
     env.run(&Vec::from_iter(line.split(' ')))
@@ -16,25 +16,25 @@ fn each_command_that_ends_a_protection_names_it_and_asks() {
         &env,
         &format!("image import --name base {}", env.disk("base.raw", 1)),
     )
-    .ends_with(0);
+    .succeeds();
     eventually("the feature level of policies", || {
         let created = run(
             &env,
             "policy add prod --label env=prod --ha --snapshots daily:7",
         );
-        (created.code == 0).then_some(())
+        created.is_success().then_some(())
     });
     run(
         &env,
         "vm create db --image base --memory 64M --label env=prod --no-start",
     )
-    .ends_with(0);
+    .succeeds();
     env.write("vm.yaml", "vms: [{ name: db, image: base, memory: 64M }]\n");
     env.write(
         "policy.yaml",
         "policies: [{ name: prod, labels: { env: prod }, ha: true }]\n",
     );
-    let before = run(&env, "export").ends_with(0).stdout;
+    let before = run(&env, "export").succeeds().stdout;
 
     for (line, consequence) in [
         ("host remove 3", "HA ends for db"),
@@ -53,14 +53,14 @@ fn each_command_that_ends_a_protection_names_it_and_asks() {
         session.sees(consequence);
         session.sees("[y/N]");
         session.press(b"n\n");
-        session.ends_with(1);
+        session.ends_with(Exit::Failure);
     }
     assert_eq!(run(&env, "export").stdout, before);
     assert_eq!(run(&env, "host list -o name").stdout.lines().count(), 3);
 
     // A change that ends nothing asks nothing, and a script is only told.
-    Session::start(&env, &["vm", "set", "db", "--label", "team=shop"]).ends_with(0);
-    let deleted = run(&env, "policy delete prod").ends_with(0);
+    Session::start(&env, &["vm", "set", "db", "--label", "team=shop"]).ends_with(Exit::Success);
+    let deleted = run(&env, "policy delete prod").succeeds();
     assert!(deleted.stderr.contains("HA ends for db"), "{deleted:?}");
 }
 

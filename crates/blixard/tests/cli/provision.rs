@@ -4,7 +4,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use crate::program::session::Session;
-use crate::test_node::{CommandResult, TestEnv};
+use crate::test_node::{CommandResult, Exit, TestEnv};
 
 /// Runs a command with an `ssh` that runs this script.
 fn with_ssh(env: &TestEnv, script: &str, line: &str) -> CommandResult {
@@ -26,7 +26,9 @@ fn wrong_hosts_and_releases_are_refused_before_ssh_runs() {
         ("cluster upgrade --ssh rack", "--apply"),
         ("cluster upgrade --release dist", "--apply"),
     ] {
-        let refusal = with_ssh(&env, "exit 255", line).ends_with(2).stderr;
+        let refusal = with_ssh(&env, "exit 255", line)
+            .ends_with(Exit::Usage)
+            .stderr;
         assert!(refusal.contains(text), "{line}: {refusal}");
     }
 }
@@ -36,7 +38,7 @@ fn the_error_of_ssh_is_shown_and_cannot_control_the_terminal() {
     let env = TestEnv::new();
     let script = r"printf 'Permission denied\033[2J\n' >&2; exit 255";
     let error = with_ssh(&env, script, "host init ada@attic")
-        .ends_with(3)
+        .ends_with(Exit::Unreachable)
         .stderr;
     assert!(error.contains("ada@attic: Permission denied"), "{error}");
     assert!(error.contains("`ssh ada@attic`"), "{error}");
@@ -48,10 +50,7 @@ fn an_upgrade_of_a_current_cluster_logs_in_nowhere() {
     let env = TestEnv::new();
     let _node = env.node();
     let result = with_ssh(&env, "exit 255", "cluster upgrade --apply -o json");
-    assert_eq!(
-        result.ends_with(0).json()["upgraded"],
-        serde_json::json!([])
-    );
+    assert_eq!(result.succeeds().json()["upgraded"], serde_json::json!([]));
 }
 
 /// Returns a command whose ssh runs its command on this host after `login`, with these programs first on the path.
@@ -84,7 +83,7 @@ fn a_login_that_runs_no_commands_is_quoted() {
             "echo 'Authorised use only' >&2; echo 'Please login as the user \"debian\".'; echo; exit {code}"
         );
         let error = with_ssh(&env, &script, "host init root@cloud")
-            .ends_with(4)
+            .ends_with(Exit::Refused)
             .stderr;
         assert!(
             error.contains("says: Please login as the user \"debian\"."),
@@ -106,7 +105,7 @@ fn whatever_a_login_prints_hides_neither_the_user_nor_an_error() {
         "host init root@rack:2222 -i key -J gate",
     );
     let error = CommandResult::of(command.output().unwrap())
-        .ends_with(1)
+        .ends_with(Exit::Failure)
         .stderr;
     assert!(
         error.contains("root@rack:2222") && error.contains("no-such-host"),
@@ -135,7 +134,7 @@ fn the_password_of_sudo_is_asked_for_on_a_terminal_and_shown_nowhere() {
     let programs = [("id", "echo 1000"), ("sudo", sudo.as_str())];
     let command = || with_login(&env, "", &programs, "host init ada@attic");
     let refusal = CommandResult::of(command().output().unwrap())
-        .ends_with(4)
+        .ends_with(Exit::Refused)
         .stderr;
     assert!(refusal.contains("needs a terminal"), "{refusal}");
 
@@ -152,7 +151,7 @@ fn the_password_of_sudo_is_asked_for_on_a_terminal_and_shown_nowhere() {
     let shown = session.finds("the step", |text| {
         text.contains("no-such-host").then(|| text.to_owned())
     });
-    session.ends_with(1);
+    session.ends_with(Exit::Failure);
     let arguments = std::fs::read_to_string(env.path("ssh-arguments")).unwrap();
     assert!(
         !shown.contains("hunter2") && !arguments.contains("hunter2"),

@@ -9,7 +9,7 @@ use std::process::Stdio;
 use blixard_lab::KillOnDrop;
 use serde_json::{Value, json};
 
-use crate::test_node::{TIMEOUT, TestEnv, eventually, free_address, terminate};
+use crate::test_node::{Exit, TIMEOUT, TestEnv, eventually, free_address, terminate};
 
 /// A program that uses the API of the test's node, and nothing else of Blixard.
 pub(crate) struct Program {
@@ -76,7 +76,12 @@ fn a_file_that_is_not_a_socket_stays() {
     let notes = env.write("notes.txt", "mine");
 
     let refusal = env.run(&["api", "proxy", "--socket", "notes.txt"]);
-    assert!(refusal.ends_with(2).stderr.contains("is not a socket"));
+    assert!(
+        refusal
+            .ends_with(Exit::Usage)
+            .stderr
+            .contains("is not a socket")
+    );
     assert_eq!(std::fs::read_to_string(notes).unwrap(), "mine");
 }
 
@@ -131,11 +136,11 @@ fn a_loopback_port_requires_the_token() {
         "an empty upload: {status} {body}"
     );
     env.run(&["image", "import", "--name", "tiny", &env.disk("d.raw", 0)])
-        .ends_with(0);
+        .succeeds();
     env.run(&["image", "import", "--name", "spare", &env.disk("e.raw", 1)])
-        .ends_with(0);
+        .succeeds();
     env.run(&["vm", "create", "web", "--image", "tiny", "--no-start"])
-        .ends_with(0);
+        .succeeds();
     let one_id = format!("{bearer}x-blixard-request: {}\r\n", "ab".repeat(16));
     assert_eq!(ask(connect(), "DELETE /v1/images/spare", &one_id).0, 200);
     let (status, body) = ask(connect(), "POST /v1/vms/web/start", &one_id);
@@ -144,7 +149,7 @@ fn a_loopback_port_requires_the_token() {
         "the id of another request: {status} {body}"
     );
     env.run(&["api", "proxy", "--listen", "0.0.0.0:0"])
-        .ends_with(2);
+        .ends_with(Exit::Usage);
 }
 
 #[test]
@@ -187,7 +192,7 @@ fn a_program_creates_a_vm_with_the_defaults_that_the_command_gives() {
     let _node = env.node();
     let program = Program::start(&env);
     env.run(&["image", "import", "--name", "debian", &env.disk("d.raw", 0)])
-        .ends_with(0);
+        .succeeds();
     let create = |request: Value| program.ask("POST /v1/definitions", Some(&request));
     let definition_of = |name: &str| {
         let (_, mut answer) = program.ask(&format!("GET /v1/definitions/{name}"), None);
@@ -198,7 +203,7 @@ fn a_program_creates_a_vm_with_the_defaults_that_the_command_gives() {
         create(json!({"definition": {"name": "a", "image": "debian"}, "start": false}));
     assert_eq!(status, 200, "{answer}");
     env.run(&["vm", "create", "b", "--image", "debian", "--no-start"])
-        .ends_with(0);
+        .succeeds();
     for name in ["a", "b"] {
         assert_eq!(definition_of(name)["memory"], "1G", "{name}");
         assert_eq!(

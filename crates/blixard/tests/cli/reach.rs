@@ -3,7 +3,7 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use crate::test_node::{CommandResult, TestEnv, free_address};
+use crate::test_node::{CommandResult, Exit, TestEnv, free_address};
 
 #[test]
 fn every_form_of_address_selects_the_node() {
@@ -11,31 +11,31 @@ fn every_form_of_address_selects_the_node() {
     let mut node = env.node();
     let facts = env
         .run(&["cluster", "status", "-o", "json"])
-        .ends_with(0)
+        .succeeds()
         .json();
     let endpoint = facts["nodes"][0]["endpoint_id"].as_str().unwrap();
-    let ticket = env.run(&["cluster", "token", "create"]).ends_with(0);
+    let ticket = env.run(&["cluster", "token", "create"]).succeeds();
     assert!(ticket.stderr.contains("one node for 1h"), "{ticket:?}");
     let ticket = ticket.stdout.trim();
     assert!(ticket.starts_with("blixard") && !ticket.contains(char::is_whitespace));
     for address in [&node.address, node.registry(), endpoint, ticket] {
         let named = env
             .run(&["cluster", "status", "--addr", address, "-o", "json"])
-            .ends_with(0)
+            .succeeds()
             .json();
         assert_eq!(named["cluster_id"], facts["cluster_id"], "{address}");
         let mut command = env.command(&["--addr", address, "vm", "list", "--stale", "-o", "json"]);
         assert_eq!(
             CommandResult::of(command.output().unwrap())
-                .ends_with(0)
+                .succeeds()
                 .json(),
             serde_json::json!([])
         );
         let mut command = env.command(&["cluster", "status"]);
-        CommandResult::of(command.env("BLIXARD_NODE_ADDR", address).output().unwrap()).ends_with(0);
+        CommandResult::of(command.env("BLIXARD_NODE_ADDR", address).output().unwrap()).succeeds();
     }
-    assert_eq!(node.stop(), Some(0));
-    let unreachable = env.run(&["cluster", "status"]).ends_with(3);
+    assert_eq!(node.stop(), Some(Exit::Success));
+    let unreachable = env.run(&["cluster", "status"]).ends_with(Exit::Unreachable);
     assert!(
         unreachable.stderr.contains("node-1-registry.json"),
         "{unreachable:?}"
@@ -66,7 +66,7 @@ fn unreachable_nodes_fail_within_the_time_limit() {
         let begun = Instant::now();
         let ran = env
             .run(&["cluster", "status", "--addr", &address])
-            .ends_with(3);
+            .ends_with(Exit::Unreachable);
         assert!(
             begun.elapsed() < Duration::from_secs(30),
             "{address} took {:?}",
@@ -86,7 +86,7 @@ fn an_unknown_key_is_refused() {
     let node = env.node();
     let mut command = env.command(&["vm", "list", "--addr", node.registry()]);
     command.env("BLIXARD_STATE_DIR", env.path("stranger"));
-    let ran = CommandResult::of(command.output().unwrap()).ends_with(4);
+    let ran = CommandResult::of(command.output().unwrap()).ends_with(Exit::Refused);
     assert!(
         ran.stderr.contains("stranger") && ran.stderr.contains("BLIXARD_STATE_DIR"),
         "{ran:?}"
@@ -112,11 +112,11 @@ fn a_client_is_granted_roles_and_revoked() {
             .output()
             .unwrap(),
     )
-    .ends_with(0);
+    .succeeds();
     assert!(id.stderr.contains("blixard client grant"), "{id:?}");
     let id = id.stdout.trim();
     // The advice contains the complete command, with the key.
-    let refused = friend(&["vm", "list"]).ends_with(4);
+    let refused = friend(&["vm", "list"]).ends_with(Exit::Refused);
     assert!(
         refused
             .stderr
@@ -128,36 +128,37 @@ fn a_client_is_granted_roles_and_revoked() {
         .run(&[
             "cluster", "grant", id, "--role", "viewer", "--name", "grace",
         ])
-        .ends_with(0);
+        .succeeds();
     assert_eq!(
         granted.stdout,
         format!("client grace ({}) has the role viewer\n", &id[..10])
     );
-    friend(&["vm", "list"]).ends_with(0);
-    let forbidden = friend(&["cluster", "set", "--copies", "3"]).ends_with(4);
+    friend(&["vm", "list"]).succeeds();
+    let forbidden = friend(&["cluster", "set", "--copies", "3"]).ends_with(Exit::Refused);
     let needs = format!(
         "this needs the role admin, and client grace has the role viewer: an admin can give it with \
                          `blixard client grant {id} --role admin`"
     );
     assert_eq!(forbidden.stderr, format!("error: {needs}\n"));
     env.run(&["cluster", "grant", id, "--role", "admin"])
-        .ends_with(0);
-    friend(&["cluster", "set", "--copies", "3"]).ends_with(0);
-    let clients = friend(&["cluster", "clients"]).ends_with(0).stdout;
+        .succeeds();
+    friend(&["cluster", "set", "--copies", "3"]).succeeds();
+    let clients = friend(&["cluster", "clients"]).succeeds().stdout;
     assert!(
         clients
             .lines()
             .any(|line| line.starts_with("grace ") && line.ends_with(id)),
         "{clients}"
     );
-    env.run(&["cluster", "revoke", id]).ends_with(0);
-    let revoked = friend(&["vm", "list"]).ends_with(4);
+    env.run(&["cluster", "revoke", id]).succeeds();
+    let revoked = friend(&["vm", "list"]).ends_with(Exit::Refused);
     assert!(
         revoked.stderr.contains("not known to the cluster"),
         "{revoked:?}"
     );
-    env.run(&["cluster", "revoke", id]).ends_with(5);
-    let log = env.run(&["cluster", "log", "-n", "2"]).ends_with(0).stdout;
+    env.run(&["cluster", "revoke", id])
+        .ends_with(Exit::NotFound);
+    let log = env.run(&["cluster", "log", "-n", "2"]).succeeds().stdout;
     let lines: Vec<&str> = log.lines().collect();
     assert!(
         lines[0].ends_with(&format!("revoke client    {id} name=grace: done")),
@@ -171,19 +172,19 @@ fn a_client_is_granted_roles_and_revoked() {
     );
     assert_eq!(
         env.run(&["cluster", "log", "-n", "3", "-o", "name"])
-            .ends_with(0)
+            .succeeds()
             .stdout
             .lines()
             .count(),
         3
     );
-    let me = env.run(&["client", "id", "-o", "json"]).ends_with(0).json()["id"]
+    let me = env.run(&["client", "id", "-o", "json"]).succeeds().json()["id"]
         .as_str()
         .unwrap()
         .to_owned();
     assert!(
         env.run(&["cluster", "revoke", &me])
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr
             .contains("only admin")
     );
@@ -201,7 +202,7 @@ fn a_closed_standard_output_is_no_error() {
         .unwrap();
     // Closes the output as `head` does, here before the first line.
     drop(child.stdout.take());
-    let ran = CommandResult::of(child.wait_with_output().unwrap()).ends_with(0);
+    let ran = CommandResult::of(child.wait_with_output().unwrap()).succeeds();
     assert_eq!(ran.stderr, "");
 }
 
@@ -221,7 +222,7 @@ fn tokens_and_settings_are_stored() {
             "-o",
             "json",
         ])
-        .ends_with(0);
+        .succeeds();
     let created = created.json();
     assert_eq!(
         (
@@ -234,7 +235,7 @@ fn tokens_and_settings_are_stored() {
     let state = || {
         let tokens = env
             .run(&["cluster", "token", "list", "-o", "json"])
-            .ends_with(0)
+            .succeeds()
             .json();
         let token = tokens
             .as_array()
@@ -246,28 +247,30 @@ fn tokens_and_settings_are_stored() {
         token["state"].as_str().unwrap().to_owned()
     };
     assert_eq!(state(), "valid");
-    env.run(&["cluster", "token", "revoke", id]).ends_with(0);
+    env.run(&["cluster", "token", "revoke", id]).succeeds();
     assert_eq!(state(), "revoked");
     env.run(&["cluster", "token", "revoke", "0011223344556677"])
-        .ends_with(5);
+        .ends_with(Exit::NotFound);
 
-    let set = env.run(&["cluster", "set", "--copies", "3"]).ends_with(0);
+    let set = env.run(&["cluster", "set", "--copies", "3"]).succeeds();
     assert_eq!(
         set.stdout,
         "the cluster now has 3 voters and 3 copies of each image\n"
     );
-    env.run(&["cluster", "voters", "--count", "4"]).ends_with(6);
-    let voters = env.run(&["cluster", "voters", "--count", "5"]).ends_with(0);
+    env.run(&["cluster", "voters", "--count", "4"])
+        .ends_with(Exit::Conflict);
+    let voters = env.run(&["cluster", "voters", "--count", "5"]).succeeds();
     assert!(
         voters.stdout.contains("\ndesired  5 voters\n"),
         "{voters:?}"
     );
     assert_eq!(
         env.run(&["cluster", "voters", "-o", "name"])
-            .ends_with(0)
+            .succeeds()
             .stdout,
         "1\n"
     );
-    env.run(&["cluster", "remove", "7"]).ends_with(5);
-    env.run(&["cluster", "leave"]).ends_with(6);
+    env.run(&["cluster", "remove", "7"])
+        .ends_with(Exit::NotFound);
+    env.run(&["cluster", "leave"]).ends_with(Exit::Conflict);
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use serde_json::json;
 
 use crate::program::registry::{Registry, digest_of, layer_of};
-use crate::test_node::TestEnv;
+use crate::test_node::{Exit, TestEnv};
 use crate::web_server::{Request, WebServer, response};
 
 const CHALLENGE: &str = "401 Unauthorized\r\n\
@@ -116,7 +116,7 @@ fn a_pull_outlasts_limits_and_tokens_and_gives_none_to_another_host() {
         "#!/bin/sh\ncat; echo hidden; exit 1\n",
     );
     std::fs::set_permissions(program, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let pulled = run("image import docker.io/disk").ends_with(0);
+    let pulled = run("image import docker.io/disk").succeeds();
     let digest = digest_of(&hub.lock().unwrap().registry.0["/v2/library/disk/manifests/latest"]);
     assert!(
         pulled.stdout.starts_with("image disk is imported: disk, 3"),
@@ -135,7 +135,7 @@ fn a_pull_outlasts_limits_and_tokens_and_gives_none_to_another_host() {
             && !pulled.stderr.contains("hidden"),
         "{pulled:?}"
     );
-    run("image export disk copy.img").ends_with(0);
+    run("image export disk copy.img").succeeds();
     env.shell("cmp copy.img layer/disk/system.img; test -z \"$(ls cache/blixard/downloads)\"");
 
     let requests = server.requests();
@@ -156,21 +156,16 @@ fn a_pull_outlasts_limits_and_tokens_and_gives_none_to_another_host() {
     };
     store_login("YWRhOm9sZA==");
     let pinned = format!("image import docker://disk@{digest}");
-    assert!(
-        run(&pinned)
-            .ends_with(0)
-            .stderr
-            .contains("refuses the login")
-    );
+    assert!(run(&pinned).succeeds().stderr.contains("refuses the login"));
     hub.lock().unwrap().is_private = true;
     assert!(
         run(&pinned)
-            .ends_with(1)
+            .ends_with(Exit::Failure)
             .stderr
             .contains("docker login docker.io")
     );
     store_login(LOGIN);
-    run(&pinned).ends_with(0);
+    run(&pinned).succeeds();
 }
 
 #[test]
@@ -186,7 +181,7 @@ fn a_tag_costs_a_pull_only_when_its_content_is_new() {
     let import = |name: &str| {
         let earlier = server.requests().len();
         let line = format!("image import docker.io/disk --name {name}");
-        server.run_with(&env, &line, &variables).ends_with(0);
+        server.run_with(&env, &line, &variables).succeeds();
         let requests = server.requests().split_off(earlier);
         let is_pull = |it: &&Request| it.method() == "GET" && it.path().contains("/manifests/");
         requests.iter().filter(is_pull).count()
@@ -202,7 +197,7 @@ fn a_tag_costs_a_pull_only_when_its_content_is_new() {
     drop(hub);
     assert!(import("second") >= 2);
     let export = "image export second copy.img";
-    server.run_with(&env, export, &variables).ends_with(0);
+    server.run_with(&env, export, &variables).succeeds();
     env.shell("cmp copy.img layer/disk/system.img");
 }
 
@@ -215,10 +210,10 @@ fn wrong_content_leaves_no_image_and_names_its_cause() {
         ("DOCKER_CONFIG", "docker"),
         ("BLIXARD_NODE_ADDR", node.registry()),
     ];
-    let fails = |source: &str, code, text: &str| {
+    let fails = |source: &str, exit: Exit, text: &str| {
         let failed = server
             .run_with(&env, &format!("image import {source}"), &variables)
-            .ends_with(code);
+            .ends_with(exit);
         assert!(failed.stderr.contains(text), "{failed:?}");
     };
     let put = |path: &str, content: Vec<u8>| {
@@ -232,23 +227,31 @@ fn wrong_content_leaves_no_image_and_names_its_cause() {
 
     fails(
         "docker.io/disk --architecture arm64",
-        6,
+        Exit::Conflict,
         "no linux/arm64, only [linux/amd64]",
     );
-    fails("docker.io/disk:7", 1, "check the name and the tag");
-    fails("docker.io/Disk", 2, "lower-case");
+    fails(
+        "docker.io/disk:7",
+        Exit::Failure,
+        "check the name and the tag",
+    );
+    fails("docker.io/Disk", Exit::Usage, "lower-case");
     let other = digest_of(b"other");
     put(
         &format!("/v2/library/disk/manifests/{other}"),
         b"{}".to_vec(),
     );
-    fails(&format!("docker.io/disk@{other}"), 13, "has the digest");
+    fails(
+        &format!("docker.io/disk@{other}"),
+        Exit::Damaged,
+        "has the digest",
+    );
 
     let mut content = put(&layer, b"short".to_vec());
-    fails("docker.io/disk", 13, "was expected");
+    fails("docker.io/disk", Exit::Damaged, "was expected");
     content.push(0);
     put(&layer, content);
-    fails("docker.io/disk", 13, "more than the expected");
+    fails("docker.io/disk", Exit::Damaged, "more than the expected");
 
     env.write("layer/program", "text");
     let archives = [layer_of(&env.path("layer"))];
@@ -261,8 +264,8 @@ fn wrong_content_leaves_no_image_and_names_its_cause() {
             .registry
             .push(&format!("library/{name}"), &process, &archives);
     }
-    fails("docker.io/foreign", 6, "/etc/passwd lacks");
-    fails("docker.io/web --data", 2, "is a container");
+    fails("docker.io/foreign", Exit::Conflict, "/etc/passwd lacks");
+    fails("docker.io/web --data", Exit::Usage, "is a container");
 
     env.write(
         "config/images.toml",
@@ -272,17 +275,21 @@ fn wrong_content_leaves_no_image_and_names_its_cause() {
         "/debian/dists/trixie/InRelease",
         b"Codename: trixie\n".to_vec(),
     );
-    fails("docker.io/web", 13, "lacks Debian's signature");
+    fails("docker.io/web", Exit::Damaged, "lacks Debian's signature");
 
     // A mistyped path goes to no server.
     let requests = server.requests().len();
-    fails("images/disk", 1, "No such file");
-    fails("example.org/disk.qcow2", 1, "a URL begins with https://");
+    fails("images/disk", Exit::Failure, "No such file");
+    fails(
+        "example.org/disk.qcow2",
+        Exit::Failure,
+        "a URL begins with https://",
+    );
     assert_eq!(server.requests().len(), requests);
     assert_eq!(
         server
             .run_with(&env, "image list -o name", &variables)
-            .ends_with(0)
+            .succeeds()
             .stdout,
         ""
     );

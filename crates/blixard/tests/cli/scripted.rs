@@ -17,7 +17,7 @@ use blixard_node::user::UserState;
 use serde_json::{Value, json};
 
 use crate::program::session::Session;
-use crate::test_node::{CommandResult, TestEnv};
+use crate::test_node::{CommandResult, Exit, TestEnv};
 
 /// Server that answers as its router defines.
 struct Scripted {
@@ -160,7 +160,7 @@ fn waiting_survives_old_views_broken_streams_and_lost_leaders() {
     ]));
     let view = server
         .run(&["vm", "start", "web", "-o", "json"])
-        .ends_with(0)
+        .succeeds()
         .json();
     assert_eq!(
         (&view["phase"], &view["observed_run"]),
@@ -177,7 +177,9 @@ fn a_failure_ends_the_wait_with_its_reason() {
         retrying,
         failed,
     ])]));
-    let ran = server.run(&["vm", "start", "web"]).ends_with(8);
+    let ran = server
+        .run(&["vm", "start", "web"])
+        .ends_with(Exit::WaitFailed);
     assert!(
         ran.stderr
             .starts_with("error: VM web: no \\u{1b}[31mbootable disk\n"),
@@ -196,11 +198,11 @@ fn a_vm_that_disappears_is_a_failure_except_on_delete() {
     };
     let ran = Scripted::start(watched(gone()))
         .run(&["vm", "start", "web"])
-        .ends_with(8);
+        .ends_with(Exit::WaitFailed);
     assert!(ran.stderr.contains("deleted meanwhile"), "{ran:?}");
     let ran = Scripted::start(watched(gone()))
         .run(&["vm", "delete", "web"])
-        .ends_with(0);
+        .succeeds();
     assert_eq!(ran.stdout, "VM web is deleted\n");
     let namesake = vm(&json!({ "id": "03".repeat(16) }));
     let server = Scripted::start(watched(vec![Watch::Open(vec![
@@ -208,7 +210,7 @@ fn a_vm_that_disappears_is_a_failure_except_on_delete() {
         namesake,
     ])]));
     assert_eq!(
-        server.run(&["vm", "delete", "web"]).ends_with(0).stdout,
+        server.run(&["vm", "delete", "web"]).succeeds().stdout,
         "VM web is deleted\n"
     );
 }
@@ -218,7 +220,7 @@ fn a_limited_wait_prints_its_reason_once_and_ends_with_code_9() {
     let server = Scripted::start(watched(vec![Watch::Open(vec![])]));
     let ran = server
         .run(&["vm", "stop", "web", "--wait", "6s"])
-        .ends_with(9);
+        .ends_with(Exit::WaitEnded);
     let notes: Vec<&str> = ran
         .stderr
         .lines()
@@ -257,20 +259,20 @@ fn a_terminal_shows_the_progress_of_the_image() {
 
 #[test]
 fn each_kind_of_fault_has_an_exit_code() {
-    for (kind, code) in [
-        (FaultKind::BadRequest, 6),
-        (FaultKind::Forbidden, 4),
-        (FaultKind::NotFound, 5),
-        (FaultKind::Conflict, 6),
-        (FaultKind::Unavailable, 3),
-        (FaultKind::NoLeader, 7),
-        (FaultKind::Unknown, 7),
-        (FaultKind::Internal, 1),
+    for (kind, exit) in [
+        (FaultKind::BadRequest, Exit::Conflict),
+        (FaultKind::Forbidden, Exit::Refused),
+        (FaultKind::NotFound, Exit::NotFound),
+        (FaultKind::Conflict, Exit::Conflict),
+        (FaultKind::Unavailable, Exit::Unreachable),
+        (FaultKind::NoLeader, Exit::NoLeader),
+        (FaultKind::Unknown, Exit::NoLeader),
+        (FaultKind::Internal, Exit::Failure),
     ] {
         let server = Scripted::start(
             Router::new().route("/v1/vms", get(move || async move { fault(kind) })),
         );
-        let ran = server.run(&["vm", "list"]).ends_with(code);
+        let ran = server.run(&["vm", "list"]).ends_with(exit);
         assert!(
             ran.stderr.starts_with("error: scripted fault\n") && ran.stdout.is_empty(),
             "{ran:?}"
@@ -291,12 +293,12 @@ fn control_characters_from_nodes_are_escaped() {
         .route("/v1/vms/web/explain", get(move || async move { explain }))
         .route("/v1/vms/web", get(complain));
     let server = Scripted::start(app);
-    for (verb, code) in [
-        (&["vm", "list"][..], 0),
-        (&["vm", "explain", "web"], 0),
-        (&["vm", "status", "web"], 6),
+    for (verb, exit) in [
+        (&["vm", "list"][..], Exit::Success),
+        (&["vm", "explain", "web"], Exit::Success),
+        (&["vm", "status", "web"], Exit::Conflict),
     ] {
-        let ran = server.run(verb).ends_with(code);
+        let ran = server.run(verb).ends_with(exit);
         let harmless = |c: char| c == '\n' || !(c.is_control() || c == '\u{202e}');
         assert!(
             ran.stdout.chars().chain(ran.stderr.chars()).all(harmless),
@@ -320,6 +322,6 @@ fn the_list_of_vms_does_not_wait_a_round_trip_for_the_names_of_hosts() {
     let app = Router::new()
         .route("/v1/vms", get(list))
         .route("/v1/cluster/names", get(names));
-    let ran = Scripted::start(app).run(&["vm", "list"]).ends_with(0);
+    let ran = Scripted::start(app).run(&["vm", "list"]).succeeds();
     assert!(ran.stdout.contains("rack-b"), "{ran:?}");
 }

@@ -100,7 +100,7 @@ fn file_modes_are_those_in_the_document() {
     let node = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
     let disk = env.disk("hidden.raw", 1);
     env.run(&["image", "import", "--name", "hidden-image", &disk])
-        .ends_with(0);
+        .succeeds();
     let secret = env.write("secret.yaml", "#cloud-config\npassword: hunter2\n");
     let create = [
         "vm",
@@ -113,9 +113,9 @@ fn file_modes_are_those_in_the_document() {
         "--user-data",
         &secret,
     ];
-    env.run(&create).ends_with(0);
+    env.run(&create).succeeds();
     env.run(&["share", &secret, "--name", "hidden-share"])
-        .ends_with(0);
+        .succeeds();
 
     let code = product_code();
     check_files("in the data directory", &env.path("data"), &code);
@@ -156,7 +156,7 @@ fn file_modes_are_those_in_the_document() {
     }
     let log = env
         .run(&["cluster", "log", "-n", "1000", "-o", "json"])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     assert!(
         log.contains("hidden-vm") && !log.contains("hunter2"),

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::test_node::{CommandResult, Node, TestEnv, eventually, fake_node, free_address};
+use crate::test_node::{CommandResult, Exit, Node, TestEnv, eventually, fake_node, free_address};
 
 /// Returns the value and origin of a setting.
 fn setting(ran: &CommandResult, key: &str) -> (serde_json::Value, String) {
@@ -34,7 +34,7 @@ fn flags_override_environment_file_and_defaults() {
         .env("BLIXARD_ID", "2")
         .env("BLIXARD_RAFT_HEARTBEAT_MS", "80")
         .env("BLIXARD_P2P_ENABLED", "no");
-    let ran = CommandResult::of(command.output().unwrap()).ends_with(0);
+    let ran = CommandResult::of(command.output().unwrap()).succeeds();
     assert_eq!(setting(&ran, "id"), (3.into(), "flag --id".to_owned()));
     assert_eq!(
         setting(&ran, "peers"),
@@ -67,7 +67,7 @@ fn flags_override_environment_file_and_defaults() {
 
     let table = env
         .run(&["config", "show", "--config", &file])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     let line = table
         .lines()
@@ -84,7 +84,7 @@ fn invalid_settings_are_named_with_their_file() {
     let env = TestEnv::new();
     let show = |file: &str| {
         env.run(&["config", "show", "--config", file])
-            .ends_with(2)
+            .ends_with(Exit::Usage)
             .stderr
     };
     assert!(show(&env.write("a.toml", "id = 1\nvoters_typo = 1\n")).contains("voters_typo"));
@@ -94,13 +94,14 @@ fn invalid_settings_are_named_with_their_file() {
         show(&env.write("d.toml", "[raft]\nelection_min_ms = 1\n")).contains("election_min_ms")
     );
     let mut command = env.command(&["config", "show"]);
-    let ran = CommandResult::of(command.env("BLIXARD_ID", "first").output().unwrap()).ends_with(2);
+    let ran = CommandResult::of(command.env("BLIXARD_ID", "first").output().unwrap())
+        .ends_with(Exit::Usage);
     assert!(ran.stderr.contains("BLIXARD_ID"), "{ran:?}");
 }
 
 #[test]
 fn config_show_works_without_a_node_number() {
-    let ran = TestEnv::new().run(&["config", "show"]).ends_with(0);
+    let ran = TestEnv::new().run(&["config", "show"]).succeeds();
     assert!(
         ran.stderr.is_empty() && ran.stdout.contains("data_dir"),
         "{ran:?}"
@@ -118,11 +119,11 @@ fn errors_output_and_logs_hide_tickets() {
     let mut context = env.command(&["context", "show", "-o", "json"]);
     for ran in [
         env.run(&["node", "--id", "1", "--join", &ticket])
-            .ends_with(2),
+            .ends_with(Exit::Usage),
         env.run(&["vm", "list", "--addr", &ticket[1..]])
-            .ends_with(2),
-        env.run(&["config", "show", "--config", &file]).ends_with(0),
-        CommandResult::of(context.env("BLIXARD_NODE_ADDR", &ticket).output().unwrap()).ends_with(0),
+            .ends_with(Exit::Usage),
+        env.run(&["config", "show", "--config", &file]).succeeds(),
+        CommandResult::of(context.env("BLIXARD_NODE_ADDR", &ticket).output().unwrap()).succeeds(),
     ] {
         assert!(!format!("{ran:?}").contains("a2b3"), "{ran:?}");
     }
@@ -168,15 +169,13 @@ fn settings_are_read_as_people_write_them() {
         ("BLIXARD_CACHE_MAX", "200 GiB", "cache.max", r#""200 GiB""#),
     ] {
         assert_eq!(
-            setting(&show(variable, text).ends_with(0), key)
-                .0
-                .to_string(),
+            setting(&show(variable, text).succeeds(), key).0.to_string(),
             expected
         );
     }
     assert!(
         show("BLIXARD_LABELS", "zone=home disk=ssd")
-            .ends_with(2)
+            .ends_with(Exit::Usage)
             .stderr
             .contains("commas")
     );

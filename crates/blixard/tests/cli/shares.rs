@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use crate::program::signal;
-use crate::test_node::{CommandResult, TestEnv, as_text, eventually, fake_node};
+use crate::test_node::{CommandResult, Exit, TestEnv, as_text, eventually, fake_node};
 
 /// Size of the shared file. The rate limit below makes its transfer long enough to kill the fetch before it ends.
 const BYTES: usize = 24 << 20;
@@ -35,7 +35,7 @@ fn a_shared_folder_is_fetched_without_a_node() {
     let tool = env.write("trip/deep/tool", "#!/bin/sh\n");
     std::fs::set_permissions(&tool, std::fs::Permissions::from_mode(0o750)).unwrap();
     env.write("trip/notes", "by the sea\n");
-    let shared = env.run(&["share", "trip", "--expires", "7d"]).ends_with(0);
+    let shared = env.run(&["share", "trip", "--expires", "7d"]).succeeds();
     let ticket = shared.stdout.trim();
     assert!(ticket.starts_with("blixardshare"), "{shared:?}");
     assert!(
@@ -45,7 +45,7 @@ fn a_shared_folder_is_fetched_without_a_node() {
         "{shared:?}"
     );
 
-    let fetched = fetch(&env, &[ticket]).ends_with(0);
+    let fetched = fetch(&env, &[ticket]).succeeds();
     assert_eq!(
         fetched.stdout,
         format!(
@@ -66,25 +66,25 @@ fn a_shared_folder_is_fetched_without_a_node() {
             & 0o777,
         0o750
     );
-    let again = fetch(&env, &[ticket]).ends_with(1);
+    let again = fetch(&env, &[ticket]).ends_with(Exit::Failure);
     assert!(
         again.stderr.contains("exists already") && again.stderr.contains("--force"),
         "{again:?}"
     );
-    fetch(&env, &[ticket, "--force"]).ends_with(0);
-    fetch(&env, &[ticket, "-o", "other"]).ends_with(0);
+    fetch(&env, &[ticket, "--force"]).succeeds();
+    fetch(&env, &[ticket, "-o", "other"]).succeeds();
     assert!(at("other/deep/tool").exists());
 
     // A share survives a restart of its node.
-    assert_eq!(node.stop(), Some(0));
+    assert_eq!(node.stop(), Some(Exit::Success));
     let flags = fake_node(&node.address, "data").id(1);
     node.child = env.spawn_logged(env.node_command(&flags, &[]), "again");
     eventually("the node to be back", || {
-        (env.run(&["cluster", "status"]).code == 0).then_some(())
+        env.run(&["cluster", "status"]).is_success().then_some(())
     });
     let listed = env
         .run(&["share", "--list", "-o", "json"])
-        .ends_with(0)
+        .succeeds()
         .json();
     let share = &listed[0]["shares"][0];
     assert_eq!(
@@ -92,20 +92,20 @@ fn a_shared_folder_is_fetched_without_a_node() {
         (&"trip".into(), &"ready".into(), &2.into())
     );
     assert!(!listed.to_string().contains("secret"), "{listed}");
-    let table = env.run(&["share", "--list"]).ends_with(0).stdout;
+    let table = env.run(&["share", "--list"]).succeeds().stdout;
     assert!(
         table.contains("trip/") && table.contains("ready"),
         "{table}"
     );
-    fetch(&env, &[ticket, "-o", "later"]).ends_with(0);
+    fetch(&env, &[ticket, "-o", "later"]).succeeds();
 
     let id = share["id"].as_str().unwrap();
     assert_eq!(
-        env.run(&["share", "--stop", id]).ends_with(0).stdout,
+        env.run(&["share", "--stop", id]).succeeds().stdout,
         format!("share {id} is stopped on node 1\n")
     );
-    env.run(&["share", "--stop", id]).ends_with(5);
-    let refused = fetch(&env, &[ticket, "-o", "never"]).ends_with(4);
+    env.run(&["share", "--stop", id]).ends_with(Exit::NotFound);
+    let refused = fetch(&env, &[ticket, "-o", "never"]).ends_with(Exit::Refused);
     assert!(refused.stderr.contains("refused the ticket"), "{refused:?}");
     assert!(!at("never").exists());
 }
@@ -120,12 +120,11 @@ fn a_killed_fetch_resumes() {
     let file = env.write("big", &content);
     let ticket = env
         .run(&["share", &file])
-        .ends_with(0)
+        .succeeds()
         .stdout
         .trim()
         .to_owned();
-    env.run(&["transfer", "limit", "--up", "2MiB/s"])
-        .ends_with(0);
+    env.run(&["transfer", "limit", "--up", "2MiB/s"]).succeeds();
     let received = || {
         let names = std::fs::read_dir(env.path("elsewhere")).ok()?;
         let parts = names
@@ -155,8 +154,8 @@ fn a_killed_fetch_resumes() {
         fetching.wait().unwrap();
         assert!(before < BYTES as u64 && !env.path("elsewhere/big").exists());
     }
-    env.run(&["transfer", "limit", "--up", "none"]).ends_with(0);
-    let fetched = fetch(&env, &[&ticket]).ends_with(0);
+    env.run(&["transfer", "limit", "--up", "none"]).succeeds();
+    let fetched = fetch(&env, &[&ticket]).succeeds();
     let kept: u64 = before >> 20;
     assert!(
         fetched.stdout.contains(&"of which ".to_owned()) && kept >= 4,
@@ -173,10 +172,10 @@ fn a_fetch_creates_no_hidden_file_and_replaces_no_folder_by_a_file() {
     env.write("notes", "by the sea\n");
     let shared = env
         .run(&["share", "notes", "--name", ".profile"])
-        .ends_with(0);
+        .succeeds();
     let ticket = shared.stdout.trim();
     let at = |name: &str| env.path("elsewhere").join(name);
-    let hidden = fetch(&env, &[ticket, "--force"]).ends_with(1);
+    let hidden = fetch(&env, &[ticket, "--force"]).ends_with(Exit::Failure);
     assert!(
         hidden.stderr.contains("a PATH after the ticket") && !at(".profile").exists(),
         "{hidden:?}"
@@ -188,14 +187,14 @@ fn a_fetch_creates_no_hidden_file_and_replaces_no_folder_by_a_file() {
         vec![ticket, "-o", "downloads/"],
         vec![ticket, "-o", "downloads/", "--force"],
     ] {
-        let refused = fetch(&env, &arguments).ends_with(1);
+        let refused = fetch(&env, &arguments).ends_with(Exit::Failure);
         assert!(
             refused.stderr.contains("is a folder") && !refused.stderr.contains("--force"),
             "{refused:?}"
         );
         assert!(at("downloads/own").exists());
     }
-    fetch(&env, &[ticket, "-o", "downloads/.profile"]).ends_with(0);
+    fetch(&env, &[ticket, "-o", "downloads/.profile"]).succeeds();
     assert_eq!(
         std::fs::read_to_string(at("downloads/.profile")).unwrap(),
         "by the sea\n"
@@ -210,33 +209,39 @@ fn invalid_shares_and_tickets_fail_before_a_node_is_contacted() {
     let share = |path: &str| env.run(&["share", path, "--addr", "127.0.0.1:1"]);
     assert!(
         share("folder")
-            .ends_with(2)
+            .ends_with(Exit::Usage)
             .stderr
             .contains("folder/link is a link to /etc/passwd")
     );
-    assert!(share("nothing").ends_with(1).stderr.contains("nothing"));
-    env.run(&["share"]).ends_with(2);
-    env.run(&["share", "folder", "--list"]).ends_with(2);
+    assert!(
+        share("nothing")
+            .ends_with(Exit::Failure)
+            .stderr
+            .contains("nothing")
+    );
+    env.run(&["share"]).ends_with(Exit::Usage);
+    env.run(&["share", "folder", "--list"])
+        .ends_with(Exit::Usage);
     env.run(&["share", "folder", "--expires", "0s"])
-        .ends_with(2);
+        .ends_with(Exit::Usage);
     assert!(
         fetch(&env, &["hello"])
-            .ends_with(2)
+            .ends_with(Exit::Usage)
             .stderr
             .contains("not a ticket")
     );
     assert!(
         fetch(&env, &["blixardshareaaaa"])
-            .ends_with(2)
+            .ends_with(Exit::Usage)
             .stderr
             .contains("copy it again")
     );
     // The ticket of a cluster is refused, with advice on its use.
     let _node = env.node();
-    let ticket = env.run(&["cluster", "token", "create"]).ends_with(0).stdout;
+    let ticket = env.run(&["cluster", "token", "create"]).succeeds().stdout;
     assert!(
         fetch(&env, &[ticket.trim()])
-            .ends_with(2)
+            .ends_with(Exit::Usage)
             .stderr
             .contains("--join")
     );

@@ -3,19 +3,19 @@
 use std::process::Command;
 
 use crate::program::session::Session;
-use crate::test_node::{CommandResult, TestEnv};
+use crate::test_node::{CommandResult, Exit, TestEnv};
 
 #[test]
 fn bash_completes_commands_flags_and_names() {
     let env = TestEnv::new();
     let _node = env.node();
     env.run(&["image", "import", &env.disk("tiny.raw", 1)])
-        .ends_with(0);
+        .succeeds();
     env.run(&["vm", "create", "webshop", "--image", "tiny", "--no-start"])
-        .ends_with(0);
+        .succeeds();
     let script = env.write(
         "blixard.bash",
-        env.run(&["completions", "bash"]).ends_with(0).stdout,
+        env.run(&["completions", "bash"]).succeeds().stdout,
     );
     let mut bash = Command::new("/bin/bash");
     bash.args(["--noprofile", "--norc", "-i"])
@@ -62,7 +62,7 @@ fn bash_completes_commands_flags_and_names() {
         session.press(b"\x15");
     }
     session.press(b"exit\n");
-    session.ends_with(0);
+    session.ends_with(Exit::Success);
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn every_shell_has_a_completion_script() {
     for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
         let script = TestEnv::new()
             .run(&["completions", shell])
-            .ends_with(0)
+            .succeeds()
             .stdout;
         for word in ["anti-affinity", "export", "revoke"] {
             assert!(
@@ -82,7 +82,7 @@ fn every_shell_has_a_completion_script() {
     assert!(
         TestEnv::new()
             .run(&["completions", "cmd"])
-            .ends_with(2)
+            .ends_with(Exit::Usage)
             .stderr
             .contains("zsh")
     );
@@ -91,7 +91,7 @@ fn every_shell_has_a_completion_script() {
 #[test]
 fn every_command_has_a_manual_page() {
     let env = TestEnv::new();
-    env.run(&["man", "pages"]).ends_with(0);
+    env.run(&["man", "pages"]).succeeds();
     let mut names = Vec::new();
     for entry in std::fs::read_dir(env.path("pages")).unwrap() {
         let path = entry.unwrap().path();

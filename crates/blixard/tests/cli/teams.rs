@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::test_node::{CommandResult, TestEnv, eventually};
+use crate::test_node::{CommandResult, Exit, TestEnv, eventually};
 
 fn run(env: &TestEnv, line: &str) -> CommandResult {
     env.run(&Vec::from_iter(line.split(' ')))
@@ -17,10 +17,10 @@ fn run_with_key(job: &TestEnv, key: &str, line: &str) -> CommandResult {
 fn create_shop(env: &TestEnv, limits: &str) {
     let line = format!("project create shop --outbound all {limits}");
     eventually("the feature level of projects", || {
-        (run(env, line.trim()).code == 0).then_some(())
+        run(env, line.trim()).is_success().then_some(())
     });
     let disk = env.disk("base.raw", 1);
-    run(env, &format!("image import --name base {disk}")).ends_with(0);
+    run(env, &format!("image import --name base {disk}")).succeeds();
 }
 
 #[test]
@@ -28,50 +28,50 @@ fn a_job_works_within_its_project_and_quota() {
     let env = TestEnv::new();
     let _node = env.node();
     create_shop(&env, "--vms 2 --memory 192M");
-    run(&env, "vm create web --image base --memory 64M").ends_with(0);
+    run(&env, "vm create web --image base --memory 64M").succeeds();
     let created = run(
         &env,
         "client create ci --role operator --project shop --ttl 1h",
     );
-    let key = created.ends_with(0).stdout;
+    let key = created.succeeds().stdout;
 
     let job = TestEnv::new();
     let in_job = |line: &str| run_with_key(&job, key.trim(), line);
-    in_job("vm create web --image base --memory 64M").ends_with(0);
+    in_job("vm create web --image base --memory 64M").succeeds();
     let refused = in_job("vm create big --image base --memory 256M");
     assert!(
-        refused.code != 0 && refused.stderr.contains("blixard project set shop --memory"),
+        !refused.is_success() && refused.stderr.contains("blixard project set shop --memory"),
         "{refused:?}"
     );
     job.write(
         "shop.yaml",
         "vms:\n- {name: db, image: base, memory: 64M}\n",
     );
-    in_job("apply -f shop.yaml").ends_with(0);
+    in_job("apply -f shop.yaml").succeeds();
     assert_eq!(in_job("vm list -o name").stdout, "db.shop\nweb.shop\n");
-    assert_ne!(in_job("project set shop --vms 9").code, 0);
+    assert!(!in_job("project set shop --vms 9").is_success());
 
     let disk = job.disk("own.raw", 2);
-    in_job(&format!("image import --name own {disk}")).ends_with(0);
-    in_job("vm list --project default").ends_with(4);
-    in_job("doctor").ends_with(4);
+    in_job(&format!("image import --name own {disk}")).succeeds();
+    in_job("vm list --project default").ends_with(Exit::Refused);
+    in_job("doctor").ends_with(Exit::Refused);
 
-    let projects = in_job("project list -o json").ends_with(0).json();
+    let projects = in_job("project list -o json").succeeds().json();
     assert_eq!(projects.as_array().unwrap().len(), 1, "{projects}");
     assert_eq!(projects[0]["used"]["vms"], json!(2));
     assert_eq!(projects[0]["used"]["memory_mib"], json!(128));
 
     // The project's `web` is another VM than the admin's.
-    in_job("vm delete web --yes").ends_with(0);
-    run(&env, "vm status web").ends_with(0);
+    in_job("vm delete web --yes").succeeds();
+    run(&env, "vm status web").succeeds();
     let refused = run(&env, "project delete shop");
     assert!(
-        refused.code != 0 && refused.stderr.contains("shop"),
+        !refused.is_success() && refused.stderr.contains("shop"),
         "{refused:?}"
     );
 
-    run(&env, "client revoke ci").ends_with(0);
-    let refused = in_job("vm list").ends_with(4);
+    run(&env, "client revoke ci").succeeds();
+    let refused = in_job("vm list").ends_with(Exit::Refused);
     assert!(
         refused.stderr.contains("blixard client create"),
         "{refused:?}"
@@ -92,16 +92,16 @@ fn a_file_declares_projects_grants_and_their_vms() {
              vms:\n- {{name: web.lab, image: base, memory: 64M}}\n"
         ),
     );
-    run(&env, "apply -f team.yaml --dry-run").ends_with(0);
-    assert_ne!(run(&env, "project show lab").code, 0);
+    run(&env, "apply -f team.yaml --dry-run").succeeds();
+    assert!(!run(&env, "project show lab").is_success());
 
-    run(&env, "apply -f team.yaml").ends_with(0);
-    let lab = run(&env, "project show lab -o json").ends_with(0).json();
+    run(&env, "apply -f team.yaml").succeeds();
+    let lab = run(&env, "project show lab -o json").succeeds().json();
     assert_eq!(lab["definition"]["vms"], json!(1));
     assert_eq!(lab["used"]["vms"], json!(1));
     assert!(run(&env, "client list").stdout.contains("val"));
     assert_eq!(run(&env, "vm list -o name --project shop").stdout, "");
 
-    let second = run(&env, "apply -f team.yaml").ends_with(0);
+    let second = run(&env, "apply -f team.yaml").succeeds();
     assert!(!second.stdout.contains("create"), "{second:?}");
 }

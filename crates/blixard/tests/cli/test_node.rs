@@ -7,7 +7,7 @@ use std::process::{Child, Command};
 use blixard_lab::cluster::{NodeFlags, Pace, Wait, registry_file};
 
 pub(crate) use crate::program::{
-    CommandResult, TIMEOUT, TestEnv, as_text, command, eventually, free_address, terminate,
+    CommandResult, Exit, TIMEOUT, TestEnv, as_text, command, eventually, free_address, terminate,
 };
 
 /// Returns the flags of a node with the fake driver.
@@ -42,7 +42,7 @@ impl TestEnv {
         let mut wait = Wait::begin(TIMEOUT, Pace::Sparing);
         loop {
             let status = self.run(&["cluster", "status", "--addr", &node.address]);
-            if status.code == 0 {
+            if status.is_success() {
                 return node;
             }
             assert!(
@@ -72,7 +72,9 @@ impl TestEnv {
         };
 
         eventually("the node", || {
-            (self.run(&["vm", "list", "--addr", &node.address]).code == 0).then_some(())
+            self.run(&["vm", "list", "--addr", &node.address])
+                .is_success()
+                .then_some(())
         });
         node
     }
@@ -100,7 +102,7 @@ impl TestEnv {
     pub(crate) fn shell(&self, script: &str) -> CommandResult {
         let mut shell = Command::new("sh");
         shell.args(["-exc", script]).current_dir(self.path(""));
-        CommandResult::of(shell.output().unwrap()).ends_with(0)
+        CommandResult::of(shell.output().unwrap()).succeeds()
     }
 
     /// Writes a raw disk with a boot sector and some content.
@@ -126,9 +128,9 @@ impl Node {
     }
 
     /// Asks the node to stop, and returns its exit code.
-    pub(crate) fn stop(&mut self) -> Option<i32> {
+    pub(crate) fn stop(&mut self) -> Option<Exit> {
         terminate(&self.child);
-        self.child.wait().unwrap().code()
+        Exit::of(self.child.wait().unwrap())
     }
 }
 

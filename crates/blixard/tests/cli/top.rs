@@ -1,7 +1,7 @@
 //! The dashboard in a terminal. An emulator turns its output into the screen that a user would see.
 
 use crate::program::session::Session;
-use crate::test_node::{TestEnv, terminate};
+use crate::test_node::{Exit, TestEnv, terminate};
 
 fn start(env: &TestEnv, address: &str) -> Session {
     let mut command = env.command(&["top", "--addr", address]);
@@ -10,11 +10,11 @@ fn start(env: &TestEnv, address: &str) -> Session {
 }
 
 #[track_caller]
-fn restores_the_terminal(mut top: Session, code: i32) {
+fn restores_the_terminal(mut top: Session, exit: Exit) {
     top.screen_has("the normal screen", |screen| {
         !screen.alternate_screen() && !screen.hide_cursor() && !screen.bracketed_paste()
     });
-    top.ends_with(code);
+    top.ends_with(exit);
 }
 
 #[test]
@@ -22,14 +22,14 @@ fn the_dashboard_follows_and_changes_the_cluster() {
     let env = TestEnv::new().with_host_numbers();
     let mut node = env.node();
     env.run(&["image", "import", "--name", "tiny", &env.disk("d.raw", 0)])
-        .ends_with(0);
+        .succeeds();
     let mut top = start(&env, &node.address);
     top.shows(&["1 of 1 voters reachable", "no vms"]);
 
     env.run(&["vm", "create", "db", "--image", "tiny"])
-        .ends_with(0);
+        .succeeds();
     env.run(&["vm", "create", "web", "--image", "tiny"])
-        .ends_with(0);
+        .succeeds();
     top.shows(&["2: 2 running", "> db "]);
     top.screen_has("no colours", |screen| {
         let cells = (0..24).flat_map(|row| (0..80).map(move |column| (row, column)));
@@ -66,7 +66,7 @@ fn the_dashboard_follows_and_changes_the_cluster() {
     // The next key after a console that the other end has closed belongs to the dashboard.
     top.press(b"c");
     top.screen_has("the console", |screen| !screen.alternate_screen());
-    env.run(&["vm", "stop", "web", "--force"]).ends_with(0);
+    env.run(&["vm", "stop", "web", "--force"]).succeeds();
     top.shows(&["the console of VM web was closed"]);
     top.press(b"e");
     top.shows(&[
@@ -94,14 +94,14 @@ fn the_dashboard_follows_and_changes_the_cluster() {
     let mut other = start(&env, &node.address);
     other.shows(&["> db "]);
     terminate(&other.child);
-    restores_the_terminal(other, 130);
+    restores_the_terminal(other, Exit::Interrupted);
 
     node.stop();
     top.shows(&["Not connected; retrying"]);
     top.press(b"1s?");
     top.shows(&["reverse the order"]);
     top.press(b"\x03");
-    restores_the_terminal(top, 0);
+    restores_the_terminal(top, Exit::Success);
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn the_dashboard_needs_a_terminal() {
     let refused = TestEnv::new()
         .with_host_numbers()
         .run(&["top"])
-        .ends_with(2);
+        .ends_with(Exit::Usage);
     assert!(
         refused.stderr.contains("needs a terminal") && refused.stdout.is_empty(),
         "{refused:?}"

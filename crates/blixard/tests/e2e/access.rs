@@ -8,7 +8,7 @@ use std::process::Child;
 use crate::cluster::{Cluster, Plan};
 use crate::guests::run_in_guest;
 use crate::http_client;
-use crate::program::{GUEST_TIMEOUT, TIMEOUT, eventually, eventually_within, free_port};
+use crate::program::{Exit, GUEST_TIMEOUT, TIMEOUT, eventually, eventually_within, free_port};
 
 /// Command that listens on this host until this value is dropped.
 pub(crate) struct Listening(Child, PathBuf);
@@ -56,7 +56,7 @@ fn a_running_guest_is_reached_and_changed_through_another_node() {
     let cluster = Cluster::start(Plan::qemu(2));
     let run = |line: &str| cluster.run(1, &line.split(' ').collect::<Vec<_>>());
     cluster.import_tiny(2);
-    run("vm create web --image tiny --memory 256M --disk 16M --node 2").ends_with(0);
+    run("vm create web --image tiny --memory 256M --disk 16M --node 2").succeeds();
     cluster.wait_for_boots(1, "web", 1);
     let hello = Some("hello from web\n".to_owned());
 
@@ -83,7 +83,7 @@ fn a_running_guest_is_reached_and_changed_through_another_node() {
     let set = run(&format!(
         "vm set web --publish 127.0.0.1:{published}:80 --disk 32M --memory 320M"
     ))
-    .ends_with(0);
+    .succeeds();
     let expected = "VM web: changed now: ports, disk size\nVM web: changes at its next start (`blixard vm restart web`): memory\n\
          not changed in the running guest: the guest was started without room for this size\n";
     assert_eq!((set.stdout.as_str(), page(published)), (expected, hello));
@@ -93,36 +93,36 @@ fn a_running_guest_is_reached_and_changed_through_another_node() {
     eventually("the larger disk", || {
         (sectors(&mut console, &format!("s{}", tries.next()?)) == "65536").then_some(())
     });
-    run(&format!("vm set web --unpublish {published}")).ends_with(0);
+    run(&format!("vm set web --unpublish {published}")).succeeds();
     assert_eq!(page(published), None);
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
     let blocked = run(&format!("vm set web --publish 127.0.0.1:{port}:80"))
-        .ends_with(0)
+        .succeeds()
         .stdout;
     assert!(
         blocked.contains("not changed") && blocked.contains("it is in use"),
         "{blocked}"
     );
 
-    run("vm stop web --force").ends_with(0);
+    run("vm stop web --force").succeeds();
     assert!(
         run(&format!("vm forward web {published}:80"))
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr
             .contains("does not run")
     );
     assert!(
         run("vm start web")
-            .ends_with(8)
+            .ends_with(Exit::WaitFailed)
             .stderr
             .contains("it is in use"),
         "a start fails without a long wait"
     );
-    run("vm stop web").ends_with(0);
-    run(&format!("vm set web --unpublish {port} --disk 48M")).ends_with(0);
-    run("vm rename web shop").ends_with(0);
-    run("vm start shop").ends_with(0);
+    run("vm stop web").succeeds();
+    run(&format!("vm set web --unpublish {port} --disk 48M")).succeeds();
+    run("vm rename web shop").succeeds();
+    run("vm start shop").succeeds();
     cluster.wait_for_boots(1, "shop", 2);
     let mut console = cluster.console(1, "shop");
     assert_eq!(

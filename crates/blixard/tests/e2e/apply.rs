@@ -68,7 +68,7 @@ fn exactly_the_vms_of_a_file_exist_after_kills_of_the_command_and_the_leader() {
     assert_eq!(
         cluster
             .run(other, &["vm", "list", "-o", "name"])
-            .ends_with(0)
+            .succeeds()
             .stdout
             .lines()
             .count(),
@@ -100,7 +100,7 @@ fn two_commands_apply_one_file_at_the_same_time() {
     assert_eq!(
         cluster
             .run(1, &["vm", "list", "-o", "name"])
-            .ends_with(0)
+            .succeeds()
             .stdout
             .lines()
             .count(),

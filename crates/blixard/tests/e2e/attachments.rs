@@ -6,7 +6,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use crate::disk_model::{Guest, MIB};
-use crate::program::{as_text, eventually};
+use crate::program::{Exit, as_text, eventually};
 
 /// Runs a command in the guest of `rescue`.
 fn in_rescue(guest: &Guest, command: &str) -> String {
@@ -66,7 +66,7 @@ fn a_guest_reads_a_snapshot_and_a_backup_of_another_node() {
         "volume create data --size 4M",
         "volume attach data db",
     ] {
-        guest.run(line).ends_with(0);
+        guest.run(line).succeeds();
     }
 
     // The disk has chunks of its image, zeros in place of such a chunk, and chunks of its own.
@@ -79,8 +79,8 @@ fn a_guest_reads_a_snapshot_and_a_backup_of_another_node() {
     guest.write(20, "good");
     guest.write(47, "last");
     let good = guest.model.clone();
-    guest.run("vm snapshot create db good").ends_with(0);
-    guest.run("backup create db").ends_with(0);
+    guest.run("vm snapshot create db good").succeeds();
+    guest.run("backup create db").succeeds();
     guest.write(20, "evil");
     guest.cluster.wait_for_boots(1, "rescue", 1);
     in_rescue(&guest, "load-volumes");
@@ -111,18 +111,18 @@ fn a_file_attaches_what_the_guest_lacks(guest: &Guest) {
         )
         .unwrap();
     };
-    for (point, code, advice) in [
-        ("db", 2, "the id of a backup"),
-        ("db@today", 5, "has no snapshot named today"),
+    for (point, exit, advice) in [
+        ("db", Exit::Usage, "the id of a backup"),
+        ("db@today", Exit::NotFound, "has no snapshot named today"),
     ] {
         describe(&["db@good", point]);
-        let refusal = guest.refusal(&apply, code);
+        let refusal = guest.refusal(&apply, exit);
         assert!(refusal.contains(advice), "{refusal}");
     }
 
-    let backup = guest.run("backup list -o name").ends_with(0).stdout;
+    let backup = guest.run("backup list -o name").succeeds().stdout;
     describe(&["db@good", backup.trim()]);
-    let plan = guest.run(&format!("{apply} --dry-run")).ends_with(0).stdout;
+    let plan = guest.run(&format!("{apply} --dry-run")).succeeds().stdout;
     assert!(plan.contains("rescue/db@good: to attach"), "{plan}");
     assert_eq!(guest.json("backup attachments rescue"), json!([]));
 
@@ -139,23 +139,31 @@ fn a_file_attaches_what_the_guest_lacks(guest: &Guest) {
     // A backup of the same VM does not count as its snapshot.
     let snapshot = views[0]["id"].as_str().unwrap();
     let detach = format!("backup detach {snapshot} --from rescue");
-    guest.run(&detach).ends_with(0);
+    guest.run(&detach).succeeds();
     let plan = guest.json(&format!("{apply} --dry-run"));
     let lacking = json!([{"point": "db@good", "to": "rescue", "paths": null}]);
     assert_eq!(plan["attachments"], lacking);
 
-    guest.run("backup detach --from rescue").ends_with(0);
+    guest.run("backup detach --from rescue").succeeds();
     await_no_disks(guest);
 }
 
 fn a_snapshot_is_read_and_kept(guest: &mut Guest, good: &[u8]) {
-    for (line, code, advice) in [
-        ("db@bad --to rescue", 5, "blixard vm snapshot list db"),
-        ("db@yesterday --to rescue", 5, "are newer than that"),
-        ("db@!? --to rescue", 2, "2027-01-31"),
-        ("db@good --to nothing", 5, "blixard vm list"),
+    for (line, exit, advice) in [
+        (
+            "db@bad --to rescue",
+            Exit::NotFound,
+            "blixard vm snapshot list db",
+        ),
+        (
+            "db@yesterday --to rescue",
+            Exit::NotFound,
+            "are newer than that",
+        ),
+        ("db@!? --to rescue", Exit::Usage, "2027-01-31"),
+        ("db@good --to nothing", Exit::NotFound, "blixard vm list"),
     ] {
-        let refusal = guest.refusal(&format!("backup attach {line}"), code);
+        let refusal = guest.refusal(&format!("backup attach {line}"), exit);
         assert!(refusal.contains(advice), "{refusal}");
     }
     let (_, [disk, volume]) = attach(guest, "db@good");
@@ -166,7 +174,7 @@ fn a_snapshot_is_read_and_kept(guest: &mut Guest, good: &[u8]) {
     guest.cluster.spawn(1);
     eventually("the disks after a restart of the node", || {
         let views = guest.run("backup attachments rescue -o json");
-        (views.code == 0 && views.json()[0]["state"] == "attached").then_some(())
+        (views.is_success() && views.json()[0]["state"] == "attached").then_some(())
     });
     check_whole_disk(guest, &disk, good);
     let write = format!("dd if=/dev/zero of={disk} count=1 conv=fsync 2>/dev/null; echo $?");
@@ -177,19 +185,19 @@ fn a_snapshot_is_read_and_kept(guest: &mut Guest, good: &[u8]) {
         "vm migrate rescue --to 2",
         "vm suspend rescue",
     ] {
-        let refusal = guest.refusal(line, 6);
+        let refusal = guest.refusal(line, Exit::Conflict);
         assert!(refusal.contains("blixard backup detach"), "{refusal}");
     }
-    guest.run("backup detach --from rescue").ends_with(0);
+    guest.run("backup detach --from rescue").succeeds();
     await_no_disks(guest);
-    guest.run("vm snapshot delete db good").ends_with(0);
+    guest.run("vm snapshot delete db good").succeeds();
 }
 
 fn a_backup_is_read_only_where_the_guest_asks(guest: &mut Guest, good: &[u8]) {
     let (view, [disk, volume]) = attach(guest, "db@2100-01-01");
     let id = view["id"].as_str().unwrap();
     let status = |guest: &Guest| guest.json("backup attachments rescue")[0].clone();
-    let refusal = guest.refusal(&format!("backup delete {id}"), 6);
+    let refusal = guest.refusal(&format!("backup delete {id}"), Exit::Conflict);
     assert!(refusal.contains("is attached to VM rescue"), "{refusal}");
 
     // No chunk of this MiB has been fetched, so a target without it gives an error, and no other data.

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
 use crate::full_disk::SmallDisk;
-use crate::program::{CommandResult, TIMEOUT, TestEnv, as_text, eventually};
+use crate::program::{CommandResult, Exit, TIMEOUT, TestEnv, as_text, eventually};
 
 /// A cluster of one node.
 struct Site(Cluster);
@@ -43,17 +43,17 @@ impl Site {
 
     #[track_caller]
     fn ok(&self, line: &str) -> String {
-        self.run(line).ends_with(0).stdout
+        self.run(line).succeeds().stdout
     }
 
     #[track_caller]
     fn json(&self, line: &str) -> Value {
-        self.run(&format!("{line} -o json")).ends_with(0).json()
+        self.run(&format!("{line} -o json")).succeeds().json()
     }
 
     #[track_caller]
     fn refuses(&self, line: &str, text: &str) {
-        let refusal = self.run(line).ends_with(6).stderr;
+        let refusal = self.run(line).ends_with(Exit::Conflict).stderr;
         assert!(refusal.contains(text), "{refusal}");
     }
 
@@ -95,18 +95,23 @@ fn a_restore_takes_the_backup_of_the_right_cluster_and_vm() {
     trial.ok(&format!("backup target add nas {access}"));
     let cluster = production.json("backup list")[0]["cluster"].clone();
     let cluster = format!("from cluster {}", cluster.as_str().unwrap());
-    let restore = trial.run("backup restore db").ends_with(0);
+    let restore = trial.run("backup restore db").succeeds();
     assert!(restore.stderr.contains(&cluster), "{restore:?}");
     let newer = trial.back_up("db");
     assert_eq!(production.restore("db"), own);
     let folder = trial.0.env.path("extracted");
     let extract = format!("backup extract db {} --from {access}", as_text(&folder));
     let refusal = trial.0.env.run(&Vec::from_iter(extract.split_whitespace()));
-    assert!(refusal.ends_with(6).stderr.contains(&newer));
+    assert!(refusal.ends_with(Exit::Conflict).stderr.contains(&newer));
     std::fs::create_dir(&folder).unwrap();
     let extract = extract.replacen(" db ", &format!(" {newer} "), 1);
     let refusal = trial.0.env.run(&Vec::from_iter(extract.split_whitespace()));
-    assert!(refusal.ends_with(2).stderr.contains("exists already"));
+    assert!(
+        refusal
+            .ends_with(Exit::Usage)
+            .stderr
+            .contains("exists already")
+    );
 
     production.ok("vm rename db db-old");
     production.refuses("backup restore db", "is now db-old");
@@ -119,7 +124,7 @@ fn a_restore_takes_the_backup_of_the_right_cluster_and_vm() {
     // One dead target hides nothing on the other, but may have a newer backup.
     let (dead, _) = production.add_target("away");
     fs::remove_dir_all(dead).unwrap();
-    let list = production.run("backup list").ends_with(0);
+    let list = production.run("backup list").succeeds();
     assert!(list.stderr.contains("warning: target away") && list.stdout.contains(&own));
     production.refuses("backup restore db", "may have the newest backup");
     production.refuses("backup verify", "target away cannot be read");
@@ -170,12 +175,12 @@ fn a_schedule_shows_its_next_backup_and_finds_damage() {
     let (folder, _) = site.add_target("nas");
     site.ok("volume create data --size 4M");
     site.ok("volume attach data db");
-    assert!(site.run("vm set db --backup nas --every 1M").code != 0);
+    assert!(!site.run("vm set db --backup nas --every 1M").is_success());
 
     let schedule = ["--backup", "nas", "--every", "monthly@02:30 Asia/Kathmandu"];
     site.0
         .run(1, &[&["vm", "set", "db"], &schedule[..]].concat())
-        .ends_with(0);
+        .succeeds();
     site.await_output("vm status db", "T20:45:00Z");
     assert_eq!(
         site.json("backup list")[0]["point"]["volumes"][0]["serial"],
@@ -323,7 +328,7 @@ fn projects_that_share_a_target_see_only_their_own_backups() {
         CommandResult::of(command.output().unwrap())
     };
     assert_eq!(in_job("backup list -o name").stdout, format!("{own}\n"));
-    let targets = in_job("backup target list -o name").ends_with(0);
+    let targets = in_job("backup target list -o name").succeeds();
     assert_eq!(targets.stdout, "nas\n");
 
     let mut command = job.command(&["api", "proxy", "--socket", "api.sock"]);
@@ -337,7 +342,7 @@ fn projects_that_share_a_target_see_only_their_own_backups() {
             format!("backup show {id}"),
             format!("backup delete {id} --yes --force"),
         ] {
-            let refused = in_job(&line).ends_with(5);
+            let refused = in_job(&line).ends_with(Exit::NotFound);
             assert!(!refused.stderr.contains("secret"), "{refused:?}");
         }
 
@@ -356,10 +361,10 @@ fn projects_that_share_a_target_see_only_their_own_backups() {
     }
     let deletion = ask(&socket, &format!("DELETE {BACKUPS}/{foreign}"), "");
     assert!(deletion.starts_with("HTTP/1.1 403"), "{deletion}");
-    assert_ne!(in_job("backup create db --target vault").code, 0);
-    assert_ne!(in_job("backup target export-key nas").code, 0);
+    assert!(!in_job("backup create db --target vault").is_success());
+    assert!(!in_job("backup target export-key nas").is_success());
 
-    in_job(&format!("backup restore {own} --name copy")).ends_with(0);
+    in_job(&format!("backup restore {own} --name copy")).succeeds();
     assert_eq!(in_job("vm list -o name").stdout, "copy.shop\ndb.shop\n");
     assert_eq!(site.ok("backup list -o name").lines().count(), 3);
 }

@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::cluster::{Cluster, Plan};
 use crate::full_disk::SmallDisk;
 use crate::guests::{guest_file, is_alive, run_in_guest};
-use crate::program::{GUEST_TIMEOUT, eventually_within};
+use crate::program::{Exit, GUEST_TIMEOUT, eventually_within};
 
 /// mov dx, 0xcf9; mov al, 6; out dx, al: the chipset resets the machine.
 const RESET: &[u8] = &[0xba, 0xf9, 0x0c, 0xb0, 0x06, 0xee];
@@ -66,11 +66,11 @@ impl Cluster {
     fn boot_code(&self, name: &str, code: &[u8]) {
         self.env.write(&format!("{name}.raw"), disk_with(code));
         self.run_line(&format!("image import {name}.raw"))
-            .ends_with(0);
+            .succeeds();
         self.run_line(&format!(
             "vm create {name} --image {name} --memory 64M --restart never --no-wait"
         ))
-        .ends_with(0);
+        .succeeds();
     }
 
     #[track_caller]
@@ -93,10 +93,10 @@ fn grub_with_a_graphical_terminal_boots_and_a_panic_is_shown() {
                 &guest_file("disk-gfxterm.qcow2"),
             ],
         )
-        .ends_with(0);
+        .succeeds();
     let vm = cluster
         .run_line("vm create web --image grub --restart never -o json")
-        .ends_with(0)
+        .succeeds()
         .json();
     cluster.wait_for_boots(1, "web", 1);
 
@@ -174,10 +174,10 @@ fn only_repeated_resets_panics_and_hangs_are_failures() {
     cluster
         .env
         .write("hangs.raw", disk_with(&once(blixard_lab::START_WATCHDOG)));
-    cluster.run_line("image import hangs.raw").ends_with(0);
+    cluster.run_line("image import hangs.raw").succeeds();
     cluster
         .run_line("vm create hangs --image hangs --memory 64M --watchdog --no-wait")
-        .ends_with(0);
+        .succeeds();
     eventually_within(GUEST_TIMEOUT, "the boot after the hang", || {
         cluster.vm_log(1, "hangs").contains("AGAIN").then_some(())
     });
@@ -196,10 +196,10 @@ fn only_repeated_resets_panics_and_hangs_are_failures() {
         "--cmdline",
         QUICK_BOOT,
     ];
-    cluster.run(1, &import).ends_with(0);
+    cluster.run(1, &import).succeeds();
     cluster
         .run_line("vm create bare --image bare --restart never --no-wait")
-        .ends_with(0);
+        .succeeds();
     let failed = cluster.wait_for_phase("bare", "failed");
     assert!(
         failed["reason"]
@@ -220,7 +220,7 @@ fn a_guest_that_qemu_has_paused_is_not_running() {
     cluster.import_tiny(1);
     let vm = cluster
         .run_line("vm create web --image tiny --disk 64M --restart never -o json")
-        .ends_with(0)
+        .succeeds()
         .json();
     cluster.wait_for_boots(1, "web", 1);
     let mut console = cluster.console(1, "web");
@@ -254,14 +254,14 @@ fn a_guest_that_qemu_has_paused_is_not_running() {
         "QEMU has stopped the guest (state \"paused\")"
     );
     drop(monitor);
-    cluster.run_line("vm delete web").ends_with(0);
+    cluster.run_line("vm delete web").succeeds();
 }
 
 #[test]
 fn a_launch_that_the_host_prevents_is_repeated_under_any_restart_policy() {
     let cluster = Cluster::start(Plan::qemu(1));
     cluster.env.write("idle.raw", disk_with(&[]));
-    cluster.run_line("image import idle.raw").ends_with(0);
+    cluster.run_line("image import idle.raw").succeeds();
     let other_program = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = other_program.local_addr().unwrap();
 
@@ -270,7 +270,7 @@ fn a_launch_that_the_host_prevents_is_repeated_under_any_restart_policy() {
     assert!(
         cluster
             .run_line(&create)
-            .ends_with(8)
+            .ends_with(Exit::WaitFailed)
             .stderr
             .contains("cannot be published")
     );

@@ -1,7 +1,7 @@
 //! A cluster follows the catalog of another one, and pulls images from it, by the commands of users.
 
 use crate::cluster::{Cluster, Plan};
-use crate::program::{as_text, eventually};
+use crate::program::{Exit, as_text, eventually};
 
 /// Longer than one request, and than a piece that is sent at once.
 const IMAGE_BYTES: usize = 3 << 20;
@@ -15,14 +15,14 @@ fn another_cluster_follows_a_catalog_and_pulls_an_image() {
     let file = publisher.env.write("appliance.raw", &content);
     publisher
         .run(1, &["image", "import", "--name", "appliance", &file])
-        .ends_with(0);
+        .succeeds();
 
     let published = publisher
         .run(
             1,
             &["catalog", "publish", "appliance", "--note", "first of May"],
         )
-        .ends_with(0);
+        .succeeds();
     let ticket = published.stdout.trim();
     assert!(
         ticket.starts_with("blixarddoc") && !ticket.contains('\n'),
@@ -36,8 +36,8 @@ fn another_cluster_follows_a_catalog_and_pulls_an_image() {
 
     follower
         .run(1, &["catalog", "follow", ticket, "--as", "upstream"])
-        .ends_with(0);
-    let list = |cluster: &Cluster| cluster.run(1, &["catalog", "list"]).ends_with(0).stdout;
+        .succeeds();
+    let list = |cluster: &Cluster| cluster.run(1, &["catalog", "list"]).succeeds().stdout;
     eventually("the follower to list the published image", || {
         list(&follower).contains("first of May").then_some(())
     });
@@ -50,11 +50,11 @@ fn another_cluster_follows_a_catalog_and_pulls_an_image() {
             1,
             &["catalog", "pull", "upstream", "appliance", "--name", "mine"],
         )
-        .ends_with(0);
+        .succeeds();
     let pulled = follower.env.path("pulled.raw");
     follower
         .run(1, &["image", "export", "mine", "-o", as_text(&pulled)])
-        .ends_with(0);
+        .succeeds();
     assert!(
         std::fs::read(&pulled).unwrap() == content,
         "the pulled image differs from the published one"
@@ -68,17 +68,20 @@ fn another_cluster_follows_a_catalog_and_pulls_an_image() {
     // A catalog cannot be followed under a second name.
     let twice = follower
         .run(1, &["catalog", "follow", ticket, "--as", "other"])
-        .ends_with(6);
+        .ends_with(Exit::Conflict);
     assert!(twice.stderr.contains("upstream"), "{}", twice.stderr);
     // A follower can read the catalog, but has no other access to the cluster.
     let note = follower.env.write("note", "forged");
     let forged = follower.run(1, &["doc", "set", "upstream", "appliance", &note]);
-    assert_ne!(forged.code, 0, "a follower could write to the catalog");
+    assert!(
+        !forged.is_success(),
+        "a follower could write to the catalog"
+    );
     let status = follower
         .env
         .run(&["cluster", "status", "--addr", publisher.address(1)]);
-    assert_ne!(
-        status.code, 0,
+    assert!(
+        !status.is_success(),
         "a follower could query the other cluster: {}",
         status.stdout
     );
@@ -86,7 +89,7 @@ fn another_cluster_follows_a_catalog_and_pulls_an_image() {
     // A withdrawn image disappears from the list. Pulled copies stay.
     publisher
         .run(1, &["catalog", "withdraw", "appliance"])
-        .ends_with(0);
+        .succeeds();
     eventually(
         "the withdrawn image to disappear from the follower's list",
         || (!list(&follower).contains("first of May")).then_some(()),
@@ -103,11 +106,11 @@ fn another_cluster_follows_a_catalog_and_pulls_an_image() {
                 "again",
             ],
         )
-        .ends_with(5);
+        .ends_with(Exit::NotFound);
     assert!(gone.stderr.contains("appliance"), "{}", gone.stderr);
     follower
         .run(1, &["catalog", "unfollow", "upstream"])
-        .ends_with(0);
+        .succeeds();
     assert!(!list(&follower).contains("upstream"), "{}", list(&follower));
-    follower.run(1, &["image", "show", "mine"]).ends_with(0);
+    follower.run(1, &["image", "show", "mine"]).succeeds();
 }

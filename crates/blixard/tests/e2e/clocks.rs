@@ -4,7 +4,7 @@ use std::process::Command;
 
 use crate::cluster::{Cluster, Plan};
 use crate::doctor::finding_about;
-use crate::program::eventually;
+use crate::program::{DOCTOR_FOUND_FAILURE, Exit, eventually};
 
 /// Clock of a node that the test can set while the node runs.
 pub(crate) struct Clock {
@@ -54,7 +54,9 @@ fn node_with_a_wrong_clock_is_reported_and_cannot_write_documents() {
     }
     cluster.wait_complete();
     let (severity, text) = finding_about(
-        &cluster.run(1, &["doctor", "-o", "json"]).ends_with(2),
+        &cluster
+            .run(1, &["doctor", "-o", "json"])
+            .ends_with(DOCTOR_FOUND_FAILURE),
         "clock",
     );
     assert!(
@@ -63,7 +65,9 @@ fn node_with_a_wrong_clock_is_reported_and_cannot_write_documents() {
     );
     assert!(text.contains(" s ahead of this one"), "{text}");
     let (severity, text) = finding_about(
-        &cluster.run(3, &["doctor", "-o", "json"]).ends_with(2),
+        &cluster
+            .run(3, &["doctor", "-o", "json"])
+            .ends_with(DOCTOR_FOUND_FAILURE),
         "clock",
     );
     assert!(
@@ -75,16 +79,16 @@ fn node_with_a_wrong_clock_is_reported_and_cannot_write_documents() {
     let set = |id: usize, key: &str| cluster.run(id, &["doc", "set", "config", key, &value]);
     eventually("the node to notice its wrong clock", || {
         let refused = set(3, "early");
-        (refused.code == 6
+        (refused.has_exit(Exit::Conflict)
             && refused
                 .stderr
                 .contains("s ahead of those of the other nodes"))
         .then_some(())
     });
-    set(1, "timely").ends_with(0);
+    set(1, "timely").succeeds();
     cluster.env.write("clock", "+0s\n");
     // The node accepts writes as soon as its clock is right.
-    set(3, "right").ends_with(0);
+    set(3, "right").succeeds();
 }
 
 #[test]
@@ -98,7 +102,7 @@ fn entries_written_with_a_fast_clock_can_be_replaced() {
         cluster.run(id, &["doc", "set", "config", key, &file])
     };
     for key in ["kept", "replaced"] {
-        write(&cluster, 1, key, "of tomorrow").ends_with(0);
+        write(&cluster, 1, key, "of tomorrow").succeeds();
     }
     cluster.env.write("clock", "+0s\n");
     cluster.spawn(2);
@@ -108,12 +112,14 @@ fn entries_written_with_a_fast_clock_can_be_replaced() {
         (get(2, "kept") == "of tomorrow").then_some(())
     });
     eventually("a write of the same key by the other node", || {
-        (write(&cluster, 2, "replaced", "of today").code == 0).then_some(())
+        write(&cluster, 2, "replaced", "of today")
+            .is_success()
+            .then_some(())
     });
     eventually("the later value", || {
         (get(1, "replaced") == "of today").then_some(())
     });
-    write(&cluster, 1, "replaced", "once more").ends_with(0);
+    write(&cluster, 1, "replaced", "once more").succeeds();
 }
 
 #[test]
@@ -122,23 +128,23 @@ fn node_with_a_slow_clock_keeps_the_entries_of_others() {
     let value = cluster.env.write("value", "of another");
     cluster
         .run(2, &["doc", "set", "config", "key", &value])
-        .ends_with(0);
+        .succeeds();
     let get = |cluster: &Cluster| cluster.run(1, &["doc", "get", "config", "key"]).stdout;
     eventually("the value at the first node", || {
         (get(&cluster) == "of another").then_some(())
     });
     cluster
         .run(1, &["cluster", "remove", "2", "--force"])
-        .ends_with(0);
+        .succeeds();
     cluster.kill(&[1]);
     let clock = Clock::set(&cluster, "-300000000s\n");
     cluster.spawn_with(1, &[], &clock.environment());
     cluster.wait_ready(1);
     // Creating a document makes the node check all of its documents.
-    cluster.run(1, &["doc", "create", "another"]).ends_with(0);
+    cluster.run(1, &["doc", "create", "another"]).succeeds();
     cluster.env.write("clock", "+0s\n");
     cluster
         .run(1, &["doc", "set", "another", "key", &value])
-        .ends_with(0);
+        .succeeds();
     assert_eq!(get(&cluster), "of another");
 }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::guests;
 use crate::http_client::{self, HttpResponse};
 use crate::open_clients::OpenClients;
-use crate::program::{CommandResult, PROGRAM, TIMEOUT, TestEnv, as_text, eventually};
+use crate::program::{CommandResult, Exit, PROGRAM, TIMEOUT, TestEnv, as_text, eventually};
 
 /// Configuration of a test cluster.
 #[derive(Clone, Copy)]
@@ -217,7 +217,7 @@ impl Cluster {
         disk[510..512].copy_from_slice(&[0x55, 0xaa]);
         let disk = self.env.write("disk.raw", disk);
         self.run(1, &["image", "import", "--name", "disk", &disk])
-            .ends_with(0);
+            .succeeds();
     }
 
     /// Prepares one more node, and returns its number. The node counts as part of the cluster, but does not run yet.
@@ -378,7 +378,7 @@ impl Cluster {
     /// Runs a command that contacts this node, and returns its output as JSON. Returns `None` if it failed.
     pub(crate) fn ask(&self, id: usize, arguments: &[&str]) -> Option<Value> {
         let result = self.run(id, &[arguments, &["-o", "json"]].concat());
-        if result.code != 0 {
+        if !result.is_success() {
             return None;
         }
         Some(result.json())
@@ -441,18 +441,18 @@ impl Cluster {
     }
 
     /// Returns the exit code of a node if it has ended.
-    pub(crate) fn has_ended(&mut self, id: usize) -> Option<Option<i32>> {
+    pub(crate) fn has_ended(&mut self, id: usize) -> Option<Option<Exit>> {
         let status = self.nodes.exit_status(id as u64).unwrap()?;
-        Some(status.code())
+        Some(Exit::of(status))
     }
 
     /// Waits until a node has ended, by itself or by a signal, and returns its exit code.
     #[track_caller]
-    pub(crate) fn ends(&mut self, id: usize) -> Option<i32> {
+    pub(crate) fn ends(&mut self, id: usize) -> Option<Exit> {
         let status = eventually(&format!("the end of node {id}"), || {
             self.nodes.collect_end(id as u64).unwrap()
         });
-        status.code()
+        Exit::of(status)
     }
 
     /// Waits until all nodes have applied the same log entries, and returns the digest of their state.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::cluster::{Cluster, Plan};
 use crate::containers::serve;
 use crate::program::registry::{Registry, layer_of};
-use crate::program::{CommandResult, GUEST_TIMEOUT, eventually_within, free_address};
+use crate::program::{CommandResult, Exit, GUEST_TIMEOUT, eventually_within, free_address};
 
 const WORKLOAD: &str = r#"trap exit TERM
 echo "$(cat /version) as $(id -u):$(id -g) in $PWD at $HOME with [$SECRET] [$KEPT] and $(cat first /etc/app.conf)"
@@ -32,7 +32,7 @@ impl Bench {
         let script = "umask 022 && mkdir -p config base/etc base/srv/data 1 2 && mkdir -m 1777 base/tmp && \
             chmod 777 base/srv/data && ln -s /srv/data base/data && echo copied >base/srv/data/first && \
             echo app:x:70:71::/home/app: >base/etc/passwd && echo one >1/version && echo two >2/version";
-        CommandResult::of(env.command_of("sh", &["-c", script]).output().unwrap()).ends_with(0);
+        CommandResult::of(env.command_of("sh", &["-c", script]).output().unwrap()).succeeds();
 
         let check = [
             "CMD",
@@ -77,7 +77,7 @@ impl Bench {
     #[track_caller]
     pub(crate) fn exec(&self, line: &str) -> String {
         let result = self.run_with("vm exec db --", &[line]);
-        result.ends_with(0).stdout.clone()
+        result.succeeds().stdout.clone()
     }
 
     #[track_caller]
@@ -93,13 +93,13 @@ fn a_container_gets_its_settings_and_keeps_its_volume_in_an_update() {
     let bench = Bench::start();
     let env = &bench.cluster.env;
     env.write("db.env", format!("\u{feff}# login\r\nSECRET={SECRET}\r\n"));
-    bench.run("volume create data --size 64M").ends_with(0);
-    bench.run("doc create settings").ends_with(0);
+    bench.run("volume create data --size 64M").succeeds();
+    bench.run("doc create settings").succeeds();
     env.write("app.conf", "configured");
-    bench.run("doc set settings app app.conf").ends_with(0);
+    bench.run("doc set settings app app.conf").succeeds();
     let create = "vm create db --image @/app-1 --memory 256M --env-file db.env --user 70 --workdir /data \
         --volume data:/data --config-file /etc/app.conf=doc:settings/app --entrypoint /.blixard/bin/sh -- -c";
-    bench.run_with(create, &[WORKLOAD]).ends_with(0);
+    bench.run_with(create, &[WORKLOAD]).succeeds();
 
     bench.has_health("healthy");
     let log = bench.cluster.vm_log(1, "db").replace('\r', "");
@@ -113,19 +113,27 @@ fn a_container_gets_its_settings_and_keeps_its_volume_in_an_update() {
     );
     bench.has_health("unhealthy");
 
-    let refusal = bench.run("volume detach data").ends_with(6).stderr;
+    let refusal = bench
+        .run("volume detach data")
+        .ends_with(Exit::Conflict)
+        .stderr;
     assert!(refusal.contains("has volume data mounted at"), "{refusal}");
-    bench.run("vm set db --volume data:/data").ends_with(0);
+    bench.run("vm set db --volume data:/data").succeeds();
     let refused = bench.run("vm set db --image @/app-2");
-    assert!(refused.ends_with(6).stderr.contains("blixard vm stop db"));
+    assert!(
+        refused
+            .ends_with(Exit::Conflict)
+            .stderr
+            .contains("blixard vm stop db")
+    );
 
-    bench.run("vm stop db").ends_with(0);
+    bench.run("vm stop db").succeeds();
     let publish = format!("vm set db --publish {}:80", free_address());
-    bench.run(&publish).ends_with(0);
+    bench.run(&publish).succeeds();
     let old = bench.cluster.vm(1, "db").unwrap();
     assert_eq!(old["options"]["health"], json!(null));
-    bench.run("vm set db --image @/app-2").ends_with(0);
-    bench.run("vm start db").ends_with(0);
+    bench.run("vm set db --image @/app-2").succeeds();
+    bench.run("vm start db").succeeds();
     let new = bench.cluster.vm(1, "db").unwrap();
     assert_eq!(new["id"], old["id"]);
     let address = |vm: &Value| {
@@ -141,14 +149,14 @@ fn a_container_gets_its_settings_and_keeps_its_volume_in_an_update() {
     );
 
     // The updated VM keeps the volume and the port.
-    bench.run("trash restore db --name old").ends_with(0);
+    bench.run("trash restore db --name old").succeeds();
     let restored = bench.cluster.vm(1, "old").unwrap();
     assert_eq!(restored["image"], old["image"]);
     assert_eq!(restored["publish"], json!([]));
-    bench.run("vm set old --unset mounts").ends_with(0);
-    bench.run("vm start old").ends_with(0);
+    bench.run("vm set old --unset mounts").succeeds();
+    bench.run("vm start old").succeeds();
     let files = bench.run_with("vm exec old --", &["cat /version; ls /tmp"]);
-    assert_eq!(files.ends_with(0).stdout, "one\nsick\n");
+    assert_eq!(files.succeeds().stdout, "one\nsick\n");
 }
 
 #[test]
@@ -158,14 +166,11 @@ fn run_prints_the_output_of_a_container_and_ends_with_its_code() {
     let run = "run --rm @/app-1 --memory 256M -e A=b -- /.blixard/bin/sh -c";
     let result = bench.run_with(run, &[line]);
     assert_eq!(result.ends_with(3).stdout, "b\nno end of line");
-    assert_eq!(
-        bench.run("vm list -o json").ends_with(0).stdout.trim(),
-        "[]"
-    );
+    assert_eq!(bench.run("vm list -o json").succeeds().stdout.trim(), "[]");
 
     // The cluster has this image already.
     let result = bench.run("run @/app-1 --memory 256M");
-    let stderr = &result.ends_with(8).stderr;
+    let stderr = &result.ends_with(Exit::WaitFailed).stderr;
     assert!(
         stderr.contains("names no command") && !stderr.contains("pulling"),
         "{stderr}"

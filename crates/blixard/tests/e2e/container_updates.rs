@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::container_settings::Bench;
 use crate::guests::kill_guests;
-use crate::program::{as_text, eventually};
+use crate::program::{Exit, as_text, eventually};
 
 const WORKLOAD: &str = "trap exit TERM; while :; do sleep 0.2; done";
 /// Prints the version of the image, the mark on the root disk, and the row on the volume.
@@ -13,11 +13,11 @@ const SHOW: &str = "cat /version /mark /data/rows 2>/dev/null; true";
 impl Bench {
     #[track_caller]
     fn ok(&self, line: &str) -> String {
-        self.run(line).ends_with(0).stdout.clone()
+        self.run(line).succeeds().stdout.clone()
     }
 
     fn vm(&self) -> Value {
-        self.run("vm show db -o json").ends_with(0).json()
+        self.run("vm show db -o json").succeeds().json()
     }
 
     /// Creates `db` from the first image on node 1, and writes to its root disk and its volume.
@@ -26,7 +26,7 @@ impl Bench {
         let create = format!(
             "vm create db --image @/app-1 --memory 256M --node 1 --volume data:/data {flags}--entrypoint /.blixard/bin/sh -- -c"
         );
-        self.run_with(&create, &[WORKLOAD]).ends_with(0);
+        self.run_with(&create, &[WORKLOAD]).succeeds();
         self.write("first");
     }
 
@@ -76,7 +76,9 @@ fn a_snapshot_or_backup_brings_back_image_root_and_volume() {
     let new = bench.vm();
     let new_image = new["image"].as_str().unwrap();
     assert!(bench.ok("vm snapshot list db").contains(old_image));
-    bench.run(&format!("image delete {old_image}")).ends_with(6);
+    bench
+        .run(&format!("image delete {old_image}"))
+        .ends_with(Exit::Conflict);
     assert!(bench.export_has(" --snapshot before", "one"));
 
     bench.ok("vm snapshot restore db before --restart");

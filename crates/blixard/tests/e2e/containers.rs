@@ -97,7 +97,7 @@ impl Bench {
             echo app:x:70:71::/app: >lower/etc/passwd && echo tls:x:101:app >lower/etc/group && \
             echo old >lower/app/old && : >upper/app/.wh.old && echo page >upper/app/index.html";
         let script = format!("umask 022 && {script}");
-        CommandResult::of(env.command_of("sh", &["-c", &script]).output().unwrap()).ends_with(0);
+        CommandResult::of(env.command_of("sh", &["-c", &script]).output().unwrap()).succeeds();
 
         let process = json!({
             "Entrypoint": ["/app/run"],
@@ -122,7 +122,7 @@ impl Bench {
         // The second import succeeds only with the same bytes.
         for _ in 0..2 {
             self.run(&format!("image import {address}/shop/app"))
-                .ends_with(0);
+                .succeeds();
         }
     }
 }
@@ -135,7 +135,7 @@ fn a_container_runs_as_under_docker_and_has_logins() {
     let create = format!(
         "vm create web --image app --memory 256M --disk 1G --restart never --publish {address}:22"
     );
-    bench.run(&create).ends_with(0);
+    bench.run(&create).succeeds();
     bench.logs(&format!(
         "pid 1 of 70:71 101 in /app on web with [{GREETING}] and [two words]"
     ));
@@ -146,16 +146,16 @@ fn a_container_runs_as_under_docker_and_has_logins() {
 
     commands_run_beside_the_workload(&bench);
     bench.0.env.write("file", "kept");
-    bench.run("vm cp file web:/tmp/file").ends_with(0);
-    bench.run("cluster rotate-logins").ends_with(0);
+    bench.run("vm cp file web:/tmp/file").succeeds();
+    bench.run("cluster rotate-logins").succeeds();
 
     // The workload answers its signal with a failure, which the order to stop has caused.
-    bench.run("vm stop web").ends_with(0);
+    bench.run("vm stop web").succeeds();
     bench.logs("got its stop signal");
     assert_eq!(bench.0.vm(1, "web").unwrap()["phase"], "stopped");
 
-    bench.run("vm start web").ends_with(0);
-    bench.run("vm cp web:/tmp/file copy").ends_with(0);
+    bench.run("vm start web").succeeds();
+    bench.run("vm cp web:/tmp/file copy").succeeds();
     assert_eq!(std::fs::read(bench.0.env.path("copy")).unwrap(), b"kept");
     // The session may end with the workload.
     bench.exec(&[], "echo 3 >/tmp/code");
@@ -181,7 +181,7 @@ fn commands_run_beside_the_workload(bench: &Bench) {
         assert_eq!(
             bench
                 .exec(&["-u", user], "echo $(id -u) $(id -G)")
-                .ends_with(0)
+                .succeeds()
                 .stdout,
             ids
         );

@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 
 use crate::cluster::{Cluster, Plan};
 use crate::guests::{self, run_in_guest};
-use crate::program::eventually;
+use crate::program::{Exit, eventually};
 use crate::random::{Random, number_in};
 use crate::writer::{AckedWrites, Writer};
 
@@ -19,9 +19,6 @@ const ROUNDS: u64 = 4;
 const SEED: u64 = 10;
 /// Maximum number of vms in a long test. More would make later rounds slower than early ones.
 const KEPT_MAX: usize = 300;
-/// Exit codes for an object that does not exist, and for a node that was removed.
-const NOT_FOUND: i32 = 5;
-const REMOVED: i32 = 12;
 
 #[test]
 fn acknowledged_writes_survive_leader_crashes() {
@@ -169,9 +166,9 @@ fn remove(cluster: &mut Cluster, id: usize, through: usize) {
     eventually("the removal", || {
         let ran = cluster.run(through, &["cluster", "remove", &number, "--force"]);
         // If the answer to an earlier attempt was lost, the node is already removed.
-        (ran.code == 0 || ran.code == NOT_FOUND).then_some(())
+        (ran.is_success() || ran.has_exit(Exit::NotFound)).then_some(())
     });
-    assert_eq!(cluster.ends(id), Some(REMOVED));
+    assert_eq!(cluster.ends(id), Some(Exit::Removed));
     cluster.remove_last();
 }
 
@@ -180,7 +177,7 @@ fn uptime(cluster: &Cluster, name: &str, marker: &str) -> f64 {
     let mut console = cluster.console(2, name);
     let text = run_in_guest(&mut console, marker, "cut -d' ' -f1 /proc/uptime");
     console.press(b"\x1d");
-    console.ends_with(0);
+    console.ends_with(Exit::Success);
     text.parse()
         .unwrap_or_else(|_| panic!("{text:?} is not an uptime"))
 }
@@ -211,7 +208,7 @@ fn guests_survive_a_crash_of_all_nodes() {
             "--node",
             &node.to_string(),
         ];
-        cluster.run(2, &create).ends_with(0);
+        cluster.run(2, &create).succeeds();
     }
     for (name, _) in vms {
         cluster.wait_for_boots(2, name, 1);
@@ -286,7 +283,7 @@ fn guests_survive_a_crash_of_all_nodes() {
 
     // An orderly stop also leaves the guests running.
     cluster.signal(3, Signal::SIGTERM);
-    assert_eq!(cluster.ends(3), Some(0));
+    assert_eq!(cluster.ends(3), Some(Exit::Success));
     assert!(
         guests::is_alive(processes[1].hypervisor),
         "the guest stopped with its node"
@@ -301,7 +298,7 @@ fn guests_survive_a_crash_of_all_nodes() {
     );
     let stopped = cluster
         .run(1, &["vm", "stop", "three", "-o", "json"])
-        .ends_with(0)
+        .succeeds()
         .json();
     assert_eq!(stopped["reason"], "stopped on request");
 }

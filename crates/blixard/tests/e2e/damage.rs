@@ -11,12 +11,10 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Plan};
-use crate::program::eventually;
+use crate::program::{Exit, eventually};
 use crate::random::Random;
 use crate::swarm::data_file;
 
-/// Exit code for a damaged file.
-const DAMAGED: i32 = 13;
 /// Number of random bits flipped in each file of the log and the state, in addition to those at known data.
 const FLIPS: u64 = 4;
 
@@ -102,7 +100,7 @@ fn reports_damage(cluster: &mut Cluster, id: usize, file: &str, at: usize) -> bo
     let Some(code) = ended else { return false };
     let log = &cluster.log(id)[before..];
     assert!(
-        code == Some(DAMAGED) && log.contains(file),
+        code == Some(Exit::Damaged) && log.contains(file),
         "byte {at} of {file}: {log}"
     );
     cluster.ends(id);
@@ -121,10 +119,10 @@ impl StoppedNode {
         let mut cluster = Cluster::with_disk(Plan::fake(3));
         cluster
             .run(1, &["vm", "create", VM, "--image", "disk", "--node", "3"])
-            .ends_with(0);
+            .succeeds();
         cluster.agreed_digest();
         cluster.signal(3, Signal::SIGTERM);
-        assert_eq!(cluster.ends(3), Some(0));
+        assert_eq!(cluster.ends(3), Some(Exit::Success));
         let good = cluster.env.path("good");
         copy(&cluster.data_dir(3), &good);
         Self { cluster, good }
@@ -140,12 +138,12 @@ impl StoppedNode {
 
     /// Starts the third node, asserts that it ends with this exit code, and returns its log.
     #[track_caller]
-    fn fails_to_start(&mut self, arguments: &[&str], code: i32) -> String {
+    fn fails_to_start(&mut self, arguments: &[&str], exit: Exit) -> String {
         let before = self.cluster.log(3).len();
         self.cluster.spawn_with(3, arguments, &[]);
         let ended = self.cluster.ends(3);
         let log = self.cluster.log(3)[before..].to_owned();
-        assert_eq!(ended, Some(code), "{log}");
+        assert_eq!(ended, Some(exit), "{log}");
         log
     }
 
@@ -183,7 +181,7 @@ fn damaged_files_are_reported_with_a_remedy() {
     ));
     for (path, damage, advice) in &cases {
         apply_damage(path, *damage);
-        let log = node.fails_to_start(&[], DAMAGED);
+        let log = node.fails_to_start(&[], Exit::Damaged);
         let name = path.file_name().unwrap().to_str().unwrap();
         let error = log
             .lines()
@@ -199,13 +197,13 @@ fn damaged_files_are_reported_with_a_remedy() {
             "{name} {damage:?}: {log}"
         );
         // The second start reports the same, so the first did not replace the file.
-        node.fails_to_start(&[], DAMAGED);
+        node.fails_to_start(&[], Exit::Damaged);
         node.restore();
     }
     println!("{} cases of damage were reported", cases.len());
     node.cluster
         .run(1, &["cluster", "token", "create"])
-        .ends_with(0);
+        .succeeds();
     node.restarts();
 }
 
@@ -257,13 +255,13 @@ fn flipped_bits_in_the_last_write_are_reported() {
                 1,
                 &["cluster", "grant", &key, "--role", "viewer", "--name", name],
             )
-            .ends_with(0);
+            .succeeds();
     };
     let snapshots = |cluster: &Cluster| cluster.log(1).matches("snapshot written").count();
     grant(&cluster, FIRST);
     let before = snapshots(&cluster);
     eventually("a snapshot with the first client", || {
-        cluster.run(1, &["cluster", "token", "create"]).ends_with(0);
+        cluster.run(1, &["cluster", "token", "create"]).succeeds();
         // The next snapshot may have been begun before the client was added.
         (snapshots(&cluster) >= before + 2).then_some(())
     });
@@ -291,7 +289,7 @@ fn flipped_bits_in_the_last_write_are_reported() {
             let is_reported = reports_damage(&mut cluster, 1, file, at);
             if !is_reported {
                 // The bit was in a free page with older data, so nothing is lost.
-                let clients = cluster.run(1, &["cluster", "clients"]).ends_with(0).stdout;
+                let clients = cluster.run(1, &["cluster", "clients"]).succeeds().stdout;
                 assert!(
                     clients.contains(FIRST) && clients.contains(LAST),
                     "byte {at} of {file}: {clients}"
@@ -312,7 +310,10 @@ fn lost_files_are_restored_from_the_cluster() {
     // Files that the node writes at each start.
     fs::write(data_dir.join("node-3-registry.json"), "damaged").unwrap();
     fs::write(data_dir.join("bootstrap.json"), "damaged").unwrap();
-    let unreadable = node.cluster.run(3, &["cluster", "status"]).ends_with(3);
+    let unreadable = node
+        .cluster
+        .run(3, &["cluster", "status"])
+        .ends_with(Exit::Unreachable);
     assert!(
         unreadable.stderr.contains("node-3-registry.json")
             && unreadable.stderr.contains("restart the node"),
@@ -322,7 +323,7 @@ fn lost_files_are_restored_from_the_cluster() {
 
     // The identity of the node. The other nodes know it by its key, and its log has its number.
     fs::remove_file(data_dir.join("node.json")).unwrap();
-    let log = node.fails_to_start(&["--id", "7"], 11);
+    let log = node.fails_to_start(&["--id", "7"], Exit::ForeignData);
     assert!(log.contains("--id 3"), "{log}");
     node.restarts();
 
@@ -337,16 +338,16 @@ fn lost_files_are_restored_from_the_cluster() {
     node.cluster.wait_complete();
     node.cluster
         .run(1, &["cluster", "set", "--copies", "1"])
-        .ends_with(0);
+        .succeeds();
     let mut unused = vec![1; 1 << 20];
     unused[510..512].copy_from_slice(&[0x55, 0xaa]);
     let unused = node.cluster.env.write("unused.raw", unused);
     node.cluster
         .run(1, &["image", "import", "--name", "unused", &unused])
-        .ends_with(0);
+        .succeeds();
     node.cluster
         .run(1, &["image", "fetch", "unused", "--node", "3"])
-        .ends_with(0);
+        .succeeds();
     held_by(&node.cluster, json!([1, 3]));
     node.cluster.agreed_digest();
     node.cluster.kill(&[3]);
@@ -376,7 +377,7 @@ fn lost_files_are_restored_from_the_cluster() {
     });
     node.cluster
         .run(1, &["vm", "restart", VM, "--force"])
-        .ends_with(0);
+        .succeeds();
     node.cluster.agreed_digest();
     node.cluster.kill(&[3]);
 
@@ -399,9 +400,9 @@ fn lost_files_are_restored_from_the_cluster() {
 
     // A voter without its log. It must not return as if it had never voted, no matter which other files are lost.
     fs::remove_dir_all(data_dir.join("raft")).unwrap();
-    node.fails_to_start(&[], DAMAGED);
+    node.fails_to_start(&[], Exit::Damaged);
     fs::remove_file(data_dir.join("node.json")).unwrap();
-    let log = node.fails_to_start(&[], 10);
+    let log = node.fails_to_start(&[], Exit::JoinRefused);
     assert!(
         log.contains("without its log") && log.contains("host remove"),
         "{log}"
@@ -410,7 +411,7 @@ fn lost_files_are_restored_from_the_cluster() {
     // The advice in the error works.
     node.cluster
         .run(1, &["cluster", "remove", "3", "--force"])
-        .ends_with(0);
+        .succeeds();
     fs::remove_dir_all(&data_dir).unwrap();
     eventually("a new node 3", || {
         node.cluster.spawn(3);
@@ -429,7 +430,7 @@ fn damaged_only_copy_is_reported_until_it_is_imported_again() {
             &["image", "verify", "disk"][..],
             &["image", "verify", "disk", "--node", "1"],
         ] {
-            let ran = cluster.run(1, arguments).ends_with(DAMAGED);
+            let ran = cluster.run(1, arguments).ends_with(Exit::Damaged);
             assert!(ran.stderr.contains("import the same file again"), "{ran:?}");
         }
     };
@@ -444,7 +445,10 @@ fn damaged_only_copy_is_reported_until_it_is_imported_again() {
         assert_reported(&cluster);
         cluster.import_disk();
         eventually("an intact copy", || {
-            (cluster.run(1, &["image", "verify", "disk"]).code == 0).then_some(())
+            cluster
+                .run(1, &["image", "verify", "disk"])
+                .is_success()
+                .then_some(())
         });
     }
 }
@@ -458,7 +462,7 @@ fn node_with_a_reverted_disk_does_not_stop_the_cluster() {
     for _ in 0..20 {
         node.cluster
             .run(3, &["cluster", "token", "create"])
-            .ends_with(0);
+            .succeeds();
     }
     node.cluster.agreed_digest();
     node.cluster.kill(&[3]);
@@ -467,7 +471,7 @@ fn node_with_a_reverted_disk_does_not_stop_the_cluster() {
     node.cluster.wait_complete();
     node.cluster
         .run(1, &["cluster", "token", "create"])
-        .ends_with(0);
+        .succeeds();
     node.cluster.agreed_digest();
     let status = node.cluster.status(1).unwrap();
     if status["leader"] == leader && leader != 3 {
@@ -489,9 +493,9 @@ fn damaged_user_files_are_reported() {
     fs::remove_dir_all(cluster.data_dir(2)).unwrap();
     cluster
         .run(1, &["cluster", "remove", "2", "--force"])
-        .ends_with(0);
+        .succeeds();
     cluster.spawn(2);
-    assert_eq!(cluster.ends(2), Some(10));
+    assert_eq!(cluster.ends(2), Some(Exit::JoinRefused));
     let log = cluster.log(2);
     assert!(
         log.contains(".ticket") && log.contains("cannot be read") && log.contains("needs a ticket"),
@@ -507,7 +511,9 @@ fn damaged_user_files_are_reported() {
         Damage::FirstBytes,
     ] {
         apply_damage(&key, damage);
-        let ran = cluster.run(1, &["cluster", "status"]).ends_with(DAMAGED);
+        let ran = cluster
+            .run(1, &["cluster", "status"])
+            .ends_with(Exit::Damaged);
         assert!(
             ran.stderr.contains("client.key is damaged")
                 && ran.stderr.contains("next:  restore the key"),
@@ -515,5 +521,5 @@ fn damaged_user_files_are_reported() {
         );
         fs::write(&key, &whole).unwrap();
     }
-    cluster.run(1, &["cluster", "status"]).ends_with(0);
+    cluster.run(1, &["cluster", "status"]).succeeds();
 }

@@ -174,10 +174,7 @@ fn an_encrypted_backup_becomes_a_new_vm(cluster: &Cluster, browser: &Browser) {
     browser.submit();
     browser.is_told("VM copy has the disks of the backup");
     assert_eq!(
-        cluster
-            .line("backup target list -o json")
-            .ends_with(0)
-            .json()[0]["is_encrypted"],
+        cluster.line("backup target list -o json").succeeds().json()[0]["is_encrypted"],
         true
     );
 }
@@ -193,13 +190,13 @@ fn a_vm_of_a_lost_host_comes_back_from_its_backup() {
         "vm set wiki --backup nas --every 24h",
         "backup create wiki --target nas",
     ] {
-        cluster.line(line).ends_with(0);
+        cluster.line(line).succeeds();
     }
     let words = ["ui", "--no-open", "--addr", cluster.address(1)];
     let dashboard = Dashboard::start(&mut cluster.env.command(&words));
     let browser = Browser::open(&dashboard.link);
 
-    let before = cluster.line("vm show wiki -o json").ends_with(0).json();
+    let before = cluster.line("vm show wiki -o json").succeeds().json();
     cluster.kill(&[2]);
     kill_guests(&cluster.data_dir(2));
     browser.sees(".outage", "vm recover wiki` continues from a backup on nas");
@@ -220,7 +217,7 @@ fn a_vm_of_a_lost_host_comes_back_from_its_backup() {
         let snapshots = cluster.line("vm snapshot list wiki").stdout;
         snapshots.contains("before-failover-1").then_some(())
     });
-    let after = cluster.line("vm show wiki -o json").ends_with(0).json();
+    let after = cluster.line("vm show wiki -o json").succeeds().json();
     assert_eq!(after["id"], before["id"]);
     assert_eq!(after["node"], 1);
     assert_eq!(after["phase"], "running");

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
 use crate::guests::{guest_file, run_in_guest};
-use crate::program::{CommandResult, as_text};
+use crate::program::{CommandResult, Exit, as_text};
 
 pub(crate) const MIB: usize = 1 << 20;
 const DISK_MIB: usize = 48;
@@ -93,11 +93,11 @@ impl Guest {
                     .chain(["--cmdline", QUICK_BOOT])
                     .collect::<Vec<_>>(),
             )
-            .ends_with(0);
+            .succeeds();
         let create = format!(
             "vm create db --image tiny --memory 128M --disk {DISK_MIB}M --node {nodes} --label blixard.project=a"
         );
-        guest.run(&create).ends_with(0);
+        guest.run(&create).succeeds();
         guest.cluster.wait_for_boots(1, "db", 1);
         guest
     }
@@ -108,12 +108,12 @@ impl Guest {
 
     #[track_caller]
     pub(crate) fn json(&self, line: &str) -> Value {
-        self.run(&format!("{line} -o json")).ends_with(0).json()
+        self.run(&format!("{line} -o json")).succeeds().json()
     }
 
     #[track_caller]
-    pub(crate) fn refusal(&self, line: &str, code: i32) -> String {
-        self.run(line).ends_with(code).stderr
+    pub(crate) fn refusal(&self, line: &str, exit: Exit) -> String {
+        self.run(line).ends_with(exit).stderr
     }
 
     #[track_caller]
@@ -150,7 +150,7 @@ impl Guest {
     }
 
     pub(crate) fn boot(&mut self) {
-        self.run("vm start db").ends_with(0);
+        self.run("vm start db").succeeds();
         self.boots += 1;
         self.cluster.wait_for_boots(1, "db", self.boots);
     }
@@ -159,7 +159,7 @@ impl Guest {
     pub(crate) fn check_export(&self, vm_and_flags: &str, expected: &[u8]) {
         let file = self.cluster.env.path("export.qcow2");
         self.run(&format!("vm export-disk {vm_and_flags} {}", as_text(&file)))
-            .ends_with(0);
+            .succeeds();
         check_file(&file, expected);
         fs::remove_file(file).unwrap();
     }

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use crate::cluster::{Cluster, Plan};
 use crate::guests::guest_file;
-use crate::program::{CommandResult, as_text};
+use crate::program::{CommandResult, Exit, as_text};
 
 /// Runs qemu-img, which the hypervisor needs as well.
 fn qemu_img(arguments: &[&str]) {
@@ -39,12 +39,12 @@ fn imported_disks_boot_and_are_exported_unchanged() {
             .output()
             .unwrap(),
     )
-    .ends_with(0);
+    .succeeds();
     let raw = as_text(&cluster.env.path("disk.raw")).to_owned();
     qemu_img(&["convert", "-O", "raw", &disk, &raw]);
     let imported = cluster
         .run(1, &["image", "import", "--name", "raw", &raw, "-o", "json"])
-        .ends_with(0)
+        .succeeds()
         .json();
     let bytes = imported["bytes"].as_u64().unwrap();
     let disk_bytes = std::fs::metadata(&raw).unwrap().len();
@@ -58,7 +58,7 @@ fn imported_disks_boot_and_are_exported_unchanged() {
         let exported = as_text(&cluster.env.path(&format!("{name}.out"))).to_owned();
         cluster
             .run(1, &["image", "export", name, "-o", &exported])
-            .ends_with(0);
+            .succeeds();
         assert!(
             std::fs::read(&exported).unwrap() == std::fs::read(original).unwrap(),
             "the export of {name} differs from the import"
@@ -78,7 +78,7 @@ fn imported_disks_boot_and_are_exported_unchanged() {
             "--restart",
             "never",
         ];
-        cluster.run(1, &create).ends_with(0);
+        cluster.run(1, &create).succeeds();
         cluster.wait_for_boots(1, image, 1);
         assert!(
             cluster
@@ -88,16 +88,18 @@ fn imported_disks_boot_and_are_exported_unchanged() {
         );
         let stopped = cluster
             .run(1, &["vm", "stop", image, "-o", "json"])
-            .ends_with(0)
+            .succeeds()
             .json();
         assert_eq!(stopped["reason"], "stopped on request");
     }
     // An image in use cannot be deleted, and the guest has not changed its content.
-    cluster.run(1, &["image", "delete", "disk"]).ends_with(6);
+    cluster
+        .run(1, &["image", "delete", "disk"])
+        .ends_with(Exit::Conflict);
     let exported = as_text(&cluster.env.path("again.out")).to_owned();
     cluster
         .run(1, &["image", "export", "disk", "-o", &exported])
-        .ends_with(0);
+        .succeeds();
     assert!(
         std::fs::read(&exported).unwrap() == std::fs::read(&disk).unwrap(),
         "the guest has changed its image"
@@ -137,7 +139,7 @@ fn incomplete_disks_are_rejected() {
     ] {
         let ran = cluster
             .run(1, &["image", "import", "--name", "bad", file])
-            .ends_with(6);
+            .ends_with(Exit::Conflict);
         assert!(ran.stderr.contains(reason), "{ran:?}");
         assert!(
             !ran.stderr.contains(as_text(&cluster.data_dir(1))),

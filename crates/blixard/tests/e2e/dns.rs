@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use serde_json::json;
 
 use crate::cluster::{Cluster, Plan};
-use crate::program::{eventually, free_port};
+use crate::program::{Exit, eventually, free_port};
 
 /// Name server on loopback, killed when this value is dropped.
 struct NameServer {
@@ -67,12 +67,12 @@ fn cluster_is_found_by_its_dns_name() {
     assert_eq!(records[0]["name"], "_blixard.cluster.test.");
     let value = cluster
         .run(1, &["cluster", "dns-record", "cluster.test", "-o", "name"])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     assert_eq!(records[0]["value"], json!(value.trim()));
     let zone = cluster
         .run(1, &["cluster", "dns-record", "cluster.test"])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     assert_eq!(
         zone,
@@ -87,7 +87,7 @@ fn cluster_is_found_by_its_dns_name() {
     let name = format!("dns:cluster.test@{}", server.address);
     let status = cluster
         .run_without_node(1, &["cluster", "status", "--addr", &name, "-o", "json"])
-        .ends_with(0)
+        .succeeds()
         .json();
     assert_eq!(status["nodes"][0]["id"], 1);
 
@@ -105,7 +105,7 @@ fn cluster_is_found_by_its_dns_name() {
         &here,
     ]
     .concat();
-    let output = cluster.run_without_node(2, &explain).ends_with(0).stdout;
+    let output = cluster.run_without_node(2, &explain).succeeds().stdout;
     assert!(
         output.contains(&name) && output.contains("would let this node in"),
         "{output}"
@@ -116,7 +116,9 @@ fn cluster_is_found_by_its_dns_name() {
         &here,
     ]
     .concat();
-    let output = cluster.run_without_node(2, &explain).ends_with(3);
+    let output = cluster
+        .run_without_node(2, &explain)
+        .ends_with(Exit::Unreachable);
     assert!(
         output.stdout.contains("_blixard.unknown.test."),
         "{output:?}"

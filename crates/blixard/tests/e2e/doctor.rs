@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
 use crate::full_disk::SmallDisk;
-use crate::program::{CommandResult, as_text, with_own_mounts};
+use crate::program::{CommandResult, DOCTOR_FOUND_FAILURE, as_text, with_own_mounts};
 
 /// Returns the severity and text of the finding about a subject.
 pub(crate) fn finding_about(ran: &CommandResult, about: &str) -> (String, String) {
@@ -40,9 +40,7 @@ fn a_missing_qemu_is_reported() {
 #[test]
 fn paths_are_shown_and_blocked_udp_is_reported() {
     let cluster = Cluster::in_lab(Plan::fake(3));
-    let ping = cluster
-        .run(3, &["peer", "ping", "1", "-n", "2"])
-        .ends_with(0);
+    let ping = cluster.run(3, &["peer", "ping", "1", "-n", "2"]).succeeds();
     assert_eq!(
         ping.stdout.matches("node 1 answered within").count(),
         2,
@@ -52,7 +50,7 @@ fn paths_are_shown_and_blocked_udp_is_reported() {
         ping.stdout.contains("direct v4 at 198.18.") && ping.stderr.contains("2 of 2 answered"),
         "{ping:?}"
     );
-    let trace = cluster.run(3, &["peer", "trace", "1"]).ends_with(0).stdout;
+    let trace = cluster.run(3, &["peer", "trace", "1"]).succeeds().stdout;
     assert!(
         trace.contains("node 1") && trace.contains("no relay and no other node"),
         "{trace}"
@@ -64,14 +62,14 @@ fn paths_are_shown_and_blocked_udp_is_reported() {
         paths["node"] == 1 && paths["paths"][0]["is_used"] == true,
         "{paths}"
     );
-    let net = cluster.run(3, &["net", "check", "-o", "json"]).ends_with(0);
+    let net = cluster.run(3, &["net", "check", "-o", "json"]).succeeds();
     assert_eq!(finding_about(&net, "udp").0, "ok");
 
     cluster.set_firewall(3, Firewall::NoUdp);
     let report = cluster.env.path("report.tar");
     let ran = cluster
         .run(3, &["doctor", "-o", "json", "--bundle", as_text(&report)])
-        .ends_with(2);
+        .ends_with(DOCTOR_FOUND_FAILURE);
     let (severity, text) = finding_about(&ran, "udp");
     assert!(
         severity == "failure" && text.contains("UDP is blocked: 2 nodes answer at their TCP ports"),
@@ -104,7 +102,9 @@ fn full_disk_and_unusable_kvm_are_reported() {
         "failure"
     );
     disk.fill(32 << 20);
-    let ran = cluster.run(1, &["doctor", "-o", "json"]).ends_with(2);
+    let ran = cluster
+        .run(1, &["doctor", "-o", "json"])
+        .ends_with(DOCTOR_FOUND_FAILURE);
     let (severity, text) = finding_about(&ran, "space");
     assert!(
         severity == "failure" && text.contains("the disk is full"),
@@ -121,7 +121,8 @@ fn full_disk_and_unusable_kvm_are_reported() {
         as_text(&cluster.data_dir(1)),
     ]);
     let hide_kvm = "[ ! -e /dev/kvm ] || mount --bind /dev/null /dev/kvm; exec \"$@\"";
-    let ran = CommandResult::of(with_own_mounts(hide_kvm, &doctor).output().unwrap()).ends_with(2);
+    let ran = CommandResult::of(with_own_mounts(hide_kvm, &doctor).output().unwrap())
+        .ends_with(DOCTOR_FOUND_FAILURE);
     assert_eq!(finding_about(&ran, "space").0, "failure");
     let (severity, text) = finding_about(&ran, "node");
     assert!(

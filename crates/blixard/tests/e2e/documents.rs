@@ -17,7 +17,7 @@ fn acknowledged_entries_survive_a_crash_of_all_nodes() {
         let key = format!("key-{number}");
         cluster
             .run(1 + number % 2, &["doc", "set", "config", &key, &value])
-            .ends_with(0);
+            .succeeds();
     }
     cluster.kill(&[1, 2]);
     // One of two nodes, without a quorum, still has the writes that it acknowledged itself.
@@ -27,7 +27,7 @@ fn acknowledged_entries_survive_a_crash_of_all_nodes() {
     });
     cluster
         .run(2, &["doc", "set", "config", "alone", &value])
-        .ends_with(0);
+        .succeeds();
     cluster.spawn(1);
     for id in [1, 2] {
         for key in (0..KEYS)
@@ -48,7 +48,7 @@ fn writes_on_both_sides_of_a_partition_are_merged() {
         let value = cluster.env.write(&format!("value-{id}"), value);
         cluster
             .run(id, &["doc", "set", "config", key, &value])
-            .ends_with(0);
+            .succeeds();
     };
     let get = |id: usize, key: &str| cluster.run(id, &["doc", "get", "config", key]).stdout;
     set(1, "both", "before");

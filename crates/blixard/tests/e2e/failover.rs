@@ -16,7 +16,7 @@ use crate::disk_model::files;
 use crate::guests::{Processes, kill_guests, stop_process, wait_for_process_end};
 use crate::nat::new_lab;
 use crate::observer::{Boot, Observer};
-use crate::program::{CommandResult, GUEST_TIMEOUT, as_text, eventually, eventually_within};
+use crate::program::{CommandResult, Exit, GUEST_TIMEOUT, as_text, eventually, eventually_within};
 use crate::random::{Random, number_in};
 
 /// Time limit for the protection of a VM. After the loss of the majority, a fence waits for a minute.
@@ -73,7 +73,7 @@ impl Watched {
     fn run(&self, node: usize, line: &str) -> CommandResult {
         self.cluster
             .run(node, &line.split_whitespace().collect::<Vec<_>>())
-            .ends_with(0)
+            .succeeds()
     }
 
     /// Waits until `db` executes and is protected.
@@ -317,7 +317,7 @@ fn a_host_that_shuts_down_hands_over_all_writes(watched: &mut Watched, programs:
     )
     .unwrap();
     watched.cluster.signal(before.host, Signal::SIGTERM);
-    assert_eq!(watched.cluster.ends(before.host), Some(0));
+    assert_eq!(watched.cluster.ends(before.host), Some(Exit::Success));
 
     let after = watched.boot_after(&before);
     let raw = watched.cluster.env.path("left.raw");
@@ -546,7 +546,7 @@ fn only_the_loss_of_the_majority_pauses_a_guest_and_only_one_with_ha() {
 
     watched.protected();
     watched.cluster.signal(host, Signal::SIGTERM);
-    assert_eq!(watched.cluster.ends(host), Some(0));
+    assert_eq!(watched.cluster.ends(host), Some(Exit::Success));
     watched.watch_for(Duration::from_secs(12));
     watched.restart(host);
     check("a restart of its node that takes longer than a lease");

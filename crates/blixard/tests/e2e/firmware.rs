@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use crate::access::{Listening, free_tcp_port};
 use crate::cluster::{Cluster, Plan};
 use crate::guests::kill_guests;
-use crate::program::{GUEST_TIMEOUT, TIMEOUT, eventually, eventually_within};
+use crate::program::{Exit, GUEST_TIMEOUT, TIMEOUT, eventually, eventually_within};
 
 const CD_SECTOR: usize = 2048;
 
@@ -139,11 +139,11 @@ fn a_cd_and_a_disk_for_uefi_boot() {
                 "64M",
             ],
         )
-        .ends_with(0);
+        .succeeds();
     prints("desktop", "CD!");
     assert!(
         run("vm create other --image installer-1")
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr
             .contains("--disk")
     );
@@ -154,12 +154,12 @@ fn a_cd_and_a_disk_for_uefi_boot() {
     let mut version = [0; 12];
     viewer.read_exact(&mut version).unwrap();
     assert_eq!(&version, b"RFB 003.008\n");
-    run("vm delete desktop").ends_with(0);
+    run("vm delete desktop").succeeds();
 
     cluster.env.write("uefi.raw", uefi_disk());
-    run("image import uefi.raw").ends_with(0);
+    run("image import uefi.raw").succeeds();
     let vm = run("vm create modern --image uefi --node 3 -o json")
-        .ends_with(0)
+        .succeeds()
         .json();
     prints("modern", "BdsDxe: starting Boot");
     assert!(cluster.vm_log(1, "modern").contains("UEFI Misc Device"));
@@ -178,21 +178,21 @@ fn a_cd_and_a_disk_for_uefi_boot() {
     );
 
     // Microsoft has not signed this program.
-    run("vm create secure --image uefi --secure-boot").ends_with(0);
+    run("vm create secure --image uefi --secure-boot").succeeds();
     prints("secure", "Access Denied");
-    run("vm delete secure").ends_with(0);
+    run("vm delete secure").succeeds();
 
     cluster.import_tiny(1);
-    run("vm create kernel --image tiny --no-wait").ends_with(0);
+    run("vm create kernel --image tiny --no-wait").succeeds();
     cluster.wait_for_vm(1, "kernel", "running", |vm| vm["phase"] == "running");
     assert!(
         run("vm screen kernel")
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr
             .contains("vm set kernel --screen")
     );
-    run("vm stop kernel --force").ends_with(0);
-    run("vm set modern --ha --unset node").ends_with(0);
+    run("vm stop kernel --force").succeeds();
+    run("vm set modern --ha --unset node").succeeds();
     moves_there_and_back(&cluster, &name);
     boots_after_a_failover(cluster);
 }
@@ -205,7 +205,7 @@ fn moves_there_and_back(cluster: &Cluster, variable: &[u8]) {
         assert_eq!(
             cluster
                 .line(&format!("vm migrate modern --to {to} -o json"))
-                .ends_with(0)
+                .succeeds()
                 .json()["mode"],
             "live"
         );

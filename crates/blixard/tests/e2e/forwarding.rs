@@ -26,19 +26,19 @@ fn packets_take_another_forwarder_when_the_first_one_dies() {
     // Node 2 requests the log from the vm's node.
     let log = |cluster: &Cluster| {
         let ran = cluster.run(2, &["vm", "logs", "web"]);
-        (ran.code == 0 && ran.stdout.contains("ready")).then_some(())
+        (ran.is_success() && ran.stdout.contains("ready")).then_some(())
     };
     eventually("the log of a vm through a forwarder", || log(&cluster));
     let first = eventually("the forwarding node", || forwarder(&cluster, 2, 3));
     assert!(first == 1 || first == 4, "node {first} forwards");
-    let list = cluster.run(2, &["peer", "list"]).ends_with(0).stdout;
+    let list = cluster.run(2, &["peer", "list"]).succeeds().stdout;
     assert!(list.contains(&format!("via node {first}")), "{list}");
-    let paths = cluster.run(2, &["peer", "path", "3"]).ends_with(0).stdout;
+    let paths = cluster.run(2, &["peer", "path", "3"]).succeeds().stdout;
     assert!(
         paths.contains(&format!("node {first}")) && !paths.contains("other nodes"),
         "{paths}"
     );
-    let traced = cluster.run(2, &["peer", "trace", "3"]).ends_with(0).stdout;
+    let traced = cluster.run(2, &["peer", "trace", "3"]).succeeds().stdout;
     assert!(
         traced.contains("node 1") || traced.contains("node 4"),
         "{traced}"

@@ -8,7 +8,7 @@ use std::time::Instant;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use crate::cluster::{Cluster, Plan};
-use crate::program::eventually;
+use crate::program::{Exit, eventually};
 use crate::writer::{AckedWrites, Writer};
 
 /// Disk size: enough for a node, and for the space that images must leave free.
@@ -111,7 +111,7 @@ fn full_disk_stops_only_its_own_node_with_a_clear_error() {
             large.to_str().unwrap(),
         ],
     );
-    assert_ne!(refused.code, 0);
+    assert!(!refused.is_success());
     assert!(refused.stderr.contains("no room for"), "{refused:?}");
     cluster
         .run(
@@ -124,7 +124,7 @@ fn full_disk_stops_only_its_own_node_with_a_clear_error() {
                 large.to_str().unwrap(),
             ],
         )
-        .ends_with(0);
+        .succeeds();
     let create = [
         "vm",
         "create",
@@ -136,10 +136,10 @@ fn full_disk_stops_only_its_own_node_with_a_clear_error() {
         "--timeout",
         "3s",
     ];
-    let waited = cluster.run(1, &create).ends_with(8);
+    let waited = cluster.run(1, &create).ends_with(Exit::WaitFailed);
     assert!(waited.stderr.contains("no room for"), "{waited:?}");
-    cluster.run(1, &["vm", "delete", "there"]).ends_with(0);
-    cluster.run(3, &["cluster", "token", "create"]).ends_with(0);
+    cluster.run(1, &["vm", "delete", "there"]).succeeds();
+    cluster.run(3, &["cluster", "token", "create"]).succeeds();
 
     // Node 1 leads, so the test covers a follower and the leader.
     for (id, disk) in [(3, &disks[1]), (1, &disks[0])] {
@@ -156,7 +156,7 @@ fn full_disk_stops_only_its_own_node_with_a_clear_error() {
             "node {id} ended {:?} after its disk became full",
             filled.elapsed()
         );
-        assert_eq!(ended, Some(1));
+        assert_eq!(ended, Some(Exit::Failure));
         cluster.ends(id);
         let log = cluster.log(id);
         assert!(log.contains("No space left on device"), "{log}");
@@ -176,7 +176,7 @@ fn full_disk_stops_only_its_own_node_with_a_clear_error() {
         match outcome {
             Some(code) => {
                 assert!(
-                    code == Some(1)
+                    code == Some(Exit::Failure)
                         && cluster.log(id)[before..].contains("No space left on device")
                 );
                 cluster.ends(id);

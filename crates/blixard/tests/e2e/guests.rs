@@ -77,7 +77,7 @@ impl Cluster {
             "image", "import", "--name", "tiny", "--kernel", &kernel, "--initrd", &initrd,
         ];
         self.run(id, &[&import[..], &["--cmdline", QUICK_BOOT]].concat())
-            .ends_with(0);
+            .succeeds();
     }
 
     /// Imports the test guest with further files.
@@ -100,7 +100,7 @@ impl Cluster {
             "--cmdline",
             cmdline,
         ];
-        self.run(1, &import).ends_with(0);
+        self.run(1, &import).succeeds();
     }
 
     /// Returns the console log of a VM so far.

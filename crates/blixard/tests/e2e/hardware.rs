@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, Plan};
 use crate::disk_model::{Guest, MIB};
 use crate::firmware::{installed_disk, installer};
 use crate::guests::kill_guests;
-use crate::program::{GUEST_TIMEOUT, TIMEOUT, eventually, eventually_within};
+use crate::program::{Exit, GUEST_TIMEOUT, TIMEOUT, eventually, eventually_within};
 
 /// The owner, the index of four bytes in the TPM's memory, and an empty password.
 const OWNER: &str = "40000001";
@@ -42,8 +42,8 @@ impl Guest {
     }
 
     fn restart_with(&mut self, flags: &str) {
-        self.run(&format!("vm set db {flags}")).ends_with(0);
-        self.run("vm stop db --force").ends_with(0);
+        self.run(&format!("vm set db {flags}")).succeeds();
+        self.run("vm stop db --force").succeeds();
         self.boot();
     }
 
@@ -62,7 +62,7 @@ fn the_state_of_a_tpm_follows_its_vm() {
         "0000012a{OWNER}{PASSWORD}0000000e{INDEX}000b0002000200000004"
     ));
     guest.keep_secret("11111111");
-    guest.run("vm snapshot create db first").ends_with(0);
+    guest.run("vm snapshot create db first").succeeds();
     guest.keep_secret("22222222");
     let folder = guest.folder();
     let disk = guest.folder().join("disk.qcow2");
@@ -80,7 +80,7 @@ fn the_state_of_a_tpm_follows_its_vm() {
     assert_eq!(guest.secret(), "22222222");
 
     // Only the TPM changes after the first copy.
-    guest.run("vm set db --replicas 1 --rpo 1s").ends_with(0);
+    guest.run("vm set db --replicas 1 --rpo 1s").succeeds();
     let vm = guest.cluster.wait_for_vm(1, "db", "a replica", |vm| {
         vm["options"]["replicas"][0]["state"] == "whole"
     });
@@ -107,8 +107,8 @@ fn the_state_of_a_tpm_follows_its_vm() {
     guest.cluster.wait_for_boots(1, "db", 1);
     assert_eq!(guest.secret(), "33333333");
 
-    guest.run("vm stop db --force").ends_with(0);
-    guest.run("vm snapshot restore db first").ends_with(0);
+    guest.run("vm stop db --force").succeeds();
+    guest.run("vm snapshot restore db first").succeeds();
     guest.boots = 1;
     guest.boot();
     assert_eq!(guest.secret(), "11111111");
@@ -169,7 +169,7 @@ fn a_guest_returns_what_it_frees_and_keeps_its_limits() {
     assert!(
         guest
             .run("vm list")
-            .ends_with(0)
+            .succeeds()
             .stdout
             .contains("MEMORY   MEM-USE")
     );
@@ -178,7 +178,7 @@ fn a_guest_returns_what_it_frees_and_keeps_its_limits() {
         ("--disk-iops 10", "bs=4k count=40"),
         ("--unset disk-iops --disk-bandwidth 1M", "bs=64k count=64"),
     ] {
-        guest.run(&format!("vm set db {limit}")).ends_with(0);
+        guest.run(&format!("vm set db {limit}")).succeeds();
         let started = Instant::now();
         guest.output(&format!("dd if=/dev/vda of=/dev/null {reads} iflag=direct"));
         assert!(started.elapsed() > Duration::from_secs(3), "{limit}");
@@ -190,11 +190,11 @@ fn a_guest_returns_what_it_frees_and_keeps_its_limits() {
         "old.raw",
         [installed_disk(), b"copy".repeat(MIB / 4)].concat(),
     );
-    guest.run("image import old.raw --data").ends_with(0);
-    guest.run("volume create data --image old").ends_with(0);
+    guest.run("image import old.raw --data").succeeds();
+    guest.run("volume create data --image old").succeeds();
     assert!(
         guest
-            .refusal("image delete old", 6)
+            .refusal("image delete old", Exit::Conflict)
             .contains("not yet copied")
     );
     guest.restart_with("--unset disk-bandwidth --disk-bus nvme --volume data");
@@ -208,8 +208,12 @@ fn a_guest_returns_what_it_frees_and_keeps_its_limits() {
             text
         );
     }
-    guest.run("image delete old").ends_with(0);
-    assert!(guest.refusal("vm suspend db", 6).contains("NVMe"));
+    guest.run("image delete old").succeeds();
+    assert!(
+        guest
+            .refusal("vm suspend db", Exit::Conflict)
+            .contains("NVMe")
+    );
 }
 
 #[test]
@@ -231,25 +235,25 @@ fn imported_vms_boot_from_each_bus_and_from_their_cds() {
 
     let plan = cluster
         .run_without_node(1, &["vm", "import", "100.conf", "--dry-run"])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     assert!(
         plan.contains("not kept: network card 2 (00:50:56:01:02:04)"),
         "{plan}"
     );
-    assert_eq!(cluster.line("image list -o name").ends_with(0).stdout, "");
+    assert_eq!(cluster.line("image list -o name").succeeds().stdout, "");
     cluster
         .line("vm import 100.conf --require no=such --node 7")
-        .ends_with(5);
+        .ends_with(Exit::NotFound);
     assert_eq!(
-        cluster.line("volume list -o name").ends_with(0).stdout,
+        cluster.line("volume list -o name").succeeds().stdout,
         "",
         "a failed import leaves no volume"
     );
 
     let imported = cluster
         .line("vm import 100.conf --start -o json")
-        .ends_with(0)
+        .succeeds()
         .json();
     assert_eq!(
         imported["definition"]["network_cards"],
@@ -257,17 +261,17 @@ fn imported_vms_boot_from_each_bus_and_from_their_cds() {
     );
     assert_eq!(last_boot("old-shop", 1), "HD!");
     assert_eq!(
-        cluster.line("image list -o name").ends_with(0).stdout,
+        cluster.line("image list -o name").succeeds().stdout,
         "old-shop\n"
     );
     cluster
         .line("vm export-disk old-shop data.qcow2 --volume old-shop-disk1")
-        .ends_with(0);
+        .succeeds();
     crate::disk_model::check_file(&cluster.env.path("data.qcow2"), &vec![7; MIB]);
     assert!(
         cluster
             .line("vm import 100.conf")
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr
             .contains("--name")
     );
@@ -275,14 +279,14 @@ fn imported_vms_boot_from_each_bus_and_from_their_cds() {
     assert!(
         cluster
             .line("vm cd eject old-shop")
-            .ends_with(2)
+            .ends_with(Exit::Usage)
             .stderr
             .contains("no CD drive 1")
     );
     assert!(
         cluster
             .line("vm cd insert old-shop tools.iso")
-            .ends_with(0)
+            .succeeds()
             .stdout
             .contains("at its next start")
     );
@@ -292,27 +296,25 @@ fn imported_vms_boot_from_each_bus_and_from_their_cds() {
         ("--boot cd", "CD!"),
     ];
     for (times, (flags, expected)) in (2..).zip(changes) {
-        cluster
-            .line(&format!("vm set old-shop {flags}"))
-            .ends_with(0);
-        cluster.line("vm restart old-shop --force").ends_with(0);
+        cluster.line(&format!("vm set old-shop {flags}")).succeeds();
+        cluster.line("vm restart old-shop --force").succeeds();
         assert_eq!(last_boot("old-shop", times), expected, "{flags}");
     }
     assert_eq!(
-        cluster.line("vm cd eject old-shop").ends_with(0).stdout,
+        cluster.line("vm cd eject old-shop").succeeds().stdout,
         "VM old-shop: CD drive 1 is empty\n"
     );
-    cluster.line("vm restart old-shop --force").ends_with(0);
+    cluster.line("vm restart old-shop --force").succeeds();
     assert_eq!(last_boot("old-shop", 5), "HD!");
 
     cluster
         .line("vm create office --os windows --cdrom tools.iso --cd none --memory 256M --disk 1G --restart never")
-        .ends_with(0);
+        .succeeds();
     // Two emulated processors wait for each other at each entry into SMM, which is slow on a busy host.
     eventually_within(4 * TIMEOUT, "the firmware", || {
         cluster.vm_log(1, "office").contains("BdsDxe").then_some(())
     });
-    let exported = cluster.line("export office").ends_with(0).stdout;
+    let exported = cluster.line("export office").succeeds().stdout;
     for line in [
         "vcpus: 2",
         "disk_bus: sata",

@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use crate::cluster::{Cluster, Plan};
 use crate::firmware::installed_disk;
-use crate::program::{CommandResult, TestEnv, as_text, eventually};
+use crate::program::{CommandResult, Exit, TestEnv, as_text, eventually};
 
 /// Returns a folder with a shell script that all users may run.
 fn folder_with(program: &str, script: &str) -> TempDir {
@@ -46,10 +46,10 @@ fn a_host_gets_only_what_it_has_tried_and_an_emulated_vm_says_so() {
     shows("doctor", "its state is forbidden");
 
     cluster.env.write("disk.raw", installed_disk());
-    cluster.line("image import disk.raw").ends_with(0);
+    cluster.line("image import disk.raw").succeeds();
     let created = cluster
         .line("vm create web --image disk --memory 64M")
-        .ends_with(0);
+        .succeeds();
     assert_eq!(created.stdout, "VM web is running on node 1\n");
     assert!(
         created.stderr.contains("VM web runs emulated"),
@@ -65,15 +65,19 @@ fn a_host_gets_only_what_it_has_tried_and_an_emulated_vm_says_so() {
     ] {
         let waiting = cluster
             .line(&format!("vm create other --image disk {flag}"))
-            .ends_with(8);
-        let refused = cluster.line(&format!("vm set web {flag}")).ends_with(6);
+            .ends_with(Exit::WaitFailed);
+        let refused = cluster
+            .line(&format!("vm set web {flag}"))
+            .ends_with(Exit::Conflict);
         assert!(
             waiting.stderr.contains(reason) && refused.stderr.contains(reason),
             "{waiting:?} {refused:?}"
         );
-        cluster.line("vm delete other").ends_with(0);
+        cluster.line("vm delete other").succeeds();
     }
-    let refused = cluster.line("vm migrate web --cold").ends_with(6);
+    let refused = cluster
+        .line("vm migrate web --cold")
+        .ends_with(Exit::Conflict);
     assert!(
         refused.stderr.contains("node 2: cannot run guests"),
         "{refused:?}"
@@ -103,21 +107,21 @@ fn an_arm_node_offers_nothing_below_level_4_and_then_gets_only_arm_vms() {
     eventually("the processors of node 2", || {
         vcpus(&cluster).filter(|count| *count > 0)
     });
-    let imported = cluster.line(import).ends_with(0);
+    let imported = cluster.line(import).succeeds();
     assert!(imported.stdout.contains("kernel for arm64"), "{imported:?}");
     cluster.env.write("disk.raw", installed_disk());
-    cluster.line("image import disk.raw").ends_with(0);
+    cluster.line("image import disk.raw").succeeds();
     for (image, node, other) in [("arm", 2, 1), ("disk", 1, 2)] {
         let created = cluster
             .line(&format!("vm create {image} --image {image} --memory 64M"))
-            .ends_with(0);
+            .succeeds();
         assert_eq!(
             created.stdout,
             format!("VM {image} is running on node {node}\n")
         );
         let refused = cluster
             .line(&format!("vm migrate {image} --to {other} --cold"))
-            .ends_with(6);
+            .ends_with(Exit::Conflict);
         assert!(
             refused.stderr.contains("the VM's image is for"),
             "{refused:?}"

@@ -39,14 +39,14 @@ fn lazy_guest_survives_crashes_of_its_source_and_its_node() {
     let mut cluster = Cluster::start(Plan::qemu(2));
     cluster
         .run(1, &["cluster", "set", "--copies", "1"])
-        .ends_with(0);
+        .succeeds();
     let disk = extended_disk(&cluster);
     cluster
         .run(1, &["image", "import", "--name", "long", &disk])
-        .ends_with(0);
+        .succeeds();
     cluster
         .run(1, &["transfer", "limit", "--node", "2", "--down", "2MiB/s"])
-        .ends_with(0);
+        .succeeds();
     let create = [
         "vm",
         "create",
@@ -60,7 +60,7 @@ fn lazy_guest_survives_crashes_of_its_source_and_its_node() {
         "--lazy",
         "--no-wait",
     ];
-    cluster.run(1, &create).ends_with(0);
+    cluster.run(1, &create).succeeds();
     let booting = cluster.wait_for_vm(1, "web", "running while its image is fetched", is_lazy);
     let pid = &booting["live"]["pid"];
     let done = booting["live"]["transfer"]["bytes_done"].as_u64().unwrap();
@@ -87,7 +87,7 @@ fn lazy_guest_survives_crashes_of_its_source_and_its_node() {
 
     cluster
         .run(1, &["transfer", "limit", "--node", "2", "--down", "none"])
-        .ends_with(0);
+        .succeeds();
     let settled = cluster.wait_for_vm(1, "web", "settled", |vm| vm["live"]["lazy"] == false);
     assert_eq!(
         (&settled["live"]["pid"], &settled["since"]),

@@ -12,7 +12,7 @@ use crate::guests::{guest_file, run_in_guest, wait_for_process_end};
 use crate::http_client;
 use crate::http_server::HttpServer;
 use crate::program::session::Session;
-use crate::program::{GUEST_TIMEOUT, eventually, eventually_within, free_port};
+use crate::program::{Exit, GUEST_TIMEOUT, eventually, eventually_within, free_port};
 
 fn runs(view: &Value, restarts: u64) -> bool {
     view["phase"] == "running" && view["restarts"] == restarts
@@ -79,7 +79,7 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
     let value = cluster.env.write("app.conf", "level = 3\n");
     cluster
         .run(2, &["doc", "set", "config", "app.conf", &value])
-        .ends_with(0);
+        .succeeds();
     eventually("the value at the other node", || {
         (cluster.run(1, &["doc", "get", "config", "app.conf"]).stdout == "level = 3\n")
             .then_some(())
@@ -97,7 +97,7 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
         ],
     ]
     .concat();
-    let created = cluster.run(1, &create).ends_with(0);
+    let created = cluster.run(1, &create).succeeds();
     assert_eq!(created.stdout, "VM web is running on node 2\n");
     let registry = cluster.registry(1);
     let mut logs = Session::start(
@@ -132,19 +132,19 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
         seen.contains("<name:web:name>").then_some(())
     });
     two.press(b"\x1d");
-    two.ends_with(0);
+    two.ends_with(Exit::Success);
 
     // The reported confinement equals that in `/proc`, as text and as JSON.
     let live = cluster
         .run(1, &["vm", "status", "web", "-o", "json"])
-        .ends_with(0)
+        .succeeds()
         .json()["live"]
         .clone();
     let user = std::fs::metadata(format!("/proc/{}", live["pid"]))
         .unwrap()
         .uid();
     assert_eq!(live["confinement"]["privileges"]["user"], user);
-    let status = cluster.run(1, &["vm", "status", "web"]).ends_with(0).stdout;
+    let status = cluster.run(1, &["vm", "status", "web"]).succeeds().stdout;
     assert!(
         status.contains(&format!("user {user}")) && status.contains("system call filter"),
         "{status}"
@@ -182,7 +182,7 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
         "{reasons:?}"
     );
     wait_for_process_end(second.hypervisor);
-    let status = cluster.run(1, &["vm", "status", "web"]).ends_with(0).stdout;
+    let status = cluster.run(1, &["vm", "status", "web"]).succeeds().stdout;
     assert!(status.contains("always, 3 in this run"), "{status}");
     let last = status
         .lines()
@@ -208,7 +208,7 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
         .count();
     let restarted = cluster
         .run(1, &["vm", "restart", "web", "-o", "json"])
-        .ends_with(0)
+        .succeeds()
         .json();
     assert_eq!(
         (&restarted["observed_run"], &restarted["restarts"]),
@@ -217,7 +217,7 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
     cluster.wait_for_boots(1, "web", ready + 1);
     let stopped = cluster
         .run(1, &["vm", "stop", "web", "-o", "json"])
-        .ends_with(0)
+        .succeeds()
         .json();
     assert_eq!(
         (&stopped["phase"], &stopped["reason"]),
@@ -232,7 +232,7 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
     let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
     cluster
         .run(1, &["vm", "start", "web", "--no-wait"])
-        .ends_with(0);
+        .succeeds();
     let failed = cluster.wait_for_vm(1, "web", "failed", |view| view["phase"] == "failed");
     assert!(
         failed["reason"]
@@ -247,7 +247,7 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
     let dir = cluster.vm_dir(2, &vm);
     assert!(dir.join("seed.img").is_file());
     assert_eq!(
-        cluster.run(1, &["vm", "delete", "web"]).ends_with(0).stdout,
+        cluster.run(1, &["vm", "delete", "web"]).succeeds().stdout,
         "VM web is deleted\n"
     );
     assert!(!dir.exists(), "{} is still there", dir.display());
@@ -269,7 +269,7 @@ fn unresponsive_guests_are_forced_off_and_others_stay_stopped() {
         "--cmdline",
         "panic=0",
     ];
-    cluster.run(1, &import).ends_with(0);
+    cluster.run(1, &import).succeeds();
     let create = |name, image, more: &[&str]| {
         let create = [
             "vm",
@@ -284,11 +284,11 @@ fn unresponsive_guests_are_forced_off_and_others_stay_stopped() {
         ];
         cluster.run(1, &[&create[..], more].concat())
     };
-    create("mule", "stubborn", &[]).ends_with(0);
-    create("lamb", "tiny", &[]).ends_with(0);
+    create("mule", "stubborn", &[]).succeeds();
+    create("lamb", "tiny", &[]).succeeds();
     let stopped = cluster
         .run(1, &["vm", "stop", "mule", "--timeout", "1s", "-o", "json"])
-        .ends_with(0)
+        .succeeds()
         .json();
     let reason = stopped["reason"].as_str().unwrap();
     assert!(
@@ -300,7 +300,7 @@ fn unresponsive_guests_are_forced_off_and_others_stay_stopped() {
     let mut console = cluster.console(1, "lamb");
     console.press(b"poweroff -f\r");
     // The console ends with the guest.
-    console.ends_with(3);
+    console.ends_with(Exit::Unreachable);
     let ended = cluster.wait_for_vm(1, "lamb", "stopped", |view| view["phase"] == "stopped");
     assert_eq!(
         (&ended["reason"], &ended["restarts"]),
@@ -320,7 +320,7 @@ fn unresponsive_guests_are_forced_off_and_others_stay_stopped() {
                 "vm-failed",
             ],
         )
-        .ends_with(0);
+        .succeeds();
     let listener = TcpListener::bind(("127.0.0.1", free_port("127.0.0.1"))).unwrap();
     let port = listener.local_addr().unwrap().port();
     let ran = create(
@@ -328,7 +328,7 @@ fn unresponsive_guests_are_forced_off_and_others_stay_stopped() {
         "tiny",
         &["--publish", &format!("127.0.0.1:{port}:80")],
     )
-    .ends_with(8);
+    .ends_with(Exit::WaitFailed);
     assert!(ran.stderr.contains(&format!("127.0.0.1:{port}")), "{ran:?}");
     let vm = cluster.vm(1, "late").unwrap();
     assert_eq!(
@@ -348,7 +348,7 @@ fn unresponsive_guests_are_forced_off_and_others_stay_stopped() {
     for name in ["mule", "lamb", "late"] {
         cluster
             .run(1, &["vm", "delete", name, "--purge"])
-            .ends_with(0);
+            .succeeds();
     }
     let entries = std::fs::read_dir(cluster.data_dir(1).join("vms"))
         .unwrap()

@@ -25,14 +25,14 @@ fn ticket_works_after_address_change(family: Family) {
     cluster.wait_ready(1);
     let ticket = cluster
         .run(1, &["cluster", "token", "create"])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     let before = cluster.address(1).to_owned();
     cluster.renumber(1);
     let seen: Value = eventually("node 1 at its new address", || {
         let found = cluster
             .run_without_node(2, &["cluster", "discover", "-o", "json"])
-            .ends_with(0)
+            .succeeds()
             .json();
         let addresses = found[0]["addresses"].as_array()?;
         (addresses.contains(&json!(cluster.address(1))) && !addresses.contains(&json!(before)))

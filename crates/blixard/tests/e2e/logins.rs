@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 
 use crate::cluster::{Cluster, Plan};
 use crate::program::session::Session;
-use crate::program::{CommandResult, PROGRAM, eventually, signal, with_own_mounts};
+use crate::program::{CommandResult, Exit, PROGRAM, eventually, signal, with_own_mounts};
 
 /// Settings of a user, each of which would break or change a login.
 const SSH_CONFIG: &str = "Host *\n  User ada\n  ConnectTimeout 1\n  ProxyJump nowhere.invalid\n  PubkeyAuthentication no\n  \
@@ -38,7 +38,7 @@ impl Guest {
     #[track_caller]
     fn output(&self, line: &str) -> String {
         self.run(&["vm", "exec", "web", "--", "sh", "-c", line])
-            .ends_with(0)
+            .succeeds()
             .stdout
     }
 
@@ -54,7 +54,7 @@ impl Guest {
     #[track_caller]
     fn on_host(&self, script: &str) -> String {
         CommandResult::of(self.script(script).output().unwrap())
-            .ends_with(0)
+            .succeeds()
             .stdout
     }
 }
@@ -75,7 +75,7 @@ fn commands_and_copies_behave_as_their_users_expect() {
         "--",
         "echo a | tr a b",
     ];
-    assert_eq!(guest.run(&run).ends_with(0).stdout, "b\n");
+    assert_eq!(guest.run(&run).succeeds().stdout, "b\n");
 
     commands_take_the_usual_forms(&guest);
     signals_reach_the_command(&guest);
@@ -92,11 +92,13 @@ fn a_rotation_ends_logins_with_the_earlier_secret(guest: &Guest) {
         "cp state/ssh/*/key earlier; cp state/ssh/*/web.blixard-cert.pub earlier-cert.pub",
     );
     let with_earlier = || guest.run(&["vm", "exec", "--identity", "earlier", "web", "true"]);
-    with_earlier().ends_with(0);
+    with_earlier().succeeds();
 
     // A guest that cannot be changed keeps its logins, and is named until the rotation is finished.
     guest.output("mkdir -p .ssh/authorized_keys.new");
-    let partial = guest.run(&["cluster", "rotate-logins"]).ends_with(1);
+    let partial = guest
+        .run(&["cluster", "rotate-logins"])
+        .ends_with(Exit::Failure);
     assert!(
         partial.stdout.contains("authorized_keys.new") && partial.stderr.contains("--finish"),
         "{partial:?}"
@@ -113,13 +115,13 @@ fn a_rotation_ends_logins_with_the_earlier_secret(guest: &Guest) {
     assert_eq!(
         guest
             .run(&["cluster", "rotate-logins", "--finish", "-o", "name"])
-            .ends_with(0)
+            .succeeds()
             .stdout,
         "web\n"
     );
     assert!(
         with_earlier()
-            .ends_with(255)
+            .ends_with(Exit::NoLogin)
             .stderr
             .contains("refused the login")
     );
@@ -132,12 +134,7 @@ fn a_rotation_ends_logins_with_the_earlier_secret(guest: &Guest) {
 }
 
 fn commands_take_the_usual_forms(guest: &Guest) {
-    let output = |arguments: &[&str]| {
-        guest
-            .run(&[&["vm"], arguments].concat())
-            .ends_with(0)
-            .stdout
-    };
+    let output = |arguments: &[&str]| guest.run(&[&["vm"], arguments].concat()).succeeds().stdout;
     assert_eq!(output(&["ssh", "web", "--", "echo a b | wc -w"]), "2\n");
     assert_eq!(
         output(&["ssh", "web", "uname", "-n", "&&", "echo", "$HOME"]),
@@ -232,15 +229,13 @@ fn trees_are_copied_exactly(guest: &Guest) {
     for _ in 0..2 {
         guest
             .run(&["vm", "cp", "-r", "site", "web:/tmp"])
-            .ends_with(0);
+            .succeeds();
     }
     assert_eq!(guest.output(&format!("cd /tmp/site; {DESCRIBE}")), original);
     guest
         .run(&["vm", "cp", "web:/tmp/site", "web:/tmp/twin"])
-        .ends_with(0);
-    guest
-        .run(&["vm", "cp", "web:/tmp/twin", "back"])
-        .ends_with(0);
+        .succeeds();
+    guest.run(&["vm", "cp", "web:/tmp/twin", "back"]).succeeds();
     assert_eq!(guest.on_host(&format!("cd back; {DESCRIBE}")), original);
 
     // Links in the target lead nowhere, special files are named, and the other files arrive.
@@ -249,7 +244,7 @@ fn trees_are_copied_exactly(guest: &Guest) {
     );
     let errors = guest
         .run(&["vm", "cp", "web:/tmp/new/.", "back"])
-        .ends_with(1)
+        .ends_with(Exit::Failure)
         .stderr;
     assert!(
         errors.contains("current: it is a link") && errors.contains("skipped web:/tmp/new/./pipe"),
@@ -263,29 +258,29 @@ fn targets_are_found_as_cp_finds_them(guest: &Guest) {
     guest.0.env.write("backup-12:30.tar", "archive\n");
     guest
         .run(&["vm", "cp", "backup-12:30.tar", "site/out", "web:"])
-        .ends_with(0);
+        .succeeds();
     guest
         .run(&["vm", "cp", "web:~/back*.t[a-z]r", "found"])
-        .ends_with(0);
+        .succeeds();
     assert_eq!(guest.on_host("cat found"), "archive\n");
     assert_eq!(
         guest
             .run(&["vm", "cp", "web:/proc/sys/kernel/hostname", "/dev/stdout"])
-            .ends_with(0)
+            .succeeds()
             .stdout,
         "web\n"
     );
     assert!(
         guest
             .run(&["vm", "cp", "backup-13:30.tar", "web:"])
-            .ends_with(5)
+            .ends_with(Exit::NotFound)
             .stderr
             .contains("./PATH")
     );
     assert!(
         guest
             .run(&["vm", "cp", "found", "web:/none/"])
-            .ends_with(1)
+            .ends_with(Exit::Failure)
             .stderr
             .contains("is no folder")
     );
@@ -297,7 +292,7 @@ fn targets_are_found_as_cp_finds_them(guest: &Guest) {
     assert!(
         guest
             .run(&["vm", "cp", "site/v1/large", "web:/small"])
-            .ends_with(1)
+            .ends_with(Exit::Failure)
             .stderr
             .contains("may be full")
     );
@@ -324,7 +319,7 @@ fn the_configuration_of_ssh_changes_nothing(guest: &Guest) {
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    assert_eq!(CommandResult::of(own).ends_with(0).stdout, "root\nsecret\n");
+    assert_eq!(CommandResult::of(own).succeeds().stdout, "root\nsecret\n");
 
     // The program moves after the configuration was printed, as in an upgrade.
     guest.0.env.write("ssh_config", SSH_CONFIG);
@@ -340,7 +335,7 @@ fn failures_name_their_reason(guest: &Guest) {
     guest.on_host("ssh-keygen -q -t ecdsa -N '' -f own");
     let refused = guest
         .run(&["vm", "ssh", "-i", "own", "ada@web", "true"])
-        .ends_with(255)
+        .ends_with(Exit::NoLogin)
         .stderr;
     assert!(
         refused.contains("refused the login as ada") && refused.contains("--identity"),
@@ -356,16 +351,16 @@ fn failures_name_their_reason(guest: &Guest) {
     running.sees("started");
     let refused = guest
         .run(&["vm", "cp", "found", "web:"])
-        .ends_with(255)
+        .ends_with(Exit::NoLogin)
         .stderr;
     assert!(
         refused.contains("refused the login as root") && refused.contains("vm console web"),
         "{refused}"
     );
 
-    guest.run(&["vm", "stop", "web", "--force"]).ends_with(0);
+    guest.run(&["vm", "stop", "web", "--force"]).succeeds();
     running.sees("lost the connection to VM web");
-    running.ends_with(255);
+    running.ends_with(Exit::NoLogin);
 }
 
 /// Returns a disk whose boot code writes a line to the serial port, and then halts.
@@ -382,7 +377,7 @@ fn halting_disk() -> Vec<u8> {
 fn a_wait_for_a_silent_guest_shows_its_last_lines_and_ends_with_the_vm() {
     let guest = Guest(Cluster::start(Plan::qemu(1)));
     guest.0.env.write("halting.raw", halting_disk());
-    guest.run(&["image", "import", "halting.raw"]).ends_with(0);
+    guest.run(&["image", "import", "halting.raw"]).succeeds();
     let mut waiting = Session::start_command(guest.command(&["run", "halting", "--memory", "64M"]));
     eventually("the guest's line", || {
         guest
@@ -394,7 +389,7 @@ fn a_wait_for_a_silent_guest_shows_its_last_lines_and_ends_with_the_vm() {
 
     let late = guest
         .run(&["vm", "ssh", "halting", "--timeout", "5s"])
-        .ends_with(255)
+        .ends_with(Exit::NoLogin)
         .stderr;
     assert!(
         late.contains("| loading") && late.contains("blixard vm screen halting"),
@@ -404,9 +399,7 @@ fn a_wait_for_a_silent_guest_shows_its_last_lines_and_ends_with_the_vm() {
     waiting.sees("| loading");
     waiting.sees("blixard vm screen halting");
 
-    guest
-        .run(&["vm", "stop", "halting", "--force"])
-        .ends_with(0);
+    guest.run(&["vm", "stop", "halting", "--force"]).succeeds();
     waiting.sees("VM halting no longer runs: it is stop");
-    waiting.ends_with(255);
+    waiting.ends_with(Exit::NoLogin);
 }

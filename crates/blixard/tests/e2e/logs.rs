@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::clocks::Clock;
 use crate::cluster::{Cluster, Plan};
 use crate::http_server::HttpServer;
-use crate::program::eventually;
+use crate::program::{Exit, eventually};
 use crate::reconnect::{FollowedLog, write_to_console};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -68,7 +68,7 @@ fn logs_of_all_nodes_are_merged_in_order_despite_a_wrong_clock() {
         "{lines:?}"
     );
 
-    let of_third = cluster.run(1, &["logs", "--node", "3"]).ends_with(0).stdout;
+    let of_third = cluster.run(1, &["logs", "--node", "3"]).succeeds().stdout;
     assert!(
         of_third.contains("  node 3  info   ready ") && !of_third.contains("Z  node 1  "),
         "{of_third}"
@@ -76,14 +76,14 @@ fn logs_of_all_nodes_are_merged_in_order_despite_a_wrong_clock() {
     assert!(
         !cluster
             .run(1, &["logs", "--level", "WARNING"])
-            .ends_with(0)
+            .succeeds()
             .stdout
             .contains("  info  ")
     );
     assert!(
         cluster
             .run(1, &["logs", "--node", "9"])
-            .ends_with(5)
+            .ends_with(Exit::NotFound)
             .stderr
             .contains("there is no node 9")
     );
@@ -101,13 +101,13 @@ fn logs_of_all_nodes_are_merged_in_order_despite_a_wrong_clock() {
                 "registry=",
             ],
         )
-        .ends_with(0);
+        .succeeds();
     let saved = |name: &str| std::fs::read_to_string(cluster.env.path("saved").join(name)).unwrap();
     assert_eq!(json_lines(&saved("all.jsonl"))[0]["fields"]["node"], "3");
     assert!(
         cluster
             .run(1, &["logs", "export", "saved"])
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr
             .contains("all.log exists")
     );
@@ -125,11 +125,11 @@ fn logs_and_figures_need_no_leader_and_survive_a_crash() {
             1,
             &["vm", "create", "web", "--image", "disk", "--node", "3"],
         )
-        .ends_with(0);
+        .succeeds();
     let followed = FollowedLog::start_command(&cluster, 1, &["logs", "-f"]);
     write_to_console(&cluster, 1, "written by the guest\n");
     followed.wait_for("  node 3  vm web | written by the guest\n");
-    let about_web = cluster.run(1, &["logs", "--vm", "web"]).ends_with(0).stdout;
+    let about_web = cluster.run(1, &["logs", "--vm", "web"]).succeeds().stdout;
     assert!(
         about_web.contains("launching a vm") && about_web.contains("by the guest"),
         "{about_web}"
@@ -144,7 +144,7 @@ fn logs_and_figures_need_no_leader_and_survive_a_crash() {
     );
 
     cluster.kill(&[2, 3]);
-    let alone = cluster.run(1, &["logs"]).ends_with(0);
+    let alone = cluster.run(1, &["logs"]).succeeds();
     assert!(
         alone.stdout.contains("  node 1  info   ready "),
         "{alone:?}"
@@ -184,14 +184,14 @@ fn a_guest_cannot_flood_the_log() {
     let cluster = Cluster::with_disk(Plan::fake(1));
     cluster
         .run(1, &["vm", "create", "web", "--image", "disk"])
-        .ends_with(0);
+        .succeeds();
     write_to_console(&cluster, 1, &"x\n".repeat(12_000));
     let lines = eventually("a line after the skipped ones", || {
         write_to_console(&cluster, 1, "later\n");
         let lines = json_lines(
             &cluster
                 .run(1, &["logs", "--vm", "web", "-o", "json"])
-                .ends_with(0)
+                .succeeds()
                 .stdout,
         );
         lines

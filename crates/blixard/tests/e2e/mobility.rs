@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::cluster::{Cluster, Plan};
 use crate::guests::run_in_guest;
 use crate::nat::{ANY_ADDRESS, addresses, new_lab, start_cluster};
-use crate::program::eventually;
+use crate::program::{Exit, eventually};
 use crate::swarm::data_file;
 use crate::transfer::random_disk;
 use crate::writer::{AckedWrites, Writer};
@@ -66,7 +66,7 @@ fn transfers_continue_after_address_changes_disconnections_and_sleep() {
     cluster.import_disk();
     cluster
         .run(1, &["cluster", "set", "--copies", "1"])
-        .ends_with(0);
+        .succeeds();
     let writer = Writer::start(&cluster, 1, "meanwhile");
     let events: [(&str, usize, Event); 4] = [
         ("an address change of the receiver", 2, change_address),
@@ -82,7 +82,7 @@ fn transfers_continue_after_address_changes_disconnections_and_sleep() {
         let disk = random_disk(&cluster, bytes);
         cluster
             .run(3, &["image", "import", "--name", &name, &disk])
-            .ends_with(0);
+            .succeeds();
         let before = cluster.received_bytes(2);
         cluster
             .run(
@@ -99,7 +99,7 @@ fn transfers_continue_after_address_changes_disconnections_and_sleep() {
                     "--no-wait",
                 ],
             )
-            .ends_with(0);
+            .succeeds();
         let received = |cluster: &Cluster| cluster.received_bytes(2) - before;
         let at_event = eventually("half of the image", || {
             Some(received(&cluster)).filter(|done| *done > bytes / 2)
@@ -122,7 +122,7 @@ fn transfers_continue_after_address_changes_disconnections_and_sleep() {
             std::fs::read(copy).unwrap() == std::fs::read(disk).unwrap(),
             "the image differs after {event}"
         );
-        cluster.run(1, &["vm", "delete", &name]).ends_with(0);
+        cluster.run(1, &["vm", "delete", &name]).succeeds();
     }
     writer.wait_for_writes(3);
     let mut acked = AckedWrites::default();
@@ -146,7 +146,7 @@ fn consoles_continue_after_address_changes_disconnections_and_sleep() {
                 "vm", "create", "web", "--image", "tiny", "--memory", "128M", "--node", "2",
             ],
         )
-        .ends_with(0);
+        .succeeds();
     cluster.wait_for_boots(1, "web", 1);
     let mut console = cluster.console(3, "web");
     assert_eq!(run_in_guest(&mut console, "name", "hostname"), "web");
@@ -166,5 +166,5 @@ fn consoles_continue_after_address_changes_disconnections_and_sleep() {
         println!("the guest answered {:?} after {event}", begun.elapsed());
     }
     console.press(b"\x1d");
-    console.ends_with(0);
+    console.ends_with(Exit::Success);
 }

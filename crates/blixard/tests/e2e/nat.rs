@@ -32,7 +32,7 @@ pub(crate) fn new_lab(family: Family) -> (Lab, Segment) {
 pub(crate) fn transfer_image(cluster: &Cluster, name: &str, from: usize, to: usize) {
     cluster
         .run(from, &["cluster", "set", "--copies", "1"])
-        .ends_with(0);
+        .succeeds();
     let mut disk = vec![7; 1 << 20];
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
     // The name makes the content of each image different.
@@ -40,7 +40,7 @@ pub(crate) fn transfer_image(cluster: &Cluster, name: &str, from: usize, to: usi
     let disk = cluster.env.write("disk.raw", disk);
     cluster
         .run(from, &["image", "import", "--name", name, &disk])
-        .ends_with(0);
+        .succeeds();
     let begun = Instant::now();
     let to = to.to_string();
     cluster
@@ -48,7 +48,7 @@ pub(crate) fn transfer_image(cluster: &Cluster, name: &str, from: usize, to: usi
             from,
             &["vm", "create", name, "--image", name, "--node", &to],
         )
-        .ends_with(0);
+        .succeeds();
     println!(
         "node {to} fetched the image from node {from} and started a vm within {:?}",
         begun.elapsed()
@@ -90,7 +90,7 @@ fn nodes_behind_nats_connect_directly() {
         .unwrap();
     assert_eq!(other["path"], "direct_v4", "{peers}");
     // Node 2 requests the log from the vm's node.
-    let log = cluster.run(2, &["vm", "logs", "web"]).ends_with(0).stdout;
+    let log = cluster.run(2, &["vm", "logs", "web"]).succeeds().stdout;
     assert!(log.contains("ready"), "{log}");
 }
 

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::cluster::{Cluster, Plan};
-use crate::program::eventually;
+use crate::program::{Exit, eventually};
 
 #[test]
 fn cluster_forms_over_ipv6() {
@@ -26,13 +26,13 @@ fn cluster_forms_over_ipv6() {
             "-o",
             "json",
         ])
-        .ends_with(0);
+        .succeeds();
     assert_eq!(named.json()["cluster_id"], status["cluster_id"]);
     cluster.kill(&[1]);
     eventually("a leader without node 1", || {
         cluster.leader_seen_by(2).filter(|leader| *leader != 1)
     });
-    cluster.run(2, &["cluster", "token", "create"]).ends_with(0);
+    cluster.run(2, &["cluster", "token", "create"]).succeeds();
     cluster.spawn(1);
     cluster.wait_complete();
     cluster.agreed_digest();
@@ -49,10 +49,10 @@ fn images_are_not_copied_when_sharing_is_off() {
     let disk = cluster.env.write("disk.raw", disk);
     cluster
         .run(2, &["image", "import", "--name", "disk", &disk])
-        .ends_with(0);
+        .succeeds();
     let created = cluster
         .run(1, &["vm", "create", "here", "--image", "disk"])
-        .ends_with(0);
+        .succeeds();
     assert_eq!(created.stdout, "VM here is running on node 2\n");
     let create = [
         "vm",
@@ -65,11 +65,11 @@ fn images_are_not_copied_when_sharing_is_off() {
         "--timeout",
         "1s",
     ];
-    let ran = cluster.run(1, &create).ends_with(8);
+    let ran = cluster.run(1, &create).ends_with(Exit::WaitFailed);
     assert!(ran.stderr.contains("shares no images"), "{ran:?}");
     let explained = cluster
         .run(1, &["vm", "explain", "there"])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     assert!(
         explained.contains("would have to fetch the image but shares no images"),

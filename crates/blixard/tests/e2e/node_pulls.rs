@@ -39,7 +39,7 @@ fn a_node_makes_the_same_image_as_the_command_and_keeps_only_the_runtime() {
         let output = command
             .env("BLIXARD_NODE_ADDR", cluster.registry(1))
             .output();
-        CommandResult::of(output.unwrap()).ends_with(0).json()
+        CommandResult::of(output.unwrap()).succeeds().json()
     };
     let of_node = import();
     assert_eq!(of_node["is_container"], true);

@@ -8,7 +8,7 @@ use crate::cluster::{Cluster, Plan};
 use crate::full_disk::SmallDisk;
 use crate::http_server::HttpServer;
 use crate::mail_server::MailServer;
-use crate::program::eventually;
+use crate::program::{Exit, eventually};
 
 #[test]
 fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
@@ -20,14 +20,14 @@ fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
     let add = |kind: &str, url: String, more: &[&str]| {
         cluster.run(2, &[&["notify", "add", kind, &url], more].concat())
     };
-    add("webhook", format!("{}/hook/secret", server.url), &[]).ends_with(0);
-    add("webhook", format!("{}/other", server.url), &[]).ends_with(6);
+    add("webhook", format!("{}/hook/secret", server.url), &[]).succeeds();
+    add("webhook", format!("{}/other", server.url), &[]).ends_with(Exit::Conflict);
     add(
         "ntfy",
         format!("{}/vms", server.url),
         &["--on", "quorum-thin"],
     )
-    .ends_with(0);
+    .succeeds();
     let email = format!(
         "smtp://{}?from=vms@example.org&to=ops@example.org",
         mail.address
@@ -37,10 +37,13 @@ fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
         format!("{email}&tls=none"),
         &["--on", "disk-full,node-lost"],
     )
-    .ends_with(0);
+    .succeeds();
     // A forwarded request fails if the leader changes meanwhile.
     eventually("the tests to be accepted", || {
-        (cluster.run(2, &["notify", "test"]).code == 0).then_some(())
+        cluster
+            .run(2, &["notify", "test"])
+            .is_success()
+            .then_some(())
     });
     assert!(!mail.inbox("ops@example.org").is_empty());
     assert!(
@@ -50,7 +53,7 @@ fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
     );
 
     // This mail server offers no encryption.
-    add("email", email, &["--name", "strict"]).ends_with(0);
+    add("email", email, &["--name", "strict"]).succeeds();
     eventually("a refusal", || {
         cluster
             .run(2, &["notify", "test", "strict"])
@@ -58,8 +61,10 @@ fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
             .contains("STARTTLS")
             .then_some(())
     });
-    cluster.run(2, &["notify", "remove", "strict"]).ends_with(0);
-    cluster.run(2, &["notify", "remove", "strict"]).ends_with(5);
+    cluster.run(2, &["notify", "remove", "strict"]).succeeds();
+    cluster
+        .run(2, &["notify", "remove", "strict"])
+        .ends_with(Exit::NotFound);
 
     // The leader cannot deliver a notification, and dies.
     server.set_failing(true);

@@ -22,7 +22,7 @@ fn busy_cluster() -> Cluster {
     let disk = cluster.env.write("disk.raw", disk);
     cluster
         .run(2, &["image", "import", "--name", "base", &disk])
-        .ends_with(0);
+        .succeeds();
     let target = cluster.env.path("backups");
     std::fs::create_dir(&target).unwrap();
     cluster
@@ -37,7 +37,7 @@ fn busy_cluster() -> Cluster {
                 "--no-encryption",
             ],
         )
-        .ends_with(0);
+        .succeeds();
     cluster
         .run(
             2,
@@ -45,7 +45,7 @@ fn busy_cluster() -> Cluster {
                 "vm", "create", "web", "--image", "base", "--memory", "64M", "--backup", "nas",
             ],
         )
-        .ends_with(0);
+        .succeeds();
     cluster
         .run(
             2,
@@ -62,7 +62,7 @@ fn busy_cluster() -> Cluster {
                 "--no-wait",
             ],
         )
-        .ends_with(0);
+        .succeeds();
     eventually("a second copy of the image", || {
         let image = cluster.ask(1, &["image", "show", "base"])?;
         (image["holders"].as_array()?.len() >= 2).then_some(())
@@ -416,11 +416,11 @@ fn events_are_equal_on_all_nodes_and_survive_restarts() {
     let other = 1 + proxy % 3;
     let mut follower = Follower::start(&cluster, proxy);
     follower.wait_for_event(&format!("vm web runs on node {placed}"));
-    cluster.run(other, &["vm", "stop", "web"]).ends_with(0);
+    cluster.run(other, &["vm", "stop", "web"]).succeeds();
     follower.wait_for_event("vm web is to stop");
     cluster.kill(&[proxy]);
     follower.wait_for_event(&format!("node {proxy} does not answer the leader"));
-    cluster.run(other, &["vm", "delete", "vast"]).ends_with(0);
+    cluster.run(other, &["vm", "delete", "vast"]).succeeds();
     follower.wait_for_event("vm vast and its files are gone");
     cluster.spawn(proxy);
     follower.wait_for_event(&format!("node {proxy} answers the leader again"));
@@ -528,8 +528,8 @@ fn dashboard_queries_return_samples() {
         (scraped.len() == 3).then_some(())
     });
     // Requests within the time range, so that rates have values.
-    cluster.run(1, &["vm", "stop", "web"]).ends_with(0);
-    cluster.run(1, &["vm", "start", "web"]).ends_with(0);
+    cluster.run(1, &["vm", "stop", "web"]).succeeds();
+    cluster.run(1, &["vm", "start", "web"]).succeeds();
     let mut queries = 0;
     for panel in dashboard["panels"].as_array().unwrap() {
         for target in panel["targets"].as_array().into_iter().flatten() {

@@ -10,7 +10,7 @@ use crate::access::{Listening, free_tcp_port};
 use crate::cluster::{Cluster, Plan};
 use crate::guests::{READY, run_in_guest};
 use crate::http_client;
-use crate::program::{TestEnv, eventually};
+use crate::program::{Exit, TestEnv, eventually};
 
 fn now_ms() -> u64 {
     SystemTime::now()
@@ -109,7 +109,7 @@ fn vms_of_dead_nodes_are_unknown_with_and_without_a_majority() {
                 1,
                 &words(&format!("vm create on-{node} --image disk --node {node}")),
             )
-            .ends_with(0);
+            .succeeds();
     }
 
     cluster.kill(&[4]);
@@ -121,7 +121,7 @@ fn vms_of_dead_nodes_are_unknown_with_and_without_a_majority() {
         (begin_ms..now_ms()).contains(&vm["unknown_since"].as_u64().unwrap()),
         "{vm}"
     );
-    let status = cluster.run(2, &["vm", "status", "on-4"]).ends_with(0);
+    let status = cluster.run(2, &["vm", "status", "on-4"]).succeeds();
     assert!(
         status.stdout.contains("unknown on node 4: running ") && status.stderr.is_empty(),
         "{status:?}"
@@ -135,7 +135,7 @@ fn vms_of_dead_nodes_are_unknown_with_and_without_a_majority() {
         wait_for_unknown(&cluster, asked, &["on-1", "on-3"]);
         wait_for_warning(&cluster, asked, 3);
     }
-    let list = cluster.run(2, &["vm", "list", "-o", "json"]).ends_with(0);
+    let list = cluster.run(2, &["vm", "list", "-o", "json"]).succeeds();
     assert_eq!(
         list.stderr,
         "node 2 reaches no leader: using its last known state and roles\n"
@@ -144,7 +144,7 @@ fn vms_of_dead_nodes_are_unknown_with_and_without_a_majority() {
         (&list.json()[0]["phase"], &list.json()[1]["unknown_since"]),
         (&"running".into(), &Value::Null)
     );
-    let status = cluster.run(2, &["cluster", "status"]).ends_with(0).stdout;
+    let status = cluster.run(2, &["cluster", "status"]).succeeds().stdout;
     assert!(
         status.contains("4 VMs (2 unknown)") && status.contains("2 unreachable (node 1, node 3)"),
         "{status}"
@@ -152,7 +152,7 @@ fn vms_of_dead_nodes_are_unknown_with_and_without_a_majority() {
     assert!(
         cluster
             .run(2, &["vm", "status", "newer"])
-            .ends_with(7)
+            .ends_with(Exit::NoLeader)
             .stderr
             .contains("last known state has no VM")
     );
@@ -194,7 +194,7 @@ fn a_guest_is_reached_without_a_majority_also_after_a_restart() {
             1,
             &words("vm create web --image tiny --memory 128M --node 4 --restart never"),
         )
-        .ends_with(0);
+        .succeeds();
     cluster.wait_for_boots(1, "web", 1);
     let processes = cluster.processes(4, &cluster.vm(1, "web").unwrap());
 
@@ -202,12 +202,12 @@ fn a_guest_is_reached_without_a_majority_also_after_a_restart() {
     let friend = TestEnv::new();
     let key = friend
         .run(&["client", "id", "-o", "name"])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     for role in ["operator", "viewer"] {
         cluster
             .run(4, &["cluster", "grant", key.trim(), "--role", role])
-            .ends_with(0);
+            .succeeds();
     }
 
     // Node 1 founded the cluster, so it usually leads, and continues to send heartbeats to node 4.
@@ -227,7 +227,7 @@ fn a_guest_is_reached_without_a_majority_also_after_a_restart() {
         assert_eq!(
             cluster
                 .run(asked, &["vm", "ssh-login", "web"])
-                .ends_with(0)
+                .succeeds()
                 .stderr,
             note
         );
@@ -238,7 +238,7 @@ fn a_guest_is_reached_without_a_majority_also_after_a_restart() {
                 .stderr
                 .contains("needs the role operator")
         );
-        as_viewer("logs").ends_with(0);
+        as_viewer("logs").succeeds();
     };
     reaches_guest(&cluster, 4, "own");
     reaches_guest(&cluster, 1, "other");

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::cluster::{Cluster, Plan};
 use crate::http_server::{HttpServer, Request, ScriptedResponse};
 use crate::mail_server::MailServer;
-use crate::program::{CommandResult, eventually};
+use crate::program::{CommandResult, Exit, eventually};
 
 const ADDRESSES: &str = "tls=none&from=vms@example.org&to=ops@example.org";
 
@@ -33,7 +33,7 @@ fn add(cluster: &Cluster, name: &str, arguments: &[&str]) -> CommandResult {
             ]
             .concat(),
         )
-        .ends_with(0)
+        .succeeds()
 }
 
 /// Starts three nodes, of which only the first votes. The loss of each other one gives a notification. On a busy host,
@@ -103,7 +103,7 @@ fn each_address_gets_each_mail_once_despite_slow_and_refusing_servers() {
     eventually("both mails", || knows_both(&picky, "ops@example.org"));
     is_full.store(false, Ordering::Relaxed);
     // Node 1 answers while its test still runs.
-    cluster.run(1, &["notify", "test", "slow"]).ends_with(0);
+    cluster.run(1, &["notify", "test", "slow"]).succeeds();
 
     let failure = when_done(&cluster, "picky")["failure"].to_string();
     assert!(
@@ -155,7 +155,7 @@ fn a_mail_server_gets_the_name_of_the_host_unless_it_refuses_that() {
         "strict",
         &["email", &format!("smtp://{}?{ADDRESSES}", strict.address)],
     );
-    cluster.run(1, &["notify", "test"]).ends_with(0);
+    cluster.run(1, &["notify", "test"]).succeeds();
 
     let names = strict.commands("EHLO");
     let host = nix::unistd::gethostname().unwrap();
@@ -216,7 +216,7 @@ fn each_service_gets_the_body_that_it_asks_for() {
             &format!("{}/login", server.url.replace("//", "//ada:a/b@")),
         ],
     );
-    cluster.run(1, &["notify", "test"]).ends_with(0);
+    cluster.run(1, &["notify", "test"]).succeeds();
 
     let body = |path: &str| json_of(&server.posts(path)[0]);
     let own = body("/hooks/alerts");
@@ -333,7 +333,7 @@ fn a_refusal_is_explained_and_retried_only_if_that_can_help() {
     assert!(
         cluster
             .run(1, &["notify", "test", "gone"])
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr
             .contains(reason)
     );
@@ -451,7 +451,7 @@ fn traces_have_their_headers_and_a_refusal_is_reported() {
                 .output()
                 .unwrap(),
         )
-        .ends_with(0)
+        .succeeds()
     };
     let warning = "warning: failed to send traces: the server answered 401 Unauthorized: no org id";
     eventually("the command's warning", || {

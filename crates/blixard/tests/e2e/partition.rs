@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::cluster::{Cluster, Plan};
 use crate::crash::FAILOVER_MAX;
 use crate::guests::is_alive;
-use crate::program::eventually;
+use crate::program::{Exit, eventually};
 use crate::writer::{AckedWrites, Writer};
 
 /// Number of writes to wait for while a node is disconnected.
@@ -41,7 +41,7 @@ fn assert_reports_no_leader(cluster: &Cluster, id: usize) {
     let begun = Instant::now();
     let write = cluster
         .run(id, &["cluster", "token", "create"])
-        .ends_with(7);
+        .ends_with(Exit::NoLeader);
     assert!(
         write.stderr.contains("no leader could be reached"),
         "{write:?}"
@@ -60,7 +60,7 @@ fn partitioned_follower_does_not_disturb_writes_and_rejoins() {
     let create = [
         "vm", "create", "there", "--image", "tiny", "--memory", "128M", "--node", "3",
     ];
-    cluster.run(1, &create).ends_with(0);
+    cluster.run(1, &create).succeeds();
     let vm = cluster.vm(1, "there").unwrap();
     let processes = cluster.processes(3, &vm);
     let leader = eventually("a leader", || cluster.leader_seen_by(1));
@@ -128,7 +128,7 @@ fn partitioned_follower_does_not_disturb_writes_and_rejoins() {
     }
     cluster.agreed_digest();
     assert_eq!(cluster.processes(3, &vm), processes);
-    cluster.run(1, &["vm", "delete", "there"]).ends_with(0);
+    cluster.run(1, &["vm", "delete", "there"]).succeeds();
 }
 
 #[test]

@@ -9,7 +9,7 @@ use nix::unistd::mkfifo;
 use crate::cluster::{Cluster, Plan};
 use crate::disk_model::{Guest, MIB, check_file, files};
 use crate::guests::guest_file;
-use crate::program::{as_text, eventually};
+use crate::program::{Exit, as_text, eventually};
 
 #[test]
 fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
@@ -23,12 +23,12 @@ fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
     );
     assert!(
         guest
-            .refusal("vm snapshot create db good", 6)
+            .refusal("vm snapshot create db good", Exit::Conflict)
             .contains("choose another name")
     );
 
     guest.write(20, "evil");
-    guest.run("vm snapshot create db evil").ends_with(0);
+    guest.run("vm snapshot create db evil").succeeds();
     assert_eq!(
         guest.read_bytes(),
         MIB as u64,
@@ -38,10 +38,8 @@ fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
     guest.check_export("db", &guest.model);
     guest.check_export("db --snapshot good", &good);
 
-    guest.run("vm clone db copy").ends_with(0);
-    guest
-        .run("vm clone db earlier --snapshot good")
-        .ends_with(0);
+    guest.run("vm clone db copy").succeeds();
+    guest.run("vm clone db earlier --snapshot good").succeeds();
     guest.check_export("copy", &guest.model);
     guest.check_export("earlier", &good);
     let copy = guest.json("vm status copy");
@@ -49,23 +47,23 @@ fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
         (&copy["phase"], &copy["node"], &copy["options"]["labels"]),
         (&"stopped".into(), &2.into(), &serde_json::json!({}))
     );
-    guest.run("image import --from-vm earlier").ends_with(0);
+    guest.run("image import --from-vm earlier").succeeds();
     let root = guest.cluster.env.path("earlier.qcow2");
     guest
         .run(&format!(
             "image export earlier --part root -o {}",
             as_text(&root)
         ))
-        .ends_with(0);
+        .succeeds();
     check_file(&root, &good);
 
     // The node dies while the job waits for a chunk. It must then carry the job out once, and never again.
     assert!(
         guest
-            .refusal("vm snapshot restore db good", 6)
+            .refusal("vm snapshot restore db good", Exit::Conflict)
             .contains("blixard vm stop db")
     );
-    guest.run("vm stop db").ends_with(0);
+    guest.run("vm stop db").succeeds();
     let chunks = files(&guest.folder().join("snapshots/chunks"));
     for chunk in &chunks {
         fs::rename(chunk, chunk.with_extension("held")).unwrap();
@@ -73,12 +71,16 @@ fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
     }
     guest
         .run("vm snapshot restore db good --no-wait")
-        .ends_with(0);
+        .succeeds();
     guest.cluster.kill(&[2]);
     for chunk in &chunks {
         fs::rename(chunk.with_extension("held"), chunk).unwrap();
     }
-    assert!(guest.refusal("vm start db", 6).contains("being restored"));
+    assert!(
+        guest
+            .refusal("vm start db", Exit::Conflict)
+            .contains("being restored")
+    );
     guest.cluster.spawn(2);
     guest.cluster.wait_for_vm(1, "db", "restored", |vm| {
         vm["options"]["jobs"] == serde_json::json!([])
@@ -93,21 +95,21 @@ fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
 
     // A restore of damaged content changes nothing.
     let snapshots = guest.folder().join("snapshots");
-    guest.run("vm snapshot delete db evil").ends_with(0);
+    guest.run("vm snapshot delete db evil").succeeds();
     let chunks = files(&snapshots.join("chunks"));
     assert_eq!(chunks.len(), 2);
     fs::write(&chunks[0], "damaged").unwrap();
-    guest.run("vm stop db").ends_with(0);
+    guest.run("vm stop db").succeeds();
     assert!(
         guest
-            .refusal("vm snapshot restore db good", 8)
+            .refusal("vm snapshot restore db good", Exit::WaitFailed)
             .contains("is damaged")
     );
     guest.check_export("db", &guest.model);
 
-    guest.run("vm snapshot delete db good").ends_with(0);
+    guest.run("vm snapshot delete db good").succeeds();
     assert_eq!(files(&snapshots), [""; 0].map(PathBuf::from));
-    guest.refusal("vm snapshot restore db good", 5);
+    guest.refusal("vm snapshot restore db good", Exit::NotFound);
 }
 
 #[test]
@@ -119,7 +121,7 @@ fn backups_restore_in_this_cluster_in_another_and_without_any() {
     let access = format!("{} --key-file {}", as_text(&folder), as_text(&key));
     assert!(
         guest
-            .refusal(&format!("backup target add nas {access}"), 6)
+            .refusal(&format!("backup target add nas {access}"), Exit::Conflict)
             .contains("create or mount it")
             && !key.exists()
     );
@@ -127,7 +129,7 @@ fn backups_restore_in_this_cluster_in_another_and_without_any() {
     assert!(
         guest
             .run(&format!("backup target add nas {access}"))
-            .ends_with(0)
+            .succeeds()
             .stdout
             .contains("safe place")
     );
@@ -145,7 +147,7 @@ fn backups_restore_in_this_cluster_in_another_and_without_any() {
         .to_owned();
     let first_disk = guest.model.clone();
     guest.write(21, "more");
-    guest.run("backup create db").ends_with(0);
+    guest.run("backup create db").succeeds();
     assert_eq!(
         guest.read_bytes(),
         MIB as u64,
@@ -178,7 +180,7 @@ fn backups_restore_in_this_cluster_in_another_and_without_any() {
         .cluster
         .env
         .run(&extract.split(' ').collect::<Vec<_>>())
-        .ends_with(0);
+        .succeeds();
     check_file(&extracted.join("disk0.qcow2"), &first_disk);
     assert!(
         fs::read(extracted.join("kernel")).unwrap() == fs::read(guest_file("vmlinuz")).unwrap()
@@ -189,10 +191,10 @@ fn backups_restore_in_this_cluster_in_another_and_without_any() {
     let trusted = guest.output(authority);
     guest
         .run(&format!("backup restore {first} --name copy"))
-        .ends_with(0);
+        .succeeds();
     guest.check_export("copy", &first_disk);
-    guest.run("vm stop db").ends_with(0);
-    guest.run(&format!("backup restore {first}")).ends_with(0);
+    guest.run("vm stop db").succeeds();
+    guest.run(&format!("backup restore {first}")).succeeds();
     guest.check_export("db", &first_disk);
 
     // The new cluster has another image of the same name, and signs logins with the key that the guest trusts.
@@ -203,10 +205,14 @@ fn backups_restore_in_this_cluster_in_another_and_without_any() {
     };
     guest.cluster.import_tiny(1);
     let without_key = format!("backup target add old {} --no-encryption", as_text(&folder));
-    assert!(guest.refusal(&without_key, 6).contains("give its key"));
+    assert!(
+        guest
+            .refusal(&without_key, Exit::Conflict)
+            .contains("give its key")
+    );
     guest
         .run(&format!("backup target add old {access}"))
-        .ends_with(0);
+        .succeeds();
     assert_eq!(guest.json("backup restore db")["vm_id"], id);
     guest.check_export("db", &guest.model);
     guest.boot();
@@ -216,13 +222,13 @@ fn backups_restore_in_this_cluster_in_another_and_without_any() {
     );
     assert!(
         guest
-            .refusal(&format!("backup delete {first}"), 6)
+            .refusal(&format!("backup delete {first}"), Exit::Conflict)
             .contains("--force")
     );
     guest
         .run(&format!("backup delete {first} --force"))
-        .ends_with(0);
-    guest.run("backup verify").ends_with(0);
+        .succeeds();
+    guest.run("backup verify").succeeds();
 }
 
 fn damage_is_found_and_repaired(guest: &Guest, folder: &Path) {
@@ -235,7 +241,7 @@ fn damage_is_found_and_repaired(guest: &Guest, folder: &Path) {
     assert!(
         guest
             .run("backup verify")
-            .ends_with(13)
+            .ends_with(Exit::Damaged)
             .stdout
             .contains("damaged or missing: 1 of")
     );
@@ -245,19 +251,19 @@ fn damage_is_found_and_repaired(guest: &Guest, folder: &Path) {
             "backup delete {}",
             repair["job"].as_str().unwrap()
         ))
-        .ends_with(0);
+        .succeeds();
     assert_eq!(guest.json("backup verify db").as_array().unwrap().len(), 2);
 }
 
 fn a_schedule_prunes_and_reports_a_missing_target(guest: &Guest, folder: &Path) {
     assert!(
         guest
-            .refusal("vm set db --keep 1", 2)
+            .refusal("vm set db --keep 1", Exit::Usage)
             .contains("--backup TARGET")
     );
     guest
         .run("vm set db --backup nas --every 10s --keep 1")
-        .ends_with(0);
+        .succeeds();
     let last = || guest.json("vm status db")["options"]["last_backup"]["point"]["id"].clone();
     let first = eventually("a scheduled backup", || {
         Some(last()).filter(|id| !id.is_null())
@@ -265,7 +271,7 @@ fn a_schedule_prunes_and_reports_a_missing_target(guest: &Guest, folder: &Path) 
     eventually("another scheduled backup", || {
         Some(last()).filter(|id| *id != first)
     });
-    guest.run("vm set db --unset backup").ends_with(0);
+    guest.run("vm set db --unset backup").succeeds();
     guest.cluster.wait_for_vm(1, "db", "without jobs", |vm| {
         vm["options"]["jobs"] == serde_json::json!([])
     });
@@ -287,7 +293,7 @@ fn a_schedule_prunes_and_reports_a_missing_target(guest: &Guest, folder: &Path) 
         .unwrap();
     assert!(
         guest
-            .refusal("backup create db", 8)
+            .refusal("backup create db", Exit::WaitFailed)
             .contains("that it is mounted")
     );
     assert!(

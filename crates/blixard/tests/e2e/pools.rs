@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::disk_model::{Guest, MIB, files};
 use crate::full_disk::SmallDisk;
 use crate::guests::{kill_guests, wait_for_process_end};
-use crate::program::{as_text, eventually};
+use crate::program::{Exit, as_text, eventually};
 use crate::random::{Random, number_in};
 
 /// The guest writes the numbers from 1 on, each into the next of this many blocks, from this MiB on.
@@ -67,12 +67,12 @@ fn disks_in(folder: &Path) -> usize {
 impl Guest {
     fn add_pool(&self, name: &str, node: usize, folder: &Path) {
         let line = format!("pool add {name} {} --host {node}", as_text(folder));
-        self.run(&line).ends_with(0);
+        self.run(&line).succeeds();
     }
 
     fn pool(&self) -> Value {
         let status = self.run("vm status db -o json");
-        if status.code == 0 {
+        if status.is_success() {
             return status.json()["options"]["pool"].clone();
         }
         Value::Null
@@ -115,7 +115,7 @@ impl Guest {
     fn check_numbers(&mut self, last: u64) {
         let [export, raw] = ["export.qcow2", "export.raw"].map(|it| self.cluster.env.path(it));
         self.run(&format!("vm export-disk db {}", as_text(&export)))
-            .ends_with(0);
+            .succeeds();
         crate::disk_model::convert(&export, &raw, "raw");
         fs::remove_file(export).unwrap();
         let disk = fs::read(raw).unwrap();
@@ -148,7 +148,7 @@ fn no_kill_during_a_change_of_pool_loses_a_write() {
     assert_eq!(guest.output(fill), "0");
     guest.model[8 * MIB..40 * MIB].fill(b'f');
     guest.write(2, "over-the-image");
-    guest.run("vm snapshot create db saved").ends_with(0);
+    guest.run("vm snapshot create db saved").succeeds();
     let saved = guest.model.clone();
     guest.start_writing(1);
 
@@ -205,7 +205,7 @@ fn no_kill_during_a_change_of_pool_loses_a_write() {
         }
         wait_for_process_end(processes.hypervisor);
         guest.await_pool(pool);
-        guest.run("vm stop db --force").ends_with(0);
+        guest.run("vm stop db --force").succeeds();
         let last = guest.last_acknowledged();
         guest.check_numbers(last);
         guest.boot();
@@ -236,21 +236,21 @@ fn replicas_and_snapshots_get_only_the_writes_around_a_change_of_pool() {
         });
     };
     guest.write(10, "unchanged");
-    guest.run("vm set db --replicas 1 --rpo 24h").ends_with(0);
+    guest.run("vm set db --replicas 1 --rpo 24h").succeeds();
     await_replica(&guest, "node 1: whole");
-    guest.run("vm snapshot create db first").ends_with(0);
+    guest.run("vm snapshot create db first").succeeds();
 
     // Only the records of the old file know the first of these writes.
     guest.write(20, "before");
-    guest.run("vm set db --pool fast").ends_with(0);
+    guest.run("vm set db --pool fast").succeeds();
     guest.await_pool("fast");
     guest.write(30, "after");
 
-    guest.run("vm snapshot create db second").ends_with(0);
+    guest.run("vm snapshot create db second").succeeds();
     guest.check_export("db --snapshot second", &guest.model);
     assert_eq!(guest.read_bytes(), 2 * MIB as u64);
-    guest.run("vm stop db --force").ends_with(0);
-    guest.run("vm set db --unset node --rpo 1s").ends_with(0);
+    guest.run("vm stop db --force").succeeds();
+    guest.run("vm set db --unset node --rpo 1s").succeeds();
     await_replica(&guest, "node 1: whole, has all data");
     assert_eq!(guest.json("vm failover db --yes")["node"], 1);
     guest.check_export("db", &guest.model);
@@ -263,23 +263,23 @@ fn a_failed_pool_takes_down_only_its_own_vms() {
     guest.add_pool("fast", 3, &mounts[1].point);
     guest
         .run("vm create other --image tiny --memory 128M --disk 8M --node 3")
-        .ends_with(0);
+        .succeeds();
     a_volume_moves_while_its_guest_runs(&guest);
 
     // The replica goes to the one other host that has the pool.
     guest.write(2, "first");
-    guest.run("vm set db --pool fast --unset node").ends_with(0);
+    guest.run("vm set db --pool fast --unset node").succeeds();
     guest.add_pool("fast", 2, &mounts[0].point);
-    guest.run("vm set db --replicas 1 --rpo 2s").ends_with(0);
+    guest.run("vm set db --replicas 1 --rpo 2s").succeeds();
     guest.await_pool("fast");
-    guest.run("vm snapshot create db saved").ends_with(0);
+    guest.run("vm snapshot create db saved").succeeds();
     let saved = guest.model.clone();
     guest.write(20, "last");
-    let refusal = guest.refusal("vm migrate db --to 1", 6);
+    let refusal = guest.refusal("vm migrate db --to 1", Exit::Conflict);
     assert!(refusal.contains("has no pool fast"), "{refusal}");
-    let refusal = guest.refusal("pool remove fast --host 3", 6);
+    let refusal = guest.refusal("pool remove fast --host 3", Exit::Conflict);
     assert!(refusal.contains("VM db"), "{refusal}");
-    guest.run("vm stop db --force").ends_with(0);
+    guest.run("vm stop db --force").succeeds();
     guest.await_status("node 2: whole, has all data");
     assert_eq!(mounts.each_ref().map(|it| disks_in(&it.source)), [1, 1]);
     guest.cluster.wait_for_boots(1, "other", 1);
@@ -293,19 +293,19 @@ fn a_failed_pool_takes_down_only_its_own_vms() {
     eventually("the report of the pool", || {
         guest.pool()["problem"].as_str().map(drop)
     });
-    guest.run("vm start other").ends_with(0);
+    guest.run("vm start other").succeeds();
     guest.cluster.wait_for_boots(1, "other", 2);
     for line in ["vm start db --wait 5s", "vm snapshot create db none"] {
         let refused = guest.run(line);
         assert!(
-            refused.code != 0 && refused.stderr.contains("pool fast"),
+            !refused.is_success() && refused.stderr.contains("pool fast"),
             "{refused:?}"
         );
     }
     let findings = guest.cluster.run(3, &["doctor"]).stdout;
     assert!(findings.contains("not mounted"), "{findings}");
 
-    guest.run("vm stop db --force").ends_with(0);
+    guest.run("vm stop db --force").succeeds();
     assert_eq!(guest.json("vm failover db --yes")["node"], 2);
     guest.check_export("db", &guest.model);
     guest.check_export("db --snapshot saved", &saved);
@@ -316,18 +316,18 @@ fn a_failed_pool_takes_down_only_its_own_vms() {
     guest.boots = 0;
     guest.boot();
     guest.await_status("node 3: whole");
-    guest.run("vm migrate db --to 3").ends_with(0);
+    guest.run("vm migrate db --to 3").succeeds();
     guest.write(21, "moved");
     guest.await_pool("fast");
     let disk = guest.folder().join("disk.qcow2").canonicalize().unwrap();
     assert!(disk.starts_with(&mounts[1].point), "{disk:?}");
 
-    guest.run("vm stop db --force").ends_with(0);
-    guest.run("vm delete db --yes").ends_with(0);
-    guest.run("trash restore db").ends_with(0);
+    guest.run("vm stop db --force").succeeds();
+    guest.run("vm delete db --yes").succeeds();
+    guest.run("trash restore db").succeeds();
     guest.await_pool("fast");
     guest.check_export("db", &guest.model);
-    guest.run("vm delete db --yes").ends_with(0);
+    guest.run("vm delete db --yes").succeeds();
     eventually("empty pools", || {
         guest.run("trash empty --yes");
         mounts
@@ -335,7 +335,7 @@ fn a_failed_pool_takes_down_only_its_own_vms() {
             .all(|it| files(&it.source).is_empty())
             .then_some(())
     });
-    guest.run("pool remove fast --host 3").ends_with(0);
+    guest.run("pool remove fast --host 3").succeeds();
 }
 
 #[test]
@@ -350,17 +350,17 @@ fn the_advice_for_a_volume_in_a_failed_pool_brings_its_vm_back() {
         "volume attach data db",
         "vm set db --replicas 1 --rpo 2s --unset node",
     ] {
-        guest.run(line).ends_with(0);
+        guest.run(line).succeeds();
     }
     guest.output("load-volumes; until [ -b /dev/sda ]; do sleep 0.1; done");
     guest.output("printf rows | dd of=/dev/sda conv=fsync 2>/dev/null");
-    guest.run("vm stop db --force").ends_with(0);
+    guest.run("vm stop db --force").succeeds();
     guest.await_status("node 2: whole, has all data");
 
     // The replica has the only copy of the volume within reach, so it stays although nobody wants it.
     mounts[1].detach();
     guest.await_status("`blixard vm recover db` continues from the replica on node 2");
-    guest.run("vm set db --replicas 0").ends_with(0);
+    guest.run("vm set db --replicas 0").succeeds();
     assert_eq!(guest.json("vm failover db --yes")["node"], 2);
     let mut volume = vec![0; 8 * MIB];
     volume[..4].copy_from_slice(b"rows");
@@ -368,7 +368,7 @@ fn the_advice_for_a_volume_in_a_failed_pool_brings_its_vm_back() {
 
     mounts[0].detach();
     guest.await_status("its volume data is on node 2, where pool");
-    guest.run("volume detach data").ends_with(0);
+    guest.run("volume detach data").succeeds();
     guest.boots = 0;
     guest.boot();
     guest.check_export("db", &guest.model);
@@ -378,8 +378,8 @@ fn a_volume_moves_while_its_guest_runs(guest: &Guest) {
     let folder = guest.cluster.env.path("small");
     let small = SmallDisk::of_mib(&folder, 300);
     guest.add_pool("small", 3, &folder);
-    guest.run("volume create data --size 8M").ends_with(0);
-    guest.run("volume attach data db").ends_with(0);
+    guest.run("volume create data --size 8M").succeeds();
+    guest.run("volume attach data db").succeeds();
     let write = |mib: usize| {
         let write = format!("printf rows | dd of=/dev/sda bs=1M seek={mib} conv=fsync 2>/dev/null");
         assert_eq!(guest.output(&format!("{write}; echo $?")), "0");
@@ -391,7 +391,7 @@ fn a_volume_moves_while_its_guest_runs(guest: &Guest) {
     small.fill(1 << 20);
     let refused = guest.run("volume move data --pool small");
     assert!(
-        refused.code != 0 && refused.stderr.contains("free space"),
+        !refused.is_success() && refused.stderr.contains("free space"),
         "{refused:?}"
     );
     write(2);
@@ -401,7 +401,7 @@ fn a_volume_moves_while_its_guest_runs(guest: &Guest) {
     });
     assert_eq!(disks_in(&folder), 1);
     write(3);
-    guest.run("volume move data --pool fast").ends_with(0);
+    guest.run("volume move data --pool fast").succeeds();
     write(4);
 
     let mut expected = vec![0; 8 * MIB];
@@ -409,10 +409,10 @@ fn a_volume_moves_while_its_guest_runs(guest: &Guest) {
         expected[mib * MIB..][..4].copy_from_slice(b"rows");
     }
     guest.check_export("db --volume data", &expected);
-    guest.run("volume detach data --force").ends_with(0);
-    guest.run("volume delete data --yes --purge").ends_with(0);
+    guest.run("volume detach data --force").succeeds();
+    guest.run("volume delete data --yes --purge").succeeds();
     eventually("the deletion of the old file", || {
         (disks_in(&folder) == 0).then_some(())
     });
-    guest.run("pool remove small --host 3").ends_with(0);
+    guest.run("pool remove small --host 3").succeeds();
 }

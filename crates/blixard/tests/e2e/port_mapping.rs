@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
 use crate::nat::{ANY_ADDRESS, new_lab, transfer_image};
-use crate::program::eventually;
+use crate::program::{Exit, eventually};
 
 /// Returns the kind of path from one node to another.
 fn path(cluster: &Cluster, from: usize, to: usize) -> Option<String> {
@@ -63,7 +63,7 @@ fn port_mapping_gives_a_direct_path_through_symmetric_nats() {
     );
 
     cluster.signal(2, Signal::SIGTERM);
-    assert_eq!(cluster.ends(2), Some(0));
+    assert_eq!(cluster.ends(2), Some(Exit::Success));
     // The first request of the node is lost.
     let lossy = "table ip lossy { chain out { type filter hook output priority 0; udp dport { 5351, 1900 } drop; }; }";
     nft(&cluster, 2, lossy);
@@ -95,7 +95,7 @@ fn port_mapping_gives_a_direct_path_through_symmetric_nats() {
         let value = cluster.env.write("attempt", attempt.to_string());
         cluster
             .run(3, &["doc", "set", "config", "attempt", &value])
-            .ends_with(0);
+            .succeeds();
         (path(&cluster, 3, 2)? == "direct_v4").then_some(())
     });
     transfer_image(&cluster, "after", 2, 3);

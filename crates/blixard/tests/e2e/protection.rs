@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Plan};
 use crate::program::session::Session;
-use crate::program::{CommandResult, as_text, eventually};
+use crate::program::{CommandResult, Exit, as_text, eventually};
 
 fn run(cluster: &Cluster, node: usize, line: &str) -> CommandResult {
     cluster.run(node, &line.split(' ').collect::<Vec<_>>())
@@ -47,7 +47,7 @@ fn two_hosts_and_a_witness_restart_by_priority_what_fits() {
         let create = format!(
             "vm create vm{priority} --image disk --memory 128M --disk 2M --ha --priority {priority}"
         );
-        let said = run(&cluster, 1, &create).ends_with(0).stdout;
+        let said = run(&cluster, 1, &create).succeeds().stdout;
         assert!(
             said.contains("HA is at risk: the cluster has fewer than 3 voters; add hosts"),
             "{said}"
@@ -81,7 +81,7 @@ fn two_hosts_and_a_witness_restart_by_priority_what_fits() {
     );
     assert_eq!(
         run(&cluster, 2, "cluster what-if --lose a -o name")
-            .ends_with(0)
+            .succeeds()
             .stdout,
         "vm2\nvm1\n"
     );
@@ -91,7 +91,7 @@ fn two_hosts_and_a_witness_restart_by_priority_what_fits() {
     );
     assert!(
         run(&cluster, 2, "cluster what-if --lose b")
-            .ends_with(5)
+            .ends_with(Exit::NotFound)
             .stderr
             .contains("no node or zone \"b\"")
     );
@@ -128,19 +128,19 @@ fn a_forced_removal_waits_for_the_failover_and_frees_no_number() {
         1,
         "vm create db --image disk --disk 2M --node 3 --ha",
     )
-    .ends_with(0);
+    .succeeds();
     assert!(
         run(&cluster, 1, "vm status db")
             .stdout
             .contains("it is pinned to node 3")
     );
-    run(&cluster, 1, "vm set db --unset node").ends_with(0);
+    run(&cluster, 1, "vm set db --unset node").succeeds();
     await_vms(&cluster, 1, "the protection", |vm| {
         vm["options"]["protection"]["is_protected"] == true
     });
 
     cluster.kill(&[3]);
-    run(&cluster, 1, "cluster remove 3 --force").ends_with(0);
+    run(&cluster, 1, "cluster remove 3 --force").succeeds();
     cluster.wait_for_vm(1, "db", "running elsewhere", |vm| {
         vm["phase"] == "running" && vm["epoch"] == 2
     });
@@ -179,9 +179,9 @@ fn the_watchdog_is_fed_only_while_guests_may_execute() {
         1,
         "vm create db --image disk --disk 2M --node 3 --ha",
     )
-    .ends_with(0);
+    .succeeds();
     assert_eq!(read(), "", "a host without protected VMs needs no watchdog");
-    run(&cluster, 1, "vm set db --unset node").ends_with(0);
+    run(&cluster, 1, "vm set db --unset node").succeeds();
     await_vms(&cluster, 1, "the protection", |vm| {
         vm["options"]["protection"]["is_protected"] == true
     });
@@ -206,7 +206,7 @@ fn the_watchdog_is_fed_only_while_guests_may_execute() {
     eventually("a feed", || read().contains('.').then_some(()));
 
     cluster.signal(3, Signal::SIGTERM);
-    assert_eq!(cluster.ends(3), Some(0));
+    assert_eq!(cluster.ends(3), Some(Exit::Success));
     assert!(
         read().ends_with('V'),
         "a node that stops must stop its watchdog"

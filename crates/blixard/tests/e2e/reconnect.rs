@@ -10,11 +10,8 @@ use tokio::io::AsyncWriteExt;
 
 use crate::cluster::{Cluster, Plan};
 use crate::program::session::Session;
-use crate::program::{TIMEOUT, eventually, eventually_within};
+use crate::program::{Exit, TIMEOUT, eventually, eventually_within};
 
-/// Exit codes for an unreachable node, and for an object that does not exist.
-const UNREACHABLE: i32 = 3;
-const NOT_FOUND: i32 = 5;
 /// Time limit for the end of a command that lost its node. The command itself retries for 30 seconds.
 const GIVE_UP_TIMEOUT: Duration = TIMEOUT.saturating_mul(3);
 
@@ -78,13 +75,13 @@ impl FollowedLog {
     }
 
     #[track_caller]
-    fn ends_with(&mut self, code: i32) {
+    fn ends_with(&mut self, exit: Exit) {
         let ended = eventually_within(GIVE_UP_TIMEOUT, "the end of a followed log", || {
             self.child.try_wait().unwrap()
         });
         assert_eq!(
-            ended.code(),
-            Some(code),
+            Exit::of(ended),
+            Some(exit),
             "{}",
             fs::read_to_string(&self.errors).unwrap()
         );
@@ -134,7 +131,7 @@ fn followed_log_resumes_through_another_node_without_loss_or_repetition() {
             1,
             &["vm", "create", "web", "--image", "disk", "--node", "3"],
         )
-        .ends_with(0);
+        .succeeds();
     write_to_console(&cluster, 1, "half a li");
     let mut followed = FollowedLog::start(&cluster, 2, &[]);
     followed.wait_for("half a li");
@@ -166,8 +163,8 @@ fn followed_log_resumes_through_another_node_without_loss_or_repetition() {
         cluster.run(1, &["vm", "logs", "web"]).stdout
     );
 
-    cluster.run(1, &["vm", "delete", "web"]).ends_with(0);
-    followed.ends_with(NOT_FOUND);
+    cluster.run(1, &["vm", "delete", "web"]).succeeds();
+    followed.ends_with(Exit::NotFound);
     followed.wait_for_error("the log of VM web ends here: there is no vm named web");
 }
 
@@ -179,7 +176,7 @@ fn followed_logs_and_consoles_wait_for_an_unreachable_node() {
             1,
             &["vm", "create", "web", "--image", "disk", "--node", "2"],
         )
-        .ends_with(0);
+        .succeeds();
     cluster.kill(&[2]);
     let registry = cluster.registry(1);
     let followed = FollowedLog::start(&cluster, 1, &["--tail", "1"]);
@@ -194,10 +191,10 @@ fn followed_logs_and_consoles_wait_for_an_unreachable_node() {
     cluster.kill(&[2]);
     cluster
         .run(1, &["vm", "logs", "web"])
-        .ends_with(UNREACHABLE);
+        .ends_with(Exit::Unreachable);
     cluster
         .run(1, &["vm", "logs", "-f", "other"])
-        .ends_with(NOT_FOUND);
+        .ends_with(Exit::NotFound);
 }
 
 #[test]
@@ -215,7 +212,7 @@ fn consoles_survive_other_nodes_and_report_the_loss_of_their_own() {
                 "vm", "create", "web", "--image", "disk", "--node", &host_text,
             ],
         )
-        .ends_with(0);
+        .succeeds();
     let registry = cluster.registry(proxy);
     let mut console = Session::start(&cluster.env, &["vm", "console", "web", "--addr", &registry]);
     console.sees("ready");
@@ -244,14 +241,14 @@ fn consoles_survive_other_nodes_and_report_the_loss_of_their_own() {
     );
     cluster.kill(&[host]);
     // The program retries for 30 seconds before it gives up, so this wait is longer than others.
-    followed.ends_with(UNREACHABLE);
+    followed.ends_with(Exit::Unreachable);
     followed.wait_for_error(&format!(
         "no node returned the rest within 30s: node {host}, which has vm web, is unreachable"
     ));
     followed.wait_for_error("start the node that has the vm again");
     console.sees("the console of VM web was closed");
     console.sees(&format!("node {host}"));
-    console.ends_with(UNREACHABLE);
+    console.ends_with(Exit::Unreachable);
     // The vm is unchanged when its node is back.
     cluster.spawn(host);
     cluster.wait_complete();

@@ -5,9 +5,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
 use crate::guests::is_alive;
-use crate::program::eventually;
-
-const REMOVED: i32 = 12;
+use crate::program::{Exit, eventually};
 
 /// Gives up nodes 2 and 3 at node 1, as soon as node 1 has noticed the missing leader.
 fn recover(cluster: &Cluster) {
@@ -20,14 +18,14 @@ fn recover(cluster: &Cluster) {
         (&Value::from(1), &Value::from(true)),
         "{plan}"
     );
-    let unconfirmed = cluster.run(1, &recover).ends_with(2);
+    let unconfirmed = cluster.run(1, &recover).ends_with(Exit::Usage);
     assert!(
         unconfirmed.stderr.contains("--lost 2,3 --yes"),
         "{unconfirmed:?}"
     );
     let done = cluster
         .run(1, &[&recover[..], &["--yes"]].concat())
-        .ends_with(0);
+        .succeeds();
     assert!(
         done.stdout.contains("node 1 is the leader")
             && done
@@ -45,12 +43,12 @@ fn recovery_continues_the_cluster_on_one_of_three_nodes() {
     let create = [
         "vm", "create", "here", "--image", "tiny", "--memory", "128M", "--node", "1",
     ];
-    cluster.run(1, &create).ends_with(0);
+    cluster.run(1, &create).succeeds();
     let vm = cluster.vm(1, "here").unwrap();
     let processes = cluster.processes(1, &vm);
     let refused = cluster
         .run(1, &["cluster", "recover", "--dry-run"])
-        .ends_with(6);
+        .ends_with(Exit::Conflict);
     assert!(
         refused.stderr.contains("nothing needs to be recovered"),
         "{refused:?}"
@@ -78,11 +76,11 @@ fn recovery_continues_the_cluster_on_one_of_three_nodes() {
             1,
             &["vm", "create", "after", "--image", "disk", "--no-start"],
         )
-        .ends_with(0);
+        .succeeds();
 
     // A lost node restarts and is refused. A new node then joins under its number.
     cluster.spawn(2);
-    assert_eq!(cluster.ends(2), Some(REMOVED));
+    assert_eq!(cluster.ends(2), Some(Exit::Removed));
     std::fs::remove_dir_all(cluster.data_dir(2)).unwrap();
     cluster.spawn(2);
     cluster.wait_ready(2);
@@ -91,7 +89,7 @@ fn recovery_continues_the_cluster_on_one_of_three_nodes() {
             .status(1)
             .filter(|status| status["nodes"].as_array().unwrap().len() == 2)
     });
-    cluster.run(1, &["vm", "delete", "here"]).ends_with(0);
+    cluster.run(1, &["vm", "delete", "here"]).succeeds();
 }
 
 #[test]
@@ -106,7 +104,10 @@ fn abandoned_majority_stops_when_it_is_reachable_again() {
         cluster.leader_seen_by(2).filter(|leader| *leader != 1)
     });
     eventually("a write there", || {
-        (cluster.run(2, &["cluster", "token", "create"]).code == 0).then_some(())
+        cluster
+            .run(2, &["cluster", "token", "create"])
+            .is_success()
+            .then_some(())
     });
     recover(&cluster);
     cluster
@@ -114,7 +115,7 @@ fn abandoned_majority_stops_when_it_is_reachable_again() {
             1,
             &["vm", "create", "kept", "--image", "disk", "--no-start"],
         )
-        .ends_with(0);
+        .succeeds();
     assert!(
         cluster.leader_seen_by(2).is_some(),
         "the other nodes have no leader"
@@ -123,7 +124,7 @@ fn abandoned_majority_stops_when_it_is_reachable_again() {
     cluster.heal(1);
     assert_eq!(
         (cluster.ends(2), cluster.ends(3)),
-        (Some(REMOVED), Some(REMOVED))
+        (Some(Exit::Removed), Some(Exit::Removed))
     );
     let log = cluster.log(2) + &cluster.log(3);
     assert!(

@@ -114,7 +114,7 @@ fn nodes_behind_nats_form_a_cluster_through_a_standalone_relay() {
     cluster.spawn_with(1, &["--bind", ANY_ADDRESS, "--relay", &relay], &[]);
     cluster.wait_ready(1);
     let ticket = |cluster: &Cluster| {
-        let created = cluster.run(1, &["cluster", "token", "create"]).ends_with(0);
+        let created = cluster.run(1, &["cluster", "token", "create"]).succeeds();
         created.stdout.trim().to_owned()
     };
     // The relay asks the cluster which keys to serve. It finds the node when the node connects to it.
@@ -163,10 +163,13 @@ fn connections_switch_between_relay_and_direct_path_without_a_break() {
             1,
             &["vm", "create", "web", "--image", "disk", "--node", "3"],
         )
-        .ends_with(0);
+        .succeeds();
     // Node 2 reaches node 3 only after node 3 has published its relay. Earlier requests fail.
     eventually("a path from node 2 to node 3", || {
-        (cluster.run(2, &["vm", "logs", "web"]).code == 0).then_some(())
+        cluster
+            .run(2, &["vm", "logs", "web"])
+            .is_success()
+            .then_some(())
     });
     // The log is one answer over one connection from node 3 to node 2. The command would report a break.
     let followed = cluster.on_host(2, || FollowedLog::start(&cluster, 2, &[]));
@@ -251,7 +254,7 @@ fn hosts_use_only_relays_with_a_trusted_certificate() {
     );
     cluster.wait_ready(1);
     let ticket = |cluster: &Cluster| {
-        let created = cluster.run(1, &["cluster", "token", "create"]).ends_with(0);
+        let created = cluster.run(1, &["cluster", "token", "create"]).succeeds();
         created.stdout.trim().to_owned()
     };
     cluster.spawn_relay(

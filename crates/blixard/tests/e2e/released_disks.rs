@@ -52,7 +52,7 @@ fn check_export(cluster: &Cluster, arguments: &str, mut expected: Vec<u8>, write
     }
     cluster
         .line(&format!("vm export-disk {arguments} exported.qcow2"))
-        .ends_with(0);
+        .succeeds();
     let mut convert = Command::new("qemu-img");
     convert
         .args(["convert", "-O", "raw", "exported.qcow2", "exported.raw"])
@@ -90,8 +90,8 @@ fn check_db_and_its_snapshot(cluster: &Cluster) {
 
     cluster
         .line("vm snapshot restore db first --yes")
-        .ends_with(0);
-    cluster.line("vm start db").ends_with(0);
+        .succeeds();
+    cluster.line("vm start db").succeeds();
     check_disks(cluster, "db", 1);
 }
 
@@ -115,15 +115,15 @@ fn disks_a_pool_and_the_trash_of_release_0_4_0_are_whole() {
     // The pool has the disk and the snapshot of this VM, and the disk that a restore has replaced.
     check_own_disk(&cluster, "pooled", 1);
     check_own_disk(&cluster, "pooled --snapshot first", 1);
-    cluster.line("trash restore pooled --yes").ends_with(0);
+    cluster.line("trash restore pooled --yes").succeeds();
     check_own_disk(&cluster, "pooled", 3);
 
-    cluster.line("trash restore deleted").ends_with(0);
+    cluster.line("trash restore deleted").succeeds();
     check_own_disk(&cluster, "deleted", 3);
     check_own_disk(&cluster, "deleted --snapshot first", 1);
 
     check_db_and_its_snapshot(&cluster);
-    let operations = cluster.line("operation list --vm db -o json").ends_with(0);
+    let operations = cluster.line("operation list --vm db -o json").succeeds();
     let operations = operations.json();
     let backups = operations.as_array().unwrap().iter();
     let backups = backups.filter(|operation| operation["kind"] == "backup");
@@ -144,9 +144,9 @@ fn check_backups(release: &str) {
                 "backup target add old {} {access}",
                 as_text(&folder)
             ))
-            .ends_with(0);
-        cluster.line("backup verify").ends_with(0);
-        cluster.line("backup restore db").ends_with(0);
+            .succeeds();
+        cluster.line("backup verify").succeeds();
+        cluster.line("backup restore db").succeeds();
         check_disks(&cluster, "db", writes);
     }
 }

@@ -11,7 +11,7 @@ use crate::cluster::Plan;
 use crate::disk_model::{Guest, MIB, check_file, files};
 use crate::guests::kill_guests;
 use crate::nat::{ANY_ADDRESS, new_lab, start_cluster};
-use crate::program::{as_text, eventually};
+use crate::program::{Exit, as_text, eventually};
 
 impl Guest {
     /// Has the guest write a text at the start of a MiB of its volume.
@@ -64,15 +64,15 @@ fn a_vm_and_its_volume_outlive_their_host() {
     let mut volume = a_running_guest_gets_a_volume_that_grows(&guest);
     guest.write(2, "over-the-image");
     let saved = volume.clone();
-    guest.run("vm snapshot create db saved").ends_with(0);
+    guest.run("vm snapshot create db saved").succeeds();
 
     // A part of a chunk of the image, and a replica that is away.
     assert!(
         guest
-            .refusal("vm failover db --yes", 6)
+            .refusal("vm failover db --yes", Exit::Conflict)
             .contains("has no replica")
     );
-    guest.run("vm set db --replicas 2 --rpo 2s").ends_with(0);
+    guest.run("vm set db --replicas 2 --rpo 2s").succeeds();
     guest.await_at_risk(&[0, 0]);
     eventually("the copy of the snapshot", || {
         guest.has_snapshot(1).then_some(())
@@ -80,7 +80,7 @@ fn a_vm_and_its_volume_outlive_their_host() {
     the_partial_copy_of_a_deleted_snapshot_is_freed(&guest);
     assert!(
         guest
-            .refusal("vm failover db --yes", 6)
+            .refusal("vm failover db --yes", Exit::Conflict)
             .contains("node 3 answers")
     );
     guest.cluster.kill(&[2]);
@@ -102,7 +102,7 @@ fn a_vm_and_its_volume_outlive_their_host() {
     guest.cluster.wait_ready(2);
     assert!(
         guest
-            .refusal("vm failover db", 2)
+            .refusal("vm failover db", Exit::Usage)
             .contains("VM db runs twice")
     );
     assert_eq!(guest.json("vm failover db --yes")["node"], 1);
@@ -135,8 +135,8 @@ fn a_vm_and_its_volume_outlive_their_host() {
     );
     guest
         .run("vm snapshot delete db before-failover-1 --yes")
-        .ends_with(0);
-    guest.run("vm stop db").ends_with(0);
+        .succeeds();
+    guest.run("vm stop db").succeeds();
     eventually("the last point", || {
         guest
             .run("vm status db")
@@ -147,11 +147,11 @@ fn a_vm_and_its_volume_outlive_their_host() {
     eventually("the copy of the snapshot", || {
         guest.has_snapshot(2).then_some(())
     });
-    guest.run("vm failover db --to 2 --yes").ends_with(0);
+    guest.run("vm failover db --to 2 --yes").succeeds();
     guest.check_export("db", &guest.model);
     guest.check_export("db --volume data", &volume);
 
-    guest.run("vm set db --replicas 0").ends_with(0);
+    guest.run("vm set db --replicas 0").succeeds();
     eventually("the deletion of the replicas", || {
         (1..=3)
             .all(|node| guest.stored_files(node, "replicas") == 0)
@@ -162,10 +162,10 @@ fn a_vm_and_its_volume_outlive_their_host() {
 
 fn a_running_guest_gets_a_volume_that_grows(guest: &Guest) -> Vec<u8> {
     guest.output("load-volumes");
-    guest.run("volume create data --size 8M").ends_with(0);
+    guest.run("volume create data --size 8M").succeeds();
     assert!(
         guest
-            .refusal("volume create data --size 9M", 6)
+            .refusal("volume create data --size 9M", Exit::Conflict)
             .contains("exists already")
     );
     assert_eq!(guest.json("volume attach data db")["node"], 3);
@@ -179,15 +179,15 @@ fn a_running_guest_gets_a_volume_that_grows(guest: &Guest) -> Vec<u8> {
     guest.write_volume(&mut volume, 1, "first");
     assert!(
         guest
-            .refusal("volume detach data", 6)
+            .refusal("volume detach data", Exit::Conflict)
             .contains("no guest agent answers")
     );
     assert!(
         guest
-            .refusal("volume delete data", 6)
+            .refusal("volume delete data", Exit::Conflict)
             .contains("blixard volume detach data")
     );
-    guest.run("volume detach data --force").ends_with(0);
+    guest.run("volume detach data --force").succeeds();
     eventually("the removal from the guest", || {
         guest
             .output("ls /sys/block | grep -c sd")
@@ -195,13 +195,13 @@ fn a_running_guest_gets_a_volume_that_grows(guest: &Guest) -> Vec<u8> {
             .then_some(())
     });
 
-    guest.run("volume attach data db").ends_with(0);
+    guest.run("volume attach data db").succeeds();
     assert!(
         guest
-            .refusal("volume grow data --size 4M", 6)
+            .refusal("volume grow data --size 4M", Exit::Conflict)
             .contains("cannot shrink")
     );
-    guest.run("volume grow data --size 12M").ends_with(0);
+    guest.run("volume grow data --size 12M").succeeds();
     guest.await_volume(12);
     guest.write_volume(&mut volume, 11, "at-the-end");
     volume
@@ -217,7 +217,7 @@ fn volumes_are_cloned_and_move_between_nodes(guest: &Guest, volume: &[u8], saved
     assert!(
         guest
             .run(&apply)
-            .ends_with(0)
+            .succeeds()
             .stdout
             .contains("volume logs: created")
     );
@@ -234,13 +234,13 @@ fn volumes_are_cloned_and_move_between_nodes(guest: &Guest, volume: &[u8], saved
         .unwrap();
     assert!(
         guest
-            .refusal("volume attach data other", 6)
+            .refusal("volume attach data other", Exit::Conflict)
             .contains("VM db has volume data")
     );
-    guest.run("volume detach data").ends_with(0);
+    guest.run("volume detach data").succeeds();
     assert!(
         guest
-            .refusal("vm snapshot restore db saved", 6)
+            .refusal("vm snapshot restore db saved", Exit::Conflict)
             .contains("had volume data then")
     );
     assert_eq!(guest.json("volume attach data other")["node"], 3);
@@ -255,16 +255,16 @@ fn volumes_are_cloned_and_move_between_nodes(guest: &Guest, volume: &[u8], saved
         (guest.stored_files(2, "volumes") == 0).then_some(())
     });
 
-    guest.run("vm delete other").ends_with(0);
+    guest.run("vm delete other").succeeds();
     assert_eq!(guest.json("volume status data")["state"], "detached");
-    guest.run("volume delete data").ends_with(0);
-    guest.run("volume delete logs").ends_with(0);
+    guest.run("volume delete data").succeeds();
+    guest.run("volume delete logs").succeeds();
     eventually("the deletion of the volumes", || {
         (guest.stored_files(3, "volumes") == 0).then_some(())
     });
 
     // The snapshot has been through two failovers.
-    guest.run("vm clone db copy --snapshot saved").ends_with(0);
+    guest.run("vm clone db copy --snapshot saved").succeeds();
     guest.check_export("copy --volume data", saved);
 }
 
@@ -285,7 +285,7 @@ fn a_volume_moves_between_nats_over_a_slow_link_with_losses() {
     let run = |line: &str| {
         cluster
             .run(1, &line.split(' ').collect::<Vec<_>>())
-            .ends_with(0)
+            .succeeds()
     };
     cluster.import_disk();
     run("volume create data --size 4M");

@@ -9,18 +9,16 @@ use serde_json::{Value, json};
 use crate::cluster::{Cluster, Plan};
 use crate::guests::{Processes, is_alive};
 use crate::nat::new_lab;
-use crate::program::{as_text, eventually, free_address};
-
-const REMOVED: i32 = 12;
+use crate::program::{Exit, as_text, eventually, free_address};
 
 /// Starts a node that must end with this exit code, and returns its log.
 #[track_caller]
-fn fails_to_start(cluster: &mut Cluster, id: usize, arguments: &[&str], code: i32) -> String {
+fn fails_to_start(cluster: &mut Cluster, id: usize, arguments: &[&str], exit: Exit) -> String {
     let before = cluster.log(id).len();
     cluster.spawn_with(id, arguments, &[]);
     let ended = cluster.ends(id);
     let log = cluster.log(id)[before..].to_owned();
-    assert_eq!(ended, Some(code), "{arguments:?}: {log}");
+    assert_eq!(ended, Some(exit), "{arguments:?}: {log}");
     log
 }
 
@@ -48,15 +46,15 @@ fn changed_arguments_are_applied_or_rejected() {
             1,
             &["vm", "create", "web", "--image", "disk", "--node", "3"],
         )
-        .ends_with(0);
+        .succeeds();
     let other = Cluster::start(Plan::fake(1));
     let foreign_ticket = other
         .run(1, &["cluster", "token", "create"])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     let own_ticket = cluster
         .run(1, &["cluster", "token", "create"])
-        .ends_with(0)
+        .succeeds()
         .stdout;
     let before = summary(&cluster);
 
@@ -65,20 +63,35 @@ fn changed_arguments_are_applied_or_rejected() {
     assert!(log.contains("another node process"), "{log}");
 
     cluster.kill(&[3]);
-    let log = fails_to_start(&mut cluster, 3, &["--id", "4"], 11);
+    let log = fails_to_start(&mut cluster, 3, &["--id", "4"], Exit::ForeignData);
     assert!(
         log.contains("belongs to node 3") && log.contains("--id 3"),
         "{log}"
     );
-    let log = fails_to_start(&mut cluster, 3, &["--join", foreign_ticket.trim()], 11);
+    let log = fails_to_start(
+        &mut cluster,
+        3,
+        &["--join", foreign_ticket.trim()],
+        Exit::ForeignData,
+    );
     assert!(
         log.contains("another --data-dir") || log.contains("empty --data-dir"),
         "{log}"
     );
-    let log = fails_to_start(&mut cluster, 3, &["--peers", other.address(1)], 11);
+    let log = fails_to_start(
+        &mut cluster,
+        3,
+        &["--peers", other.address(1)],
+        Exit::ForeignData,
+    );
     assert!(log.contains("is configured to join cluster"), "{log}");
     let other_dir = cluster.env.path("elsewhere");
-    let log = fails_to_start(&mut cluster, 3, &["--data-dir", as_text(&other_dir)], 10);
+    let log = fails_to_start(
+        &mut cluster,
+        3,
+        &["--data-dir", as_text(&other_dir)],
+        Exit::JoinRefused,
+    );
     assert!(log.contains("another --id"), "{log}");
 
     // Arguments that may change: another ticket of the same cluster, other peers of which one is down, another
@@ -135,7 +148,7 @@ fn fails_beside_running_node(cluster: &Cluster, id: usize) -> String {
         "--data-dir",
         as_text(&data_dir),
     ];
-    cluster.env.run(&arguments).ends_with(1).stderr
+    cluster.env.run(&arguments).ends_with(Exit::Failure).stderr
 }
 
 #[test]
@@ -146,7 +159,7 @@ fn copied_data_directory_works_only_after_its_node_has_ended() {
             1,
             &["vm", "create", "web", "--image", "disk", "--node", "3"],
         )
-        .ends_with(0);
+        .succeeds();
     let copy = cluster.env.path("copy");
     let copied = Command::new("cp")
         .arg("--archive")
@@ -167,7 +180,7 @@ fn copied_data_directory_works_only_after_its_node_has_ended() {
         "--hypervisor",
         "fake",
     ];
-    let log = cluster.env.run(&arguments).ends_with(1).stderr;
+    let log = cluster.env.run(&arguments).ends_with(Exit::Failure).stderr;
     assert!(
         log.contains("another process with this node's key"),
         "{log}"
@@ -200,7 +213,7 @@ fn partitioned_node_ends_with_its_guests_when_a_copy_has_replaced_it() {
                 "vm", "create", "web", "--image", "tiny", "--memory", "128M", "--node", "3",
             ],
         )
-        .ends_with(0);
+        .succeeds();
     let vm = cluster.vm(1, "web").unwrap();
     let first = cluster.processes(3, &vm);
     let copy = cluster.env.path("copy");
@@ -230,7 +243,7 @@ fn partitioned_node_ends_with_its_guests_when_a_copy_has_replaced_it() {
             .filter(|second| second.hypervisor != first.hypervisor && is_alive(second.hypervisor))
     });
     cluster.heal(3);
-    assert_eq!(cluster.ends(3), Some(1));
+    assert_eq!(cluster.ends(3), Some(Exit::Failure));
     assert!(
         cluster
             .log(3)
@@ -262,7 +275,7 @@ fn removed_node_is_rejected_and_causes_no_election() {
     let removed_text = removed.to_string();
     cluster
         .run(at, &["cluster", "remove", &removed_text, "--force"])
-        .ends_with(0);
+        .succeeds();
     eventually("three voters without it", || {
         let status = cluster.status(at)?;
         let nodes = status["nodes"].as_array()?;
@@ -273,7 +286,7 @@ fn removed_node_is_rejected_and_causes_no_election() {
     fs::rename(&good, cluster.data_dir(removed)).unwrap();
     let peer = cluster.address(at).to_owned();
     for round in 0..4 {
-        let log = fails_to_start(&mut cluster, removed, &["--peers", &peer], REMOVED);
+        let log = fails_to_start(&mut cluster, removed, &["--peers", &peer], Exit::Removed);
         assert!(
             log.contains("removed from its cluster") || log.contains("no longer part"),
             "{log}"
@@ -288,16 +301,19 @@ fn removed_node_is_rejected_and_causes_no_election() {
             // ...or the whole file is deleted, and with it all records of the refusal.
             1 => {
                 fs::remove_file(&mark).unwrap();
-                let log = fails_to_start(&mut cluster, removed, &["--peers", &peer], 10);
+                let log = fails_to_start(
+                    &mut cluster,
+                    removed,
+                    &["--peers", &peer],
+                    Exit::JoinRefused,
+                );
                 assert!(log.contains("removed"), "{log}");
                 fs::write(&mark, recorded.replace("true", "false")).unwrap();
             }
             // The mark stays.
             _ => {}
         }
-        cluster
-            .run(at, &["cluster", "token", "create"])
-            .ends_with(0);
+        cluster.run(at, &["cluster", "token", "create"]).succeeds();
     }
     // None of this caused an election.
     let status = cluster.status(at).unwrap();
@@ -347,24 +363,24 @@ fn nodes_join_and_leave_while_another_is_down() {
     // A ticket names several nodes. The command needs exactly one, so it fails.
     let ticket = cluster
         .run(1, &["cluster", "token", "create", "-o", "json"])
-        .ends_with(0)
+        .succeeds()
         .json();
     let ticket = ticket["ticket"].as_str().unwrap();
     let ambiguous = cluster
         .env
         .run(&["cluster", "leave", "--addr", ticket])
-        .ends_with(2);
+        .ends_with(Exit::Usage);
     assert!(
         ambiguous.stderr.contains("--addr HOST:PORT"),
         "{}",
         ambiguous.stderr
     );
-    cluster.run(3, &["cluster", "leave"]).ends_with(0);
-    assert_eq!(cluster.ends(3), Some(REMOVED));
+    cluster.run(3, &["cluster", "leave"]).succeeds();
+    assert_eq!(cluster.ends(3), Some(Exit::Removed));
     status(&cluster, "three voters without node 3", &|nodes| {
         nodes.len() == 4 && votes(nodes) == 3 && nodes.iter().all(|node| node["id"] != 3)
     });
-    cluster.run(5, &["cluster", "token", "create"]).ends_with(0);
+    cluster.run(5, &["cluster", "token", "create"]).succeeds();
     // Node 2 returns after the members of the cluster have changed.
     cluster.spawn(2);
     status(&cluster, "node 2", &|nodes| {
@@ -372,7 +388,7 @@ fn nodes_join_and_leave_while_another_is_down() {
             .iter()
             .any(|node| node["id"] == 2 && node["state"] == "ready")
     });
-    cluster.run(2, &["cluster", "token", "create"]).ends_with(0);
+    cluster.run(2, &["cluster", "token", "create"]).succeeds();
     let digests = || {
         let of = |id: usize| {
             let stale = cluster.ask(id, &["cluster", "status", "--stale"])?;

@@ -59,7 +59,7 @@ fn the_dashboard_shows_the_screen_and_passes_keys() {
     cluster.env.write("painter.raw", painter());
     cluster
         .run(1, &["image", "import", "painter.raw"])
-        .ends_with(0);
+        .succeeds();
     cluster
         .run(
             1,
@@ -67,7 +67,7 @@ fn the_dashboard_shows_the_screen_and_passes_keys() {
                 "vm", "create", "desktop", "--image", "painter", "--memory", "64M", "--screen",
             ],
         )
-        .ends_with(0);
+        .succeeds();
     let dashboard = Dashboard::start(&mut cluster.env.command(&[
         "ui",
         "--no-open",

@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::cluster::{Cluster, Plan};
 use crate::openmetrics;
 use crate::program::{
-    CommandResult, PROGRAM, TIMEOUT, TestEnv, as_text, eventually, with_own_mounts,
+    CommandResult, Exit, PROGRAM, TIMEOUT, TestEnv, as_text, eventually, with_own_mounts,
 };
 
 /// Hides /etc behind a folder that has only the configuration file of the Debian package, and runs the program as the
@@ -120,7 +120,7 @@ fn node_reports_readiness_and_the_steps_of_its_shutdown() {
 
     cluster.signal(2, Signal::SIGTERM);
     assert!(next_notification(&socket).contains("STOPPING=1"));
-    assert_eq!(cluster.ends(2), Some(0));
+    assert_eq!(cluster.ends(2), Some(Exit::Success));
     let lines: Vec<Value> = cluster
         .log(2)
         .lines()
@@ -200,7 +200,7 @@ fn failed_starts_of_a_service_wait_longer_until_it_runs_or_is_stopped() {
     for wait_ms in [0, 250, 500, 1000] {
         let begun = Instant::now();
         spawn_as_service(&mut cluster);
-        assert_eq!(cluster.ends(1), Some(1));
+        assert_eq!(cluster.ends(1), Some(Exit::Failure));
         assert!(begun.elapsed() >= Duration::from_millis(wait_ms));
     }
     assert_eq!(announced_waits(&cluster), ["250ms", "500ms", "1s"]);
@@ -214,7 +214,7 @@ fn failed_starts_of_a_service_wait_longer_until_it_runs_or_is_stopped() {
         (announced_waits(&cluster).last()? == "15s").then_some(())
     });
     cluster.signal(1, Signal::SIGTERM);
-    assert_eq!(cluster.ends(1), Some(0));
+    assert_eq!(cluster.ends(1), Some(Exit::Success));
     spawn_as_service(&mut cluster);
     cluster.wait_ready(1);
 
@@ -241,14 +241,16 @@ fn node_without_a_quorum_is_not_ready() {
         .expect("a stale status needs no leader");
     assert_eq!(stale["leader"], Value::Null);
     let begun = Instant::now();
-    let write = cluster.run(3, &["cluster", "token", "create"]).ends_with(7);
+    let write = cluster
+        .run(3, &["cluster", "token", "create"])
+        .ends_with(Exit::NoLeader);
     assert!(
         begun.elapsed() < Duration::from_secs(30) && write.stderr.contains("leader"),
         "{write:?}"
     );
     cluster.spawn(2);
     cluster.wait_ready(3);
-    cluster.run(3, &["cluster", "token", "create"]).ends_with(0);
+    cluster.run(3, &["cluster", "token", "create"]).succeeds();
 }
 
 #[test]
@@ -268,7 +270,7 @@ fn concurrent_commands_beyond_the_connection_limit_all_succeed() {
         })
         .collect();
     for command in commands {
-        CommandResult::of(command.wait_with_output().unwrap()).ends_with(0);
+        CommandResult::of(command.wait_with_output().unwrap()).succeeds();
     }
 }
 
@@ -315,7 +317,7 @@ fn unreadable_packaged_settings_are_skipped() {
     let show = |user: &str| {
         let mut command =
             with_own_mounts(WITH_PACKAGED_SETTINGS, &env.command(&["config", "show"]));
-        CommandResult::of(command.env("TEST_USER", user).output().unwrap()).ends_with(0)
+        CommandResult::of(command.env("TEST_USER", user).output().unwrap()).succeeds()
     };
     let by_root = show("0");
     assert!(

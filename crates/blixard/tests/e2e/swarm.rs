@@ -64,7 +64,7 @@ fn image_reaches_eight_nodes_despite_dead_and_damaged_sources() {
     let mut cluster = Cluster::start(Plan::fake(NODES));
     cluster
         .run(1, &["cluster", "set", "--copies", "3"])
-        .ends_with(0);
+        .succeeds();
     let path = cluster.env.path("random.raw");
     let mut content = vec![0; DISK_BYTES];
     std::io::Read::read_exact(&mut File::open("/dev/urandom").unwrap(), &mut content).unwrap();
@@ -73,7 +73,7 @@ fn image_reaches_eight_nodes_despite_dead_and_damaged_sources() {
     std::fs::write(&path, &content).unwrap();
     cluster
         .run(1, &["image", "import", "--name", "big", as_text(&path)])
-        .ends_with(0);
+        .succeeds();
     std::fs::remove_file(&path).unwrap();
     let first = eventually("three holders", || {
         holders(&cluster, 1).filter(|holders| holders.len() == 3)
@@ -96,12 +96,12 @@ fn image_reaches_eight_nodes_despite_dead_and_damaged_sources() {
                     &holder.to_string(),
                 ],
             )
-            .ends_with(0);
+            .succeeds();
     }
     damage(&data_file(&cluster, damaged_source, DISK_BYTES as u64).unwrap());
 
     let settings = ["cluster", "set", "--copies", &NODES.to_string()];
-    cluster.run(1, &settings).ends_with(0);
+    cluster.run(1, &settings).succeeds();
     let killed_receiver = receivers[1];
     let progress = || bytes_done(&cluster, through, killed_receiver).filter(|done| *done > 0);
     let done = eventually("a transfer in progress", progress);

@@ -91,7 +91,7 @@ fn one_trace_covers_a_command_up_to_the_launch() {
     let disk = cluster.env.write("disk.raw", disk);
     cluster
         .run(1, &["image", "import", "--name", "base", &disk])
-        .ends_with(0);
+        .succeeds();
     let leader = eventually("a leader", || cluster.leader_seen_by(1));
     // The command contacts one follower, and the guest runs on the other. So all three nodes take part.
     let asked = 1 + leader % 3;
@@ -104,7 +104,7 @@ fn one_trace_covers_a_command_up_to_the_launch() {
         .env
         .command(&[&create[..], &[&cluster.registry(asked)]].concat());
     command.env("BLIXARD_TRACING_OTLP_ENDPOINT", &collector.url);
-    CommandResult::of(command.output().unwrap()).ends_with(0);
+    CommandResult::of(command.output().unwrap()).succeeds();
 
     // Spans arrive when they end, and each process sends its own at its own interval.
     let wait_complete = |spans: &[Span]| {
@@ -170,7 +170,7 @@ fn one_trace_covers_a_command_up_to_the_launch() {
     assert_eq!(path, expected);
 
     // A command without an endpoint sends no trace, although the nodes send theirs.
-    cluster.run(1, &["vm", "stop", "web"]).ends_with(0);
+    cluster.run(1, &["vm", "stop", "web"]).succeeds();
     // A collector that accepts connections and never answers must not delay a command for long.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut command = cluster
@@ -180,6 +180,6 @@ fn one_trace_covers_a_command_up_to_the_launch() {
         "BLIXARD_TRACING_OTLP_ENDPOINT",
         format!("http://{}", silent.local_addr().unwrap()),
     );
-    CommandResult::of(command.output().unwrap()).ends_with(0);
+    CommandResult::of(command.output().unwrap()).succeeds();
     assert!(trace_with(&collector, "POST /v1/vms/{name}/stop").is_empty());
 }

@@ -44,11 +44,11 @@ fn transfer_resumes_after_its_receiver_is_killed() {
     let mut cluster = Cluster::start(Plan::qemu(3));
     cluster
         .run(1, &["cluster", "set", "--copies", "1"])
-        .ends_with(0);
+        .succeeds();
     let disk = random_disk(&cluster, DISK_BYTES);
     cluster
         .run(1, &["image", "import", "--name", "big", &disk])
-        .ends_with(0);
+        .succeeds();
     std::fs::remove_file(disk).unwrap();
     let status = status_reader(&cluster, 3);
     let create = [
@@ -64,7 +64,7 @@ fn transfer_resumes_after_its_receiver_is_killed() {
         "--no-lazy",
         "--no-wait",
     ];
-    cluster.run(1, &create).ends_with(0);
+    cluster.run(1, &create).succeeds();
     let before = eventually("a transfer in progress", || {
         bytes_done(&status()?).filter(|done| *done >= 2 * PIECE_BYTES)
     });
@@ -92,7 +92,7 @@ fn transfer_resumes_after_its_receiver_is_killed() {
     assert_eq!(running["node"], 2);
     let image = cluster.ask(3, &["image", "show", "big"]).unwrap();
     assert_eq!(image["holders"], serde_json::json!([1, 2]));
-    cluster.run(3, &["vm", "delete", "web"]).ends_with(0);
+    cluster.run(3, &["vm", "delete", "web"]).succeeds();
 }
 
 /// Returns the leader, which has the image, then the node that fetches it, then the third node.
@@ -121,7 +121,7 @@ fn start_fetch(
         "--no-lazy",
         "--no-wait",
     ];
-    cluster.run(through, &create).ends_with(0);
+    cluster.run(through, &create).succeeds();
     let done = eventually("a transfer in progress", || {
         bytes_done(&status()?).filter(|done| *done >= PIECE_BYTES)
     });
@@ -135,11 +135,11 @@ fn transfer_waits_for_its_only_source_and_resumes() {
     let (source, target, third) = node_roles(&cluster);
     cluster
         .run(source, &["cluster", "set", "--copies", "1"])
-        .ends_with(0);
+        .succeeds();
     let disk = random_disk(&cluster, DISK_BYTES);
     cluster
         .run(source, &["image", "import", "--name", "big", &disk])
-        .ends_with(0);
+        .succeeds();
     let status = status_reader(&cluster, third);
     let before = start_fetch(&cluster, target, third, &status);
     cluster.kill(&[source]);
@@ -172,7 +172,7 @@ fn transfer_waits_for_its_only_source_and_resumes() {
         (image["unreachable"] == serde_json::json!([source])).then_some(image)
     });
     assert_eq!(image["holders"], serde_json::json!([source]));
-    let list = cluster.run(third, &["image", "list"]).ends_with(0).stdout;
+    let list = cluster.run(third, &["image", "list"]).succeeds().stdout;
     assert!(list.contains(&format!("{source} (unreachable)")), "{list}");
 
     cluster.spawn(source);
@@ -189,13 +189,13 @@ fn transfer_continues_from_another_source_when_one_dies() {
     let (leader, target, third) = node_roles(&cluster);
     cluster
         .run(leader, &["cluster", "set", "--copies", "1"])
-        .ends_with(0);
+        .succeeds();
     let disk = random_disk(&cluster, DISK_BYTES);
     // The image is imported at both nodes, so the third has no reason to fetch it yet.
     for holder in [leader, third] {
         cluster
             .run(holder, &["image", "import", "--name", "big", &disk])
-            .ends_with(0);
+            .succeeds();
     }
     let status = status_reader(&cluster, third);
     eventually("two holders", || {

@@ -36,7 +36,7 @@ fn forwarded_connections_are_served_or_reset_with_a_reason() {
                 "vm", "create", "web", "--image", "tiny", "--memory", "256M", "--node", "2",
             ],
         )
-        .ends_with(0);
+        .succeeds();
     cluster.wait_for_boots(1, "web", 1);
     // A server that closes a connection with unread bytes resets it.
     let servers = "truncate -s 1G /www/large; nc -ll -p 82 -e sh -c 'read a; echo bye; read a' >/dev/null 2>&1 & \
@@ -102,9 +102,7 @@ fn forwarded_connections_are_served_or_reset_with_a_reason() {
     cluster.wait_complete();
 
     let stream = download();
-    cluster
-        .run(1, &["vm", "stop", "web", "--force"])
-        .ends_with(0);
+    cluster.run(1, &["vm", "stop", "web", "--force"]).succeeds();
     is_reset(stream, "the VM has stopped");
     is_reset(connect(web, ""), "does not run");
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Plan};
 use crate::guests::{is_alive, run_in_guest};
-use crate::program::{CommandResult, PROGRAM, eventually};
+use crate::program::{CommandResult, Exit, PROGRAM, eventually};
 use crate::writer::{AckedWrites, Writer};
 
 /// Short logs, so that a node that was down needs a snapshot of the leader.
@@ -53,7 +53,7 @@ impl Version<'_> {
 
 fn stop(cluster: &mut Cluster, id: usize) {
     cluster.signal(id, Signal::SIGTERM);
-    assert_eq!(cluster.ends(id), Some(0));
+    assert_eq!(cluster.ends(id), Some(Exit::Success));
 }
 
 /// Replaces the process of a node while a client writes through it. No request may fail.
@@ -107,7 +107,7 @@ fn wait_for_level(cluster: &Cluster, level: u64, held_back_by: &[u64]) {
 
 /// Sends an image, a document and the order for a vm from one node to another, with the commands of one version.
 fn exchange(cluster: &Cluster, client: Version<'_>, from: usize, to: usize) {
-    let run = |id, line: String| client.run(cluster, id, &line).ends_with(0);
+    let run = |id, line: String| client.run(cluster, id, &line).succeeds();
     let name = format!("from-{from}");
     let mut disk = vec![from as u8; 1 << 20];
     // A boot sector that halts.
@@ -175,7 +175,7 @@ fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
         cluster.wait_ready(id);
     }
     cluster.wait_complete();
-    old.run(&cluster, 1, "cluster set --copies 1").ends_with(0);
+    old.run(&cluster, 1, "cluster set --copies 1").succeeds();
     cluster.import_disk();
     cluster.import_tiny(2);
     old.run(
@@ -183,7 +183,7 @@ fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
         1,
         "vm create web --image tiny --memory 128M --node 2",
     )
-    .ends_with(0);
+    .succeeds();
     cluster.wait_for_boots(1, "web", 1);
     run_in_guest(
         &mut cluster.console(1, "web"),
@@ -191,7 +191,7 @@ fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
         "echo remembered > /tmp/note",
     );
     wait_for_level(&cluster, old_level, &[1, 2, 3]);
-    let plan = NEW.run(&cluster, 1, "cluster upgrade").ends_with(0).stdout;
+    let plan = NEW.run(&cluster, 1, "cluster upgrade").succeeds().stdout;
     println!("{plan}");
     assert!(
         plan.contains(&format!("level {} waits for node 1, 2, 3", old_level + 1)),
@@ -211,14 +211,14 @@ fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
                 id,
                 &format!("vm create labelled-{id} --image from-1 --label a=b --no-start"),
             )
-            .ends_with(0);
+            .succeeds();
         }
         assert_eq!(
             NEW.run(&cluster, 1, "vm list --label a=b -o name").stdout,
             "labelled-1\nlabelled-2\n"
         );
     }
-    NEW.run(&cluster, 1, "vm status web").ends_with(0);
+    NEW.run(&cluster, 1, "vm status web").succeeds();
     let before = guests(&cluster);
     writes.add(replace(&mut cluster, 3, NEW, "second"));
     // The old version gets a snapshot from a new leader, and a vm under a new guard.
@@ -242,11 +242,12 @@ fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
         run_in_guest(&mut cluster.console(3, "web"), "after", "cat /tmp/note"),
         "remembered"
     );
-    NEW.run(&cluster, 1, "vm set web --protect").ends_with(0);
-    old.run(&cluster, 2, "vm delete web").ends_with(6);
+    NEW.run(&cluster, 1, "vm set web --protect").succeeds();
+    old.run(&cluster, 2, "vm delete web")
+        .ends_with(Exit::Conflict);
     assert_eq!(
         NEW.run(&cluster, 1, "cluster upgrade -o name")
-            .ends_with(0)
+            .succeeds()
             .stdout,
         ""
     );
@@ -261,7 +262,7 @@ fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
         "cluster log",
         "vm stop web",
     ] {
-        old.run(&cluster, 1, line).ends_with(0);
+        old.run(&cluster, 1, line).succeeds();
     }
     assert!(
         !is_alive(processes.hypervisor),
@@ -276,7 +277,7 @@ fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
 fn release_is_refused(cluster: &mut Cluster, old: Version<'_>) {
     stop(cluster, 3);
     old.spawn(cluster, 3);
-    assert_eq!(cluster.ends(3), Some(1));
+    assert_eq!(cluster.ends(3), Some(Exit::Failure));
     assert!(
         cluster.log(3).contains("newer version"),
         "{}",
@@ -288,7 +289,7 @@ fn release_is_refused(cluster: &mut Cluster, old: Version<'_>) {
 
     let joining = cluster.add_node();
     old.spawn(cluster, joining);
-    assert_eq!(cluster.ends(joining), Some(10));
+    assert_eq!(cluster.ends(joining), Some(Exit::JoinRefused));
     assert!(cluster.log(joining).contains(&format!(
         "install Blixard {} or newer",
         FeatureLevel::LATEST.first_release()
@@ -353,7 +354,7 @@ fn the_command_line_of_a_release_lists_a_cluster_with_projects() {
         "volume create data --size 1M",
         "volume create data --size 1M --project shop",
     ] {
-        NEW.run(&cluster, 1, line).ends_with(0);
+        NEW.run(&cluster, 1, line).succeeds();
     }
 
     let release = std::env::var("BLIXARD_E2E_RELEASE").ok();
@@ -368,7 +369,7 @@ fn the_command_line_of_a_release_lists_a_cluster_with_projects() {
     let flags = if minor < 4 { "" } else { " --project default" };
     let output_of = |line: &str| {
         let result = old.run(&cluster, 1, &format!("{line}{flags}"));
-        result.ends_with(0).stdout
+        result.succeeds().stdout
     };
 
     for line in LIST_COMMANDS.into_iter().take(minor).flatten() {

@@ -1,11 +1,7 @@
 //! Two hosts and a small third one that only votes.
 
 use crate::cluster::{Cluster, Plan};
-use crate::program::eventually;
-
-/// Exit codes for a request that the cluster's state forbids, and for a vm that did not reach its state.
-const REJECTED: i32 = 6;
-const FAILED: i32 = 8;
+use crate::program::{Exit, eventually};
 
 #[test]
 fn witness_keeps_the_quorum_and_stores_nothing() {
@@ -26,7 +22,7 @@ fn witness_keeps_the_quorum_and_stores_nothing() {
     assert!(
         !cluster
             .run(1, &["cluster", "status"])
-            .ends_with(0)
+            .succeeds()
             .stdout
             .contains("--witness")
     );
@@ -37,7 +33,7 @@ fn witness_keeps_the_quorum_and_stores_nothing() {
     );
     let refused = cluster
         .run(3, &["image", "import", "--name", "other", &disk])
-        .ends_with(REJECTED);
+        .ends_with(Exit::Conflict);
     assert!(refused.stderr.contains("is a witness"), "{refused:?}");
     let on_witness = [
         "vm",
@@ -50,11 +46,14 @@ fn witness_keeps_the_quorum_and_stores_nothing() {
         "--timeout",
         "1s",
     ];
-    cluster.run(1, &on_witness).ends_with(FAILED);
-    cluster.run(1, &["vm", "delete", "there"]).ends_with(0);
+    cluster.run(1, &on_witness).ends_with(Exit::WaitFailed);
+    cluster.run(1, &["vm", "delete", "there"]).succeeds();
     cluster.kill(&[1]);
     eventually("a write without node 1", || {
-        (cluster.run(2, &["cluster", "token", "create"]).code == 0).then_some(())
+        cluster
+            .run(2, &["cluster", "token", "create"])
+            .is_success()
+            .then_some(())
     });
     let image = cluster.ask(2, &["image", "show", "disk"]).unwrap();
     assert!(

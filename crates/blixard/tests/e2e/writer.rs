@@ -60,7 +60,7 @@ impl AckedWrites {
     pub(crate) fn assert_kept_by(&self, cluster: &Cluster, id: usize) {
         // A node that still catches up answers from its last known state, and says so in a note.
         let list: serde_json::Value = eventually("a current list of VMs", || {
-            let list = cluster.run(id, &["vm", "list", "-o", "json"]).ends_with(0);
+            let list = cluster.run(id, &["vm", "list", "-o", "json"]).succeeds();
             list.stderr
                 .is_empty()
                 .then(|| serde_json::from_str(&list.stdout).unwrap())

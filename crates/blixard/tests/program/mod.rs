@@ -1,6 +1,7 @@
 //! Helpers for all tests of the program: the binary in its own environment, free ports, and waiting.
 
 pub(crate) mod dashboard;
+mod exit;
 pub(crate) mod registry;
 pub(crate) mod session;
 
@@ -11,6 +12,9 @@ use std::time::Duration;
 use blixard_lab::cluster::{Pace, Wait, isolate, remove_user_settings};
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
+
+#[allow(unused_imports, reason = "each test program uses its own part of it")]
+pub(crate) use exit::{DOCTOR_FOUND_FAILURE, Exit};
 
 /// Default time limit for a condition. Far longer than needed, because test machines are busy.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,10 +68,24 @@ impl CommandResult {
         }
     }
 
-    /// Asserts the exit code. Shows all output if it differs.
+    pub(crate) fn is_success(&self) -> bool {
+        self.has_exit(Exit::Success)
+    }
+
+    pub(crate) fn has_exit(&self, exit: Exit) -> bool {
+        self.code == i32::from(exit)
+    }
+
+    /// Asserts that the command has succeeded. Shows all output otherwise.
     #[track_caller]
-    pub(crate) fn ends_with(self, code: i32) -> Self {
-        assert_eq!(self.code, code, "{self:?}");
+    pub(crate) fn succeeds(self) -> Self {
+        self.ends_with(Exit::Success)
+    }
+
+    /// Asserts the exit code: an [`Exit`], or the number that a command in a guest has chosen.
+    #[track_caller]
+    pub(crate) fn ends_with(self, code: impl Into<i32>) -> Self {
+        assert_eq!(self.code, code.into(), "{self:?}");
         self
     }
 

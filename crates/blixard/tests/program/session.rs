@@ -10,7 +10,7 @@ use std::time::Instant;
 use nix::pty::openpty;
 use nix::sys::termios::{LocalFlags, tcgetattr};
 
-use super::{GUEST_TIMEOUT, TestEnv, eventually};
+use super::{Exit, GUEST_TIMEOUT, TestEnv, eventually};
 
 /// Command with a pseudo-terminal of its own.
 pub(crate) struct Session {
@@ -147,13 +147,13 @@ impl Session {
     pub(crate) fn ends_when_interrupted(mut self) {
         super::signal(&self.child, nix::sys::signal::Signal::SIGINT);
         let status = eventually("the end of the command", || self.child.try_wait().unwrap());
-        assert_eq!(status.code(), Some(130), "{:?}", self.seen);
+        assert_eq!(Exit::of(status), Some(Exit::Interrupted), "{:?}", self.seen);
     }
 
     #[track_caller]
-    pub(crate) fn ends_with(mut self, code: i32) {
+    pub(crate) fn ends_with(mut self, code: impl Into<i32>) {
         let status = eventually("the end of the console", || self.child.try_wait().unwrap());
-        assert_eq!(status.code(), Some(code), "{:?}", self.seen);
+        assert_eq!(status.code(), Some(code.into()), "{:?}", self.seen);
         assert!(!self.is_raw(), "the terminal was left raw");
     }
 }

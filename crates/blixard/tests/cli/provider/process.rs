@@ -11,7 +11,7 @@ use super::plugin::Message;
 use super::tofu::Provider;
 use super::values::{Schema, Type, UNKNOWN};
 use crate::program::{PROGRAM, signal};
-use crate::test_node::{TestEnv, eventually, free_address};
+use crate::test_node::{Exit, TestEnv, eventually, free_address};
 
 /// Status codes of gRPC.
 const INVALID_ARGUMENT: u32 = 3;
@@ -20,19 +20,19 @@ const UNIMPLEMENTED: u32 = 12;
 #[track_caller]
 fn assert_ends_cleanly(process: &mut KillOnDrop, socket: &Path) {
     let status = eventually("the end of the provider", || process.0.try_wait().unwrap());
-    assert_eq!(status.code(), Some(0));
+    assert_eq!(Exit::of(status), Some(Exit::Success));
     assert!(!socket.parent().unwrap().exists());
 }
 
 #[test]
 fn the_installed_plugin_serves_until_its_shutdown() {
     let env = TestEnv::new();
-    let refused = env.run(&["provider", "serve"]).ends_with(2);
+    let refused = env.run(&["provider", "serve"]).ends_with(Exit::Usage);
     assert_eq!(refused.stdout, "");
     assert!(refused.stderr.contains("provider install"), "{refused:?}");
 
     let installed = env.run(&["provider", "install", "--dir", "plugins", "-o", "json"]);
-    let script = env.path(installed.ends_with(0).json()["path"].as_str().unwrap());
+    let script = env.path(installed.succeeds().json()["path"].as_str().unwrap());
     assert!(script.starts_with(env.path("plugins/localhost/blixard/blixard")));
     assert!(script.ends_with("terraform-provider-blixard"));
     let mut command = env.command_of(script.to_str().unwrap(), &[]);

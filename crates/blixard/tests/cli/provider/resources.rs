@@ -14,7 +14,7 @@ const PROJECT: &str = "blixard_project";
 
 #[track_caller]
 pub(super) fn run(env: &TestEnv, line: &str) -> CommandResult {
-    env.run(&Vec::from_iter(line.split(' '))).ends_with(0)
+    env.run(&Vec::from_iter(line.split(' '))).succeeds()
 }
 
 /// Returns what the command `list` of a group prints.
@@ -29,7 +29,7 @@ pub(super) fn start_node(env: &TestEnv) -> Node {
     let node = env.node();
     eventually("the feature level of projects", || {
         let created = env.run(&["project", "create", "shop"]);
-        (created.code == 0).then_some(())
+        created.is_success().then_some(())
     });
     run(
         env,

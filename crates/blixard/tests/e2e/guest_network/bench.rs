@@ -44,7 +44,7 @@ impl Guest {
         for vm in vms {
             cluster
                 .line(&format!("vm create {vm} --image probe --memory 160M"))
-                .ends_with(0);
+                .succeeds();
         }
         vms.map(|vm| Self::open(cluster, vm.split(' ').next().unwrap(), 1))
     }

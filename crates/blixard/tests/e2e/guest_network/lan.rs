@@ -63,14 +63,14 @@ fn a_guest_joins_the_lan_of_its_host_and_keeps_its_private_card() {
 
     let refused = cluster
         .line("net create dmz --bridge br0 --vlan 20")
-        .ends_with(0)
+        .succeeds()
         .stderr;
     assert!(
         refused.contains("node 1: this host has no bridge br0")
             && refused.contains("vlan_filtering 1"),
         "{refused}"
     );
-    cluster.line("net delete dmz").ends_with(0);
+    cluster.line("net delete dmz").succeeds();
     let file = cluster.env.write(
         "lan.yaml",
         "networks:\n- {name: lan, bridge: br0}\nvms: []\n",
@@ -78,7 +78,7 @@ fn a_guest_joins_the_lan_of_its_host_and_keeps_its_private_card() {
     assert!(
         cluster
             .line(&format!("apply -f {file}"))
-            .ends_with(0)
+            .succeeds()
             .stdout
             .contains("network lan: created (bridge br0)")
     );

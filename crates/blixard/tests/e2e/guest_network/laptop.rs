@@ -10,7 +10,7 @@ use super::bench::{Guest, connect, echoes, serve_outside};
 use crate::cluster::{Cluster, Plan};
 use crate::nat::new_lab;
 use crate::program::session::Session;
-use crate::program::{TestEnv, as_text, eventually};
+use crate::program::{Exit, TestEnv, as_text, eventually};
 
 #[test]
 fn a_laptop_reaches_guests_through_any_node_until_it_loses_its_role() {
@@ -27,13 +27,10 @@ fn a_laptop_reaches_guests_through_any_node_until_it_loses_its_role() {
     let alice = TestEnv::new();
     let resolvectl = alice.write("resolvectl", "#!/bin/sh\necho \"$@\" >>resolvectl.log\n");
     std::fs::set_permissions(resolvectl, PermissionsExt::from_mode(0o755)).unwrap();
-    let key = alice
-        .run(&["client", "id", "-o", "name"])
-        .ends_with(0)
-        .stdout;
+    let key = alice.run(&["client", "id", "-o", "name"]).succeeds().stdout;
     cluster
         .line(&format!("cluster grant {key} --role operator --name alice"))
-        .ends_with(0);
+        .succeeds();
     let join = |cluster: &Cluster, host, node| {
         let mut command = alice.command(&["net", "connect", "--addr", &cluster.registry(node)]);
         command.env("PATH", as_text(&alice.path("")));
@@ -75,7 +72,7 @@ fn a_laptop_reaches_guests_through_any_node_until_it_loses_its_role() {
 
     cluster
         .line("vm set web --isolate --allow client=alice:7")
-        .ends_with(0);
+        .succeeds();
     assert!(echoes(&stream));
     assert!(
         cluster
@@ -89,7 +86,7 @@ fn a_laptop_reaches_guests_through_any_node_until_it_loses_its_role() {
 
     // A second session of the same key ends the first, and has the same address.
     let second = join(&cluster, hosts[2], 2);
-    session.ends_with(6);
+    session.ends_with(Exit::Conflict);
     assert_eq!(
         eventually("a connection from the second host", || to_web(
             &cluster, hosts[2]
@@ -99,8 +96,8 @@ fn a_laptop_reaches_guests_through_any_node_until_it_loses_its_role() {
     );
     cluster
         .line(&format!("cluster grant {key} --role viewer --name alice"))
-        .ends_with(0);
-    second.ends_with(4);
+        .succeeds();
+    second.ends_with(Exit::Refused);
     for host in [laptop, hosts[2]] {
         let devices = cluster
             .on_lab_host(host, || {

@@ -20,7 +20,7 @@ use crate::cluster::{Cluster, Plan};
 use crate::guests::{is_alive, kill_guests, wait_for_process_end};
 use crate::nat::{ANY_ADDRESS, new_lab, start_cluster};
 use crate::partition::term;
-use crate::program::{GUEST_TIMEOUT, as_text, eventually, eventually_within};
+use crate::program::{Exit, GUEST_TIMEOUT, as_text, eventually, eventually_within};
 use crate::random::number_in;
 use crate::relays::{relay_of, relay_on};
 use bench::{Guest, RESOLVED, connect, echoes, serve_outside};
@@ -128,7 +128,7 @@ fn a_guest_reaches_the_outside_but_not_its_host() {
         &format!("probe udp {v4} 9000 5; ip route del {v4}"),
         "silence",
     );
-    cluster.line("vm set web --outbound none").ends_with(0);
+    cluster.line("vm set web --outbound none").succeeds();
     web.says("nslookup -type=a example.org", "REFUSED");
     web.says("nslookup -type=a nothing.internal", "NXDOMAIN");
     web.says(
@@ -137,7 +137,7 @@ fn a_guest_reaches_the_outside_but_not_its_host() {
     );
     web.says("nslookup -type=a web.internal", &web.address.clone());
     assert_eq!(outside.load(Ordering::SeqCst), before);
-    cluster.line("vm set web --outbound all").ends_with(0);
+    cluster.line("vm set web --outbound all").succeeds();
 
     // The host's own rules apply to a published port.
     let published = SocketAddr::new(own, 8007);
@@ -188,13 +188,13 @@ fn a_guest_reaches_the_outside_but_not_its_host() {
         cluster.on_host(1, || connect(published)).ok()
     });
     assert!(!echoes(&local));
-    cluster.line("net restart").ends_with(0);
+    cluster.line("net restart").succeeds();
     web.says(&format!("echo | nc {v4} 9000"), "1 bytes");
     assert_eq!(metric(&cluster, 1, "blixard_router_starts_total"), 2);
 
     // A router without guests ends with its node.
     let last = cluster.router(1).unwrap();
-    cluster.line("vm delete web").ends_with(0);
+    cluster.line("vm delete web").succeeds();
     eventually("a closed port", || {
         cluster.on_host(1, || connect(published)).err()
     });
@@ -241,7 +241,7 @@ fn guests_talk_through_a_relay() {
     assert!(
         cluster
             .line("net explain web db:7")
-            .ends_with(0)
+            .succeeds()
             .stdout
             .contains("relay")
     );
@@ -296,7 +296,9 @@ fn guests_behind_nats_talk_by_name_within_their_rules() {
     assert_eq!(eventually("an answer by UDP", ask_by_udp), client_address);
     let (outside, seen) = cluster.on_lab_host(client, || connect(published)).unwrap();
     assert_eq!(seen, client_address);
-    let refused = cluster.line("vm set web --publish 7007:80").ends_with(6);
+    let refused = cluster
+        .line("vm set web --publish 7007:80")
+        .ends_with(Exit::Conflict);
     assert!(
         refused.stderr.contains("may meet 7007:7/tcp@1 of VM db"),
         "{refused:?}"
@@ -335,7 +337,7 @@ fn guests_behind_nats_talk_by_name_within_their_rules() {
 
     cluster
         .line("vm set db --isolate --allow tier=app:7 --allow web:7/udp")
-        .ends_with(0);
+        .succeeds();
     web.says("wget -qO- db", "refused");
     assert!(still_echoes(&mut web) && echoes(&outside));
     web.run(&format!(
@@ -346,12 +348,15 @@ fn guests_behind_nats_talk_by_name_within_their_rules() {
         &format!("wget -qO- web; probe udp {} 7 9", web.address),
         "hello from web",
     );
-    let allowed = cluster.line("net explain web db:7").ends_with(0).stdout;
+    let allowed = cluster.line("net explain web db:7").succeeds().stdout;
     assert!(
         allowed.starts_with("yes: db has the rule tier=app:7/tcp") && allowed.contains("path"),
         "{allowed}"
     );
-    let denied = cluster.line("net explain web db:80").ends_with(1).stdout;
+    let denied = cluster
+        .line("net explain web db:80")
+        .ends_with(Exit::Failure)
+        .stdout;
     assert!(
         denied.contains("no rule allows it") && denied.contains("vm set db --allow web:80/tcp"),
         "{denied}"
@@ -359,7 +364,7 @@ fn guests_behind_nats_talk_by_name_within_their_rules() {
 
     cluster
         .line("vm set db --disallow tier=app:7 --disallow web:7/udp")
-        .ends_with(0);
+        .succeeds();
     assert!(!still_echoes(&mut web));
     web.says(&format!("probe udp {} 7 9", db.address), "silence");
     assert!(echoes(&outside) && eventually("an answer by UDP", ask_by_udp) == client_address);
@@ -373,7 +378,7 @@ fn address_name_and_ports_follow_a_vm_through_a_failover() {
     let [first] = Guest::start(&cluster, ["web --node 3 --disk 4M --publish 7007:7@all"]);
     cluster
         .line("vm set web --unset node --ha --rpo 1s")
-        .ends_with(0);
+        .succeeds();
     cluster.wait_for_vm(1, "web", "its protection", |vm| {
         vm["options"]["protection"]["is_protected"] == true
     });
@@ -408,7 +413,7 @@ fn address_name_and_ports_follow_a_vm_through_a_failover() {
     // A quota never refuses a failover.
     cluster
         .line("project set default --vms 0 --memory 1M")
-        .ends_with(0);
+        .succeeds();
     cluster.kill(&[3]);
     kill_guests(&cluster.data_dir(3));
     eventually_within(Duration::from_secs(150), "the failover", || {
@@ -525,7 +530,7 @@ fn a_host_without_a_router_falls_back_and_refuses_rules() {
     assert!(
         cluster
             .line("net explain web web:7")
-            .ends_with(1)
+            .ends_with(Exit::Failure)
             .stdout
             .contains("node 1 has no router")
     );
@@ -536,11 +541,11 @@ fn a_host_without_a_router_falls_back_and_refuses_rules() {
             .contains("has no router for the rules and ports"),
         "{waiting:?}"
     );
-    cluster.line("vm delete db").ends_with(0);
+    cluster.line("vm delete db").succeeds();
 
     // The host is repaired, but the guest keeps its network until its restart.
     std::fs::remove_file(programs.path().join("nft")).unwrap();
-    cluster.line("net restart").ends_with(0);
+    cluster.line("net restart").succeeds();
     assert!(
         cluster
             .line("vm set web --outbound none")
@@ -553,7 +558,7 @@ fn a_host_without_a_router_falls_back_and_refuses_rules() {
             .stdout
             .contains("`blixard vm restart web`")
     );
-    cluster.line("vm restart web").ends_with(0);
+    cluster.line("vm restart web").succeeds();
     let mut web = Guest::open(&cluster, "web", 2);
     web.says("ip -o address show eth0", &web.address.clone());
     assert!(

@@ -110,7 +110,7 @@ fn a_guest_resolves_what_its_host_does_and_keeps_its_port() {
         web.says(&format!("nslookup -type=a -timeout=10 {name}"), answer);
     }
 
-    cluster.line("vm set web --outbound all").ends_with(0);
+    cluster.line("vm set web --outbound all").succeeds();
     web.says("nslookup -type=a lab.internal", "10.1.2.3");
     web.run(&format!("probe flood {server_address} 9000 3 3"));
     let source_of = |peer: &UdpSocket| {

@@ -13,9 +13,12 @@ fn guests_of_two_projects_meet_only_through_a_rule() {
     let hosts = [(); 2].map(|()| lab.host(lan, Link::default()).unwrap());
     let cluster = Cluster::on_hosts(Plan::qemu(2), lab, &hosts).started();
     eventually("the feature level of projects", || {
-        (cluster.line("project create shop").code == 0).then_some(())
+        cluster
+            .line("project create shop")
+            .is_success()
+            .then_some(())
     });
-    cluster.line("project create lab").ends_with(0);
+    cluster.line("project create lab").succeeds();
     let [mut shop, mut lab, mut db] = Guest::start(
         &cluster,
         [
@@ -49,10 +52,10 @@ fn guests_of_two_projects_meet_only_through_a_rule() {
     // A label counts only within a project.
     cluster
         .line("vm set db.lab --isolate --allow tier=app:80")
-        .ends_with(0);
+        .succeeds();
     cluster
         .line("vm set web.lab --allow web.shop:80")
-        .ends_with(0);
+        .succeeds();
     eventually("the rule", || {
         reaches(&mut shop, &lab.address).then_some(())
     });

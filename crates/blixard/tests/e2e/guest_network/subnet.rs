@@ -8,7 +8,7 @@ use super::bench::{Guest, connect, serve_outside};
 use super::on_host;
 use crate::cluster::{Cluster, Plan};
 use crate::nat::new_lab;
-use crate::program::eventually;
+use crate::program::{Exit, eventually};
 
 #[test]
 fn the_subnet_avoids_the_routes_of_a_host_and_an_admin_changes_it() {
@@ -56,12 +56,17 @@ fn the_subnet_avoids_the_routes_of_a_host_and_an_admin_changes_it() {
     let request = format!("echo | nc -w 1 {hidden} 9000");
     assert!(!web.run(&request).contains("bytes"));
 
-    cluster.line("net subnet 10.0.0.0/16").ends_with(2);
-    let refusal = cluster.line("net subnet 10.20.0.0/16").ends_with(6).stderr;
+    cluster
+        .line("net subnet 10.0.0.0/16")
+        .ends_with(Exit::Usage);
+    let refusal = cluster
+        .line("net subnet 10.20.0.0/16")
+        .ends_with(Exit::Conflict)
+        .stderr;
     assert!(refusal.contains("`blixard vm stop` for web"), "{refusal}");
-    cluster.line("vm stop web --force").ends_with(0);
-    cluster.line("net subnet 10.20.0.0/16").ends_with(0);
-    cluster.line("vm start web").ends_with(0);
+    cluster.line("vm stop web --force").succeeds();
+    cluster.line("net subnet 10.20.0.0/16").succeeds();
+    cluster.line("vm start web").succeeds();
 
     let mut web = Guest::open(&cluster, "web", 2);
     web.says("ip -o address show eth0", "10.20.0.2/16");

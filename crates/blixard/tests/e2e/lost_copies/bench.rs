@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
 use crate::guests::kill_guests;
-use crate::program::{CommandResult, as_text, eventually};
+use crate::program::{CommandResult, DOCTOR_FOUND_FAILURE, Exit, as_text, eventually};
 
 /// Count with which the disk of a VM begins. A guest on an empty disk does not get that far.
 pub(super) const FIRST_COUNT: u32 = 0x0101_0101;
@@ -81,7 +81,7 @@ impl Bench {
         disk[SECTOR_BYTES - 2..SECTOR_BYTES].copy_from_slice(&[0x55, 0xaa]);
         let file = self.cluster.env.write("counter.raw", disk);
         let import = ["image", "import", "--name", name, &file];
-        self.cluster.run(1, &import).ends_with(0);
+        self.cluster.run(1, &import).succeeds();
     }
 
     /// Creates a running VM on node 1, and waits for its replica on node 2 if it has one.
@@ -118,12 +118,12 @@ impl Bench {
 
     #[track_caller]
     pub(super) fn ok(&self, line: &str) -> String {
-        self.run(line).ends_with(0).stdout
+        self.run(line).succeeds().stdout
     }
 
     #[track_caller]
     pub(super) fn refusal(&self, line: &str) -> String {
-        self.run(line).ends_with(6).stderr
+        self.run(line).ends_with(Exit::Conflict).stderr
     }
 
     /// Repeats a command until it prints a text.
@@ -162,8 +162,8 @@ impl Bench {
             let asks = line.starts_with("vm recover");
             let result = self.run(&format!("{line} {}", if asks { "--yes" } else { "" }));
             // `doctor` has exit codes for warnings and failures.
-            let code_max = if line == "doctor" { 2 } else { 0 };
-            assert!(result.code <= code_max, "{result:?}");
+            let has_findings = line == "doctor" && result.code <= DOCTOR_FOUND_FAILURE;
+            assert!(result.is_success() || has_findings, "{result:?}");
         }
     }
 
@@ -242,7 +242,7 @@ impl Bench {
         let file = self.cluster.env.path(&format!("{name}.qcow2"));
         let _ = fs::remove_file(&file);
         let export = self.run(&format!("vm export-disk {name} {}", as_text(&file)));
-        (export.code == 0).then(|| self.count_in(&file, name).unwrap())
+        (export.is_success()).then(|| self.count_in(&file, name).unwrap())
     }
 
     /// Returns the count in the present disk of a VM.

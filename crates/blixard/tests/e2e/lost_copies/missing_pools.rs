@@ -65,7 +65,7 @@ fn a_restore_keeps_the_pool_of_each_volume_and_goes_on_without_a_missing_one() {
     bench.ok(&format!("backup restore {backup} --name twin"));
     let twin = bench.await_vm("twin", "restored", |_| true);
     assert_eq!(twin["options"]["pool"]["name"], "tank");
-    let volumes = bench.run("volume list -o json").ends_with(0).json();
+    let volumes = bench.run("volume list -o json").succeeds().json();
     let mut volumes = volumes.as_array().unwrap().iter();
     let volume = volumes.find(|volume| volume["vm"] == "twin").unwrap();
     assert_ne!(volume["pool"]["name"], "tank", "{volume}");
@@ -74,7 +74,7 @@ fn a_restore_keeps_the_pool_of_each_volume_and_goes_on_without_a_missing_one() {
     bench.ok("vm delete db --yes");
     bench.await_trash(&["deleted"]);
     bench.ok("pool remove tank --host 1 --force");
-    let answer = bench.run("trash restore db --yes").ends_with(0).stderr;
+    let answer = bench.run("trash restore db --yes").succeeds().stderr;
     assert!(answer.contains("pool tank is gone"), "{answer}");
     assert_eq!(bench.count("db"), count);
     let events = bench.ok("events");
@@ -83,7 +83,7 @@ fn a_restore_keeps_the_pool_of_each_volume_and_goes_on_without_a_missing_one() {
 
     bench.await_output("pool remove tank --host 2", "removed");
     let restore = format!("backup restore {backup} --name other");
-    let answer = bench.run(&restore).ends_with(0).stderr;
+    let answer = bench.run(&restore).succeeds().stderr;
     assert!(answer.contains("pool tank is gone"), "{answer}");
     assert_eq!(bench.count("other"), count);
 }

@@ -246,7 +246,7 @@ fn a_failover_keeps_snapshots_and_memory_and_the_status_tells_the_truth() {
 
     bench.write_noise("db", 1);
     bench.ok("vm snapshot create db fresh");
-    let failover = bench.run("vm failover db --yes").ends_with(0);
+    let failover = bench.run("vm failover db --yes").succeeds();
     assert!(!failover.stderr.contains("has all data"), "{failover:?}");
     bench.await_vm("db", "stopped on node 2", |vm| {
         vm["node"] == 2 && vm["phase"] == "stopped"
@@ -306,7 +306,10 @@ fn a_short_loss_of_the_majority_costs_no_failover() {
     let mut bench = Bench::start();
     // The last leader gets its grace only after a longer stall, so node 2 has to lead for a while.
     eventually("another leader than the node of db", || {
-        (bench.run("cluster transfer-leader 2").code == 0).then_some(())
+        bench
+            .run("cluster transfer-leader 2")
+            .is_success()
+            .then_some(())
     });
     bench.create("db", "--ha");
     bench.await_protection("db");

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::bench::{Bench, FIRST_COUNT};
-use crate::program::{as_text, eventually};
+use crate::program::{Exit, as_text, eventually};
 
 impl Bench {
     pub(super) fn pool_path(&self, host: usize) -> PathBuf {
@@ -90,14 +90,14 @@ fn a_replica_that_returns_old_is_known_to_be_old() {
     // Without its source, the replica cannot catch up before the question.
     bench.kill_host(1);
     bench.replace_pool(2, &saved);
-    let refusal = bench.run("vm failover db").ends_with(2).stderr;
+    let refusal = bench.run("vm failover db").ends_with(Exit::Usage).stderr;
     assert!(
         refusal.contains("lacks what VM db has written"),
         "{refusal}"
     );
     let plan = bench
         .run("vm recover db --dry-run -o json")
-        .ends_with(0)
+        .succeeds()
         .json();
     assert_eq!(plan["chosen"]["id"], "replica:2");
     assert_eq!(plan["chosen"]["is_complete"], false);
@@ -154,7 +154,7 @@ fn a_disk_that_returns_old_does_not_start_and_spares_its_replica() {
     bench.replace_pool(1, &saved);
     let start = bench.run("vm start db");
     assert!(
-        start.code != 0 && start.stderr.contains("is an old copy"),
+        !start.is_success() && start.stderr.contains("is an old copy"),
         "{start:?}"
     );
     bench.await_output(
@@ -166,7 +166,7 @@ fn a_disk_that_returns_old_does_not_start_and_spares_its_replica() {
 
     let plan = bench
         .run("vm recover db --dry-run -o json")
-        .ends_with(0)
+        .succeeds()
         .json();
     assert_eq!(plan["copies"][0]["id"], "replica:2");
     assert_eq!(plan["copies"][0]["is_complete"], true);
@@ -183,7 +183,7 @@ fn a_user_may_continue_from_an_old_disk_and_the_newer_replica_stays() {
     bench.write_past(old);
     let newest = bench.stop_and_copy();
     bench.replace_pool(1, &saved);
-    assert_ne!(bench.run("vm start db").code, 0);
+    assert!(!bench.run("vm start db").is_success());
     bench.await_output("vm status db", "blixard vm recover db");
 
     bench.ok("vm recover db --from disk --yes --no-start");
@@ -288,9 +288,9 @@ fn a_new_cluster_takes_the_disks_of_a_pool_only_on_request() {
         "pool add tank {} --host 1 --adopt",
         as_text(&path)
     ));
-    second.run("vm recover db").ends_with(2);
+    second.run("vm recover db").ends_with(Exit::Usage);
     second.ok("vm recover db --yes");
     assert!(second.count("db") >= count);
-    let volume = second.run("volume show data -o json").ends_with(0).json();
+    let volume = second.run("volume show data -o json").succeeds().json();
     assert_eq!(volume["vm"], "db");
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::bench::{Bench, FIRST_COUNT, WITNESS};
 use crate::program::dashboard::{Browser, Dashboard};
-use crate::program::{as_text, eventually};
+use crate::program::{Exit, as_text, eventually};
 
 /// Count that only a disk has which was changed after its snapshot.
 const LATER_COUNT: u32 = 0x0202_0202;
@@ -14,7 +14,7 @@ const LATER_COUNT: u32 = 0x0202_0202;
 impl Bench {
     fn operations(&self, flags: &str) -> Vec<Value> {
         let list = self.run(&format!("operation list {flags} -o json"));
-        serde_json::from_value(list.ends_with(0).json()).unwrap()
+        serde_json::from_value(list.succeeds().json()).unwrap()
     }
 
     /// Waits until one operation runs, and returns its id.
@@ -92,10 +92,13 @@ fn a_cancelled_restore_leaves_the_guest_its_disk() {
     assert!(shown.contains("the guest shuts down"), "{shown}");
     bench
         .run(&format!("operation wait {id} --wait 1s"))
-        .ends_with(9);
+        .ends_with(Exit::WaitEnded);
     bench.ok(&format!("operation cancel {id}"));
     let waited = bench.run(&format!("operation wait {id} -o json"));
-    assert_eq!(waited.ends_with(8).json()["error"]["code"], "cancelled");
+    assert_eq!(
+        waited.ends_with(Exit::WaitFailed).json()["error"]["code"],
+        "cancelled"
+    );
     assert!(
         bench
             .refusal(&format!("operation cancel {id}"))
@@ -121,14 +124,19 @@ fn a_cluster_without_operations_restores_and_detaches() {
     bench.change_count();
 
     let restart = bench.run("vm snapshot restore db good --restart");
-    assert!(restart.ends_with(4).stderr.contains("feature level 4"));
+    assert!(
+        restart
+            .ends_with(Exit::Refused)
+            .stderr
+            .contains("feature level 4")
+    );
     bench.ok("vm stop db --force");
     bench.ok("vm snapshot restore db good");
 
     bench.ok("volume create data --size 1M");
     bench.ok("volume attach data db");
     bench.ok("volume detach data");
-    let volume = bench.run("volume status data -o json").ends_with(0).json();
+    let volume = bench.run("volume status data -o json").succeeds().json();
     assert_eq!(volume["vm"], Value::Null, "{volume}");
 
     bench.ok("vm start db");

@@ -10,7 +10,9 @@ use nix::sys::signal::Signal;
 use super::bench::{Bench, WITNESS};
 use crate::cluster::{Cluster, Plan};
 use crate::guests::kill_guests;
-use crate::program::{CommandResult, TestEnv, as_text, eventually, free_address, with_own_mounts};
+use crate::program::{
+    CommandResult, Exit, TestEnv, as_text, eventually, free_address, with_own_mounts,
+};
 
 const ALL: [usize; 3] = [1, 2, WITNESS];
 
@@ -53,7 +55,7 @@ fn a_node_outlasts_its_guests_when_its_host_shuts_down() {
     });
     assert_eq!(bench.cluster.has_ended(1), None);
     kill_guests(&bench.cluster.data_dir(1));
-    assert_eq!(bench.cluster.ends(1), Some(0));
+    assert_eq!(bench.cluster.ends(1), Some(Exit::Success));
 }
 
 #[test]
@@ -74,7 +76,7 @@ fn a_guest_with_ha_gets_its_time_when_all_hosts_shut_down() {
     });
     kill_guests(&bench.cluster.data_dir(1));
     for host in ALL {
-        assert_eq!(bench.cluster.ends(host), Some(0));
+        assert_eq!(bench.cluster.ends(host), Some(Exit::Success));
     }
 }
 
@@ -138,7 +140,7 @@ fn a_node_creates_no_cluster_in_a_mount_point_without_its_disk() {
     let result = CommandResult::of(with_own_mounts(&script, &node).output().unwrap());
 
     assert!(
-        result.code != 0 && result.stderr.contains("is not mounted"),
+        !result.is_success() && result.stderr.contains("is not mounted"),
         "{result:?}"
     );
     assert!(!data.exists());

@@ -2,7 +2,7 @@
 
 use super::bench::{Bench, FIRST_COUNT};
 use crate::clocks::Clock;
-use crate::program::{as_text, eventually};
+use crate::program::{Exit, as_text, eventually};
 
 impl Bench {
     pub(super) fn add_target(&self) {
@@ -15,7 +15,7 @@ impl Bench {
     }
 
     fn backup_ids(&self) -> Vec<String> {
-        let listed = self.run("backup list -o name").ends_with(0).stdout;
+        let listed = self.run("backup list -o name").succeeds().stdout;
         listed.lines().map(str::to_owned).collect()
     }
 
@@ -45,14 +45,16 @@ fn a_vm_with_a_volume_comes_back_from_its_backup_as_the_same_vm() {
         "{refusal}"
     );
     bench.await_output("doctor", "`blixard vm recover db`");
-    bench.run("vm recover db").ends_with(2);
-    bench.run("vm recover db --from replica --yes").ends_with(5);
+    bench.run("vm recover db").ends_with(Exit::Usage);
+    bench
+        .run("vm recover db --from replica --yes")
+        .ends_with(Exit::NotFound);
 
     bench.ok("vm recover db --from nas --yes");
     let vm = bench.await_vm("db", "running", |vm| vm["phase"] == "running");
     assert_eq!((&vm["node"], bench.id("db")), (&2.into(), id));
     assert!(bench.count("db") >= count);
-    let volume = bench.run("volume show data -o json").ends_with(0).json();
+    let volume = bench.run("volume show data -o json").succeeds().json();
     assert_eq!((&volume["node"], &volume["vm"]), (&2.into(), &"db".into()));
 }
 

@@ -6,12 +6,21 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::bench::{Bench, FIRST_COUNT, WITNESS};
-use crate::program::{CommandResult, eventually_within};
+use crate::program::{CommandResult, Exit, eventually_within};
 use crate::random::Random;
 
 /// Time limit for a recovery. After the loss of the majority, a fence waits for a minute.
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
 
+/// Exit codes that a command may have while hosts are lost.
+const EXPECTED_EXITS: [Exit; 6] = [
+    Exit::Success,
+    Exit::Unreachable,
+    Exit::NotFound,
+    Exit::Conflict,
+    Exit::NoLeader,
+    Exit::WaitFailed,
+];
 /// Commands that may be refused at any time, but must never cost the disk.
 const COMMANDS: &[&str] = &[
     "vm set VM --ha",
@@ -72,7 +81,7 @@ impl Sequence {
 
     pub(super) fn create(&mut self, bench: &Bench) {
         self.run(bench, "volume create VM-data --size 1M")
-            .ends_with(0);
+            .succeeds();
         let protection = ["--ha", "--replicas 1"][self.random.below(2) as usize];
         let mut flags = format!("--rpo 20s {protection}");
         if self.random.below(4) == 0 {
@@ -84,8 +93,8 @@ impl Sequence {
 
     /// Moves the VM's own disk and its replica into the pool, and stops the guest.
     pub(super) fn stop_in_pool(&mut self, bench: &Bench) {
-        self.run(bench, "vm stop VM --force").ends_with(0);
-        self.run(bench, "vm set VM --pool tank").ends_with(0);
+        self.run(bench, "vm stop VM --force").succeeds();
+        self.run(bench, "vm set VM --pool tank").succeeds();
         bench.await_vm(&self.name, "in its pool", |vm| {
             let pool = &vm["options"]["pool"];
             pool["name"] == "tank" && pool["moves"] == serde_json::json!([])
@@ -94,14 +103,15 @@ impl Sequence {
     }
 
     pub(super) fn start(&mut self, bench: &Bench) {
-        self.run(bench, "vm start VM --no-wait").ends_with(0);
+        self.run(bench, "vm start VM --no-wait").succeeds();
     }
 
     pub(super) fn take_step(&mut self, bench: &Bench, dead: Option<usize>) {
         let kind = self.random.below((COMMANDS.len() + SNAPSHOT_KINDS) as u64) as usize;
         if let Some(line) = COMMANDS.get(kind) {
             let result = self.run(bench, line);
-            assert!(matches!(result.code, 0 | 3 | 5..=8), "{line}: {result:?}");
+            let is_expected = EXPECTED_EXITS.iter().any(|exit| result.has_exit(*exit));
+            assert!(is_expected, "{line}: {result:?}");
             return;
         }
 
@@ -112,7 +122,7 @@ impl Sequence {
             .is_some_and(|vm| is_on_live_host(&vm, dead))
         {
             self.run(bench, &format!("{line}-late --no-wait"));
-        } else if self.run(bench, &line).code == 0 {
+        } else if self.run(bench, &line).is_success() {
             self.snapshots.push(snapshot);
         }
     }

@@ -9,7 +9,7 @@ use std::thread;
 use super::bench::Bench;
 use super::faults::Faults;
 use super::sequence::{RECOVERY_TIMEOUT, Sequence};
-use crate::program::eventually_within;
+use crate::program::{Exit, eventually_within};
 use crate::random::{Random, number_in};
 
 const STEPS: usize = 10;
@@ -71,7 +71,8 @@ fn run_cluster(seed: u64, vms: usize) {
     if let Some(host) = removed {
         let line = format!("cluster remove {host} --force");
         eventually_within(RECOVERY_TIMEOUT, "the removal", || {
-            matches!(bench.run(&line).code, 0 | 5).then_some(())
+            let result = bench.run(&line);
+            (result.is_success() || result.has_exit(Exit::NotFound)).then_some(())
         });
         sequences
             .iter_mut()

@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use super::bench::{Bench, FIRST_COUNT, WITNESS};
 use crate::disk_model::files;
 use crate::full_disk::SmallDisk;
-use crate::program::eventually;
+use crate::program::{Exit, eventually};
 
 impl Bench {
     pub(super) fn trash(&self) -> Vec<Value> {
-        let view = self.run("trash list -o json").ends_with(0).json();
+        let view = self.run("trash list -o json").succeeds().json();
         view["entries"].as_array().unwrap().clone()
     }
 
@@ -42,7 +42,7 @@ fn a_replaced_disk_a_deleted_vm_and_a_dropped_replica_come_back() {
     assert!(
         bench
             .run("trash restore db")
-            .ends_with(2)
+            .ends_with(Exit::Usage)
             .stderr
             .contains("--yes")
     );
@@ -53,7 +53,7 @@ fn a_replaced_disk_a_deleted_vm_and_a_dropped_replica_come_back() {
     assert!(
         bench
             .run("trash restore db")
-            .ends_with(5)
+            .ends_with(Exit::NotFound)
             .stderr
             .contains("nothing named")
     );
@@ -235,8 +235,8 @@ fn a_removal_spares_a_forgotten_folder_on_its_way_to_the_trash() {
     // The state forgets the folder at once, and the node looks for such folders only every ten seconds.
     eventually("the folder in the trash", || {
         let removal = bench.run("cluster remove 1");
-        assert_ne!(removal.code, 0, "{removal:?}");
-        (removal.code == 6 && !bench.trash().is_empty()).then_some(())
+        assert!(!removal.is_success(), "{removal:?}");
+        (removal.has_exit(Exit::Conflict) && !bench.trash().is_empty()).then_some(())
     });
     let refusal = bench.refusal("cluster remove 1");
     assert!(refusal.contains("`blixard trash restore db`"), "{refusal}");

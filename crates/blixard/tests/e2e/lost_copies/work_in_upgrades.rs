@@ -8,7 +8,7 @@ use std::fs;
 use nix::sys::signal::Signal;
 
 use super::bench::{Bench, WITNESS};
-use crate::program::{PROGRAM, as_text, eventually};
+use crate::program::{Exit, PROGRAM, as_text, eventually};
 
 impl Bench {
     fn start_node(&mut self, id: usize, program: &str, arguments: &[&str]) {
@@ -22,7 +22,7 @@ impl Bench {
 
     fn upgrade(&mut self, id: usize) {
         self.cluster.signal(id, Signal::SIGTERM);
-        assert_eq!(self.cluster.ends(id), Some(0));
+        assert_eq!(self.cluster.ends(id), Some(Exit::Success));
         self.start_node(id, PROGRAM, &[]);
         self.cluster.wait_complete();
     }

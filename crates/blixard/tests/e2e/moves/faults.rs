@@ -6,7 +6,7 @@ use std::time::Duration;
 use blixard_lab::Cut;
 
 use super::*;
-use crate::program::as_text;
+use crate::program::{Exit, as_text};
 use crate::random::{Random, number_in};
 
 const FAULTS: u64 = 6;
@@ -29,7 +29,7 @@ fn an_interrupted_move_leaves_one_guest_and_nothing_else() {
         let after = Duration::from_millis(random.below(duration_ms));
         cluster
             .line(&format!("vm migrate web --to {to} --no-wait"))
-            .ends_with(0);
+            .succeeds();
         std::thread::sleep(after);
         match fault {
             0 => drop(cluster.line("vm migrate web --cancel")),
@@ -88,7 +88,10 @@ fn a_guest_runs_on_when_the_new_host_rejects_its_devices() {
     cluster.wait_complete();
     let (mut web, client) = cluster.start_writing_guest();
 
-    let failure = cluster.line("vm migrate web --to 1").ends_with(8).stderr;
+    let failure = cluster
+        .line("vm migrate web --to 1")
+        .ends_with(Exit::WaitFailed)
+        .stderr;
     assert!(
         failure.contains("has not left node 2: node 1 rejects the guest")
             && failure.contains("serial"),
@@ -116,7 +119,7 @@ fn a_move_that_cannot_converge_says_so_and_ends_with_ctrl_c() {
     });
     let cluster = Cluster::on_hosts(Plan::qemu(2), lab, &hosts).started();
     let [mut web] = Guest::start(&cluster, ["web --node 2"]);
-    cluster.line("vm set web --unset node").ends_with(0);
+    cluster.line("vm set web --unset node").succeeds();
     // Memory that compresses well would cross even this link faster than a slow guest changes it.
     web.run("head -c 12582912 /dev/urandom >/tmp/c; (while :; do cat /tmp/c >/tmp/d; mv /tmp/d /tmp/c; done) </dev/null >/dev/null 2>&1 &\n:");
 

@@ -15,7 +15,7 @@ use crate::disk_model::files;
 use crate::guest_network::bench::{Guest, connect, echoes};
 use crate::guests::wait_for_process_end;
 use crate::nat::{ANY_ADDRESS, new_lab, start_cluster};
-use crate::program::eventually;
+use crate::program::{Exit, eventually};
 
 const BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
 /// Writes a counter to both disks without pause, each time to another place, after it has read the last one back.
@@ -29,12 +29,12 @@ const LOST_WRITES: &str = "for i in 1 2; do rm /tmp/count; until [ -e /tmp/count
 impl Cluster {
     /// Starts the VM `web` on node 2, with a disk, a volume and a port on node 1. Its guest writes all the time.
     fn start_writing_guest(&self) -> (Guest, TcpStream) {
-        self.line("volume create data --size 8M").ends_with(0);
+        self.line("volume create data --size 8M").succeeds();
         let [mut web] = Guest::start(
             self,
             ["web --node 2 --disk 8M --volume data --publish 7007:7@1"],
         );
-        self.line("vm set web --unset node").ends_with(0);
+        self.line("vm set web --unset node").succeeds();
         web.run("load-volumes; until [ -b /dev/sda ]; do sleep 0.1; done");
         web.run(WRITER);
         let published = SocketAddr::new(self.ip(1), 7007);
@@ -51,7 +51,7 @@ impl Cluster {
     fn migrate(&self, arguments: &str) -> Value {
         let moved = self
             .line(&format!("vm migrate {arguments} -o json"))
-            .ends_with(0)
+            .succeeds()
             .json();
         println!(
             "{arguments}: {} ms, with a pause of {} ms",
@@ -117,12 +117,12 @@ fn a_guest_moves_between_nats_with_its_disks_connections_and_console() {
     let boot = web.run(BOOT_ID);
     let read = "dd if=/dev/vda bs=1M skip=7 count=1 2>/dev/null | head -c 3";
     web.run(&write("old"));
-    cluster.line("vm snapshot create web first").ends_with(0);
+    cluster.line("vm snapshot create web first").succeeds();
     web.run(&write("new"));
 
     let plan = cluster
         .line("vm migrate web --to 3 --dry-run")
-        .ends_with(0)
+        .succeeds()
         .stdout;
     assert!(
         plan.contains("would move from node 2 to node 3 live, with a pause of about"),
@@ -131,7 +131,7 @@ fn a_guest_moves_between_nats_with_its_disks_connections_and_console() {
     assert!(
         cluster
             .line("vm migrate web --to 2")
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr
             .contains("on node 2 already")
     );
@@ -146,15 +146,15 @@ fn a_guest_moves_between_nats_with_its_disks_connections_and_console() {
     );
     assert!(echoes(&client));
 
-    cluster.line("vm suspend web").ends_with(0);
+    cluster.line("vm suspend web").succeeds();
     assert!(
         cluster
             .line("vm migrate web")
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr
             .contains("vm resume web")
     );
-    cluster.line("vm resume web").ends_with(0);
+    cluster.line("vm resume web").succeeds();
     web = Guest::attach(&cluster, "web");
     assert_eq!(
         (
@@ -173,12 +173,12 @@ fn a_guest_moves_between_nats_with_its_disks_connections_and_console() {
         "load-volumes; until [ -b /dev/sda ]; do sleep 0.1; done; head -c 8192 /dev/sda | tail -c 4096 | head -c 1",
         "x",
     );
-    cluster.line("vm stop web --force").ends_with(0);
+    cluster.line("vm stop web --force").succeeds();
     assert_eq!(cluster.migrate("web --to 1")["mode"], "stopped");
     cluster
         .line("vm snapshot restore web first --yes")
-        .ends_with(0);
-    cluster.line("vm start web").ends_with(0);
+        .succeeds();
+    cluster.line("vm start web").succeeds();
     assert_eq!(Guest::open(&cluster, "web", 1).run(read), "old");
 }
 

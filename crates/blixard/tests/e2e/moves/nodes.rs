@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::guests::kill_guests;
+use crate::program::Exit;
 
 #[test]
 fn a_connection_lasts_while_all_hosts_are_drained_and_restarted() {
@@ -11,7 +12,7 @@ fn a_connection_lasts_while_all_hosts_are_drained_and_restarted() {
         drop(
             cluster
                 .line(&format!("vm set {vm} --unset node"))
-                .ends_with(0),
+                .succeeds(),
         )
     });
     eventually("a path", || {
@@ -26,7 +27,7 @@ fn a_connection_lasts_while_all_hosts_are_drained_and_restarted() {
         assert!(
             cluster
                 .line(&format!("cluster drain {node}"))
-                .ends_with(0)
+                .succeeds()
                 .stdout
                 .contains("is empty")
         );
@@ -36,9 +37,7 @@ fn a_connection_lasts_while_all_hosts_are_drained_and_restarted() {
         router.inspect(|router| _ = kill(*router, Signal::SIGKILL));
         cluster.spawn(node);
         cluster.wait_complete();
-        cluster
-            .line(&format!("cluster uncordon {node}"))
-            .ends_with(0);
+        cluster.line(&format!("cluster uncordon {node}")).succeeds();
         let echo = format!(
             "echo w{node} 1<>/tmp/in; until grep -xe w{node} -e cut /tmp/out; do sleep 0.1; done"
         );
@@ -62,32 +61,29 @@ fn a_drain_survives_its_leader_and_a_rebalancing_refills_the_node() {
     for vm in ["a", "b", "c", "d", "e", "f", "pinned"] {
         cluster
             .line(&format!("vm create {vm} --image disk --memory 1G --node 4"))
-            .ends_with(0);
+            .succeeds();
         if vm != "pinned" {
             cluster
                 .line(&format!("vm set {vm} --unset node"))
-                .ends_with(0);
+                .succeeds();
         }
     }
     let count_on = |cluster: &Cluster, node| {
-        let vms = cluster.line("vm list -o json").ends_with(0).json();
+        let vms = cluster.line("vm list -o json").succeeds().json();
         vms.as_array()
             .unwrap()
             .iter()
             .filter(|vm| vm["node"] == node && vm["phase"] == "running")
             .count()
     };
-    let plan = cluster
-        .line("cluster drain 4 --dry-run")
-        .ends_with(0)
-        .stdout;
+    let plan = cluster.line("cluster drain 4 --dry-run").succeeds().stdout;
     assert!(
         plan.matches("live").count() == 6 && plan.contains("vm set pinned --unset host"),
         "{plan}"
     );
 
     let leader = eventually("a leader", || cluster.leader_seen_by(1));
-    cluster.line("cluster drain 4 --no-wait").ends_with(0);
+    cluster.line("cluster drain 4 --no-wait").succeeds();
     cluster.kill(&[leader]);
     cluster.spawn(leader);
     cluster.wait_complete();
@@ -95,31 +91,31 @@ fn a_drain_survives_its_leader_and_a_rebalancing_refills_the_node() {
     assert!(
         cluster
             .line("cluster drain 4")
-            .ends_with(8)
+            .ends_with(Exit::WaitFailed)
             .stderr
             .contains("node 4 still has pinned")
     );
     assert!(
         cluster
             .line("cluster status")
-            .ends_with(0)
+            .succeeds()
             .stdout
             .contains("drain")
     );
     assert!(
         cluster
             .line("vm migrate a --to 4")
-            .ends_with(6)
+            .ends_with(Exit::Conflict)
             .stderr
             .contains("is cordoned")
     );
 
-    cluster.line("vm delete pinned").ends_with(0);
-    cluster.line("cluster uncordon 4").ends_with(0);
+    cluster.line("vm delete pinned").succeeds();
+    cluster.line("cluster uncordon 4").succeeds();
     assert!(
         cluster
             .line("cluster rebalance --pace 0s --yes")
-            .ends_with(0)
+            .succeeds()
             .stderr
             .contains("and node 4 0 %")
     );
@@ -127,14 +123,12 @@ fn a_drain_survives_its_leader_and_a_rebalancing_refills_the_node() {
     assert!(
         cluster
             .line("cluster rebalance --dry-run")
-            .ends_with(0)
+            .succeeds()
             .stdout
             .contains("no move would improve")
     );
 
-    cluster
-        .run(4, &["cluster", "leave", "--drain"])
-        .ends_with(0);
+    cluster.run(4, &["cluster", "leave", "--drain"]).succeeds();
     assert_eq!([1, 2, 3].map(|node| count_on(&cluster, node)), [2, 2, 2]);
 }
 
@@ -156,15 +150,15 @@ fn unbalanced(arguments: &[&str]) -> Cluster {
     cluster.import_disk();
     for vm in ["a", "b", "c"] {
         let create = format!("vm create {vm} --image disk --memory 1G --node 3");
-        cluster.line(&create).ends_with(0);
+        cluster.line(&create).succeeds();
         let unpin = format!("vm set {vm} --unset node");
-        cluster.line(&unpin).ends_with(0);
+        cluster.line(&unpin).succeeds();
     }
     cluster
 }
 
 fn nodes_of_vms(cluster: &Cluster) -> Vec<u64> {
-    let vms = cluster.line("vm list -o json").ends_with(0).json();
+    let vms = cluster.line("vm list -o json").succeeds().json();
     let vms = vms.as_array().unwrap().iter();
     let mut nodes = Vec::from_iter(vms.map(|vm| vm["node"].as_u64().unwrap()));
     nodes.sort_unstable();
@@ -175,7 +169,7 @@ fn nodes_of_vms(cluster: &Cluster) -> Vec<u64> {
 fn a_rebalancing_outlasts_its_client_and_its_leader() {
     let mut cluster = unbalanced(&[]);
     let begun = cluster.line("cluster rebalance --pace 3s --yes --no-wait -o name");
-    let id = begun.ends_with(0).stdout.trim().to_owned();
+    let id = begun.succeeds().stdout.trim().to_owned();
     eventually("the first move", || {
         let shown = cluster.line(&format!("operation show {id}"));
         shown.stdout.contains("from node 3 to node").then_some(())
@@ -185,7 +179,7 @@ fn a_rebalancing_outlasts_its_client_and_its_leader() {
     cluster.spawn(leader);
     cluster.wait_complete();
 
-    let waited = cluster.line(&format!("operation wait {id}")).ends_with(0);
+    let waited = cluster.line(&format!("operation wait {id}")).succeeds();
     assert_eq!(waited.stderr.matches("done: move of VM").count(), 2);
     assert_eq!(nodes_of_vms(&cluster), [1, 2, 3]);
 }
@@ -193,12 +187,14 @@ fn a_rebalancing_outlasts_its_client_and_its_leader() {
 #[test]
 fn released_commands_work_in_a_cluster_without_operations() {
     let cluster = unbalanced(&["--label", "feature-level=3"]);
-    let refusal = cluster.line("operation list -o json").ends_with(4);
+    let refusal = cluster
+        .line("operation list -o json")
+        .ends_with(Exit::Refused);
     assert_eq!(refusal.json()["error"]["code"], "needs_upgrade");
 
     let rebalance = "cluster rebalance --pace 0s --yes";
-    cluster.line(rebalance).ends_with(0);
+    cluster.line(rebalance).succeeds();
     assert_eq!(nodes_of_vms(&cluster), [1, 2, 3]);
-    cluster.line("cluster drain 3").ends_with(0);
+    cluster.line("cluster drain 3").succeeds();
     assert!(!nodes_of_vms(&cluster).contains(&3));
 }
