@@ -1,5 +1,6 @@
 //! Definitions as files: `apply`, `export` and `inventory`.
 
+use blixard_core::ErrorCode;
 use serde_json::json;
 
 use crate::dashboard_containers::import_container;
@@ -86,7 +87,9 @@ fn a_file_creates_changes_and_prunes_only_its_own_vms() {
             .contains("VM db: no longer in the file")
     );
     run(&env, "vm set db --protect").succeeds();
-    run(&env, "vm delete db").ends_with(Exit::Conflict);
+    run(&env, "vm delete db -o json")
+        .ends_with(Exit::Conflict)
+        .with_code(ErrorCode::Protected);
     apply(&env, WEB, "--prune").ends_with(Exit::Conflict);
     run(&env, "vm set db --protect=off").succeeds();
     env.write("elsewhere.yaml", "vms: []");

@@ -3,6 +3,8 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use blixard_core::ErrorCode;
+
 use crate::program::dashboard::{Browser, BrowserResponse, Dashboard, ENTER, request};
 use crate::test_node::{Exit, Node, TestEnv, eventually};
 
@@ -402,8 +404,17 @@ fn a_browser_walks_through_all_pages() {
     browser.type_into("[name=copies]", "\u{e013}");
     browser.submit();
     browser.sees("dd:last-child", "3 nodes");
-    env.run(&["image", "delete", "debian", "--addr", &first.address])
-        .ends_with(Exit::Conflict);
+    env.run(&[
+        "image",
+        "delete",
+        "debian",
+        "--addr",
+        &first.address,
+        "-o",
+        "json",
+    ])
+    .ends_with(Exit::Conflict)
+    .with_code(ErrorCode::InUse);
     go_to_tab(&browser, "events", "audit");
     browser.sees("tbody", "rejected");
     go(&browser, "nodes");

@@ -1,5 +1,7 @@
 //! The first minutes of a new user: nodes without numbers, several vms at once, requests that cannot succeed.
 
+use blixard_core::ErrorCode;
+
 use crate::test_node::{Exit, Node, TestEnv, eventually, fake_node, free_address};
 
 fn words(line: &str) -> Vec<&str> {
@@ -83,13 +85,17 @@ fn vms_are_created_together_and_changed_later() {
     );
     assert_eq!(set["options"]["labels"].to_string(), r#"{"a":"b"}"#);
     run("vm set web-1").ends_with(Exit::Usage);
-    run("vm rename web-1 web-2").ends_with(Exit::Conflict);
+    run("vm rename web-1 web-2 -o json")
+        .ends_with(Exit::Conflict)
+        .with_code(ErrorCode::NameTaken);
     run(&format!(
         "vm create refused --image tiny --description {}",
         "a".repeat(256)
     ))
     .ends_with(Exit::Conflict);
-    run("vm status refused").ends_with(Exit::NotFound);
+    run("vm status refused -o json")
+        .ends_with(Exit::NotFound)
+        .with_code(ErrorCode::VmNotFound);
 
     let too_large = run("vm create huge --image tiny --memory 9000G")
         .ends_with(Exit::WaitFailed)

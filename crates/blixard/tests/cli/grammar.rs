@@ -1,5 +1,7 @@
 //! The common grammar at work. The tests beside `commands/mod.rs` check that each command has it.
 
+use blixard_core::ErrorCode;
+
 use crate::named_cluster::NamedCluster;
 use crate::program::Exit;
 
@@ -22,7 +24,10 @@ fn things_are_listed_shown_and_selected_in_one_way() {
     }
     let keys = shown.lines().map(|line| line.split("  ").next().unwrap());
     assert!(keys.into_iter().all(|key| !key.contains('_')), "{shown}");
-    let refused = cluster.run("vm delete db --yes").ends_with(Exit::Conflict);
+    let refused = cluster
+        .run("vm delete db --yes -o json")
+        .ends_with(Exit::Conflict)
+        .with_code(ErrorCode::Protected);
     assert!(refused.stderr.contains("locked"), "{refused:?}");
 
     let stopped = cluster.ok("vm stop --label team=shop -o name");

@@ -3,6 +3,8 @@
 use std::fs::File;
 use std::process::Stdio;
 
+use blixard_core::ErrorCode;
+
 use crate::test_node::{CommandResult, Exit, TestEnv};
 
 #[test]
@@ -48,10 +50,13 @@ fn an_exported_image_equals_the_imported_one() {
         .run(&["image", "export", "one", "--part", "kernel", "-o", "x"])
         .ends_with(Exit::NotFound);
     assert!(missing.stderr.contains("it has disk"), "{missing:?}");
-    env.run(&["image", "import", "--name", "one", &piped])
-        .ends_with(Exit::Conflict);
+    env.run(&["image", "import", "--name", "one", &piped, "-o", "json"])
+        .ends_with(Exit::Conflict)
+        .with_code(ErrorCode::Conflict);
     env.run(&["image", "delete", "one"]).succeeds();
-    env.run(&["image", "show", "one"]).ends_with(Exit::NotFound);
+    env.run(&["image", "show", "one", "-o", "json"])
+        .ends_with(Exit::NotFound)
+        .with_code(ErrorCode::ImageNotFound);
 }
 
 #[test]
@@ -150,7 +155,9 @@ fn an_import_shows_the_amount_of_new_content() {
 
     env.run(&["image", "import", "--name", "x", &new, "--base", "nothing"])
         .ends_with(Exit::NotFound);
-    env.run(&["image", "show", "x"]).ends_with(Exit::NotFound);
+    env.run(&["image", "show", "x", "-o", "json"])
+        .ends_with(Exit::NotFound)
+        .with_code(ErrorCode::ImageNotFound);
 }
 
 #[test]

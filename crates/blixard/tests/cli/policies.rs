@@ -1,5 +1,6 @@
 //! Policies on the command line and in files.
 
+use blixard_core::ErrorCode;
 use serde_json::{Value, json};
 
 use crate::test_node::{CommandResult, Exit, TestEnv, eventually};
@@ -29,36 +30,29 @@ fn a_policy_gives_what_a_vm_leaves_open_and_a_file_declares_it() {
         );
         added.is_success().then_some(())
     });
-    for (line, exit, advice) in [
-        (
-            "policy add prod --all --ha",
-            Exit::Conflict,
-            "blixard policy set prod",
-        ),
-        (
-            "policy add other --ha",
-            Exit::Usage,
-            "--label KEY=VALUE, or --all",
-        ),
-        (
-            "policy add other --all --every daily",
-            Exit::Usage,
-            "--backup TARGET",
-        ),
-        (
-            "policy add other --all --snapshots daily",
-            Exit::Usage,
-            "hourly:24",
-        ),
-        (
-            "policy add other --all --backup nas",
-            Exit::NotFound,
-            "no target",
-        ),
-        ("policy show other", Exit::NotFound, "blixard policy list"),
+    for (line, advice) in [
+        ("policy add other --ha", "--label KEY=VALUE, or --all"),
+        ("policy add other --all --every daily", "--backup TARGET"),
+        ("policy add other --all --snapshots daily", "hourly:24"),
     ] {
-        let refused = run(&env, line).ends_with(exit);
+        let refused = run(&env, line).ends_with(Exit::Usage);
         assert!(refused.stderr.contains(advice), "{refused:?}");
+    }
+    let taken = run(&env, "policy add prod --all --ha -o json")
+        .ends_with(Exit::Conflict)
+        .with_code(ErrorCode::NameTaken);
+    assert!(
+        taken.stderr.contains("blixard policy set prod"),
+        "{taken:?}"
+    );
+    for (line, advice) in [
+        ("policy add other --all --backup nas", "no target"),
+        ("policy show other", "blixard policy list"),
+    ] {
+        let missing = run(&env, &format!("{line} -o json"))
+            .ends_with(Exit::NotFound)
+            .with_code(ErrorCode::NotFound);
+        assert!(missing.stderr.contains(advice), "{missing:?}");
     }
 
     let create = "--image base --memory 64M --label env=prod --no-start";
@@ -106,7 +100,9 @@ fn a_policy_gives_what_a_vm_leaves_open_and_a_file_declares_it() {
         plan.contains("policy prod: to create (ha on, replicas 2, rpo 10s)"),
         "{plan}"
     );
-    run(&env, "policy show prod").ends_with(Exit::NotFound);
+    run(&env, "policy show prod -o json")
+        .ends_with(Exit::NotFound)
+        .with_code(ErrorCode::NotFound);
     run(&env, "apply -f all.yaml").succeeds();
     assert_eq!(run(&env, "policy list -o json").json(), listed);
     let again = run(&env, "apply -f all.yaml").succeeds().stdout;

@@ -1,5 +1,6 @@
 //! Pools and devices on the command line and in files. No host has the USB ids of these tests.
 
+use blixard_core::ErrorCode;
 use serde_json::json;
 
 use crate::test_node::{CommandResult, Exit, TestEnv, eventually};
@@ -50,37 +51,55 @@ fn a_file_declares_pools_and_devices_with_their_users() {
     assert_eq!(device[0]["definition"], definition);
     assert_eq!(device[0]["vm"], "db");
 
-    for (line, exit, advice) in [
+    for (line, code, advice) in [
         (
             "pool add slow relative --host 1",
-            Exit::Conflict,
+            ErrorCode::InvalidRequest,
             "no absolute path",
         ),
         (
             "pool add default /mnt --host 1",
-            Exit::Conflict,
+            ErrorCode::InvalidRequest,
             "data directory",
         ),
         (
             "pool add fast /mnt --host 1",
-            Exit::Conflict,
+            ErrorCode::NameTaken,
             "choose another name",
         ),
+        ("pool remove fast --host 1", ErrorCode::InUse, "VM db"),
+        (
+            "volume move data --pool slow",
+            ErrorCode::NotFound,
+            "blixard pool add",
+        ),
+        (
+            "device remove stick --host 1",
+            ErrorCode::InUse,
+            "--unset device",
+        ),
+        (
+            "vm set db --device other",
+            ErrorCode::NotFound,
+            "blixard device add",
+        ),
+    ] {
+        let rejected = run(&env, &format!("{line} -o json"))
+            .ends_with(Exit::Conflict)
+            .with_code(code);
+        assert!(rejected.stderr.contains(advice), "{line}: {rejected:?}");
+    }
+    let missing = run(&env, "pool remove slow --host 1 -o json")
+        .ends_with(Exit::NotFound)
+        .with_code(ErrorCode::NotFound);
+    assert!(missing.stderr.contains("blixard pool list"), "{missing:?}");
+
+    // The command line or the host refuses these, before the cluster's state sees them.
+    for (line, exit, advice) in [
         (
             "pool add slow /nowhere/at/all --host 1",
             Exit::Conflict,
             "/nowhere/at",
-        ),
-        ("pool remove fast --host 1", Exit::Conflict, "VM db"),
-        (
-            "pool remove slow --host 1",
-            Exit::NotFound,
-            "blixard pool list",
-        ),
-        (
-            "volume move data --pool slow",
-            Exit::Conflict,
-            "blixard pool add",
         ),
         ("device add other --host 1", Exit::Usage, "--usb"),
         (
@@ -92,16 +111,6 @@ fn a_file_declares_pools_and_devices_with_their_users() {
             "device add other --host 1 --pci ffff:ff:1f.7",
             Exit::Conflict,
             "ffff:ff:1f.7",
-        ),
-        (
-            "device remove stick --host 1",
-            Exit::Conflict,
-            "--unset device",
-        ),
-        (
-            "vm set db --device other",
-            Exit::Conflict,
-            "blixard device add",
         ),
     ] {
         let refused = run(&env, line);

@@ -3,6 +3,8 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use blixard_core::ErrorCode;
+
 use crate::test_node::{CommandResult, Exit, TestEnv, free_address};
 
 #[test]
@@ -156,8 +158,9 @@ fn a_client_is_granted_roles_and_revoked() {
         revoked.stderr.contains("not known to the cluster"),
         "{revoked:?}"
     );
-    env.run(&["cluster", "revoke", id])
-        .ends_with(Exit::NotFound);
+    env.run(&["cluster", "revoke", id, "-o", "json"])
+        .ends_with(Exit::NotFound)
+        .with_code(ErrorCode::NotFound);
     let log = env.run(&["cluster", "log", "-n", "2"]).succeeds().stdout;
     let lines: Vec<&str> = log.lines().collect();
     assert!(
@@ -183,8 +186,9 @@ fn a_client_is_granted_roles_and_revoked() {
         .unwrap()
         .to_owned();
     assert!(
-        env.run(&["cluster", "revoke", &me])
+        env.run(&["cluster", "revoke", &me, "-o", "json"])
             .ends_with(Exit::Conflict)
+            .with_code(ErrorCode::Conflict)
             .stderr
             .contains("only admin")
     );
@@ -249,16 +253,25 @@ fn tokens_and_settings_are_stored() {
     assert_eq!(state(), "valid");
     env.run(&["cluster", "token", "revoke", id]).succeeds();
     assert_eq!(state(), "revoked");
-    env.run(&["cluster", "token", "revoke", "0011223344556677"])
-        .ends_with(Exit::NotFound);
+    env.run(&[
+        "cluster",
+        "token",
+        "revoke",
+        "0011223344556677",
+        "-o",
+        "json",
+    ])
+    .ends_with(Exit::NotFound)
+    .with_code(ErrorCode::NotFound);
 
     let set = env.run(&["cluster", "set", "--copies", "3"]).succeeds();
     assert_eq!(
         set.stdout,
         "the cluster now has 3 voters and 3 copies of each image\n"
     );
-    env.run(&["cluster", "voters", "--count", "4"])
-        .ends_with(Exit::Conflict);
+    env.run(&["cluster", "voters", "--count", "4", "-o", "json"])
+        .ends_with(Exit::Conflict)
+        .with_code(ErrorCode::InvalidRequest);
     let voters = env.run(&["cluster", "voters", "--count", "5"]).succeeds();
     assert!(
         voters.stdout.contains("\ndesired  5 voters\n"),
@@ -270,7 +283,10 @@ fn tokens_and_settings_are_stored() {
             .stdout,
         "1\n"
     );
-    env.run(&["cluster", "remove", "7"])
-        .ends_with(Exit::NotFound);
-    env.run(&["cluster", "leave"]).ends_with(Exit::Conflict);
+    env.run(&["cluster", "remove", "7", "-o", "json"])
+        .ends_with(Exit::NotFound)
+        .with_code(ErrorCode::NotFound);
+    env.run(&["cluster", "leave", "-o", "json"])
+        .ends_with(Exit::Conflict)
+        .with_code(ErrorCode::Conflict);
 }

@@ -2,6 +2,8 @@
 
 use std::process::Stdio;
 
+use blixard_core::ErrorCode;
+
 use crate::program::session::Session;
 use crate::test_node::{CommandResult, Exit, Node, TestEnv, eventually};
 
@@ -33,7 +35,9 @@ fn a_vm_is_created_restarted_and_deleted() {
         env.run(&create).succeeds().stdout,
         "VM web is running on node 1\n"
     );
-    env.run(&create).ends_with(Exit::Conflict);
+    env.run(&[&create[..], &["-o", "json"]].concat())
+        .ends_with(Exit::Conflict)
+        .with_code(ErrorCode::NameTaken);
     let view = env
         .run(&["vm", "status", "web", "-o", "json"])
         .succeeds()
@@ -86,8 +90,9 @@ fn a_vm_is_created_restarted_and_deleted() {
         explained.starts_with("VM web is on node 1: 1 of 1 nodes fit\n"),
         "{explained}"
     );
-    env.run(&["image", "delete", "tiny"])
-        .ends_with(Exit::Conflict);
+    env.run(&["image", "delete", "tiny", "-o", "json"])
+        .ends_with(Exit::Conflict)
+        .with_code(ErrorCode::InUse);
     assert_eq!(
         env.run(&["vm", "delete", "web"]).succeeds().stdout,
         "VM web is deleted\n"
@@ -140,8 +145,9 @@ fn waiting_ends_at_the_time_limit_with_the_state() {
         .run(&["vm", "create", "idle", "--image", "tiny", "--no-start"])
         .succeeds();
     assert!(created.stdout.contains("was not started"), "{created:?}");
-    env.run(&["vm", "create", "other", "--image", "missing"])
-        .ends_with(Exit::NotFound);
+    env.run(&["vm", "create", "other", "--image", "missing", "-o", "json"])
+        .ends_with(Exit::NotFound)
+        .with_code(ErrorCode::ImageNotFound);
 }
 
 #[test]
@@ -250,7 +256,9 @@ fn a_user_at_a_terminal_confirms_the_loss_of_data() {
         "running"
     );
     answer(&["vm", "delete", "web"], "[y/N]", b"Y\n", Exit::Success);
-    env.run(&["vm", "show", "web"]).ends_with(Exit::NotFound);
+    env.run(&["vm", "show", "web", "-o", "json"])
+        .ends_with(Exit::NotFound)
+        .with_code(ErrorCode::VmNotFound);
     let file = env.write("kept", "old");
     answer(
         &["image", "export", "tiny", "-o", "kept"],

@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Command;
 
+use blixard_core::ErrorCode;
 use serde_json::{Value, json};
 
 use crate::disk_model::{Guest, MIB};
@@ -197,7 +198,7 @@ fn a_backup_is_read_only_where_the_guest_asks(guest: &mut Guest, good: &[u8]) {
     let (view, [disk, volume]) = attach(guest, "db@2100-01-01");
     let id = view["id"].as_str().unwrap();
     let status = |guest: &Guest| guest.json("backup attachments rescue")[0].clone();
-    let refusal = guest.refusal(&format!("backup delete {id}"), Exit::Conflict);
+    let refusal = guest.rejection(&format!("backup delete {id}"), ErrorCode::InUse);
     assert!(refusal.contains("is attached to VM rescue"), "{refusal}");
 
     // No chunk of this MiB has been fetched, so a target without it gives an error, and no other data.

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use blixard_core::ErrorCode;
 use blixard_lab::QUICK_BOOT;
 use serde_json::Value;
 
@@ -111,9 +112,17 @@ impl Guest {
         self.run(&format!("{line} -o json")).succeeds().json()
     }
 
+    /// Asserts the exit code of a command whose error has no code of its own. Returns the message.
     #[track_caller]
     pub(crate) fn refusal(&self, line: &str, exit: Exit) -> String {
         self.run(line).ends_with(exit).stderr
+    }
+
+    /// Asserts that the cluster's state rejects a command with this code. Returns the message.
+    #[track_caller]
+    pub(crate) fn rejection(&self, line: &str, code: ErrorCode) -> String {
+        let result = self.run(&format!("{line} -o json"));
+        result.ends_with(Exit::Conflict).with_code(code).stderr
     }
 
     #[track_caller]

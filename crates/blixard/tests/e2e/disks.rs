@@ -3,6 +3,8 @@
 use std::fs::File;
 use std::process::{Command, Stdio};
 
+use blixard_core::ErrorCode;
+
 use crate::cluster::{Cluster, Plan};
 use crate::guests::guest_file;
 use crate::program::{CommandResult, Exit, as_text};
@@ -94,8 +96,9 @@ fn imported_disks_boot_and_are_exported_unchanged() {
     }
     // An image in use cannot be deleted, and the guest has not changed its content.
     cluster
-        .run(1, &["image", "delete", "disk"])
-        .ends_with(Exit::Conflict);
+        .run(1, &["image", "delete", "disk", "-o", "json"])
+        .ends_with(Exit::Conflict)
+        .with_code(ErrorCode::InUse);
     let exported = as_text(&cluster.env.path("again.out")).to_owned();
     cluster
         .run(1, &["image", "export", "disk", "-o", &exported])

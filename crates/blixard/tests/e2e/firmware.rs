@@ -3,6 +3,8 @@
 use std::io::{Cursor, Read, Write};
 use std::net::TcpStream;
 
+use blixard_core::ErrorCode;
+
 use crate::access::{Listening, free_tcp_port};
 use crate::cluster::{Cluster, Plan};
 use crate::guests::kill_guests;
@@ -142,8 +144,9 @@ fn a_cd_and_a_disk_for_uefi_boot() {
         .succeeds();
     prints("desktop", "CD!");
     assert!(
-        run("vm create other --image installer-1")
+        run("vm create other --image installer-1 -o json")
             .ends_with(Exit::Conflict)
+            .with_code(ErrorCode::Conflict)
             .stderr
             .contains("--disk")
     );

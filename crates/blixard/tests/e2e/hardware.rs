@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
+use blixard_core::ErrorCode;
 use serde_json::json;
 
 use crate::cluster::{Cluster, Plan};
@@ -194,7 +195,7 @@ fn a_guest_returns_what_it_frees_and_keeps_its_limits() {
     guest.run("volume create data --image old").succeeds();
     assert!(
         guest
-            .refusal("image delete old", Exit::Conflict)
+            .rejection("image delete old", ErrorCode::InUse)
             .contains("not yet copied")
     );
     guest.restart_with("--unset disk-bandwidth --disk-bus nvme --volume data");
@@ -211,7 +212,7 @@ fn a_guest_returns_what_it_frees_and_keeps_its_limits() {
     guest.run("image delete old").succeeds();
     assert!(
         guest
-            .refusal("vm suspend db", Exit::Conflict)
+            .rejection("vm suspend db", ErrorCode::Conflict)
             .contains("NVMe")
     );
 }

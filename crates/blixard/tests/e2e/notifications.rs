@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use blixard_core::ErrorCode;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
@@ -21,7 +22,9 @@ fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
         cluster.run(2, &[&["notify", "add", kind, &url], more].concat())
     };
     add("webhook", format!("{}/hook/secret", server.url), &[]).succeeds();
-    add("webhook", format!("{}/other", server.url), &[]).ends_with(Exit::Conflict);
+    add("webhook", format!("{}/other", server.url), &["-o", "json"])
+        .ends_with(Exit::Conflict)
+        .with_code(ErrorCode::NameTaken);
     add(
         "ntfy",
         format!("{}/vms", server.url),
@@ -63,8 +66,9 @@ fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
     });
     cluster.run(2, &["notify", "remove", "strict"]).succeeds();
     cluster
-        .run(2, &["notify", "remove", "strict"])
-        .ends_with(Exit::NotFound);
+        .run(2, &["notify", "remove", "strict", "-o", "json"])
+        .ends_with(Exit::NotFound)
+        .with_code(ErrorCode::NotFound);
 
     // The leader cannot deliver a notification, and dies.
     server.set_failing(true);

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use blixard_core::ErrorCode;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 
@@ -23,7 +24,7 @@ fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
     );
     assert!(
         guest
-            .refusal("vm snapshot create db good", Exit::Conflict)
+            .rejection("vm snapshot create db good", ErrorCode::NameTaken)
             .contains("choose another name")
     );
 
@@ -60,7 +61,7 @@ fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
     // The node dies while the job waits for a chunk. It must then carry the job out once, and never again.
     assert!(
         guest
-            .refusal("vm snapshot restore db good", Exit::Conflict)
+            .rejection("vm snapshot restore db good", ErrorCode::Conflict)
             .contains("blixard vm stop db")
     );
     guest.run("vm stop db").succeeds();
@@ -78,7 +79,7 @@ fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
     }
     assert!(
         guest
-            .refusal("vm start db", Exit::Conflict)
+            .rejection("vm start db", ErrorCode::Conflict)
             .contains("being restored")
     );
     guest.cluster.spawn(2);

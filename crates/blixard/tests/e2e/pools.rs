@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use blixard_core::ErrorCode;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill};
 use serde_json::{Value, json};
@@ -277,7 +278,7 @@ fn a_failed_pool_takes_down_only_its_own_vms() {
     guest.write(20, "last");
     let refusal = guest.refusal("vm migrate db --to 1", Exit::Conflict);
     assert!(refusal.contains("has no pool fast"), "{refusal}");
-    let refusal = guest.refusal("pool remove fast --host 3", Exit::Conflict);
+    let refusal = guest.rejection("pool remove fast --host 3", ErrorCode::InUse);
     assert!(refusal.contains("VM db"), "{refusal}");
     guest.run("vm stop db --force").succeeds();
     guest.await_status("node 2: whole, has all data");

@@ -4,6 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
+use blixard_core::ErrorCode;
 use blixard_lab::{Family, Link, Nat};
 use serde_json::{Value, json};
 
@@ -165,7 +166,7 @@ fn a_running_guest_gets_a_volume_that_grows(guest: &Guest) -> Vec<u8> {
     guest.run("volume create data --size 8M").succeeds();
     assert!(
         guest
-            .refusal("volume create data --size 9M", Exit::Conflict)
+            .rejection("volume create data --size 9M", ErrorCode::NameTaken)
             .contains("exists already")
     );
     assert_eq!(guest.json("volume attach data db")["node"], 3);
@@ -184,7 +185,7 @@ fn a_running_guest_gets_a_volume_that_grows(guest: &Guest) -> Vec<u8> {
     );
     assert!(
         guest
-            .refusal("volume delete data", Exit::Conflict)
+            .rejection("volume delete data", ErrorCode::InUse)
             .contains("blixard volume detach data")
     );
     guest.run("volume detach data --force").succeeds();
@@ -198,7 +199,7 @@ fn a_running_guest_gets_a_volume_that_grows(guest: &Guest) -> Vec<u8> {
     guest.run("volume attach data db").succeeds();
     assert!(
         guest
-            .refusal("volume grow data --size 4M", Exit::Conflict)
+            .rejection("volume grow data --size 4M", ErrorCode::Conflict)
             .contains("cannot shrink")
     );
     guest.run("volume grow data --size 12M").succeeds();
@@ -234,13 +235,13 @@ fn volumes_are_cloned_and_move_between_nodes(guest: &Guest, volume: &[u8], saved
         .unwrap();
     assert!(
         guest
-            .refusal("volume attach data other", Exit::Conflict)
+            .rejection("volume attach data other", ErrorCode::InUse)
             .contains("VM db has volume data")
     );
     guest.run("volume detach data").succeeds();
     assert!(
         guest
-            .refusal("vm snapshot restore db saved", Exit::Conflict)
+            .rejection("vm snapshot restore db saved", ErrorCode::Conflict)
             .contains("had volume data then")
     );
     assert_eq!(guest.json("volume attach data other")["node"], 3);

@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
+use blixard_core::ErrorCode;
 use blixard_lab::cluster::{Pace, Wait, isolate, remove_user_settings};
 use nix::sys::signal::Signal;
+use serde_json::json;
 use tempfile::TempDir;
 
 #[allow(unused_imports, reason = "each test program uses its own part of it")]
@@ -86,6 +88,13 @@ impl CommandResult {
     #[track_caller]
     pub(crate) fn ends_with(self, code: impl Into<i32>) -> Self {
         assert_eq!(self.code, code.into(), "{self:?}");
+        self
+    }
+
+    /// Asserts the code of the error. The command must have run with `-o json`, which prints that code.
+    #[track_caller]
+    pub(crate) fn with_code(self, code: ErrorCode) -> Self {
+        assert_eq!(self.json()["error"]["code"], json!(code), "{self:?}");
         self
     }
 

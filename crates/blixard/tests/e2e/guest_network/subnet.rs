@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use blixard_core::ErrorCode;
 use blixard_lab::{Family, Link};
 
 use super::bench::{Guest, connect, serve_outside};
@@ -60,8 +61,9 @@ fn the_subnet_avoids_the_routes_of_a_host_and_an_admin_changes_it() {
         .line("net subnet 10.0.0.0/16")
         .ends_with(Exit::Usage);
     let refusal = cluster
-        .line("net subnet 10.20.0.0/16")
+        .line("net subnet 10.20.0.0/16 -o json")
         .ends_with(Exit::Conflict)
+        .with_code(ErrorCode::InUse)
         .stderr;
     assert!(refusal.contains("`blixard vm stop` for web"), "{refusal}");
     cluster.line("vm stop web --force").succeeds();

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use blixard_core::ErrorCode;
 use blixard_hypervisor::PermitFile;
 use serde_json::Value;
 
@@ -124,6 +125,13 @@ impl Bench {
     #[track_caller]
     pub(super) fn refusal(&self, line: &str) -> String {
         self.run(line).ends_with(Exit::Conflict).stderr
+    }
+
+    /// Asserts that the cluster's state rejects a command with this code. Returns the message.
+    #[track_caller]
+    pub(super) fn rejection(&self, line: &str, code: ErrorCode) -> String {
+        let result = self.run(&format!("{line} -o json"));
+        result.ends_with(Exit::Conflict).with_code(code).stderr
     }
 
     /// Repeats a command until it prints a text.

@@ -16,6 +16,7 @@ mod work_in_upgrades;
 use std::fs;
 use std::time::{Duration, Instant};
 
+use blixard_core::ErrorCode;
 use nix::sys::signal::Signal;
 
 use crate::full_disk::SmallDisk;
@@ -51,7 +52,7 @@ fn a_vm_returns_to_its_first_host_when_the_second_is_lost_too() {
     bench.follow_manual("See what is left");
     assert!(
         bench
-            .refusal("cluster remove 1")
+            .rejection("cluster remove 1", ErrorCode::InUse)
             .contains("the only copy within reach of VM db")
     );
     assert!(

@@ -4,6 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use blixard_core::ErrorCode;
+
 use super::bench::{Bench, FIRST_COUNT};
 use crate::program::{Exit, as_text, eventually};
 
@@ -161,7 +163,7 @@ fn a_disk_that_returns_old_does_not_start_and_spares_its_replica() {
         "vm status db",
         "`blixard vm recover db` continues from the replica on node 2",
     );
-    let refusal = bench.refusal("vm start db");
+    let refusal = bench.rejection("vm start db", ErrorCode::Conflict);
     assert!(refusal.contains("the replica on node 2"), "{refusal}");
 
     let plan = bench

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use blixard_core::ErrorCode;
 use serde_json::Value;
 
 use super::bench::{Bench, FIRST_COUNT, WITNESS};
@@ -95,10 +96,9 @@ fn a_cancelled_restore_leaves_the_guest_its_disk() {
         .ends_with(Exit::WaitEnded);
     bench.ok(&format!("operation cancel {id}"));
     let waited = bench.run(&format!("operation wait {id} -o json"));
-    assert_eq!(
-        waited.ends_with(Exit::WaitFailed).json()["error"]["code"],
-        "cancelled"
-    );
+    waited
+        .ends_with(Exit::WaitFailed)
+        .with_code(ErrorCode::Cancelled);
     assert!(
         bench
             .refusal(&format!("operation cancel {id}"))

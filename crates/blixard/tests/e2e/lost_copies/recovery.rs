@@ -1,5 +1,7 @@
 //! `vm recover` from backups and from an empty disk, and hosts whose clocks are wrong.
 
+use blixard_core::ErrorCode;
+
 use super::bench::{Bench, FIRST_COUNT};
 use crate::clocks::Clock;
 use crate::program::{Exit, as_text, eventually};
@@ -39,7 +41,7 @@ fn a_vm_with_a_volume_comes_back_from_its_backup_as_the_same_vm() {
     assert!(listing.contains("nothing to recover"), "{listing}");
 
     bench.remove_lost_host(1);
-    let refusal = bench.refusal("vm start db");
+    let refusal = bench.rejection("vm start db", ErrorCode::Conflict);
     assert!(
         refusal.contains("`blixard vm recover db` continues from a backup on nas"),
         "{refusal}"

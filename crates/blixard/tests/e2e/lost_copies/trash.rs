@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use blixard_core::ErrorCode;
 use serde_json::{Value, json};
 
 use super::bench::{Bench, FIRST_COUNT, WITNESS};
@@ -89,7 +90,7 @@ fn a_replaced_disk_a_deleted_vm_and_a_dropped_replica_come_back() {
     bench.await_output("vm status db", "`blixard vm recover db --dry-run`");
     assert!(
         bench
-            .refusal("cluster remove 2")
+            .rejection("cluster remove 2", ErrorCode::InUse)
             .contains("in its trash what may be the newest copy of VM db")
     );
     check_removal_with_an_unreadable_trash(&bench);
@@ -222,7 +223,7 @@ fn a_removal_spares_the_replica_of_a_host_that_has_just_died() {
 
     // The leader counts node 1 as healthy for another three seconds.
     bench.kill_host(1);
-    let refusal = bench.refusal("cluster remove 2");
+    let refusal = bench.rejection("cluster remove 2", ErrorCode::InUse);
     assert!(refusal.contains("`blixard vm failover db`"), "{refusal}");
 }
 
@@ -238,7 +239,7 @@ fn a_removal_spares_a_forgotten_folder_on_its_way_to_the_trash() {
         assert!(!removal.is_success(), "{removal:?}");
         (removal.has_exit(Exit::Conflict) && !bench.trash().is_empty()).then_some(())
     });
-    let refusal = bench.refusal("cluster remove 1");
+    let refusal = bench.rejection("cluster remove 1", ErrorCode::InUse);
     assert!(refusal.contains("`blixard trash restore db`"), "{refusal}");
 }
 

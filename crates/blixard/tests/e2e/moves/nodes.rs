@@ -1,5 +1,7 @@
 //! Drains and rebalancing.
 
+use blixard_core::ErrorCode;
+
 use super::*;
 use crate::guests::kill_guests;
 use crate::program::Exit;
@@ -190,7 +192,7 @@ fn released_commands_work_in_a_cluster_without_operations() {
     let refusal = cluster
         .line("operation list -o json")
         .ends_with(Exit::Refused);
-    assert_eq!(refusal.json()["error"]["code"], "needs_upgrade");
+    refusal.with_code(ErrorCode::NeedsUpgrade);
 
     let rebalance = "cluster rebalance --pace 0s --yes";
     cluster.line(rebalance).succeeds();
