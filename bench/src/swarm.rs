@@ -14,11 +14,11 @@ use super::samples::{Goal, Results, Samples};
 use super::transfer::write_disk;
 use super::{Request, SwarmSize};
 use anyhow::{Context, Result, ensure};
-use blixard_lab::{Family, Host, KillOnDrop, Lab, Link};
+use blixard_lab::cluster::{Cluster, JoinMode, Pace, Wait, state_dir};
+use blixard_lab::{Family, Host, Lab, Link};
 use serde_json::Value;
-use std::fs::File;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use xtask::interrupt::Interrupt;
@@ -91,7 +91,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             &file.display().to_string(),
         ])?;
         let before = swarm.lab.sent_bytes(swarm.host(1))?;
-        let used_before = usages(&swarm.pids())?;
+        let used_before = usages(&swarm.pids()?)?;
         let started = Instant::now();
         let copies = (swarm.receivers + 1).min(COPIES_MAX);
         for node in copies + 1..=swarm.receivers + 1 {
@@ -123,7 +123,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         })?;
         let took = started.elapsed().as_secs_f64();
         let image_bytes = f64::from(size.image_mib) * f64::from(1 << 20);
-        let used = usages(&swarm.pids())?;
+        let used = usages(&swarm.pids()?)?;
         let used = used
             .iter()
             .zip(&used_before)
@@ -158,7 +158,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
 
 /// Nodes on their own simulated hosts. The fields are dropped in this order.
 pub(super) struct Swarm<'a> {
-    nodes: Vec<KillOnDrop>,
+    nodes: Cluster,
     lab: Lab,
     /// Hosts of nodes 1 to n.
     hosts: Vec<Host>,
@@ -190,7 +190,7 @@ impl<'a> Swarm<'a> {
         let binary = request.binary;
         let interrupt = request.interrupt;
         Ok(Self {
-            nodes: Vec::new(),
+            nodes: Cluster::new(dir.path(), "node-"),
             lab,
             hosts,
             dir,
@@ -200,50 +200,36 @@ impl<'a> Swarm<'a> {
         })
     }
 
-    fn pids(&self) -> Vec<u32> {
-        self.nodes.iter().map(|node| node.0.id()).collect()
+    fn pids(&self) -> Result<Vec<u32>> {
+        let ids = self.nodes.started_ids();
+        ids.into_iter().map(|id| self.nodes.pid(id)).collect()
     }
 
-    fn data_dir(&self, node: usize) -> PathBuf {
-        self.dir.path().join(format!("node-{node}"))
+    fn start_node(&mut self, node: usize, join_mode: &JoinMode) -> Result<()> {
+        let id = node as u64;
+        self.nodes
+            .place_on_host(id, &self.lab, self.host(node), PORT)?;
+
+        let mut command = self.program(node);
+        command
+            .args(self.nodes.flags(id, join_mode)?.arguments(&[]))
+            .env("BLIXARD_CLUSTER_COPIES", "1")
+            .env("BLIXARD_HYPERVISOR", "fake")
+            .stdin(Stdio::null());
+        self.nodes.spawn(id, command)
     }
 
     /// Starts all nodes, and waits until each is ready.
     fn form(&mut self) -> Result<()> {
-        for node in 1..=self.receivers + 1 {
-            let mut command = self.program(node);
-            command.args([
-                "node",
-                "--id",
-                &node.to_string(),
-                "--bind",
-                &self.address(node, PORT)?.to_string(),
-            ]);
-            command.arg("--data-dir").arg(self.data_dir(node));
-            if node > 1 {
-                command.args(["--peers", &self.address(1, PORT)?.to_string()]);
-            }
-            command
-                .env("BLIXARD_CLUSTER_COPIES", "1")
-                .env("BLIXARD_HYPERVISOR", "fake");
-            let log = File::create(self.dir.path().join(format!("node-{node}.log")))
-                .context("make a node's log")?;
-            command
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(log);
-            self.nodes.push(KillOnDrop(
-                command
-                    .spawn()
-                    .with_context(|| format!("start node {node}"))?,
-            ));
-            if node == 1 {
-                self.wait("the first node", FORMATION, |swarm| {
-                    swarm.ask_json(&["cluster", "status"]).map(drop)
-                })?;
-            }
-        }
+        self.start_node(1, &JoinMode::NewCluster)?;
+        self.wait("the first node", FORMATION, |swarm| {
+            swarm.ask_json(&["cluster", "status"]).map(drop)
+        })?;
+
         let nodes = self.receivers + 1;
+        for node in 2..=nodes {
+            self.start_node(node, &JoinMode::Peer(1))?;
+        }
         self.wait("all nodes", FORMATION, |swarm| {
             let status = swarm.ask_json(&["cluster", "status"])?;
             let listed = status["nodes"].as_array().map_or(&[][..], Vec::as_slice);
@@ -276,16 +262,15 @@ impl<'a> Swarm<'a> {
 
     fn program(&self, node: usize) -> Command {
         let mut command = self.command(node, self.binary);
-        let state = self.dir.path().join("state");
         command
-            .env("BLIXARD_STATE_DIR", state)
+            .env("BLIXARD_STATE_DIR", state_dir(self.dir.path()))
             .env("BLIXARD_CONFIG_DIR", self.dir.path().join("config"));
         command
     }
 
     /// Queries the first node, and returns its answer.
     fn ask(&self, arguments: &[&str]) -> Result<Vec<u8>> {
-        let registry = self.data_dir(1).join("node-1-registry.json");
+        let registry = self.nodes.registry(1);
         process::output(self.program(1).args(arguments).arg("--addr").arg(registry))
     }
 
@@ -300,14 +285,13 @@ impl<'a> Swarm<'a> {
         timeout: Duration,
         check: impl Fn(&Self) -> Result<()>,
     ) -> Result<()> {
-        let deadline = Instant::now() + timeout;
+        let mut wait = Wait::begin(timeout, Pace::Fixed(POLL));
         while let Err(error) = check(self) {
             self.interrupt.check()?;
             ensure!(
-                Instant::now() < deadline,
+                wait.pause(),
                 "timeout after {timeout:?} while waiting for {what}: {error:#}"
             );
-            std::thread::sleep(POLL);
         }
         Ok(())
     }
