@@ -100,7 +100,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let mut update = Samples::of("sent for the update", "MiB");
     for run in 0..=request.runs {
         let (lab, hosts, mut cluster) = far_apart(request, Link::default(), "qemu")?;
-        cluster.wait_for("the second node", |it| it.ask(2, &["vm", "list"]))?;
+        cluster.wait_for("the second node", |cluster| cluster.ask(2, &["vm", "list"]))?;
         let received_mib = || lab.received_bytes(hosts[1]).map(|bytes| bytes as f64 / MIB);
 
         lab.on(hosts[0], || -> Result<()> {
@@ -153,7 +153,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             UPDATE_GOAL_MIB,
         ),
     ];
-    let costs = [imported, unpacked, answered, bare, control].map(|it| [it.time, it.cpu]);
+    let costs = [imported, unpacked, answered, bare, control].map(|cost| [cost.time, cost.cpu]);
     Ok(Results {
         all: costs
             .into_iter()
@@ -301,9 +301,9 @@ fn boot_both(request: &Request, cluster: &Cluster) -> Result<Boots> {
             }),
         ];
         processors::exchange_until([pid, bare_pid], || {
-            answers.iter().all(|it| it.is_finished())
+            answers.iter().all(|request| request.is_finished())
         })?;
-        anyhow::Ok(answers.map(|it| it.join().expect("a request does not panic")))
+        anyhow::Ok(answers.map(|request| request.join().expect("a request does not panic")))
     })?;
     control.cpu_seconds += Usage::of(cluster.pid(1)?)?.cpu_seconds_since(&node_before);
     control.cpu_seconds += Usage::of(parent_of(pid)?)?.cpu_seconds;

@@ -162,7 +162,7 @@ fn await_replicas(cluster: &mut Cluster, count: usize) -> Result<()> {
     cluster.wait_for("the replica", |cluster| {
         let all = replicas(cluster)?;
         ensure!(
-            all.len() == count && all.iter().all(|it| it["bytes_at_risk"] == 0),
+            all.len() == count && all.iter().all(|replica| replica["bytes_at_risk"] == 0),
             "the replicas are {all:?}"
         );
         Ok(())
@@ -184,15 +184,6 @@ fn with_hanging_target<T>(
     measure: impl FnOnce(&Cluster) -> Result<T>,
 ) -> Result<T> {
     let qemu = cluster::unsigned(&cluster.ask_json(1, &["vm", "status", VM])?, "/live/pid")?;
-    let has_point = || {
-        let mut descriptors = fs::read_dir(format!("/proc/{qemu}/fd"))
-            .into_iter()
-            .flatten()
-            .flatten();
-        descriptors.any(|it| {
-            fs::read_link(it.path()).is_ok_and(|file| file.to_string_lossy().contains("scratch"))
-        })
-    };
     // Each MiB begins at another byte of the random file, so each is a new chunk.
     let first_byte = std::time::UNIX_EPOCH.elapsed()?.as_secs() % 8000 * 1000;
     let write = format!(
@@ -205,7 +196,7 @@ fn with_hanging_target<T>(
 
     cluster.ask(1, &["backup", "create", VM, "--no-wait"])?;
     let started = Instant::now();
-    while !has_point() {
+    while !has_point(qemu) {
         ensure!(
             started.elapsed().as_secs() < SECONDS.into(),
             "the backup has not begun"
@@ -215,7 +206,7 @@ fn with_hanging_target<T>(
     let server = Pid::from_child(&server.0);
     kill_process(server, Signal::STOP)?;
     let measured = measure(cluster);
-    let has_hung = has_point();
+    let has_hung = has_point(qemu);
     kill_process(server, Signal::CONT)?;
     ensure!(has_hung, "the backup has ended before the measurement did");
 
@@ -281,4 +272,15 @@ fn loopback_bytes() -> Result<f64> {
     let text = fs::read_to_string("/sys/class/net/lo/statistics/tx_bytes")
         .context("read the counter of loopback")?;
     text.trim().parse().context("read the counter of loopback")
+}
+
+/// Returns true while QEMU has the scratch file of a point open.
+fn has_point(qemu: u64) -> bool {
+    let Ok(descriptors) = fs::read_dir(format!("/proc/{qemu}/fd")) else {
+        return false;
+    };
+    descriptors
+        .flatten()
+        .filter_map(|descriptor| fs::read_link(descriptor.path()).ok())
+        .any(|file| file.to_string_lossy().contains("scratch"))
 }

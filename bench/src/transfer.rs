@@ -143,12 +143,11 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             over_ssh.add(with_ssh(&mut cluster, rsync, sshd).map(rate)?);
         }
         // The copies of rsync would otherwise reach the disk during the next fetch.
-        for copy in [COPY_FILE, SSH_COPY_FILE]
-            .map(|name| cluster.dir().join(name))
-            .iter()
-            .filter(|it| it.exists())
-        {
-            fs::remove_file(copy)?;
+        for name in [COPY_FILE, SSH_COPY_FILE] {
+            let copy = cluster.dir().join(name);
+            if copy.exists() {
+                fs::remove_file(copy)?;
+            }
         }
         two.add(copies(&mut cluster, IMAGE, 3).map(rate)?);
         three.add(copies(&mut cluster, IMAGE, 4).map(rate)?);

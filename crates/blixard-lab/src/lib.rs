@@ -250,7 +250,7 @@ impl Lab {
     /// # Errors
     /// Fails when the host's link has neither a delay nor losses.
     pub fn limit_uplink(&self, host: Host, rate_mbit: u32) -> Result<()> {
-        let found = self.emulated_links.iter().find(|(own, _)| *own == host);
+        let found = self.emulated_links.iter().find(|(owner, _)| *owner == host);
         let (_, link) = found.context("only a link with a delay has a modem")?;
         link.limit_uplink(rate_mbit);
         Ok(())

@@ -44,22 +44,24 @@ pub fn free_port(address: IpAddr) -> Result<u16> {
             reserved.unused = block;
             continue;
         };
-        let is_tcp_free = |port: u16| TcpListener::bind((address, port)).is_ok();
-        if UdpSocket::bind((address, port)).is_ok()
-            && is_tcp_free(port)
-            && is_tcp_free(port + HTTP_PORT_OFFSET)
-        {
+        if is_free(address, port) {
             return Ok(port);
         }
     }
 }
 
+/// Returns true if a node could bind this port, and its HTTP port.
+fn is_free(address: IpAddr, port: u16) -> bool {
+    UdpSocket::bind((address, port)).is_ok()
+        && TcpListener::bind((address, port)).is_ok()
+        && TcpListener::bind((address, port + HTTP_PORT_OFFSET)).is_ok()
+}
+
 fn reserve_block() -> Option<(UnixDatagram, Range<u16>)> {
     // Every second thousand is left to the HTTP ports.
-    let is_usable = |first: &u16| ((first - PORTS.start) / HTTP_PORT_OFFSET).is_multiple_of(2);
     let mut firsts: Vec<u16> = PORTS
         .step_by(BLOCK_PORTS.into())
-        .filter(is_usable)
+        .filter(|first| ((first - PORTS.start) / HTTP_PORT_OFFSET).is_multiple_of(2))
         .collect();
     // Processes begin at different blocks, so a port is rarely used again while packets of its last user arrive.
     let start = std::process::id() as usize % firsts.len();

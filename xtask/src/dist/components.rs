@@ -34,7 +34,7 @@ fn components(tree: &str) -> Result<Vec<Value>> {
     let mut packages = BTreeSet::new();
     for line in tree.lines().filter(|line| !line.is_empty()) {
         let mut fields = line.split('|');
-        let package = fields.next().and_then(|it| it.split_once(" v"));
+        let package = fields.next().and_then(|field| field.split_once(" v"));
         let (name, version) = package.with_context(|| format!("read the line `{line}`"))?;
         let licence = fields.next().unwrap_or_default();
         if !version.contains(' ') {

@@ -140,8 +140,8 @@ fn version(source: &Path) -> Result<String> {
     let manifest: toml::Table = fs::read_to_string(source.join("Cargo.toml"))?.parse()?;
     let version = manifest
         .get("workspace")
-        .and_then(|it| it.get("package"))
-        .and_then(|it| it.get("version"));
+        .and_then(|workspace| workspace.get("package"))
+        .and_then(|package| package.get("version"));
     Ok(version
         .and_then(toml::Value::as_str)
         .context("Cargo.toml has no version")?

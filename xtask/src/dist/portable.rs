@@ -14,12 +14,15 @@ pub(super) fn build(architecture: Architecture, profile: &str) -> Result<PathBuf
     Ok(program)
 }
 
+/// Splits a version into its numbers, which compare as versions do.
+fn version_numbers(version: &str) -> Vec<Option<u32>> {
+    version.split('.').map(|part| part.parse().ok()).collect()
+}
+
 fn check(program: &Path) -> Result<()> {
-    let numbers =
-        |version: &str| Vec::from_iter(version.split('.').map(|it| it.parse::<u32>().ok()));
     let needed = libc_version(program)?;
     ensure!(
-        numbers(&needed) <= numbers(LIBC),
+        version_numbers(&needed) <= version_numbers(LIBC),
         "it needs glibc {needed}, which is newer than {LIBC}"
     );
 

@@ -21,7 +21,7 @@ pub fn provide_for_tests() -> Result<()> {
 pub fn provide(architecture: Architecture) -> Result<PathBuf> {
     let root = super::folder().join("debian");
     let marker = root.join(format!("complete-{}", architecture.debian));
-    if fs::read_to_string(&marker).is_ok_and(|it| it == PACKAGES) {
+    if fs::read_to_string(&marker).is_ok_and(|packages| packages == PACKAGES) {
         return Ok(root);
     }
 

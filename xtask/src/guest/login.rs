@@ -30,7 +30,7 @@ pub(super) fn archive(folder: &Path, refresh: bool) -> Result<Vec<u8>> {
     let server = unpacked_program(&root, &["sshd"])?;
     let helpers = HELPER_FOLDERS
         .iter()
-        .flat_map(|folder| ["sshd-session", "sshd-auth"].map(|it| root.join(folder).join(it)));
+        .flat_map(|folder| ["sshd-session", "sshd-auth"].map(|name| root.join(folder).join(name)));
     let mut tree = Tree::new();
     for program in helpers
         .filter(|path| path.is_file())

@@ -59,7 +59,7 @@ pub(super) fn types(document: &Value) -> String {
         if schema["properties"].is_object() {
             page.push_str("| field | type | meaning |\n|---|---|---|\n");
             for (field, inner) in fields(&schema["properties"]) {
-                let is_required = items(&schema["required"]).any(|it| it == field);
+                let is_required = items(&schema["required"]).any(|name| name == field);
                 let _ = writeln!(
                     page,
                     "| `{field}`{} | {} | {} |",
@@ -90,7 +90,11 @@ fn type_of(schema: &Value) -> String {
     } else if let Some(value) = schema.get("const") {
         format!("`{value}`")
     } else if schema["enum"].is_array() {
-        join(items(&schema["enum"]).map(|it| format!("`{it}`")).collect())
+        join(
+            items(&schema["enum"])
+                .map(|variant| format!("`{variant}`"))
+                .collect(),
+        )
     } else if choices(schema).next().is_some() {
         join(choices(schema).map(type_of).collect())
     } else if schema["items"].is_object() {

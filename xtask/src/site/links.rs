@@ -33,7 +33,9 @@ fn exists(page: &Path, link: &str) -> bool {
     };
     match anchor {
         "" => target.exists(),
-        _ => fs::read_to_string(target).is_ok_and(|it| it.contains(&format!(" id=\"{anchor}\""))),
+        _ => {
+            fs::read_to_string(target).is_ok_and(|html| html.contains(&format!(" id=\"{anchor}\"")))
+        }
     }
 }
 
@@ -43,7 +45,10 @@ fn pages(folder: &Path) -> Result<Vec<PathBuf>> {
         let path = entry?.path();
         if path.is_dir() {
             found.extend(pages(&path)?);
-        } else if path.extension().is_some_and(|it| it == "html") {
+        } else if path
+            .extension()
+            .is_some_and(|extension| extension == "html")
+        {
             found.push(path);
         }
     }

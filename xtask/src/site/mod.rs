@@ -153,7 +153,9 @@ mod tests {
         );
         for entry in fs::read_dir(docs).unwrap() {
             let name = entry.unwrap().file_name().into_string().unwrap();
-            let is_page = Path::new(&name).extension().is_some_and(|it| it == "md");
+            let is_page = Path::new(&name)
+                .extension()
+                .is_some_and(|extension| extension == "md");
             if is_page && name != "SUMMARY.md" {
                 let count = summary.matches(&format!("]({name})")).count();
                 assert_eq!(count, 1, "{name} in docs/SUMMARY.md");

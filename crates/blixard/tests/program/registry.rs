@@ -53,7 +53,7 @@ impl Registry {
             ));
         }
 
-        let digests = Vec::from_iter(archives.iter().map(|it| digest_of(it)));
+        let digests = Vec::from_iter(archives.iter().map(|archive| digest_of(archive)));
         let config = json!({ "os": "linux", "architecture": "amd64", "config": process, "rootfs": { "diff_ids": digests } });
         let config = self.add(
             &blobs,

@@ -128,7 +128,7 @@ fn start_machine(mut unshare: Command, name: &str, folder: &Path) -> Result<Kill
     let output = BufReader::new(unshare.0.stdout.take().expect("the output is piped"));
     let mut lines = output.lines().map_while(Result::ok);
     ensure!(
-        lines.any(|it| it == "ready"),
+        lines.any(|line| line == "ready"),
         "{name} could not be prepared"
     );
     Ok(unshare)
