@@ -17,6 +17,7 @@ use super::https::Https;
 use super::idle::usages;
 use super::samples::{Goal, Results, Samples};
 use anyhow::{Context, Result, bail, ensure};
+use blixard_lab::KillOnDrop;
 use std::fs::{self, File};
 use std::io::{BufWriter, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -24,7 +25,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use xtask::cluster::{self, Cluster, JoinMode, TIMEOUT};
-use xtask::process::{self, KillOnDrop};
+use xtask::process;
 
 pub(super) const IMAGE: &str = "bulk";
 const IMAGE_MIB: u32 = 1024;
@@ -142,12 +143,11 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             over_ssh.add(with_ssh(&mut cluster, rsync, sshd).map(rate)?);
         }
         // The copies of rsync would otherwise reach the disk during the next fetch.
-        for copy in [COPY_FILE, SSH_COPY_FILE]
-            .map(|name| cluster.dir().join(name))
-            .iter()
-            .filter(|it| it.exists())
-        {
-            fs::remove_file(copy)?;
+        for name in [COPY_FILE, SSH_COPY_FILE] {
+            let copy = cluster.dir().join(name);
+            if copy.exists() {
+                fs::remove_file(copy)?;
+            }
         }
         two.add(copies(&mut cluster, IMAGE, 3).map(rate)?);
         three.add(copies(&mut cluster, IMAGE, 4).map(rate)?);

@@ -3,10 +3,10 @@
 //! The hosts share a segment of the lab. `host.sh` gives each machine its own files, processes and firewall.
 //! `systemctl.sh` runs the service in place of systemd.
 
-use crate::process::{self, KillOnDrop};
+use crate::process;
 use crate::{dist, guest, setup};
 use anyhow::{Context, Result, ensure};
-use blixard_lab::{Family, Lab, Link, Nat};
+use blixard_lab::{Family, KillOnDrop, Lab, Link, Nat};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -128,7 +128,7 @@ fn start_machine(mut unshare: Command, name: &str, folder: &Path) -> Result<Kill
     let output = BufReader::new(unshare.0.stdout.take().expect("the output is piped"));
     let mut lines = output.lines().map_while(Result::ok);
     ensure!(
-        lines.any(|it| it == "ready"),
+        lines.any(|line| line == "ready"),
         "{name} could not be prepared"
     );
     Ok(unshare)
