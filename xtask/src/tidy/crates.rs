@@ -34,6 +34,10 @@ const CRATES: &[(&str, &[&str])] = &[
         &["blixard-core", "blixard-runtime", "blixard-transport"],
     ),
     (
+        "blixard-client",
+        &["blixard-api", "blixard-core", "blixard-runtime"],
+    ),
+    (
         "blixard-repository",
         &[
             "blixard-core",
@@ -102,7 +106,12 @@ const CRATES: &[(&str, &[&str])] = &[
     ("blixard-provider", &[]),
     (
         "blixard-ui",
-        &["blixard-core", "blixard-runtime", "blixard-api"],
+        &[
+            "blixard-core",
+            "blixard-runtime",
+            "blixard-api",
+            "blixard-client",
+        ],
     ),
     (
         "blixard-simulator",
@@ -140,6 +149,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-core",
             "blixard-hypervisor",
             "blixard-api",
+            "blixard-client",
             "blixard-disks",
             "blixard-node",
             "blixard-outbound",
