@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use blixard_api::user::UserState;
 use blixard_api::{ClientError, ErrorCode, FaultKind, next_step_for};
+use blixard_client::internal::{Failure as ClientFailure, FailureKind};
 use blixard_images::ImageError;
 use blixard_runtime::damage::Damage;
 use blixard_transport::TicketError;
@@ -117,6 +118,19 @@ impl Exit {
     }
 }
 
+impl From<FailureKind> for Exit {
+    fn from(kind: FailureKind) -> Self {
+        match kind {
+            FailureKind::Input => Self::Usage,
+            FailureKind::NotFound => Self::NotFound,
+            FailureKind::Conflict => Self::Conflict,
+            FailureKind::WaitFailed => Self::WaitFailed,
+            FailureKind::WaitEnded => Self::WaitEnded,
+            FailureKind::Interrupted => Self::Interrupted,
+        }
+    }
+}
+
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {
         Self::from(exit as u8)
@@ -176,6 +190,9 @@ pub(crate) fn exit_of(error: &anyhow::Error) -> Exit {
         if let Some(failure) = cause.downcast_ref::<Failure>() {
             return failure.exit;
         }
+        if let Some(failure) = cause.downcast_ref::<ClientFailure>() {
+            return failure.kind.into();
+        }
         if let Some(error) = cause.downcast_ref::<ImageError>() {
             return match error.code {
                 ErrorCode::InvalidRequest => Exit::Usage,
@@ -215,6 +232,9 @@ pub(crate) fn exit_of(error: &anyhow::Error) -> Exit {
 pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<String> {
     for cause in error.chain() {
         if let Some(failure) = cause.downcast_ref::<Failure>() {
+            return failure.next_step.clone();
+        }
+        if let Some(failure) = cause.downcast_ref::<ClientFailure>() {
             return failure.next_step.clone();
         }
         if let Some(error) = cause.downcast_ref::<ImageError>() {
@@ -289,6 +309,10 @@ impl ErrorView {
         };
         for cause in error.chain() {
             if let Some(failure) = cause.downcast_ref::<Failure>() {
+                view.code = failure.code;
+                break;
+            }
+            if let Some(failure) = cause.downcast_ref::<ClientFailure>() {
                 view.code = failure.code;
                 break;
             }

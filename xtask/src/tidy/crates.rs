@@ -120,6 +120,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "blixard-node",
         &[
+            "blixard-client",
             "blixard-containers",
             "blixard-images",
             "blixard-oidc",
@@ -221,6 +222,11 @@ const FORBIDDEN: &[(&str, &[&str], &str)] = &[
         "the binary uses the node through its API",
     ),
     ("blixard", &["blixard-lab"], "the lab is only for tests"),
+    (
+        "blixard-client",
+        &["clap", "indicatif"],
+        "the library reads no flags and prints nothing",
+    ),
     (
         "blixard-hypervisor",
         &["blixard-lab"],

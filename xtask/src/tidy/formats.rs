@@ -16,6 +16,7 @@ const EXEMPT: &[&str] = &[
     "crates/blixard-agent/src/network/config.rs",
     "crates/blixard-agent/src/trash/config.rs",
     "crates/blixard-api/src/views",
+    "crates/blixard-client/",
     // Other tools write the settings of containers.
     "crates/blixard-containers/src/settings.rs",
     "crates/blixard-images/",

@@ -23,7 +23,6 @@ mod events;
 mod fetch;
 mod help;
 mod host;
-mod host_entries;
 mod image;
 mod inventory;
 mod level;

@@ -15,7 +15,6 @@ use crate::support::connect::NodeAddress;
 use crate::support::hosts;
 use crate::support::listing;
 use crate::support::output::{self, Output, Table};
-pub(super) use lans::wait_for_bridge;
 
 /// Commands of `blixard net`.
 #[derive(Debug, Subcommand)]

@@ -3,17 +3,16 @@
 //! The process has one directory of names. It is loaded before a command prints for people, and before a command line
 //! with a name is parsed a second time. Without it, all output has numbers.
 
-mod directory;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use blixard_api::{Client, ClientError, NodeNameView, NodeView};
+use blixard_client::internal::{is_number, publication_with_number};
 use blixard_core::{NodeId, Publication};
 use parking_lot::RwLock;
 
 use super::{output, values};
-pub(crate) use directory::{Directory, UnknownHost, publication_with_number};
+pub(crate) use blixard_client::internal::{Directory, UnknownHost};
 
 /// Variable that makes all output name nodes by their numbers, for scripts that read tables.
 const NUMBERS_VARIABLE: &str = "BLIXARD_HOST_NUMBERS";
@@ -71,7 +70,7 @@ type ParseError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Parses the name of a host, or the number of its node.
 pub(crate) fn parse(text: &str) -> Result<NodeId, ParseError> {
-    if directory::is_number(text) {
+    if is_number(text) {
         return Ok(values::node_id(text)?);
     }
     Ok(number_of(text)?)
@@ -82,7 +81,8 @@ pub(crate) fn parse_publication(text: &str) -> Result<Publication, ParseError> {
     Ok(publication_with_number(text, number_of)?.parse::<Publication>()?)
 }
 
-fn shown_directory() -> Option<Arc<Directory>> {
+/// Returns the directory, unless output has to show numbers.
+pub(crate) fn shown_directory() -> Option<Arc<Directory>> {
     directory().filter(|_| are_shown())
 }
 

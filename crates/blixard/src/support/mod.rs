@@ -13,6 +13,7 @@ pub(crate) mod output;
 pub(crate) mod progress;
 pub(crate) mod protections;
 pub(crate) mod replacement;
+pub(crate) mod retry;
 pub(crate) mod times;
 pub(crate) mod tips;
 pub(crate) mod traces;

@@ -19,6 +19,7 @@ use serde::Serialize;
 
 use super::hosts;
 use crate::failure::{ErrorView, Failure, OutputClosed};
+pub(crate) use blixard_client::internal::clean;
 pub(crate) use table::{STATE_COLUMN, Table};
 pub(crate) use units::{age, bytes, mebibytes, now, span, unix_ms};
 
@@ -284,24 +285,6 @@ pub(crate) fn report(error: &dyn std::fmt::Display, next_step: Option<&str>) {
     if let Some(next_step) = next_step {
         note(&format!("{}  {next_step}", label("next:", AnsiColor::Cyan)));
     }
-}
-
-/// Escapes control characters and characters that change the direction of text. So text from other sources cannot move
-/// the cursor or reorder what the user reads.
-pub(crate) fn clean(text: &str) -> String {
-    let is_harmful = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
-    let mut cleaned = String::with_capacity(text.len());
-    for c in text.chars() {
-        if is_harmful(c) {
-            cleaned.extend(c.escape_default());
-        } else {
-            cleaned.push(c);
-        }
-    }
-    cleaned
 }
 
 /// Joins a list for one cell.

@@ -4,15 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
 use blixard_api::{Client, ClientError, DefinitionView, LanView, VolumeView};
+use blixard_client::internal::apply::{ImageEntry, PROJECT_LABEL, Plain, encode};
 use blixard_core::{ImageName, Policy, ProjectName, VmDefinition, VmName};
 use clap::Args;
 
 use super::super::vm::Labels;
-use super::PROJECT_LABEL;
-use super::file::{self, ImageEntry, Plain};
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
-use crate::support::output;
+use crate::support::{hosts, output};
 
 /// Arguments of `blixard export`.
 #[derive(Debug, Args)]
@@ -84,8 +83,9 @@ pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyho
         .map(|view| view.definition)
         .collect();
     // The label says which file has made a VM, and this is another file.
-    vms.iter_mut()
-        .for_each(|vm| drop(vm.labels.remove(PROJECT_LABEL)));
+    for vm in &mut vms {
+        vm.labels.remove(PROJECT_LABEL);
+    }
 
     let is_everything = export.names.is_empty() && export.labels.filters.is_empty();
     volumes
@@ -114,7 +114,8 @@ pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyho
         volumes,
         vms,
     };
-    output::print(file::encode(&content)?.as_bytes())
+    let hosts = hosts::shown_directory().unwrap_or_default();
+    output::print(encode(&content, &hosts)?.as_bytes())
 }
 
 /// Returns an empty list in place of one that the node's release does not have.

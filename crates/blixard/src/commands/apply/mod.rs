@@ -1,45 +1,26 @@
-//! `blixard apply` and `blixard export`: VMs as a file.
-//!
-//! `apply` keeps no state of its own. It plans by a dry run for each VM, and changes nothing unless all of these
-//! succeed. An attachment has no dry run, because it needs a running guest. Each write names the id and revision that
-//! the plan has read. So a command that was interrupted can be run again, and a change by another client is never
-//! overwritten unseen.
+//! `blixard apply` and `blixard export`: VMs as a file. `blixard-client` plans and writes; this module asks and prints.
 
-mod attachments;
-mod document;
 mod export;
-mod file;
-mod host_steps;
-mod images;
-mod names;
-mod networks;
-mod plan;
-mod policies;
-mod protections;
-mod teams;
-mod text;
-mod volumes;
-mod write;
-mod yaml;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use blixard_api::ClientError;
-use blixard_core::{Rejection, VmName};
+use blixard_api::Client;
+use blixard_client::internal::VmWait;
+use blixard_client::internal::apply::{self as engine, Frontend, ImageSource};
+use blixard_client::{ClusterClient, ClusterFile, Plan, PlanOptions};
+use blixard_core::{ImageName, VmName};
 use clap::Args;
 
-use super::vm::Waiting;
-use crate::failure::Failure;
+use super::image::{self, Purpose};
+use super::vm::set::difference_text;
+use super::vm::{Waiting, wait};
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
-use crate::support::hosts;
 use crate::support::output::{self, Output};
 use crate::support::protections::confirm_losses;
+use crate::support::retry::cluster_client;
+use crate::support::{files, hosts};
 pub(super) use export::{Export, run as export};
-use file::Source;
-
-/// Label that `apply` gives to each VM that it creates. Its value identifies the file.
-const PROJECT_LABEL: &str = "blixard.project";
 
 /// Arguments of `blixard apply`.
 #[derive(Debug, Args)]
@@ -73,91 +54,111 @@ pub(super) struct Apply {
     output: Output,
 }
 
-/// Checks that the new entries of a file stay within a limit together. A dry run checks only one of them.
-fn check_count(total: usize, limit: usize, what: &str) -> Result<(), ClientError> {
-    if total <= limit {
-        return Ok(());
-    }
-    let rejection = Rejection::LimitReached {
-        what: what.to_owned(),
-        limit: limit as u64,
-    };
-    Err(ClientError::Fault(rejection.into()))
-}
-
-pub(super) async fn run(node: NodeAddress, mut apply: Apply) -> anyhow::Result<()> {
+pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
     let Some(path) = &apply.file else {
-        return output::print(file::schema().as_bytes());
+        return output::print(engine::schema().as_bytes());
     };
-    let mut source = Source::read(path)?;
-    if apply.prune && source.project.is_none() {
-        let failure = Failure::usage("--prune cannot tell which VMs standard input once made");
-        return Err(failure
-            .next_step("give the file a name with `project: NAME`")
-            .into());
-    }
-    // A mistyped key must not delete all VMs of the file.
-    if apply.prune && !source.lists_vms {
-        let failure = Failure::usage(format!("{}:1:1: missing field `vms`", source.name));
-        return Err(failure
-            .next_step("`vms: []` lets --prune delete all VMs of this file")
-            .into());
-    }
-    if let Some(name) = apply.replace.iter().find(|name| {
-        source
-            .vms
-            .iter()
-            .all(|vm| vm.value.name.base() != name.base())
-    }) {
-        return Err(
-            Failure::usage(format!("--replace: {} has no VM named {name}", source.name)).into(),
-        );
-    }
+    let file = read(path)?;
+    let options = PlanOptions::default()
+        .prune(apply.prune)
+        .replace(apply.replace.clone())
+        .start(!apply.no_start)
+        .check_user_data(!apply.no_check);
+    engine::check_options(&file, &options)?;
 
     node.ask(async |client| {
-        // Fails at once if no node answers. Afterwards, any member can take the place of that node.
-        let client = &client.with_members().await?;
-        if hosts::has_placeholder() {
+        if engine::names_hosts(&file) {
+            // Errors about such a file name hosts too, in every format of the output.
             hosts::load(client).await?;
-            source.resolve_hosts()?;
         }
-        let home = client.home_project().await?;
-        source.qualify(&home)?;
-        for name in &mut apply.replace {
-            *name = name.in_project(&home);
-        }
-        let mut plan = plan::make(client, &source, &home, &apply).await?;
+        let plan = engine::make_plan(&cluster_client(client), file, options, &Terminal).await?;
         if apply.dry_run {
-            return apply
-                .output
-                .show(&plan, text::planned, plan::Plan::changed_names);
+            return apply.show(&plan, engine::planned(&plan, difference_text));
         }
-
-        confirm_losses(&plan.ended_protections, apply.confirmation, "Continue?").await?;
-        if let Some(names) = plan.erased_names() {
-            apply
-                .confirmation
-                .ask(&format!("This deletes the disk of {names}. The trash keeps it for a limited time. Continue?"))
-                .await?;
-        }
-        if plan.precedes_vms() {
-            networks::write(&client.clone().in_project(None), &plan.networks, false).await?;
-            plan.hosts.write(&client.clone().in_project(None)).await?;
-            plan.teams.write(client).await?;
-            for step in &plan.policies {
-                step.write(client, false).await?;
-            }
-            images::import(client, &source, &home, &plan.imports).await?;
-            volumes::write(client, &plan.volumes, false).await?;
-            // The node can check the VMs of these projects, images, networks and volumes only now.
-            plan.check_unchecked(client, &source).await?;
-        }
-
-        let written = write::vms_and_attachments(client, &mut plan, apply.waiting).await;
-        apply
-            .output
-            .show(&plan, text::done, plan::Plan::changed_names)?;
-        write::wait(client, written?, apply.waiting).await
+        apply.confirm(&plan).await?;
+        apply.write(plan).await
     })
     .await
+}
+
+fn read(path: &Path) -> anyhow::Result<ClusterFile> {
+    if files::is_stdio(path) {
+        return engine::read_stream("standard input", std::io::stdin());
+    }
+    engine::read_path(path)
+}
+
+impl Apply {
+    async fn confirm(&self, plan: &Plan) -> anyhow::Result<()> {
+        confirm_losses(plan.ended_protections(), self.confirmation, "Continue?").await?;
+
+        let erased = plan.erased_vms();
+        if erased.is_empty() {
+            return Ok(());
+        }
+        let names = output::list(erased);
+        let question = format!(
+            "This deletes the disk of {names}. The trash keeps it for a limited time. Continue?"
+        );
+        self.confirmation.ask(&question).await
+    }
+
+    async fn write(&self, mut plan: Plan) -> anyhow::Result<()> {
+        let limit = self.waiting.needed_limit().into();
+        let awaits_guests = self.waiting.limit().is_some();
+        engine::write_prerequisites(&mut plan, &Terminal).await?;
+        let written =
+            engine::write_vms_and_attachments(&mut plan, limit, awaits_guests, &Terminal).await;
+
+        // The user sees what was done, also after a failure.
+        self.show(&plan, engine::done(&plan, difference_text))?;
+        let waits = written?;
+        if awaits_guests {
+            engine::wait_for_all(&plan, waits, limit, &Terminal).await?;
+        }
+        Ok(())
+    }
+
+    fn show(&self, plan: &Plan, text: String) -> anyhow::Result<()> {
+        self.output
+            .show(engine::steps_of(plan), |_| text, |_| plan.changed_vms())
+    }
+}
+
+/// Imports and waits with progress on the terminal, and ends a wait at Ctrl-C.
+struct Terminal;
+
+impl Frontend for Terminal {
+    fn check_image(&self, source: ImageSource<'_>) -> anyhow::Result<()> {
+        image::check_source(source.from, source.checksum, source.folder)
+    }
+
+    async fn import_image(
+        &self,
+        client: &Client,
+        name: &ImageName,
+        source: ImageSource<'_>,
+        is_data: bool,
+    ) -> anyhow::Result<()> {
+        let purpose = if is_data {
+            Purpose::Data
+        } else {
+            Purpose::Boot
+        };
+        image::import_source(
+            client,
+            name,
+            source.from,
+            source.checksum,
+            source.folder,
+            purpose,
+        )
+        .await
+    }
+
+    async fn wait_for_vm(&self, cluster: &ClusterClient, wait: &VmWait) -> anyhow::Result<()> {
+        wait::with_status_line(cluster.client(), wait)
+            .await
+            .map(drop)
+    }
 }

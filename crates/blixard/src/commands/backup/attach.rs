@@ -1,24 +1,21 @@
 //! `blixard backup attach`, `detach` and `attachments`: a backup or snapshot as read-only disks of a running guest.
 
 use std::str::FromStr;
-use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use blixard_api::{AttachPoint, AttachmentState, AttachmentView, Client, ClientError};
-use blixard_core::{ErrorCode, PointId, SnapshotName, TargetName, UnixMs, VmName};
+use blixard_api::{AttachPoint, AttachmentState, AttachmentView, Client};
+use blixard_client::internal::{
+    self, attach, describe_attachment, snapshot_named, wait_for_attachments,
+};
+use blixard_core::{PointId, SnapshotName, TargetName, UnixMs, VmName};
 use clap::Args;
 
-use super::super::vm::retry::patiently;
 use super::choice::Surroundings;
 use super::{Wanted, choose};
 use crate::failure::{Exit, Failure};
 use crate::support::output::{self, Output, Table};
+use crate::support::retry::cluster_client;
 
-/// Time for which a command waits for the node of the guest, and the interval at which it asks.
-const WAIT_MAX: Duration = Duration::from_secs(120);
-const POLL: Duration = Duration::from_millis(100);
-/// Time in which that node repeats a failed attempt.
-const RETRY_TIME: Duration = Duration::from_secs(10);
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 #[derive(Debug, Args)]
@@ -113,7 +110,7 @@ async fn find(
     find_backup(client, &Wanted::Vm(vm), target, Some(time)).await
 }
 
-pub(super) async fn find_backup(
+async fn find_backup(
     client: &Client,
     wanted: &Wanted,
     target: Option<TargetName>,
@@ -132,80 +129,25 @@ pub(super) async fn find_backup(
     Ok(AttachPoint::Backup { target, id })
 }
 
-/// Gives a point to the guest of a VM, and waits until that can read it.
-pub(super) async fn attach(
-    client: &Client,
-    vm: &VmName,
-    point: &AttachPoint,
-) -> anyhow::Result<AttachmentView> {
-    // A second request for the same point changes nothing.
-    let requested = patiently(client, async |client| client.attach_point(vm, point).await);
-    let id = requested.await?.id;
-    let is_waiting = |it: &AttachmentView| it.id == id && it.state != AttachmentState::Attached;
-    let gives_up = format!("its node keeps trying, until `blixard backup detach {id} --from {vm}`");
-    let read = async || patiently(client, async |client| client.attachments(vm).await).await;
-    let views = wait(read, is_waiting, &gives_up).await?;
-    views.into_iter().find(|it| it.id == id).ok_or_else(|| {
-        let text = format!("VM {vm} has stopped, or another user has detached {id}");
-        Failure::new(Exit::Conflict, text).into()
-    })
-}
-
 impl Attach {
     pub(super) async fn run(&self, client: &Client) -> anyhow::Result<()> {
         let vm = &self.to;
         let point = find(client, &self.point, self.target.clone()).await?;
-        let view = attach(client, vm, &point).await?;
+        let view = attach(&cluster_client(client), vm, &point).await?;
         let id = view.id;
 
         let text = |view: &AttachmentView| {
             let age = output::age(view.created_at);
-            let mut text = format!("VM {vm} has {} ({age} old), read-only:\n", described(view));
+            let mut text = format!(
+                "VM {vm} has {} ({age} old), read-only:\n",
+                describe_attachment(view)
+            );
             for disk in &view.disks {
                 text += &format!("  {}\n", output::clean(&disk.path));
             }
             text + &format!("`blixard backup detach {id} --from {vm}` takes it away\n")
         };
         self.output.show(&view, text, |view| vec![view.id])
-    }
-}
-
-pub(super) async fn snapshot_named(
-    client: &Client,
-    vm: &VmName,
-    text: &str,
-) -> anyhow::Result<Option<SnapshotName>> {
-    let snapshots = match client.points(vm).await {
-        Err(error) if error.code() == ErrorCode::VmNotFound => return Ok(None),
-        points => points?.snapshots,
-    };
-    let mut names = snapshots.into_iter().map(|it| it.name);
-    Ok(names.find(|name| name.as_str() == text))
-}
-
-/// Waits until no attachment of a VM is waiting, and returns them all. Fails if a waiting one keeps failing.
-async fn wait(
-    read: impl AsyncFn() -> Result<Vec<AttachmentView>, ClientError>,
-    is_waiting: impl Fn(&AttachmentView) -> bool,
-    next_step: &str,
-) -> anyhow::Result<Vec<AttachmentView>> {
-    let begun = Instant::now();
-    loop {
-        let views = read().await?;
-        let Some(view) = views.iter().find(|it| is_waiting(it)) else {
-            return Ok(views);
-        };
-        let subject = format!("{} is still {}", described(view), view.state);
-        if let Some(failure) = &view.failure
-            && begun.elapsed() > RETRY_TIME
-        {
-            let text = format!("{subject}: {}", output::clean(failure));
-            bail!(Failure::new(Exit::Conflict, text).next_step(next_step));
-        }
-        if begun.elapsed() > WAIT_MAX {
-            bail!(Failure::new(Exit::WaitEnded, subject).next_step(next_step));
-        }
-        tokio::time::sleep(POLL).await;
     }
 }
 
@@ -223,8 +165,8 @@ impl Detach {
         let is_waiting = |it: &AttachmentView| it.state == AttachmentState::Detaching;
         let ids = output::list(&points);
         let read = async || client.attachments(vm).await;
-        let text = match wait(read, is_waiting, "its node keeps trying").await {
-            Err(error) if error.is::<Failure>() => return Err(error),
+        let text = match wait_for_attachments(read, is_waiting, "its node keeps trying").await {
+            Err(error) if error.is::<internal::Failure>() => return Err(error),
             _ if points.is_empty() => format!("VM {vm} has nothing attached\n"),
             Ok(_) => format!("VM {vm} no longer has {ids}\n"),
             Err(unreachable) => {
@@ -265,13 +207,6 @@ pub(super) async fn list(client: &Client, vm: &VmName, output: Output) -> anyhow
     output.show(&views, table, |views| {
         views.iter().map(|it| it.id).collect()
     })
-}
-
-fn described(view: &AttachmentView) -> String {
-    match &view.snapshot {
-        Some(name) => format!("snapshot {name} of VM {}", view.vm),
-        None => format!("backup {} of VM {}", view.id, view.vm),
-    }
 }
 
 #[cfg(test)]

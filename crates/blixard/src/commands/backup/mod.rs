@@ -1,7 +1,6 @@
 //! `blixard backup`: makes, lists, verifies, attaches and restores backups of VMs.
 
 mod attach;
-mod attachment_entry;
 mod choice;
 mod listing;
 mod local;
@@ -12,7 +11,6 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use anyhow::bail;
-pub(super) use attachment_entry::AttachmentEntry;
 use blixard_api::{BackupFilter, BeginOperation, Client, CreateBackup, PointsView};
 use blixard_core::{Backup, BackupRestore, PointId, TargetName, VmName};
 use clap::{Args, Subcommand};

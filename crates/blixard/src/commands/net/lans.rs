@@ -1,71 +1,23 @@
 //! Creates, lists and deletes LANs.
 
-use std::time::Duration;
-
 use blixard_api::{Client, LanView, PutLan};
+use blixard_client::internal::wait_for_bridge;
 use blixard_core::{LanDefinition, LanName};
-use tokio::time::Instant;
 
 use crate::support::hosts;
 use crate::support::listing;
 use crate::support::output::{self, Output, Table};
-
-/// Time in which nodes report that they have the bridge of a new LAN, and the interval of checks.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL: Duration = Duration::from_millis(200);
-/// Nodes that are asked why they cannot use a LAN.
-const ASKED_MAX: usize = 5;
+use crate::support::retry::cluster_client;
 
 pub(super) async fn create(
     client: &Client,
     lan: &LanDefinition,
     output: Output,
 ) -> anyhow::Result<()> {
-    let view = wait_for_bridge(
-        client,
-        client.put_lan(&lan.name, &PutLan::new(lan, false)).await?,
-    )
-    .await?;
+    let created = client.put_lan(&lan.name, &PutLan::new(lan, false)).await?;
+    let view = wait_for_bridge(&cluster_client(client), created).await?;
     let text = |view: &LanView| format!("network {} has {lan}. Add a VM: `--net {0}`\n", view.name);
     output.show(&view, text, |view| vec![view.name.clone()])
-}
-
-/// Waits until a node can use a new LAN. If none can, says why.
-pub(in crate::commands) async fn wait_for_bridge(
-    client: &Client,
-    mut view: LanView,
-) -> anyhow::Result<LanView> {
-    let lan = view.definition();
-    let begun = Instant::now();
-    while view.nodes.is_empty() && begun.elapsed() < REPORT_TIMEOUT {
-        tokio::time::sleep(POLL).await;
-        view = client
-            .lans()
-            .await?
-            .into_iter()
-            .find(|it| it.name == lan.name)
-            .unwrap_or(view);
-    }
-    if view.nodes.is_empty() {
-        output::note(&format!(
-            "warning: no node can use network {} yet, so its VMs will wait",
-            lan.name
-        ));
-        let nodes = client.cluster_without_digest(true).await?.nodes;
-        let asked = nodes
-            .iter()
-            .take(ASKED_MAX)
-            .map(async |node| (node.id, client.router(Some(node.id)).await));
-        for (node, router) in futures::future::join_all(asked).await {
-            if let Some(reason) = router
-                .ok()
-                .and_then(|mut router| router.unusable_lans.remove(&lan.name))
-            {
-                output::note(&format!("node {node}: {}", output::clean(&reason)));
-            }
-        }
-    }
-    Ok(view)
 }
 
 pub(super) async fn delete(

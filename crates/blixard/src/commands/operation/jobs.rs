@@ -91,7 +91,9 @@ pub(in crate::commands) async fn begin_restore(
     if view.vm_id.is_none() {
         let mut follower = Follower::start(client).await?;
         let followed = view.id.into();
-        view = follower.until(&followed, |it| it.vm_id.is_some()).await?;
+        view = follower
+            .until(&followed, |view| view.vm_id.is_some())
+            .await?;
         follower.check(&view)?;
     }
     let (name, id) = view.vm.zip(view.vm_id).context("the restore has no VM")?;

@@ -81,7 +81,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             filter.running = running;
             filter.last = Some(last);
             let all = client.operations(&filter).await?;
-            let ids = |all: &Vec<OperationView>| all.iter().map(|it| it.id).collect();
+            let ids = |all: &Vec<OperationView>| all.iter().map(|view| view.id).collect();
             output.show(&all, |all| table(all), ids)
         }
         Verb::Show(Named { id, output }) => {

@@ -1,13 +1,13 @@
 //! Reads, writes and deletes the attachments of the provider. The id of one is `VM/POINT`.
 
 use blixard_api::{AttachmentView, Client};
+use blixard_client::internal::AttachmentEntry;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::json;
 
-use super::super::backup::AttachmentEntry;
-use super::super::vm::retry::patiently;
 use super::resources::{Json, decode, existing, fields_of, joined, name_taken};
+use crate::support::retry::{cluster_client, patiently};
 
 /// Attributes of an attachment that only the provider sets.
 #[derive(JsonSchema, Serialize)]
@@ -26,8 +26,9 @@ fn fields(entry: &AttachmentEntry, view: AttachmentView) -> Json {
 }
 
 pub(super) async fn read(client: &Client, stored: &Json) -> anyhow::Result<Option<Json>> {
+    let cluster = &cluster_client(client);
     let entry = entry_of(stored)?;
-    Ok(entry.read(client).await?.map(|view| fields(&entry, view)))
+    Ok(entry.read(cluster).await?.map(|view| fields(&entry, view)))
 }
 
 pub(super) async fn write(
@@ -36,25 +37,27 @@ pub(super) async fn write(
     stored: Option<&Json>,
     dry_run: bool,
 ) -> anyhow::Result<Json> {
+    let cluster = &cluster_client(client);
     let entry = entry_of(wanted)?;
     // Each change makes a new attachment.
     if let Some(stored) = stored {
         return Ok(stored.clone());
     }
     // A later destroy would otherwise take away disks that this configuration has not given.
-    if entry.read(client).await?.is_some() {
+    if entry.read(cluster).await?.is_some() {
         return Err(name_taken(format!("the attachment {entry}")));
     }
     if dry_run {
-        entry.find(client).await?;
+        entry.find(cluster).await?;
         return Ok(wanted.clone());
     }
-    Ok(fields(&entry, entry.write(client).await?))
+    Ok(fields(&entry, entry.write(cluster).await?))
 }
 
 pub(super) async fn delete(client: &Client, stored: &Json) -> anyhow::Result<()> {
+    let cluster = &cluster_client(client);
     let entry = entry_of(stored)?;
-    let Some(view) = entry.read(client).await? else {
+    let Some(view) = entry.read(cluster).await? else {
         return Ok(());
     };
     let detach = async |client: &Client| client.detach_point(&entry.to, view.id).await;

@@ -9,9 +9,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::json;
 
-use super::super::vm::retry::patiently;
 use super::resources::{Json, Resource, computed_of, decode};
 use crate::failure::{Exit, Failure};
+use crate::support::retry::patiently;
 
 const NODES: &str = "blixard_nodes";
 

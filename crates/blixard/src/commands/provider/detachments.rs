@@ -16,8 +16,8 @@ use serde_json::json;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::super::vm::retry::{RETRY_DELAY, patiently};
 use super::resources::{Json, decode, existing};
+use crate::support::retry::{RETRY_DELAY, patiently};
 
 /// Time for which a deletion waits until a running guest has released the volume.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(120);

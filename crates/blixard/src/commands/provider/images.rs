@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::super::image::{Purpose, check_source, import_source};
-use super::super::vm::retry::patiently;
 use super::resources::{Json, decode, existing, fields_of, joined, name_taken};
+use crate::support::retry::patiently;
 
 /// Name of the attribute [`Status::file_hash`].
 pub(super) const FILE_HASH: &str = "file_hash";

@@ -4,8 +4,8 @@ use blixard_api::{Client, PolicyView, PutPolicy};
 use blixard_core::PolicyName;
 use serde_json::json;
 
-use super::super::vm::retry::patiently;
 use super::resources::{Json, check_sees, decode, existing, fields_of, joined};
+use crate::support::retry::patiently;
 
 /// Returns the full name of a stored policy, with a client in its project. It stays there when the provider gets
 /// another project.

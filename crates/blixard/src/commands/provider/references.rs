@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use blixard_api::{Client, ErrorCode, Fault, FaultKind};
 use blixard_core::{ImageName, VmName, VolumeName};
 
-use super::super::vm::retry::patiently;
 use super::resources::{Json, Resource, decode, existing};
 use crate::failure::{Exit, Failure};
+use crate::support::retry::patiently;
 
 /// Kind and name of a resource. The name is without its project or host, because configurations may leave those out.
 type Key = (Resource, String);

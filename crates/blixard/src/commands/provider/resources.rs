@@ -9,6 +9,7 @@ use blixard_api::{
     Client, ClientError, ClientView, ErrorCode, Fault, FaultKind, PutGrant, PutLan, PutProject,
     PutVolume,
 };
+use blixard_client::internal::{AttachmentEntry, DeviceEntry, PoolEntry};
 use blixard_core::{
     ClientRole, EndpointId, LanDefinition, Policy, Project, ProjectName, VmDefinition,
     VolumeDefinition, VolumeName,
@@ -19,11 +20,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::super::backup::AttachmentEntry;
-use super::super::host_entries::{DeviceEntry, PoolEntry};
-use super::super::vm::retry::patiently;
 use super::{attachments, host_resources, images, policies, timeouts, vms};
 use crate::failure::{Exit, Failure};
+use crate::support::retry::patiently;
 
 pub(super) type Json = serde_json::Value;
 

@@ -4,24 +4,25 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use blixard_api::{Client, DefinitionView, DeleteDefinition, Effect, PutDefinition, VmView};
+use blixard_client::internal::{FailureKind, Goal, TimeLimit, VmWait};
 use blixard_core::{Applies, NodeId, VmDefinition, VmId, VmName};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::super::vm::retry::patiently;
 use super::super::vm::set::difference_text;
-use super::super::vm::wait::{Goal, Limit, Wait};
 use super::resources::{Json, Run, Written, check_sees, decode, existing, joined};
-use crate::failure::Exit;
+
+use super::super::vm::wait;
+use crate::support::retry::patiently;
 
 /// Time for which an apply waits until a VM runs or is gone, unless the block `timeouts` has another.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
 
-fn wait_limit(configured: Option<Duration>) -> Limit {
-    Limit {
+fn wait_limit(configured: Option<Duration>) -> TimeLimit {
+    TimeLimit {
         time: configured.unwrap_or(WAIT_TIMEOUT),
-        exit: Exit::WaitFailed,
+        kind: FailureKind::WaitFailed,
     }
 }
 
@@ -129,8 +130,8 @@ pub(super) async fn write(
     let later = defined
         .differences
         .iter()
-        .filter(|it| it.applies != Applies::Now || it.property == "image");
-    let later = later.map(|it| format!("VM {name}: {}", difference_text(it)));
+        .filter(|difference| difference.applies != Applies::Now || difference.property == "image");
+    let later = later.map(|difference| format!("VM {name}: {}", difference_text(difference)));
     let mut written = Written {
         fields: json!(defined.definition),
         is_unchanged: defined.effect == Effect::Unchanged,
@@ -144,13 +145,13 @@ pub(super) async fn write(
         && request.only_new
         && request.start
     {
-        let wait = Wait {
+        let wait = VmWait {
             name: vm.name.clone(),
             id: vm.id,
             goal: Goal::Settled(vm.desired),
             limit: wait_limit(limit),
         };
-        match wait.run(&client).await {
+        match wait::with_status_line(&client, &wait).await {
             Ok(running) => vm = running.unwrap_or(vm),
             Err(error) => written.later_problem = Some(format!("{error:#}")),
         }
@@ -181,11 +182,11 @@ pub(super) async fn delete(
     }
 
     // Its volumes and its image can be deleted only afterwards.
-    let wait = Wait {
+    let wait = VmWait {
         name,
         id: view.id,
         goal: Goal::Gone,
         limit: wait_limit(limit),
     };
-    wait.run(client).await.map(drop)
+    wait::with_status_line(client, &wait).await.map(drop)
 }

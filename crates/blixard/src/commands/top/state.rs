@@ -1,11 +1,11 @@
 //! State of the dashboard. Keys and updates change it. It does no I/O: it returns effects for the caller.
 
 use blixard_api::{ClusterView, EventView, HistoryView, NodeTransfersView, VmView};
+use blixard_client::internal::{Goal, WaitOutcome, evaluate};
 use blixard_core::{Desired, Power, VmId, VmName};
 use blixard_runtime::secret::without_tickets;
 
 use super::super::vm::text;
-use super::super::vm::wait::{Goal, WaitOutcome, evaluate};
 use super::feed::{Focus, Update};
 use super::graphs::{Graphed, SPANS, Subject};
 use super::keys::Key;

@@ -18,12 +18,12 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::retry::{RETRY_TIMEOUT, retry};
 use super::screen::Screen;
 use super::terminal::RawTerminal;
 use super::text;
 use crate::failure::{Exit, Failure};
 use crate::support::output;
+use crate::support::retry::{RETRY_TIMEOUT, retry};
 
 /// Ctrl-], as in `telnet` and `virsh console`.
 const LEAVE_KEY: u8 = 0x1d;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use anyhow::Context;
+use blixard_client::internal::warning_about_placeholder;
 use blixard_core::{VmDefinition, VolumeName};
 use blixard_runtime::text::with_line_feeds;
 use clap::Args;
@@ -72,16 +73,6 @@ fn variable_of(text: &str) -> Result<(String, String), &'static str> {
     let value = value.map(str::to_owned).or(std::env::var(name).ok());
     let value = value.ok_or("a name without `=` needs a variable of that name in this shell")?;
     Ok((name.to_owned(), value))
-}
-
-/// Returns a warning if a value has a placeholder that a shell or Compose would replace. It quotes no part of the value.
-pub(in crate::commands) fn warning_about_placeholder(name: &str, value: &str) -> Option<String> {
-    let (_, rest) = value.split_once("${")?;
-    rest.contains('}').then(|| {
-        format!(
-            "the variable {name} has a ${{...}}, which is not replaced: the workload gets that text"
-        )
-    })
 }
 
 /// Reads a file by the rules of Docker: a value is the rest of its line, with all quotes and blanks.

@@ -11,9 +11,9 @@ use blixard_core::VmName;
 use bytes::Bytes;
 use futures::StreamExt;
 
-use super::retry::{RETRY_DELAY, RETRY_TIMEOUT, retry};
 use crate::failure::{Exit, Failure};
 use crate::support::output;
+use crate::support::retry::{RETRY_DELAY, RETRY_TIMEOUT, retry};
 
 /// Reader of one log.
 pub(super) struct LogReader<'a> {

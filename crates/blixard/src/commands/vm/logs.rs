@@ -8,9 +8,9 @@ use blixard_core::VmName;
 use clap::Args;
 
 use super::log_reader::LogReader;
-use super::retry::RETRY_TIMEOUT;
 use super::screen::Screen;
 use super::terminal::LogFilter;
+use crate::support::retry::RETRY_TIMEOUT;
 
 /// Maximum size of a log. Nodes keep less of each console, so a request for this size returns the whole log.
 pub(super) const LOG_BYTES_MAX: usize = 64 << 20;

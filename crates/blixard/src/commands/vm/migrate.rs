@@ -153,7 +153,7 @@ async fn move_and_wait(client: &Client, name: &VmName, request: &Migrate) -> any
     text.split("; ").for_each(output::note);
 
     let plan = &moved.plan;
-    let work = ReleasedWork::Move(name.clone(), plan.clone());
+    let work = ReleasedWork::Migration(name.clone(), plan.clone());
     let followed = Followed::Released(plan.id.map(Into::into), work);
     if let Some(failure) = follower.until(&followed, |_| false).await?.failure {
         let message = format!(

@@ -1,13 +1,13 @@
 //! Plans and writes the volumes of a file. They come before the VMs that list them.
 
 use anyhow::Context;
-use blixard_api::{Client, PutVolume, VolumeView};
+use blixard_api::{PutVolume, VolumeView};
 use blixard_core::{ImageName, VolumeDefinition};
 use serde::Serialize;
 
-use super::super::vm::retry::{RETRY_TIMEOUT, retry};
-use super::file::Source;
+use super::file::ClusterFile;
 use super::teams::TeamSteps;
+use crate::cluster::ClusterClient;
 
 /// A volume that has to be created or changed.
 #[derive(Debug, Serialize)]
@@ -25,48 +25,51 @@ pub(super) struct VolumeStep {
 /// Returns the volumes of a file that differ from the cluster's, after the node has checked those that need
 /// none of the `missing` images.
 pub(super) async fn plan(
-    client: &Client,
-    source: &Source,
+    cluster: &ClusterClient,
+    file: &ClusterFile,
     missing: &[ImageName],
     teams: &TeamSteps,
     missing_pools: &[&str],
 ) -> anyhow::Result<Vec<VolumeStep>> {
-    if source.volumes.is_empty() {
+    if file.volumes.is_empty() {
         return Ok(Vec::new());
     }
-    let present = retry(
-        &mut client.clone().in_project(None),
-        RETRY_TIMEOUT,
-        "the cluster",
-        async |client| client.volumes().await,
-    )
-    .await?;
+    let present = cluster
+        .in_project(None)
+        .patiently(async |client| client.volumes().await)
+        .await?;
 
     let mut steps = Vec::new();
-    for wanted in &source.volumes {
+    for wanted in &file.volumes {
         let known = present
             .iter()
             .find(|view| view.name == wanted.value.name)
             .map(VolumeView::definition);
         let mut definition = wanted.value.clone();
-        definition.image = definition.image.filter(|_| known.is_none());
+        if known.is_some() {
+            // The image gives a volume only its first content.
+            definition.image = None;
+        }
         if known.as_ref() != Some(&definition) {
-            let present_pool = known.as_ref().map(|it| it.pool.clone()).unwrap_or_default();
+            let present_pool = known
+                .as_ref()
+                .map(|volume| volume.pool.clone())
+                .unwrap_or_default();
             let step = VolumeStep {
                 changes_pool: definition.pool != present_pool,
                 definition,
                 is_new: known.is_none(),
-                position: source.position(wanted.referenced),
+                position: file.position(wanted.referenced),
             };
-            if step
+            let lacks_image = step
                 .definition
                 .image
                 .as_ref()
-                .is_none_or(|image| !missing.contains(image))
-                && !missing_pools.contains(&step.definition.pool.as_str())
-                && !teams.changes_project(step.definition.name.project())
+                .is_some_and(|image| missing.contains(image));
+            let lacks_pool = missing_pools.contains(&step.definition.pool.as_str());
+            if !lacks_image && !lacks_pool && !teams.changes_project(step.definition.name.project())
             {
-                write(client, std::slice::from_ref(&step), true).await?;
+                write(cluster, std::slice::from_ref(&step), true).await?;
             }
             steps.push(step);
         }
@@ -75,7 +78,7 @@ pub(super) async fn plan(
 }
 
 pub(super) async fn write(
-    client: &Client,
+    cluster: &ClusterClient,
     steps: &[VolumeStep],
     dry_run: bool,
 ) -> anyhow::Result<()> {
@@ -98,10 +101,13 @@ pub(super) async fn write(
         request.image.clone_from(image);
         request.size = Some(*size);
         request.replicas = Some(*replicas);
-        request.pool = changes_pool.then(|| pool.clone());
+        if *changes_pool {
+            request.pool = Some(pool.clone());
+        }
         request.dry_run = dry_run;
-        let put = async |client: &Client| client.put_volume(name, &request).await;
-        let written = retry(&mut client.clone(), RETRY_TIMEOUT, "the cluster", put).await;
+        let written = cluster
+            .patiently(async |client| client.put_volume(name, &request).await)
+            .await;
         written.with_context(|| format!("{position}: volume {name}"))?;
     }
     Ok(())

@@ -11,10 +11,10 @@ use serde::de::{self, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use serde_saphyr::Spanned;
 
-use super::super::backup::AttachmentEntry;
-use super::super::host_entries::{DeviceEntry, PoolEntry};
 use super::file::ImageEntry;
 use super::names::Translated;
+use crate::attachment::AttachmentEntry;
+use crate::host_entries::{DeviceEntry, PoolEntry};
 
 const KEYS: &[&str] = &[
     "project",
@@ -70,7 +70,7 @@ impl Document {
 /// Role that a key must have. It does not end.
 #[derive(Debug, Clone, PartialEq, JsonSchema, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct GrantEntry {
+pub struct GrantEntry {
     /// Id of the key, from `blixard client id`.
     pub(super) client: EndpointId,
     /// The role.
@@ -128,10 +128,10 @@ impl<'de> Visitor<'de> for Document {
                 "volumes" => self.volumes = entries.next_value()?,
                 "vms" => {
                     let vms: Vec<Spanned<Translated<VmDefinition>>> = entries.next_value()?;
-                    let plain = |vm: Spanned<Translated<_>>| {
-                        Spanned::new(vm.value.0, vm.referenced, vm.defined)
-                    };
-                    self.vms = Some(vms.into_iter().map(plain).collect());
+                    let plain = vms
+                        .into_iter()
+                        .map(|vm| Spanned::new(vm.value.0, vm.referenced, vm.defined));
+                    self.vms = Some(plain.collect());
                 }
                 _ => _ = entries.next_value::<IgnoredAny>()?,
             }

@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 use blixard_core::limits::{LABEL_VALUE_CHARS_MAX, TEXT_PATTERN};
 use blixard_core::{
     ImageId, ImageName, LanDefinition, Policy, Project, ProjectName, SignOnRule, VmDefinition,
@@ -18,13 +19,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_saphyr::{Location, Spanned};
 
-use super::super::backup::AttachmentEntry;
-use super::super::host_entries::{DeviceEntry, PoolEntry};
 use super::document::{Document, GrantEntry};
 use super::names;
 use super::yaml::{self, UnknownTag, line_of_folded_script};
-use crate::failure::{Exit, Failure};
-use crate::support::{files, output};
+use crate::attachment::AttachmentEntry;
+use crate::error::{Error, Failure, FailureKind};
+use crate::host_entries::{DeviceEntry, PoolEntry};
+use crate::hosts::Directory;
+use crate::text::clean;
 
 /// Largest file: more than 100,000 VMs without user data.
 const FILE_BYTES_MAX: usize = 32 << 20;
@@ -45,69 +47,70 @@ const TAB: &str = "  ";
 #[derive(Debug, PartialEq, JsonSchema, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Blixard cluster file", extend("patternProperties" = { "^x-": {} }))]
-pub(super) struct Content<Image, Network, Volume, Vm> {
+pub struct Content<Image, Network, Volume, Vm> {
     /// Name that marks the VMs which this file creates, for `--prune`. Without a value, the absolute path of the file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = LABEL_VALUE_CHARS_MAX), regex(pattern = TEXT_PATTERN))]
-    pub(super) project: Option<String>,
+    pub project: Option<String>,
     /// Projects that the cluster must have. `--prune` never deletes one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) projects: Vec<Project>,
+    pub projects: Vec<Project>,
     /// Roles that keys must have. `--prune` never revokes one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) grants: Vec<GrantEntry>,
+    pub grants: Vec<GrantEntry>,
     /// Rules of single sign-on that the cluster must have. `--prune` never deletes one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) sso: Vec<SignOnRule>,
+    pub sso: Vec<SignOnRule>,
     /// Policies that the cluster must have. `--prune` never deletes one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) policies: Vec<Policy>,
+    pub policies: Vec<Policy>,
     /// Pools that hosts must have. `--prune` never removes one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) pools: Vec<PoolEntry>,
+    pub pools: Vec<PoolEntry>,
     /// Devices of hosts that must have a name. `--prune` never removes one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) devices: Vec<DeviceEntry>,
+    pub devices: Vec<DeviceEntry>,
     /// Snapshots and backups that running guests must have as read-only disks. `--prune` never detaches one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) attachments: Vec<AttachmentEntry>,
+    pub attachments: Vec<AttachmentEntry>,
     /// Images that the cluster must have. Others that it has need not be listed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) images: Option<Vec<Image>>,
+    pub images: Option<Vec<Image>>,
     /// LANs that the cluster must have. `--prune` never deletes one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) networks: Option<Vec<Network>>,
+    pub networks: Option<Vec<Network>>,
     /// Volumes that the cluster must have. `--prune` never deletes one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) volumes: Option<Vec<Volume>>,
+    pub volumes: Option<Vec<Volume>>,
     /// Definitions of the VMs.
-    pub(super) vms: Vec<Vm>,
+    pub vms: Vec<Vm>,
 }
 
 /// Image that the cluster must have.
 #[derive(Debug, Clone, PartialEq, JsonSchema, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct ImageEntry {
+pub struct ImageEntry {
     /// Name of the image.
-    pub(super) name: ImageName,
+    pub name: ImageName,
     /// Id that the image must have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) id: Option<ImageId>,
+    pub id: Option<ImageId>,
     /// Disk to import if the cluster has no image of this name: a path from the folder of this file, a URL, or a name
     /// that `blixard image search` lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) from: Option<String>,
+    pub from: Option<String>,
     /// SHA-256 or SHA-512 hash of the download, or the URL of a list of hashes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) checksum: Option<String>,
+    pub checksum: Option<String>,
 }
 
 /// Content without positions.
-pub(super) type Plain = Content<ImageEntry, LanDefinition, VolumeDefinition, VmDefinition>;
+pub type Plain = Content<ImageEntry, LanDefinition, VolumeDefinition, VmDefinition>;
 
-/// File that was read.
+/// A file in the format of `blixard apply`, in YAML or JSON.
 #[derive(Debug)]
-pub(super) struct Source {
+#[non_exhaustive]
+pub struct ClusterFile {
     /// Name of the file in messages.
     pub(super) name: String,
     /// Folder in which paths in the file start.
@@ -127,52 +130,76 @@ pub(super) struct Source {
     pub(super) vms: Vec<Spanned<VmDefinition>>,
     /// False for a file without the key `vms`.
     pub(super) lists_vms: bool,
+    /// True while VMs have placeholders for the hosts that they name.
+    pub(super) has_unresolved_hosts: bool,
     /// Number of tabs that were replaced at the start of each line.
     tabs: Vec<usize>,
     /// Content of the file, for a second reading with the names of the hosts.
     text: String,
 }
 
-impl Source {
-    pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
-        if files::is_stdio(path) {
-            return Self::parse(
-                "standard input",
-                &read_text(std::io::stdin(), "standard input")?,
-            );
-        }
+/// Reads a file. Its absolute path marks its VMs, unless it has a `project`.
+pub fn read_path(path: &Path) -> anyhow::Result<ClusterFile> {
+    let name = path.display().to_string();
+    let opened = path
+        .canonicalize()
+        .or_else(|_| std::path::absolute(path))
+        .and_then(|whole| Ok((File::open(path)?, whole)));
+    let (file, whole) = opened.map_err(|error| Failure::input(format!("open {name}: {error}")))?;
+    let mut source = read_stream(&name, &file)?;
 
-        let name = path.display().to_string();
-        let opened = path
-            .canonicalize()
-            .or_else(|_| std::path::absolute(path))
-            .and_then(|whole| Ok((File::open(path)?, whole)));
-        let (file, whole) =
-            opened.map_err(|error| Failure::usage(format!("open {name}: {error}")))?;
-        let mut source = Self::parse(&name, &read_text(&file, &name)?)?;
-        // A pipe, as in `-f <(command)`, has the same path for every content.
-        if file.metadata().is_ok_and(|metadata| metadata.is_file()) && !whole.starts_with("/dev") {
-            source.folder = whole.parent().unwrap_or(&whole).to_owned();
-            source.project.get_or_insert_with(|| project_of(&whole));
-        }
-        Ok(source)
+    // A pipe, as in `-f <(command)`, has the same path for every content.
+    if file.metadata().is_ok_and(|metadata| metadata.is_file()) && !whole.starts_with("/dev") {
+        source.folder = whole.parent().unwrap_or(&whole).to_owned();
+        source.project.get_or_insert_with(|| project_of(&whole));
+    }
+    Ok(source)
+}
+
+/// Reads a file that has no path. Errors call it `name`.
+pub fn read_stream(name: &str, content: impl Read) -> anyhow::Result<ClusterFile> {
+    ClusterFile::decode(name, &read_text(content, name)?, None)
+}
+
+/// Returns true if the plan for a file needs the names of the hosts.
+pub fn names_hosts(file: &ClusterFile) -> bool {
+    file.has_unresolved_hosts || !file.pools.is_empty() || !file.devices.is_empty()
+}
+
+impl ClusterFile {
+    /// Reads a file, and blocks meanwhile. Unless the file has a `project`, its absolute path marks the VMs that it
+    /// creates.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or has a mistake. The error names line and column.
+    pub fn read(path: impl AsRef<Path>) -> Result<Self, Error> {
+        read_path(path.as_ref()).map_err(Error::new)
+    }
+
+    /// Reads the content of a file. Errors call the file `name`. Pruning needs a `project` in such a file.
+    ///
+    /// # Errors
+    /// Fails if the content has a mistake. The error names line and column.
+    pub fn parse(name: &str, text: &str) -> Result<Self, Error> {
+        Self::decode(name, text, None).map_err(Error::new)
     }
 
     /// Reads the VMs again, now that the names of the hosts are known.
-    pub(super) fn resolve_hosts(&mut self) -> anyhow::Result<()> {
-        self.vms = Self::parse(&self.name, &self.text)?.vms;
+    pub(super) fn resolve_hosts(&mut self, hosts: &Arc<Directory>) -> anyhow::Result<()> {
+        self.vms = Self::decode(&self.name, &self.text, Some(hosts))?.vms;
+        self.has_unresolved_hosts = false;
         Ok(())
     }
 
     /// Gives the names of VMs, volumes and policies their project, so that they compare with those of the cluster.
     pub(super) fn qualify(&mut self, home: &ProjectName) -> anyhow::Result<()> {
-        for policy in self.policies.iter_mut().map(|it| &mut it.value) {
+        for policy in self.policies.iter_mut().map(|policy| &mut policy.value) {
             policy.name = policy.name.in_project(home);
         }
-        for volume in self.volumes.iter_mut().map(|it| &mut it.value) {
+        for volume in self.volumes.iter_mut().map(|volume| &mut volume.value) {
             volume.name = volume.name.in_project(home);
         }
-        for vm in self.vms.iter_mut().map(|it| &mut it.value) {
+        for vm in self.vms.iter_mut().map(|vm| &mut vm.value) {
             vm.name = vm.name.in_project(home);
             for volume in &mut vm.volumes {
                 *volume = volume.in_project(&vm.name.project_name());
@@ -181,7 +208,7 @@ impl Source {
         self.check_names()
     }
 
-    fn parse(name: &str, original: &str) -> anyhow::Result<Self> {
+    fn decode(name: &str, original: &str, hosts: Option<&Arc<Directory>>) -> anyhow::Result<Self> {
         let (text, tabs) = normalized(original);
         let name = name.to_owned();
         let folder = PathBuf::from(".");
@@ -201,6 +228,7 @@ impl Source {
             volumes: Vec::new(),
             vms: Vec::new(),
             lists_vms: false,
+            has_unresolved_hosts: false,
             tabs,
             text: original.to_owned(),
         };
@@ -210,13 +238,16 @@ impl Source {
             .all(|line| line.is_empty() || line.starts_with('#') || line == "---")
         {
             bail!(
-                Failure::usage(format!("{} is empty", source.name))
+                Failure::input(format!("{} is empty", source.name))
                     .next_step("`vms: []` describes no VMs")
             );
         }
 
         let text = yaml::with_empty_collections(&text).map_err(|tag| source.tag_error(&tag))?;
-        let documents = serde_saphyr::from_multiple_with_options(&text, options_for(&text));
+        let (documents, has_placeholder) = names::with_directory(hosts, || {
+            serde_saphyr::from_multiple_with_options(&text, options_for(&text))
+        });
+        source.has_unresolved_hosts = has_placeholder;
         let documents = documents.map_err(|error| source.syntax_error(&error, &text))?;
         source.add_documents(documents)?;
         source.check_scripts(&text)?;
@@ -225,34 +256,12 @@ impl Source {
     }
 
     fn check_names(&self) -> anyhow::Result<()> {
-        let projects = self.projects.iter();
-        self.check_unique(
-            "project",
-            projects.map(|it| (it.value.name.as_str(), it.referenced)),
-        )?;
-        let policies = self.policies.iter();
-        self.check_unique(
-            "policy",
-            policies.map(|it| (it.value.name.as_str(), it.referenced)),
-        )?;
-        self.check_unique(
-            "image",
-            self.images
-                .iter()
-                .map(|image| (image.value.name.as_str(), image.referenced)),
-        )?;
-        self.check_unique(
-            "network",
-            self.networks
-                .iter()
-                .map(|it| (it.value.name.as_str(), it.referenced)),
-        )?;
-        self.check_unique(
-            "volume",
-            self.volumes
-                .iter()
-                .map(|it| (it.value.name.as_str(), it.referenced)),
-        )?;
+        self.check_unique("project", &self.projects, |project| project.name.as_str())?;
+        self.check_unique("policy", &self.policies, |policy| policy.name.as_str())?;
+        self.check_unique("image", &self.images, |image| image.name.as_str())?;
+        self.check_unique("network", &self.networks, |lan| lan.name.as_str())?;
+        self.check_unique("volume", &self.volumes, |volume| volume.name.as_str())?;
+
         let mut granted = BTreeSet::new();
         for Spanned {
             value, referenced, ..
@@ -260,24 +269,19 @@ impl Source {
         {
             if !granted.insert((value.client, &value.project)) {
                 let place = self.position(*referenced);
-                bail!(Failure::usage(format!(
+                bail!(Failure::input(format!(
                     "{place}: a second grant is for the same key and project"
                 )));
             }
         }
-        self.check_unique(
-            "VM",
-            self.vms
-                .iter()
-                .map(|vm| (vm.value.name.as_str(), vm.referenced)),
-        )?;
-        Ok(())
+
+        self.check_unique("VM", &self.vms, |vm| vm.name.as_str())
     }
 
     /// Joins the lists of all documents of the file.
     fn add_documents(&mut self, documents: Vec<Document>) -> anyhow::Result<()> {
         if documents.iter().all(Document::is_empty) {
-            let failure = Failure::usage(format!("{}:1:1: missing field `vms`", self.name));
+            let failure = Failure::input(format!("{}:1:1: missing field `vms`", self.name));
             bail!(failure.next_step("`vms: []` describes no VMs"));
         }
         self.lists_vms = documents.iter().any(|document| document.vms.is_some());
@@ -310,11 +314,15 @@ impl Source {
         let place = self.position(project.referenced);
         if project.value.chars().count() > LABEL_VALUE_CHARS_MAX {
             let text = format!("{place}: a project has at most {LABEL_VALUE_CHARS_MAX} characters");
-            bail!(Failure::new(Exit::Conflict, text));
+            bail!(Failure::new(FailureKind::Conflict, text));
         }
-        if self.project.as_ref().is_some_and(|it| *it != project.value) {
+        if self
+            .project
+            .as_ref()
+            .is_some_and(|earlier| *earlier != project.value)
+        {
             let failure =
-                Failure::usage(format!("{place}: an earlier document has another project"));
+                Failure::input(format!("{place}: an earlier document has another project"));
             bail!(failure.next_step("put each project into a file of its own"));
         }
         self.project = Some(project.value);
@@ -334,7 +342,7 @@ impl Source {
             return Ok(());
         };
         let text = format!("{}:{line}: `>` joins the lines of the user data", self.name);
-        bail!(Failure::usage(text).next_step("write `|` in place of `>`; nothing was changed"))
+        bail!(Failure::input(text).next_step("write `|` in place of `>`; nothing was changed"))
     }
 
     /// Returns a position as compilers write it, so that editors can go there.
@@ -352,8 +360,8 @@ impl Source {
     }
 
     fn tag_error(&self, UnknownTag { name, line }: &UnknownTag) -> Failure {
-        let name = output::clean(&plain_reason(name));
-        Failure::usage(format!("{}:{line}: the tag {name} is unknown", self.name)).next_step(
+        let name = clean(&plain_reason(name));
+        Failure::input(format!("{}:{line}: the tag {name} is unknown", self.name)).next_step(
             "write the value itself, in quotes if it begins with `!`; nothing was changed",
         )
     }
@@ -366,7 +374,7 @@ impl Source {
             .location()
             .map_or_else(|| self.name.clone(), |at| self.position(at));
         let reason = serde_saphyr::UserMessageFormatter.format_message(error);
-        let reason = output::clean(&plain_reason(&reason));
+        let reason = clean(&plain_reason(&reason));
 
         let line = error
             .location()
@@ -376,22 +384,24 @@ impl Source {
             .map(str::to_owned)
             .or_else(|| advice_on_indentation(text));
         let advice = advice.as_deref().unwrap_or("correct the file");
-        Failure::usage(format!("{place}: {reason}"))
+        Failure::input(format!("{place}: {reason}"))
             .next_step(format!("{advice}; nothing was changed"))
     }
 
-    fn check_unique<'a>(
+    fn check_unique<Entry>(
         &self,
         what: &str,
-        names: impl Iterator<Item = (&'a str, Location)>,
+        entries: &[Spanned<Entry>],
+        name_of: fn(&Entry) -> &str,
     ) -> anyhow::Result<()> {
         let mut seen = BTreeSet::new();
-        for (name, at) in names {
+        for entry in entries {
+            let name = name_of(&entry.value);
             ensure!(
                 seen.insert(name),
-                Failure::usage(format!(
+                Failure::input(format!(
                     "{}: a second {what} is named {name}",
-                    self.position(at)
+                    self.position(entry.referenced)
                 ))
             );
         }
@@ -439,7 +449,7 @@ fn advice_on_indentation(text: &str) -> Option<String> {
     ))
 }
 
-fn options_for(text: &str) -> serde_saphyr::Options {
+pub(super) fn options_for(text: &str) -> serde_saphyr::Options {
     let alias_values_max = (ALIAS_VALUES_MIN + ALIAS_VALUES_PER_BYTE * text.len()).min(VALUES_MAX);
     serde_saphyr::options! {
         with_snippet: false,
@@ -460,26 +470,26 @@ fn read_text(content: impl Read, name: &str) -> anyhow::Result<String> {
     let read = content
         .take(FILE_BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes);
-    read.map_err(|error| Failure::usage(format!("read {name}: {error}")))?;
+    read.map_err(|error| Failure::input(format!("read {name}: {error}")))?;
     if bytes.len() > FILE_BYTES_MAX {
         bail!(
-            Failure::usage(format!(
+            Failure::input(format!(
                 "{name} is larger than {} MiB",
                 FILE_BYTES_MAX >> 20
             ))
             .next_step("split it")
         );
     }
-    let not_text = || {
-        Failure::usage(format!("{name} is not text in UTF-8, UTF-16 or Latin-1"))
-            .next_step("save it as UTF-8")
+    let Some(text) = decode_text(&bytes) else {
+        let failure = Failure::input(format!("{name} is not text in UTF-8, UTF-16 or Latin-1"));
+        bail!(failure.next_step("save it as UTF-8"));
     };
-    Ok(decode_text(&bytes).ok_or_else(not_text)?)
+    Ok(text)
 }
 
 /// Ends each line with `\n`, and replaces the tabs with which lines begin, which YAML forbids. Returns the number of
 /// tabs for each line, too.
-fn normalized(text: &str) -> (String, Vec<usize>) {
+pub(super) fn normalized(text: &str) -> (String, Vec<usize>) {
     let text = with_line_feeds(text);
     let mut spaced = String::with_capacity(text.len());
     let mut counts = Vec::new();
@@ -494,62 +504,13 @@ fn normalized(text: &str) -> (String, Vec<usize>) {
 
 /// Returns a path as the value of a label. One that is too long, or is no plain text, becomes its hash.
 fn project_of(path: &Path) -> String {
-    let fits = |text: &&str| {
-        text.chars().count() <= LABEL_VALUE_CHARS_MAX && !text.contains(char::is_control)
-    };
-    let hash = || blake3::hash(path.as_os_str().as_encoded_bytes()).to_string();
-    path.to_str().filter(fits).map_or_else(hash, str::to_owned)
-}
-
-/// Returns the YAML of a file, and checks that `apply` reads the same from it.
-pub(super) fn encode(content: &Plain) -> anyhow::Result<String> {
-    type Written =
-        Content<ImageEntry, LanDefinition, VolumeDefinition, names::Translated<VmDefinition>>;
-
-    let reads_back = |text: &String| {
-        let (text, _) = normalized(text);
-        let read = serde_saphyr::from_str_with_options::<Written>(&text, options_for(&text));
-        let is_same = |read: Written| {
-            let vms = read.vms.iter().map(|vm| &vm.0);
-            vms.eq(&content.vms)
-                && read.project == content.project
-                && read.policies == content.policies
-                && read.images == content.images
-                && read.networks == content.networks
-                && read.volumes == content.volumes
-        };
-        read.is_ok_and(is_same) && line_of_folded_script(&text).is_none()
-    };
-    let readable = serde_saphyr::ser_options! { folded_wrap_chars: usize::MAX };
-    if let Ok(text) = serde_saphyr::to_string_with_options(content, readable)
-        && let Some(text) = [names::in_export(&text), text].into_iter().find(reads_back)
+    if let Some(text) = path.to_str()
+        && text.chars().count() <= LABEL_VALUE_CHARS_MAX
+        && !text.contains(char::is_control)
     {
-        return Ok(text);
+        return text.to_owned();
     }
-    // The readable styles of YAML cannot hold every text.
-    let quoted = serde_saphyr::ser_options! { quote_all: true, prefer_block_scalars: false };
-    let text = serde_saphyr::to_string_with_options(content, quoted)
-        .context("encode the definitions as YAML")?;
-    ensure!(
-        reads_back(&text),
-        "the definitions do not fit in one file: select fewer with names or --label"
-    );
-    Ok(text)
-}
-
-/// Returns the JSON schema of the file.
-pub(super) fn schema() -> String {
-    // Editors know draft 7 best.
-    let schema = schemars::generate::SchemaSettings::draft07()
-        .into_generator()
-        .into_root_schema_for::<Plain>();
-    let mut schema = schema.to_value();
-    names::in_schema(&mut schema);
-    // An export always has `vms`, and a written file need not.
-    if let Some(fields) = schema.as_object_mut() {
-        fields.remove("required");
-    }
-    serde_json::to_string_pretty(&schema).expect("a schema is JSON") + "\n"
+    blake3::hash(path.as_os_str().as_encoded_bytes()).to_string()
 }
 
 #[cfg(test)]

@@ -1,14 +1,14 @@
 //! Plans and writes the projects, grants and rules of single sign-on of a file. `--prune` never removes one.
 
 use anyhow::Context;
-use blixard_api::{Client, ClientError, PutGrant, PutProject};
+use blixard_api::{ClientError, PutGrant, PutProject};
 use blixard_core::{LanName, Project, SignOnRule};
 use serde::Serialize;
 
-use super::super::vm::retry::patiently;
 use super::document::GrantEntry;
-use super::file::Source;
+use super::file::ClusterFile;
 use super::host_steps::HostSteps;
+use crate::cluster::ClusterClient;
 
 /// Projects, grants and rules that have to be written.
 #[derive(Debug, Default, Serialize)]
@@ -34,21 +34,23 @@ pub(super) struct TeamStep<Entry> {
 impl TeamSteps {
     /// Compares a file with the cluster. The node checks the projects that need none of the `missing` LANs.
     pub(super) async fn plan(
-        client: &Client,
-        source: &Source,
+        cluster: &ClusterClient,
+        file: &ClusterFile,
         missing: &[&LanName],
         hosts: &HostSteps,
     ) -> anyhow::Result<Self> {
         let mut steps = Self::default();
-        if !source.projects.is_empty() {
-            let present = patiently(client, async |client| client.projects().await).await?;
-            for wanted in &source.projects {
+        if !file.projects.is_empty() {
+            let present = cluster
+                .patiently(async |client| client.projects().await)
+                .await?;
+            for wanted in &file.projects {
                 let mut definitions = present.iter().map(|view| &view.definition);
-                let known = definitions.find(|it| it.name == wanted.value.name);
+                let known = definitions.find(|project| project.name == wanted.value.name);
                 if known == Some(&wanted.value) {
                     continue;
                 }
-                let step = TeamStep::new(source, wanted, known.is_none());
+                let step = TeamStep::new(file, wanted, known.is_none());
                 let project = &step.entry;
                 let mut devices = project.devices.iter();
                 let mut pools = project.pools.iter();
@@ -57,15 +59,17 @@ impl TeamSteps {
                     || pools.any(|name| hosts.pool_names().contains(&name.as_str()))
                     || missing.iter().any(|lan| project.lans.contains(lan));
                 if !awaits_others {
-                    step.write(client, true).await?;
+                    step.write(cluster, true).await?;
                 }
                 steps.projects.push(step);
             }
         }
 
-        if !source.grants.is_empty() {
-            let present = patiently(client, async |client| client.clients().await).await?;
-            for wanted in &source.grants {
+        if !file.grants.is_empty() {
+            let present = cluster
+                .patiently(async |client| client.clients().await)
+                .await?;
+            for wanted in &file.grants {
                 let GrantEntry {
                     role,
                     project,
@@ -74,23 +78,27 @@ impl TeamSteps {
                 } = &wanted.value;
                 let view = present.iter().find(|view| view.id == wanted.value.client);
                 let mut grants = view.into_iter().flat_map(|view| &view.grants);
-                let known = grants.find(|it| it.project == *project && it.rule.is_none());
+                let known = grants.find(|grant| grant.project == *project && grant.rule.is_none());
                 let has_name = name
                     .as_ref()
-                    .is_none_or(|name| view.is_some_and(|it| it.name == *name));
-                if !has_name || known.is_none_or(|it| it.role != *role || it.expires_at.is_some()) {
+                    .is_none_or(|name| view.is_some_and(|key| key.name == *name));
+                let has_role =
+                    known.is_some_and(|grant| grant.role == *role && grant.expires_at.is_none());
+                if !has_name || !has_role {
                     steps
                         .grants
-                        .push(TeamStep::new(source, wanted, known.is_none()));
+                        .push(TeamStep::new(file, wanted, known.is_none()));
                 }
             }
         }
 
-        if !source.sso.is_empty() {
-            let present = patiently(client, async |client| client.sign_on().await).await?;
-            for wanted in &source.sso {
+        if !file.sso.is_empty() {
+            let present = cluster
+                .patiently(async |client| client.sign_on().await)
+                .await?;
+            for wanted in &file.sso {
                 if present.rules.iter().all(|view| view.rule != wanted.value) {
-                    let step = TeamStep::new(source, wanted, true);
+                    let step = TeamStep::new(file, wanted, true);
                     let issuer = present
                         .provider
                         .as_ref()
@@ -114,12 +122,12 @@ impl TeamSteps {
     pub(super) fn changes_project(&self, name: &str) -> bool {
         self.projects
             .iter()
-            .any(|it| it.entry.name.as_str() == name)
+            .any(|step| step.entry.name.as_str() == name)
     }
 
-    pub(super) async fn write(&self, client: &Client) -> anyhow::Result<()> {
+    pub(super) async fn write(&self, cluster: &ClusterClient) -> anyhow::Result<()> {
         for step in &self.projects {
-            step.write(client, false).await?;
+            step.write(cluster, false).await?;
         }
         for TeamStep {
             entry, position, ..
@@ -127,17 +135,18 @@ impl TeamSteps {
         {
             let mut request = PutGrant::new(entry.role, entry.project.clone());
             request.name.clone_from(&entry.name);
-            let written = patiently(client, async |client| {
-                client.put_grant(entry.client, &request).await
-            })
-            .await;
+            let written = cluster
+                .patiently(async |client| client.put_grant(entry.client, &request).await)
+                .await;
             written.with_context(|| format!("{position}: grant for {}", entry.client.short()))?;
         }
         for TeamStep {
             entry, position, ..
         } in &self.sso
         {
-            let written = patiently(client, async |client| client.add_rule(entry).await).await;
+            let written = cluster
+                .patiently(async |client| client.add_rule(entry).await)
+                .await;
             written.with_context(|| format!("{position}: rule"))?;
         }
         Ok(())
@@ -145,20 +154,22 @@ impl TeamSteps {
 }
 
 impl<Entry: Clone> TeamStep<Entry> {
-    fn new(source: &Source, wanted: &serde_saphyr::Spanned<Entry>, is_new: bool) -> Self {
+    fn new(file: &ClusterFile, wanted: &serde_saphyr::Spanned<Entry>, is_new: bool) -> Self {
         Self {
             entry: wanted.value.clone(),
             is_new,
-            position: source.position(wanted.referenced),
+            position: file.position(wanted.referenced),
         }
     }
 }
 
 impl TeamStep<Project> {
-    async fn write(&self, client: &Client, dry_run: bool) -> anyhow::Result<()> {
+    async fn write(&self, cluster: &ClusterClient, dry_run: bool) -> anyhow::Result<()> {
         let mut request = PutProject::new(self.entry.clone());
         request.dry_run = dry_run;
-        let written = patiently(client, async |client| client.put_project(&request).await).await;
+        let written = cluster
+            .patiently(async |client| client.put_project(&request).await)
+            .await;
         written.with_context(|| format!("{}: project {}", self.position, self.entry.name))?;
         Ok(())
     }

@@ -1,15 +1,15 @@
 //! Plans and writes the policies of a file. `--prune` never removes one.
 
 use anyhow::Context;
-use blixard_api::{Client, PutPolicy};
+use blixard_api::PutPolicy;
 use blixard_core::Policy;
 use blixard_core::limits::POLICIES_PER_PROJECT_MAX;
 use serde::Serialize;
 
-use super::super::vm::retry::patiently;
 use super::check_count;
-use super::file::Source;
+use super::file::ClusterFile;
 use super::teams::TeamSteps;
+use crate::cluster::ClusterClient;
 
 /// Policy that has to be created or changed.
 #[derive(Debug, Serialize)]
@@ -23,28 +23,30 @@ pub(super) struct PolicyStep {
 
 /// Compares a file with the cluster. The node checks each policy whose project stays as it is.
 pub(super) async fn plan(
-    client: &Client,
-    source: &Source,
+    cluster: &ClusterClient,
+    file: &ClusterFile,
     teams: &TeamSteps,
 ) -> anyhow::Result<Vec<PolicyStep>> {
     let mut steps = Vec::<PolicyStep>::new();
-    if source.policies.is_empty() {
+    if file.policies.is_empty() {
         return Ok(steps);
     }
-    let present = patiently(client, async |client| client.policies().await).await?;
-    for wanted in &source.policies {
+    let present = cluster
+        .patiently(async |client| client.policies().await)
+        .await?;
+    for wanted in &file.policies {
         let mut definitions = present.iter().map(|view| &view.definition);
-        let known = definitions.find(|it| it.name == wanted.value.name);
+        let known = definitions.find(|policy| policy.name == wanted.value.name);
         if known == Some(&wanted.value) {
             continue;
         }
         let step = PolicyStep {
             definition: wanted.value.clone(),
             is_new: known.is_none(),
-            position: source.position(wanted.referenced),
+            position: file.position(wanted.referenced),
         };
         if !teams.changes_project(step.definition.name.project()) {
-            step.write(client, true).await?;
+            step.write(cluster, true).await?;
         }
         if step.is_new {
             let project = step.definition.name.project();
@@ -69,10 +71,12 @@ pub(super) async fn plan(
 }
 
 impl PolicyStep {
-    pub(super) async fn write(&self, client: &Client, dry_run: bool) -> anyhow::Result<()> {
+    pub(super) async fn write(&self, cluster: &ClusterClient, dry_run: bool) -> anyhow::Result<()> {
         let mut request = PutPolicy::new(self.definition.clone());
         request.dry_run = dry_run;
-        let written = patiently(client, async |client| client.put_policy(&request).await).await;
+        let written = cluster
+            .patiently(async |client| client.put_policy(&request).await)
+            .await;
         written.with_context(|| format!("{}: policy {}", self.position, self.definition.name))?;
         Ok(())
     }

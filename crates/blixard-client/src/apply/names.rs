@@ -2,15 +2,54 @@
 //!
 //! A reader translates them while the definition of a VM is read, so that each error keeps its position in the file.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fmt;
+use std::sync::Arc;
 
 use blixard_core::NodeId;
 use serde::de::value::StrDeserializer;
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 
-use crate::support::hosts::{self, UnknownHost};
+use crate::hosts::{Directory, UnknownHost, publication_with_number};
+
+/// Stands for the name of a host in a first reading without the directory. No request is sent with it.
+const PLACEHOLDER: NodeId = NodeId(u64::MAX);
+
+/// Arguments and result of the translation of one file.
+#[derive(Default)]
+struct Reading {
+    directory: Option<Arc<Directory>>,
+    has_placeholder: bool,
+}
+
+thread_local! {
+    /// `Deserialize` takes no argument, so [`with_directory`] passes this one for the time of its call.
+    static READING: RefCell<Reading> = RefCell::default();
+}
+
+/// Runs `parse` with the names of the hosts. Also returns true if `parse` has met a name, but had no directory.
+pub(super) fn with_directory<T>(
+    directory: Option<&Arc<Directory>>,
+    parse: impl FnOnce() -> T,
+) -> (T, bool) {
+    READING.set(Reading {
+        directory: directory.cloned(),
+        has_placeholder: false,
+    });
+    let parsed = parse();
+    (parsed, READING.take().has_placeholder)
+}
+
+fn number_of(name: &str) -> Result<NodeId, UnknownHost> {
+    READING.with_borrow_mut(|reading| match &reading.directory {
+        Some(directory) => directory.find(name),
+        None => {
+            reading.has_placeholder = true;
+            Ok(PLACEHOLDER)
+        }
+    })
+}
 
 /// Place in a definition on the way to a name.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -139,12 +178,12 @@ fn host(text: Option<String>) -> Result<Value, UnknownHost> {
     let Some(text) = text else {
         return Ok(Value::Null);
     };
-    let NodeId(number) = text.parse().or_else(|_| hosts::number_of(&text))?;
+    let NodeId(number) = text.parse().or_else(|_| number_of(&text))?;
     Ok(number.into())
 }
 
 fn port(text: &str) -> Result<Value, UnknownHost> {
-    hosts::publication_with_number(text, hosts::number_of).map(Value::String)
+    publication_with_number(text, number_of).map(Value::String)
 }
 
 struct Entries<Inner> {
@@ -189,7 +228,7 @@ impl<'de, Inner: MapAccess<'de>> MapAccess<'de> for Entries<Inner> {
 }
 
 /// Gives the YAML of an export the words of a file. The caller has to check that the result reads back.
-pub(super) fn in_export(yaml: &str) -> String {
+pub(super) fn in_export(yaml: &str, hosts: &Directory) -> String {
     let mut keys: Vec<(usize, &str)> = Vec::new();
     let mut named = String::new();
     for line in yaml.lines() {
@@ -199,16 +238,14 @@ pub(super) fn in_export(yaml: &str) -> String {
         keys.retain(|(outer, _)| *outer < column || content.is_empty());
 
         let path = Vec::from_iter(keys.iter().map(|(_, key)| *key));
-        let pinned = content
+        let pinned_host = content
             .strip_prefix("node: ")
-            .and_then(|it| it.parse().ok());
-        let content = match (&path[..], pinned) {
+            .and_then(|node| host_name(node, hosts));
+        let content = match (&path[..], pinned_host) {
             (["vms"], _) if content == "protect: true" => "locked: true".to_owned(),
             // Quotes keep a name such as `no` a text for other readers of YAML.
-            (["vms", "placement"], Some(node)) if hosts::name(node) != node.to_string() => {
-                format!("host: \"{}\"", hosts::name(node))
-            }
-            (["vms", "network_cards", "publish"], _) => hosts::in_publication(content),
+            (["vms", "placement"], Some(host)) => format!("host: \"{host}\""),
+            (["vms", "network_cards", "publish"], _) => port_with_host_name(content, hosts),
             _ => {
                 keys.extend(content.split_once(':').map(|(key, _)| (column, key)));
                 content.to_owned()
@@ -219,6 +256,24 @@ pub(super) fn in_export(yaml: &str) -> String {
     named
 }
 
+fn host_name<'a>(number: &str, hosts: &'a Directory) -> Option<&'a str> {
+    hosts.name(number.parse().ok()?)
+}
+
+/// Replaces the number after the `@` of a published port with the name of the host.
+fn port_with_host_name(port: &str, hosts: &Directory) -> String {
+    if let Some((ports, node)) = port.split_once('@')
+        && let Some(host) = host_name(node, hosts)
+    {
+        return format!("{ports}@{host}");
+    }
+    port.to_owned()
+}
+
+fn host_schema(description: &str) -> Value {
+    serde_json::json!({ "description": description, "type": ["string", "integer", "null"] })
+}
+
 /// Adds the words of a file to the JSON schema of a definition.
 pub(super) fn in_schema(schema: &mut Value) {
     let types = &mut schema["definitions"];
@@ -226,9 +281,9 @@ pub(super) fn in_schema(schema: &mut Value) {
     vm["locked"] = vm["protect"].clone();
     vm["protect"]["description"] = "Earlier name of `locked`.".into();
 
-    let host = |description: &str| serde_json::json!({ "description": description, "type": ["string", "integer", "null"] });
     let placement = &mut types["PlacementRules"]["properties"];
-    placement["host"] =
-        host("The only host on which the VM may be placed, by its name or the number of its node.");
-    placement["node"] = host("Earlier name of `host`.");
+    placement["host"] = host_schema(
+        "The only host on which the VM may be placed, by its name or the number of its node.",
+    );
+    placement["node"] = host_schema("Earlier name of `host`.");
 }

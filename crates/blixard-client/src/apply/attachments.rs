@@ -1,12 +1,13 @@
 //! Plans and writes the attachments of a file. They come last, because only a running guest takes disks.
 
 use anyhow::Context;
-use blixard_api::{AttachmentState, Client};
+use blixard_api::AttachmentState;
 use blixard_core::{ProjectName, VmName};
 use serde::Serialize;
 
-use super::super::backup::AttachmentEntry;
-use super::file::Source;
+use super::file::ClusterFile;
+use crate::attachment::AttachmentEntry;
+use crate::cluster::ClusterClient;
 
 /// Snapshot or backup that a guest has to get.
 #[derive(Debug, Serialize)]
@@ -21,21 +22,21 @@ pub(super) struct AttachmentStep {
 
 /// Returns the attachments that guests lack, or lose because their VMs are `replaced`. Fails for a missing point.
 pub(super) async fn plan(
-    client: &Client,
-    source: &Source,
+    cluster: &ClusterClient,
+    file: &ClusterFile,
     home: &ProjectName,
     replaced: &[VmName],
 ) -> anyhow::Result<Vec<AttachmentStep>> {
     let mut steps = Vec::new();
-    for wanted in &source.attachments {
+    for wanted in &file.attachments {
         let entry = wanted.value.clone();
-        let context = format!("{}: attachment {entry}", source.position(wanted.referenced));
-        let present = entry.read(client).await.with_context(|| context.clone())?;
-        let is_attached = present.is_some_and(|it| it.state == AttachmentState::Attached);
+        let context = format!("{}: attachment {entry}", file.position(wanted.referenced));
+        let present = entry.read(cluster).await.with_context(|| context.clone())?;
+        let is_attached = present.is_some_and(|view| view.state == AttachmentState::Attached);
         if is_attached && !replaced.contains(&entry.to.in_project(home)) {
             continue;
         }
-        entry.find(client).await.with_context(|| context.clone())?;
+        entry.find(cluster).await.with_context(|| context.clone())?;
         steps.push(AttachmentStep {
             entry,
             paths: None,
@@ -45,9 +46,12 @@ pub(super) async fn plan(
     Ok(steps)
 }
 
-pub(super) async fn write(client: &Client, steps: &mut [AttachmentStep]) -> anyhow::Result<()> {
+pub(super) async fn write(
+    cluster: &ClusterClient,
+    steps: &mut [AttachmentStep],
+) -> anyhow::Result<()> {
     for step in steps {
-        let written = step.entry.write(client).await;
+        let written = step.entry.write(cluster).await;
         let disks = written.with_context(|| step.context.clone())?.disks;
         step.paths = Some(disks.into_iter().map(|disk| disk.path).collect());
     }

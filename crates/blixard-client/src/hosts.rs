@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use blixard_api::NodeNameView;
 use blixard_core::NodeId;
 
-use crate::support::output;
+use crate::text::{clean, list};
 
 /// Most hosts that an error lists.
 const LISTED_MAX: usize = 10;
@@ -14,7 +14,7 @@ const ALL: &str = "all";
 
 /// Names of the nodes of one cluster.
 #[derive(Debug, Default)]
-pub(crate) struct Directory {
+pub struct Directory {
     /// Nodes by their names in lower case.
     nodes: BTreeMap<String, Vec<NodeId>>,
     /// Names that identify one node, and that a user can paste into a command.
@@ -23,15 +23,18 @@ pub(crate) struct Directory {
 
 /// Reason why a name does not identify one node.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum UnknownHost {
+#[allow(missing_docs, reason = "the messages explain the fields")]
+pub enum UnknownHost {
+    /// No host has the name. `known` lists the hosts of a small cluster.
     #[error("no host is named {name}{}", known.as_ref().map(|it| format!("; the hosts are {it}")).unwrap_or_default())]
     Missing { name: String, known: Option<String> },
+    /// Several hosts have the name.
     #[error("several hosts are named {name}: give one of the numbers {numbers}")]
     Ambiguous { name: String, numbers: String },
 }
 
 /// Returns true if a text is meant as the number of a node. A host with such a name cannot be called by it.
-pub(super) fn is_number(text: &str) -> bool {
+pub fn is_number(text: &str) -> bool {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     digits.bytes().all(|byte| byte.is_ascii_digit())
 }
@@ -45,7 +48,7 @@ fn is_word(name: &str) -> bool {
 }
 
 /// Returns a published port with the number of the host that it names after its `@`, if it names one.
-pub(crate) fn publication_with_number<Error>(
+pub fn publication_with_number<Error>(
     text: &str,
     number_of: impl FnOnce(&str) -> Result<NodeId, Error>,
 ) -> Result<String, Error> {
@@ -67,7 +70,8 @@ fn split_number(text: &str) -> Option<(NodeId, &str)> {
 }
 
 impl Directory {
-    pub(crate) fn new(views: Vec<NodeNameView>) -> Self {
+    /// Creates the directory from the names that the cluster lists.
+    pub fn new(views: Vec<NodeNameView>) -> Self {
         let mut directory = Self::default();
         for view in views {
             let Some(name) = view.name else { continue };
@@ -83,17 +87,17 @@ impl Directory {
     }
 
     /// Returns the name of a node, if that identifies it.
-    pub(crate) fn name(&self, node: NodeId) -> Option<&str> {
+    pub fn name(&self, node: NodeId) -> Option<&str> {
         self.shown.get(&node).map(String::as_str)
     }
 
     /// Returns the names that identify a node.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+    pub fn names(&self) -> impl Iterator<Item = &str> {
         self.shown.values().map(String::as_str)
     }
 
     /// Finds a host by its name in any case, or by the part of its name before the domain.
-    pub(crate) fn find(&self, name: &str) -> Result<NodeId, UnknownHost> {
+    pub fn find(&self, name: &str) -> Result<NodeId, UnknownHost> {
         let wanted = name.to_lowercase();
         let found = match self.nodes.get(&wanted) {
             Some(exact) => exact.clone(),
@@ -103,23 +107,23 @@ impl Directory {
                 matching.flat_map(|(_, nodes)| nodes).copied().collect()
             }
         };
-        let name = output::clean(name);
+        let name = clean(name);
         match found[..] {
             [only] => Ok(only),
             [] => {
                 let is_short = (1..=LISTED_MAX).contains(&self.shown.len());
-                let known = is_short.then(|| output::list(self.shown.values()));
+                let known = is_short.then(|| list(self.shown.values()));
                 Err(UnknownHost::Missing { name, known })
             }
             _ => {
-                let numbers = output::list(found.iter().take(LISTED_MAX));
+                let numbers = list(found.iter().take(LISTED_MAX));
                 Err(UnknownHost::Ambiguous { name, numbers })
             }
         }
     }
 
     /// Replaces `node 2`, `nodes 1, 2 and 3` and `--host 2` in a text. Nodes without a name keep their numbers.
-    pub(crate) fn in_text(&self, text: &str) -> String {
+    pub fn in_text(&self, text: &str) -> String {
         let mut named = String::with_capacity(text.len());
         let mut rest = text;
         while let Some(next) = rest.chars().next() {

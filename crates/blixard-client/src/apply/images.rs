@@ -4,13 +4,13 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context;
-use blixard_api::{Client, ErrorCode};
+use blixard_api::ErrorCode;
 use blixard_core::{ImageId, ImageName, ProjectName};
 
-use super::super::image::{self, Purpose};
-use super::super::vm::retry::patiently;
-use super::file::{ImageEntry, Source};
-use crate::failure::{Exit, Failure};
+use super::file::{ClusterFile, ImageEntry};
+use super::frontend::{Frontend, ImageSource};
+use crate::cluster::ClusterClient;
+use crate::error::{Failure, FailureKind};
 
 /// An image that a project lacks.
 #[derive(Debug)]
@@ -22,14 +22,14 @@ pub(super) struct Import {
 }
 
 /// Returns the projects that use an image as a CD or as the content of a volume.
-fn projects_with_data(source: &Source, name: &ImageName) -> BTreeSet<ProjectName> {
+fn projects_with_data(file: &ClusterFile, name: &ImageName) -> BTreeSet<ProjectName> {
     let mut projects = BTreeSet::new();
-    for vm in source.vms.iter().map(|vm| &vm.value) {
+    for vm in file.vms.iter().map(|vm| &vm.value) {
         if vm.hardware.cd_images().any(|cd| cd == name) {
             projects.insert(vm.name.project_name());
         }
     }
-    for volume in source.volumes.iter().map(|volume| &volume.value) {
+    for volume in file.volumes.iter().map(|volume| &volume.value) {
         if volume.image.as_ref() == Some(name) {
             projects.insert(volume.name.project_name());
         }
@@ -37,10 +37,10 @@ fn projects_with_data(source: &Source, name: &ImageName) -> BTreeSet<ProjectName
     projects
 }
 
-/// Returns the projects that need an image. The project of the command gets one that nothing in the file uses.
-fn owners(source: &Source, name: &ImageName, home: &ProjectName) -> BTreeSet<ProjectName> {
-    let mut projects = projects_with_data(source, name);
-    let users = source.vms.iter().filter(|vm| vm.value.image == *name);
+/// Returns the projects that need an image. The home project gets an image that nothing in the file uses.
+fn owners(file: &ClusterFile, name: &ImageName, home: &ProjectName) -> BTreeSet<ProjectName> {
+    let mut projects = projects_with_data(file, name);
+    let users = file.vms.iter().filter(|vm| vm.value.image == *name);
     projects.extend(users.map(|vm| vm.value.name.project_name()));
     // All projects share what the project `default` imports.
     if projects.is_empty() || home.is_default() && projects.contains(home) {
@@ -49,23 +49,27 @@ fn owners(source: &Source, name: &ImageName, home: &ProjectName) -> BTreeSet<Pro
     projects
 }
 
-fn client_in(client: &Client, project: &ProjectName, home: &ProjectName) -> Client {
+fn client_in(cluster: &ClusterClient, project: &ProjectName, home: &ProjectName) -> ClusterClient {
     if project == home {
-        return client.clone();
+        return cluster.clone();
     }
-    client.clone().in_project(Some(project))
+    cluster.in_project(Some(project))
 }
 
 async fn images_of(
-    client: &Client,
-    source: &Source,
+    cluster: &ClusterClient,
+    file: &ClusterFile,
 ) -> anyhow::Result<BTreeMap<ImageName, ImageId>> {
-    let list = async |client: &Client| client.images().await;
-    let images = match patiently(client, list).await {
+    let images = match cluster
+        .patiently(async |client| client.images().await)
+        .await
+    {
         // The file is going to create the project, which then has only the shared images.
-        Err(error) if error.code() == ErrorCode::NotFound && !source.projects.is_empty() => {
-            let shared = client.clone().in_project(Some(&ProjectName::default()));
-            patiently(&shared, list).await?
+        Err(error) if error.code() == ErrorCode::NotFound && !file.projects.is_empty() => {
+            let shared = cluster.in_project(Some(&ProjectName::default()));
+            shared
+                .patiently(async |client| client.images().await)
+                .await?
         }
         images => images?,
     };
@@ -77,23 +81,24 @@ async fn images_of(
 
 /// Returns the images of the file that projects lack. Fails for one that a project has with another id, or cannot get.
 pub(super) async fn missing(
-    client: &Client,
-    source: &Source,
+    cluster: &ClusterClient,
+    file: &ClusterFile,
     home: &ProjectName,
+    frontend: &impl Frontend,
 ) -> anyhow::Result<Vec<Import>> {
     let mut present = BTreeMap::new();
     let mut imports = Vec::new();
-    for (index, entry) in source.images.iter().enumerate() {
+    for (index, entry) in file.images.iter().enumerate() {
         let name = &entry.value.name;
-        let place = source.position(entry.referenced);
-        for project in owners(source, name, home) {
+        let place = file.position(entry.referenced);
+        for project in owners(file, name, home) {
             if let Entry::Vacant(vacant) = present.entry(project.clone()) {
-                vacant.insert(images_of(&client_in(client, &project, home), source).await?);
+                vacant.insert(images_of(&client_in(cluster, &project, home), file).await?);
             }
             match present[&project].get(name) {
                 Some(found) => check_id(&entry.value, *found, &place)?,
                 None => {
-                    check_origin(&entry.value, source, &place)?;
+                    check_origin(&entry.value, file, &place, frontend)?;
                     let name = name.clone();
                     imports.push(Import {
                         name,
@@ -115,30 +120,42 @@ fn check_id(entry: &ImageEntry, found: ImageId, place: &str) -> Result<(), Failu
     let reason =
         format!("{place}: image {name} of the cluster has other content, with the id {found}");
     let next_step = "remove `id` to use that image, or give this one another name";
-    Err(Failure::new(Exit::Conflict, reason).next_step(next_step))
+    Err(Failure::new(FailureKind::Conflict, reason).next_step(next_step))
 }
 
 /// Checks that a missing image can be imported, as far as that shows without a download.
-fn check_origin(entry: &ImageEntry, source: &Source, place: &str) -> anyhow::Result<()> {
+fn check_origin(
+    entry: &ImageEntry,
+    file: &ClusterFile,
+    place: &str,
+    frontend: &impl Frontend,
+) -> anyhow::Result<()> {
     let name = &entry.name;
     let Some(from) = &entry.from else {
         let next_step =
             "add `from:` with a file, a URL or a name of `blixard image search`, or import it";
         let reason = format!("{place}: the cluster has no image named {name}");
-        return Err(Failure::new(Exit::NotFound, reason)
+        return Err(Failure::new(FailureKind::NotFound, reason)
             .next_step(next_step)
             .into());
     };
-    image::check_source(from, entry.checksum.as_deref(), &source.folder)
+    let source = ImageSource {
+        from,
+        checksum: entry.checksum.as_deref(),
+        folder: &file.folder,
+    };
+    frontend
+        .check_image(source)
         .with_context(|| format!("{place}: import image {name}"))
 }
 
 /// Imports the images of a plan, and checks their ids.
 pub(super) async fn import(
-    client: &Client,
-    source: &Source,
+    cluster: &ClusterClient,
+    file: &ClusterFile,
     home: &ProjectName,
     imports: &[Import],
+    frontend: &impl Frontend,
 ) -> anyhow::Result<()> {
     for Import {
         name,
@@ -146,24 +163,24 @@ pub(super) async fn import(
         index,
     } in imports
     {
-        let entry = &source.images[*index];
+        let entry = &file.images[*index];
         let from = entry
             .value
             .from
             .as_deref()
             .context("the plan has an image without an origin")?;
-        let purpose = if projects_with_data(source, name).is_empty() {
-            Purpose::Boot
-        } else {
-            Purpose::Data
+        let source = ImageSource {
+            from,
+            checksum: entry.value.checksum.as_deref(),
+            folder: &file.folder,
         };
-        let importer = client_in(client, project, home);
-        let checksum = entry.value.checksum.as_deref();
-        image::import_source(&importer, name, from, checksum, &source.folder, purpose)
+        let is_data = !projects_with_data(file, name).is_empty();
+        let importer = client_in(cluster, project, home);
+        frontend
+            .import_image(&importer.client, name, source, is_data)
             .await
-            .with_context(|| {
-                format!("{}: import image {name}", source.position(entry.referenced))
-            })?;
+            .with_context(|| format!("{}: import image {name}", file.position(entry.referenced)))?;
     }
-    missing(client, source, home).await.map(drop)
+    // The second comparison checks the ids of the new images.
+    missing(cluster, file, home, frontend).await.map(drop)
 }

@@ -1,10 +1,11 @@
 //! Files as people write them, and their mistakes.
 #![allow(clippy::unwrap_used)]
 
+use super::super::schema::encode;
 use super::*;
 
 fn vms(text: &str) -> Vec<VmDefinition> {
-    Source::parse("c.yaml", text)
+    ClusterFile::parse("c.yaml", text)
         .unwrap()
         .vms
         .into_iter()
@@ -78,7 +79,7 @@ fn a_file_may_have_extensions_and_several_documents() {
         ("vms: []\n---\nvm: []", "c.yaml:3:1: unknown field `vm`"),
         ("x-vms: []", "c.yaml:1:1: missing field `vms`"),
     ] {
-        let refusal = Source::parse("c.yaml", text).unwrap_err().to_string();
+        let refusal = ClusterFile::parse("c.yaml", text).unwrap_err().to_string();
         assert!(
             refusal.starts_with(expected) && refusal.len() < 200,
             "{refusal:.300}"
@@ -124,7 +125,7 @@ fn errors_name_line_and_column_and_show_no_other_line() {
         ("  labels: [\n", "c.yaml:"),
         ("---\nvms: [\n", "c.yaml:"),
     ] {
-        let error = Source::parse("c.yaml", &format!("{start}{rest}"))
+        let error = ClusterFile::parse("c.yaml", &format!("{start}{rest}"))
             .unwrap_err()
             .to_string();
         assert!(
@@ -134,7 +135,7 @@ fn errors_name_line_and_column_and_show_no_other_line() {
     }
     // A failed `blixard export > FILE` leaves such a file, with which `--prune` would delete all.
     for empty in ["", "# VMs\n---\n", "project: shop\n", "vms:\n"] {
-        assert!(Source::parse("c.yaml", empty).is_err(), "{empty:?}");
+        assert!(ClusterFile::parse("c.yaml", empty).is_err(), "{empty:?}");
     }
 }
 
@@ -153,11 +154,9 @@ fn mistakes_that_are_hard_to_see_get_advice() {
         ("```yaml\nvms: []\n```\n", "Markdown"),
         ("// VMs\n{\"vms\": []}\n", "comments with `#`"),
     ] {
-        let error = Source::parse("c.yaml", text).unwrap_err();
+        let error = ClusterFile::parse("c.yaml", text).unwrap_err();
         assert!(
-            crate::failure::next_step_of(&error)
-                .unwrap()
-                .contains(advice),
+            error.next_step().unwrap().contains(advice),
             "{text:?}: {error}"
         );
     }
@@ -200,7 +199,11 @@ fn any_text_is_exported_so_that_it_is_read_back() {
             volumes: None,
             vms: vec![vm],
         };
-        assert_eq!(vms(&encode(&content).unwrap()), content.vms, "{text:?}");
+        assert_eq!(
+            vms(&encode(&content, &Arc::default()).unwrap()),
+            content.vms,
+            "{text:?}"
+        );
     }
 }
 
@@ -212,7 +215,7 @@ fn aliases_cannot_multiply_a_file() {
         .collect();
     let text =
         format!("vms:\n- {{name: a, image: i, first_boot: {{ssh_keys: &keys {keys}}}}}\n{vms}");
-    assert!(Source::parse("c.yaml", &text).is_err());
+    assert!(ClusterFile::parse("c.yaml", &text).is_err());
 }
 
 #[test]
@@ -254,7 +257,7 @@ fn oversized_content_is_refused_with_its_position_and_a_short_reason() {
             "c.yaml:2:5: unknown field",
         ),
     ] {
-        let error = Source::parse("c.yaml", &text)
+        let error = ClusterFile::parse("c.yaml", &text)
             .map(drop)
             .unwrap_err()
             .to_string();
@@ -289,7 +292,9 @@ fn a_key_whose_entries_are_commented_out_has_none() {
     }
 
     let policy = "policies:\n- name: all\n  labels:\n    # env: prod\n  ha: true\n";
-    let error = Source::parse("c.yaml", policy).unwrap_err().to_string();
+    let error = ClusterFile::parse("c.yaml", policy)
+        .unwrap_err()
+        .to_string();
     assert!(error.starts_with("c.yaml:3:"), "{error}");
 }
 
@@ -311,7 +316,7 @@ fn a_tag_of_another_program_is_refused_by_its_name() {
         ),
     ] {
         let text = format!("vms:\n- name: web\n  image: tiny\n{rest}");
-        let error = Source::parse("c.yaml", &text).unwrap_err().to_string();
+        let error = ClusterFile::parse("c.yaml", &text).unwrap_err().to_string();
         assert_eq!(error, format!("{tag} is unknown"));
     }
     let known = vms("vms: [{name: web, image: tiny, description: !!str 1}]");
@@ -326,6 +331,7 @@ fn a_folded_description_is_one_line() {
 
 #[test]
 fn a_file_needs_no_vms_if_it_has_something_else() {
-    let source = Source::parse("c.yaml", "pools: [{name: fast, host: rack, path: /mnt}]").unwrap();
+    let source =
+        ClusterFile::parse("c.yaml", "pools: [{name: fast, host: rack, path: /mnt}]").unwrap();
     assert_eq!((source.pools.len(), source.lists_vms), (1, false));
 }

@@ -2,46 +2,53 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::VolumeDefinition;
+use blixard_core::{Difference, VolumeDefinition};
 
-use super::super::vm::set::difference_text;
-use super::plan::{Action, Plan, Step};
-use crate::support::output;
+use super::plan::{Action, Plan, Step, Steps};
+use crate::text::{clean, list};
 
-/// Describes what a plan would do.
-pub(super) fn planned(plan: &Plan) -> String {
-    let verb = |action| match action {
+/// Describes what a plan would do. `difference_text` words one difference of a VM.
+pub fn planned(plan: &Plan, difference_text: fn(&Difference) -> String) -> String {
+    let verbs = ["to import", "to create", "to change", "to attach"];
+    let mut text = describe(&plan.steps, verbs, planned_verb, difference_text);
+    for sentence in plan.ended_protections() {
+        text += &format!("warning: {}\n", clean(sentence));
+    }
+    text
+}
+
+fn planned_verb(step: &Step) -> &'static str {
+    match step.action {
         Action::Create => "to create",
         Action::Change => "to change",
         Action::Replace => "to replace with a new disk",
         Action::Delete => "to delete with the disk",
         Action::None => "unchanged",
-    };
-    let verbs = ["to import", "to create", "to change", "to attach"];
-    let mut text = describe(plan, verbs, |step| verb(step.action));
-    for sentence in &plan.ended_protections {
-        text += &format!("warning: {}\n", output::clean(sentence));
     }
-    text
 }
 
 /// Describes what was done of a plan.
-pub(super) fn done(plan: &Plan) -> String {
-    let verb = |step: &Step| match step.action {
+pub fn done(plan: &Plan, difference_text: fn(&Difference) -> String) -> String {
+    let verbs = ["imported", "created", "changed", "not done"];
+    describe(&plan.steps, verbs, done_verb, difference_text)
+}
+
+fn done_verb(step: &Step) -> &'static str {
+    match step.action {
         Action::None => "unchanged",
         _ if !step.done => "not done",
         Action::Create => "created",
         Action::Change => "changed",
         Action::Replace => "replaced",
         Action::Delete => "deleted",
-    };
-    describe(plan, ["imported", "created", "changed", "not done"], verb)
+    }
 }
 
 fn describe(
-    plan: &Plan,
+    plan: &Steps,
     [import, create, change, not_attached]: [&str; 4],
-    verb: impl Fn(&Step) -> &'static str,
+    verb: fn(&Step) -> &'static str,
+    difference_text: fn(&Difference) -> String,
 ) -> String {
     let mut lines: Vec<String> = plan
         .images
@@ -67,8 +74,10 @@ fn describe(
     }
     for step in &plan.teams.grants {
         let grant = &step.entry;
-        let scope = grant.project.as_ref().map(|it| format!(" in {it}"));
-        let role = format!("{}{}", grant.role, scope.unwrap_or_default());
+        let role = match &grant.project {
+            Some(project) => format!("{} in {project}", grant.role),
+            None => grant.role.to_string(),
+        };
         lines.push(format!(
             "grant for {}: {} ({role})",
             grant.client.short(),
@@ -76,7 +85,7 @@ fn describe(
         ));
     }
     for step in &plan.teams.sso {
-        let rule = output::clean(&step.entry.to_string());
+        let rule = clean(&step.entry.to_string());
         lines.push(format!("rule {}: {create} ({rule})", step.entry.id()));
     }
     for step in &plan.policies {
@@ -121,12 +130,12 @@ fn describe(
         lines.extend(
             step.warnings
                 .iter()
-                .map(|warning| format!("  warning: {}", output::clean(warning))),
+                .map(|warning| format!("  warning: {}", clean(warning))),
         );
     }
     for step in &plan.attachments {
         let state = match &step.paths {
-            Some(paths) => format!("attached as {}", output::clean(&paths.join(", "))),
+            Some(paths) => format!("attached as {}", clean(&paths.join(", "))),
             None => not_attached.to_owned(),
         };
         lines.push(format!("attachment {}: {state}", step.entry));
@@ -138,12 +147,12 @@ fn describe(
     );
 
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    plan.vms
-        .iter()
-        .for_each(|step| *counts.entry(verb(step)).or_default() += 1);
+    for step in &plan.vms {
+        *counts.entry(verb(step)).or_default() += 1;
+    }
     let counts = counts
         .into_iter()
         .map(|(verb, count)| format!("{count} {verb}"));
-    lines.push(format!("VMs: {}", output::list(counts)));
+    lines.push(format!("VMs: {}", list(counts)));
     lines.join("\n") + "\n"
 }

@@ -1,27 +1,29 @@
 //! Pools and devices as `apply` and the provider describe them: with the name of their host.
 
-use blixard_api::{Client, PutDevice, PutPool};
+use blixard_api::{PutDevice, PutPool};
 use blixard_core::limits::{DEVICES_PER_NODE_MAX, POOLS_PER_NODE_MAX};
 use blixard_core::{DeviceIds, DeviceName, NodeId, PciAddress, PoolName, UsbPort};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::vm::retry::patiently;
-use crate::failure::Failure;
-use crate::support::hosts;
+use crate::cluster::ClusterClient;
+use crate::error::Failure;
+use crate::hosts::is_number;
 
 /// Something that one host has under a name.
-pub(super) trait HostEntry:
-    Clone + PartialEq + JsonSchema + Serialize + DeserializeOwned
-{
+#[allow(
+    async_fn_in_trait,
+    reason = "no caller sends these futures to another thread"
+)]
+pub trait HostEntry: Clone + PartialEq + JsonSchema + Serialize + DeserializeOwned {
     /// Word for one such thing in messages.
     const NOUN: &str;
     /// Most of them on one host.
     const PER_HOST_MAX: usize;
 
     /// Returns how many of them a node has now.
-    async fn count(client: &Client, node: NodeId) -> anyhow::Result<usize>;
+    async fn count(cluster: &ClusterClient, node: NodeId) -> anyhow::Result<usize>;
 
     /// Returns true if two entries of one host mean the same folder or device.
     fn is_same_as(&self, other: &Self) -> bool;
@@ -30,20 +32,22 @@ pub(super) trait HostEntry:
     fn key(&self) -> (&str, &str);
 
     /// Returns what a host has under a name now. The answer names the host in the same way.
-    async fn read(client: &Client, name: &str, host: &str) -> anyhow::Result<Option<Self>>;
+    async fn read(cluster: &ClusterClient, name: &str, host: &str) -> anyhow::Result<Option<Self>>;
 
     /// Returns true if it describes what a host has.
     fn describes(&self, present: &Self) -> bool;
 
-    async fn write(&self, client: &Client, dry_run: bool) -> anyhow::Result<()>;
+    /// Creates or changes the pool or device.
+    async fn write(&self, cluster: &ClusterClient, dry_run: bool) -> anyhow::Result<()>;
 
-    async fn delete(&self, client: &Client) -> anyhow::Result<()>;
+    /// Removes the pool or device from its host.
+    async fn delete(&self, cluster: &ClusterClient) -> anyhow::Result<()>;
 }
 
 /// Pool that a host must have.
 #[derive(Debug, Clone, PartialEq, JsonSchema, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct PoolEntry {
+pub struct PoolEntry {
     /// Name of the pool.
     name: PoolName,
     /// Name of the host, or the number of its node.
@@ -55,7 +59,7 @@ pub(super) struct PoolEntry {
 /// Device that must have a name on a host. It has either `pci`, or some of `usb`, `serial` and `port`.
 #[derive(Debug, Clone, PartialEq, JsonSchema, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct DeviceEntry {
+pub struct DeviceEntry {
     /// Name by which VMs use it.
     name: DeviceName,
     /// Name of the host, or the number of its node.
@@ -74,17 +78,26 @@ pub(super) struct DeviceEntry {
     pci: Option<PciAddress>,
 }
 
-pub(super) async fn node_of(client: &Client, host: &str) -> anyhow::Result<NodeId> {
-    hosts::load(client).await?;
-    Ok(hosts::parse(host).map_err(Failure::usage)?)
+/// Returns the node of a host that is given by its name, or by the number of its node.
+pub(crate) async fn node_of(cluster: &ClusterClient, host: &str) -> anyhow::Result<NodeId> {
+    let directory = cluster.hosts().await?;
+    if !is_number(host) {
+        return Ok(directory.find(host).map_err(Failure::input)?);
+    }
+    match host.parse() {
+        Ok(number @ 1..) => Ok(NodeId(number)),
+        _ => Err(Failure::input("a node's number is 1 or higher").into()),
+    }
 }
 
 impl HostEntry for PoolEntry {
     const NOUN: &str = "pool";
     const PER_HOST_MAX: usize = POOLS_PER_NODE_MAX;
 
-    async fn count(client: &Client, node: NodeId) -> anyhow::Result<usize> {
-        let pools = patiently(client, async |client| client.pools().await).await?;
+    async fn count(cluster: &ClusterClient, node: NodeId) -> anyhow::Result<usize> {
+        let pools = cluster
+            .patiently(async |client| client.pools().await)
+            .await?;
         let added = pools.iter().filter(|pool| !pool.name.is_default());
         Ok(added.filter(|pool| pool.node == node).count())
     }
@@ -97,18 +110,21 @@ impl HostEntry for PoolEntry {
         (self.name.as_str(), &self.host)
     }
 
-    async fn read(client: &Client, name: &str, host: &str) -> anyhow::Result<Option<Self>> {
-        let node = node_of(client, host).await?;
-        let pools = patiently(client, async |client| client.pools().await).await?;
+    async fn read(cluster: &ClusterClient, name: &str, host: &str) -> anyhow::Result<Option<Self>> {
+        let node = node_of(cluster, host).await?;
+        let pools = cluster
+            .patiently(async |client| client.pools().await)
+            .await?;
         let found = pools
             .into_iter()
-            .find(|it| it.node == node && it.name.as_str() == name);
-        Ok(found.and_then(|it| {
-            Some(Self {
-                name: it.name,
-                host: host.to_owned(),
-                path: it.path?,
-            })
+            .find(|pool| pool.node == node && pool.name.as_str() == name);
+        let Some(pool) = found else {
+            return Ok(None);
+        };
+        Ok(pool.path.map(|path| Self {
+            name: pool.name,
+            host: host.to_owned(),
+            path,
         }))
     }
 
@@ -116,22 +132,20 @@ impl HostEntry for PoolEntry {
         self.path.trim_end_matches('/') == present.path.trim_end_matches('/')
     }
 
-    async fn write(&self, client: &Client, dry_run: bool) -> anyhow::Result<()> {
-        let node = node_of(client, &self.host).await?;
+    async fn write(&self, cluster: &ClusterClient, dry_run: bool) -> anyhow::Result<()> {
+        let node = node_of(cluster, &self.host).await?;
         let request = PutPool::new(self.path.clone(), dry_run);
-        patiently(client, async |client| {
-            client.put_pool(node, &self.name, &request).await
-        })
-        .await?;
+        cluster
+            .patiently(async |client| client.put_pool(node, &self.name, &request).await)
+            .await?;
         Ok(())
     }
 
-    async fn delete(&self, client: &Client) -> anyhow::Result<()> {
-        let node = node_of(client, &self.host).await?;
-        Ok(patiently(client, async |client| {
-            client.delete_pool(node, &self.name, false).await
-        })
-        .await?)
+    async fn delete(&self, cluster: &ClusterClient) -> anyhow::Result<()> {
+        let node = node_of(cluster, &self.host).await?;
+        Ok(cluster
+            .patiently(async |client| client.delete_pool(node, &self.name, false).await)
+            .await?)
     }
 }
 
@@ -139,8 +153,10 @@ impl HostEntry for DeviceEntry {
     const NOUN: &str = "device";
     const PER_HOST_MAX: usize = DEVICES_PER_NODE_MAX;
 
-    async fn count(client: &Client, node: NodeId) -> anyhow::Result<usize> {
-        let devices = patiently(client, async |client| client.devices().await).await?;
+    async fn count(cluster: &ClusterClient, node: NodeId) -> anyhow::Result<usize> {
+        let devices = cluster
+            .patiently(async |client| client.devices().await)
+            .await?;
         let nodes = devices.iter().map(|device| device.definition.node);
         Ok(nodes.filter(|own| *own == node).count())
     }
@@ -156,19 +172,21 @@ impl HostEntry for DeviceEntry {
         (self.name.as_str(), &self.host)
     }
 
-    async fn read(client: &Client, name: &str, host: &str) -> anyhow::Result<Option<Self>> {
-        let node = node_of(client, host).await?;
-        let everywhere = client.clone().in_project(None);
-        let devices = patiently(&everywhere, async |client| client.devices().await).await?;
+    async fn read(cluster: &ClusterClient, name: &str, host: &str) -> anyhow::Result<Option<Self>> {
+        let node = node_of(cluster, host).await?;
+        let everywhere = cluster.in_project(None);
+        let devices = everywhere
+            .patiently(async |client| client.devices().await)
+            .await?;
         let mut definitions = devices.into_iter().map(|view| view.definition);
-        let found = definitions.find(|it| it.node == node && it.name.as_str() == name);
-        Ok(found.map(|it| Self {
-            name: it.name,
+        let found = definitions.find(|device| device.node == node && device.name.as_str() == name);
+        Ok(found.map(|device| Self {
+            name: device.name,
             host: host.to_owned(),
-            usb: it.usb,
-            serial: it.serial,
-            port: it.port,
-            pci: it.pci,
+            usb: device.usb,
+            serial: device.serial,
+            port: device.port,
+            pci: device.pci,
         }))
     }
 
@@ -176,26 +194,24 @@ impl HostEntry for DeviceEntry {
         self == present
     }
 
-    async fn write(&self, client: &Client, dry_run: bool) -> anyhow::Result<()> {
-        let node = node_of(client, &self.host).await?;
+    async fn write(&self, cluster: &ClusterClient, dry_run: bool) -> anyhow::Result<()> {
+        let node = node_of(cluster, &self.host).await?;
         let mut request = PutDevice::default();
         request.usb.clone_from(&self.usb);
         request.serial.clone_from(&self.serial);
         request.port.clone_from(&self.port);
         request.pci.clone_from(&self.pci);
         request.dry_run = dry_run;
-        patiently(client, async |client| {
-            client.put_device(node, &self.name, &request).await
-        })
-        .await?;
+        cluster
+            .patiently(async |client| client.put_device(node, &self.name, &request).await)
+            .await?;
         Ok(())
     }
 
-    async fn delete(&self, client: &Client) -> anyhow::Result<()> {
-        let node = node_of(client, &self.host).await?;
-        Ok(patiently(client, async |client| {
-            client.delete_device(node, &self.name).await
-        })
-        .await?)
+    async fn delete(&self, cluster: &ClusterClient) -> anyhow::Result<()> {
+        let node = node_of(cluster, &self.host).await?;
+        Ok(cluster
+            .patiently(async |client| client.delete_device(node, &self.name).await)
+            .await?)
     }
 }

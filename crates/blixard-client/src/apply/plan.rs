@@ -1,9 +1,10 @@
 //! Compares a file with the cluster. The node decides by dry runs what each definition would change.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use blixard_api::{
-    Client, ClientError, DefinitionView, DeleteDefinition, Effect, ErrorCode, Fault, FaultKind,
+    ClientError, DefinitionView, DeleteDefinition, Effect, ErrorCode, Fault, FaultKind,
     PutDefinition,
 };
 use blixard_core::{Difference, ImageName, LanName, ProjectName, VmDefinition, VmName, VolumeName};
@@ -11,19 +12,21 @@ use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde_saphyr::{Location, Spanned};
 
-use super::super::vm::container_flags::warning_about_placeholder;
-use super::super::vm::retry::patiently;
 use super::attachments::{self, AttachmentStep};
-use super::file::Source;
+use super::file::ClusterFile;
+use super::frontend::{Frontend, Unattended};
 use super::host_steps::HostSteps;
 use super::images::{self, Import};
 use super::networks::{self, NetworkStep};
 use super::policies::{self, PolicyStep};
 use super::teams::TeamSteps;
 use super::volumes::{self, VolumeStep};
-use super::{Apply, PROJECT_LABEL};
-use crate::failure::{Exit, Failure};
-use crate::support::output;
+use super::write;
+use super::{PROJECT_LABEL, PlanOptions};
+use crate::cluster::{ClusterClient, Progress};
+use crate::error::{Error, Failure, FailureKind};
+use crate::text::warning_about_placeholder;
+use crate::wait::TimeLimit;
 
 /// Dry runs that wait for their answers at the same time.
 const DRY_RUNS_MAX: usize = 16;
@@ -39,9 +42,104 @@ struct Missing {
     devices: BTreeSet<String>,
 }
 
-/// What `apply` does, or has done.
+impl Missing {
+    fn of(plan: &Steps) -> Self {
+        let new_volumes = plan.volumes.iter().filter(|step| step.is_new);
+        let projects = &plan.teams.projects;
+        Self {
+            images: plan.images.iter().cloned().collect(),
+            lans: plan
+                .networks
+                .iter()
+                .map(|step| step.definition.name.clone())
+                .collect(),
+            volumes: new_volumes
+                .map(|step| step.definition.name.clone())
+                .collect(),
+            projects: projects
+                .iter()
+                .map(|step| step.entry.name.clone())
+                .collect(),
+            pools: plan
+                .hosts
+                .pool_names()
+                .into_iter()
+                .map(str::to_owned)
+                .collect(),
+            devices: plan
+                .hosts
+                .device_names()
+                .into_iter()
+                .map(str::to_owned)
+                .collect(),
+        }
+    }
+}
+
+/// The changes that make a cluster match a file. [`ClusterClient::plan`] makes a plan.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Plan {
+    /// Client that has read the cluster. The writes go to the same cluster and project.
+    pub(super) cluster: ClusterClient,
+    pub(super) file: ClusterFile,
+    /// Project of the names that have none.
+    pub(super) home: ProjectName,
+    pub(super) steps: Steps,
+}
+
+impl Plan {
+    /// Returns true if the cluster matches the file already.
+    pub fn is_empty(&self) -> bool {
+        !self.steps.precedes_vms()
+            && self.steps.attachments.is_empty()
+            && self.changed_vms().is_empty()
+    }
+
+    /// Returns the VMs that the plan creates, changes, replaces or deletes.
+    pub fn changed_vms(&self) -> Vec<VmName> {
+        self.steps.vms_with(|action| action != Action::None)
+    }
+
+    /// Returns the VMs whose disks go to the trash, because the plan replaces or deletes them.
+    pub fn erased_vms(&self) -> Vec<VmName> {
+        self.steps
+            .vms_with(|action| matches!(action, Action::Replace | Action::Delete))
+    }
+
+    /// Returns a sentence for each protection that the plan ends, such as HA.
+    pub fn ended_protections(&self) -> &[String] {
+        &self.steps.ended_protections
+    }
+
+    /// Carries out the plan, and waits until its new VMs run and its deleted VMs are gone. `timeout` limits that wait,
+    /// and also the deletion of each VM that is replaced. Progress goes to the client that has made the plan.
+    ///
+    /// This asks no question: see [`erased_vms`](Self::erased_vms) and [`ended_protections`](Self::ended_protections)
+    /// first.
+    ///
+    /// # Errors
+    /// Stops at the first write that fails. A new plan for the same file continues from there.
+    pub async fn apply(mut self, timeout: Duration) -> Result<(), Error> {
+        let limit = TimeLimit::chosen(timeout);
+        let applied = async {
+            write::write_prerequisites(&mut self, &Unattended).await?;
+            let waits =
+                write::write_vms_and_attachments(&mut self, limit, true, &Unattended).await?;
+            write::wait_for_all(&self, waits, limit, &Unattended).await
+        };
+        applied.await.map_err(Error::new)
+    }
+}
+
+/// Returns the steps of a plan in the form that `blixard apply -o json` prints.
+pub fn steps_of(plan: &Plan) -> &Steps {
+    &plan.steps
+}
+
+/// What a plan does, or has done.
 #[derive(Debug, Serialize)]
-pub(super) struct Plan {
+pub struct Steps {
     #[serde(flatten)]
     pub(super) teams: TeamSteps,
     #[serde(flatten)]
@@ -102,108 +200,89 @@ pub(super) struct Step {
 /// Makes the plan.
 ///
 /// # Errors
-/// When the cluster cannot be read, or refuses a part of the plan. All refusals are printed.
-pub(super) async fn make(
-    client: &Client,
-    source: &Source,
+/// When the cluster cannot be read, or refuses a part of the plan. All refusals but the last are reported as progress.
+pub(super) async fn make_steps(
+    cluster: &ClusterClient,
+    file: &ClusterFile,
     home: &ProjectName,
-    apply: &Apply,
-) -> anyhow::Result<Plan> {
+    options: &PlanOptions,
+    frontend: &impl Frontend,
+) -> anyhow::Result<Steps> {
     // A file may name objects of several projects, and its own project may not exist yet.
-    let everywhere = &client.clone().in_project(None);
-    let present = patiently(everywhere, async |client| client.definitions(&[]).await).await?;
+    let everywhere = &cluster.in_project(None);
+    let present = everywhere
+        .patiently(async |client| client.definitions(&[]).await)
+        .await?;
     let mut present: BTreeMap<VmName, DefinitionView> = present
         .into_iter()
         .map(|view| (view.definition.name.clone(), view))
         .collect();
-    let imports = images::missing(client, source, home).await?;
+    let imports = images::missing(cluster, file, home, frontend).await?;
     let mut images = Vec::from_iter(imports.iter().map(|import| import.name.clone()));
     images.dedup();
 
-    let step =
-        |vm: &Spanned<VmDefinition>| Step::of(vm, present.remove(&vm.value.name), source, apply);
-    let networks = networks::plan(everywhere, source).await?;
+    let mut vms = Vec::new();
+    for vm in &file.vms {
+        vms.push(Step::of(vm, present.remove(&vm.value.name), file, options));
+    }
+    let networks = networks::plan(everywhere, file).await?;
     let lans = Vec::from_iter(networks.iter().map(|step| &step.definition.name));
-    let hosts = HostSteps::plan(everywhere, source).await?;
-    let teams = TeamSteps::plan(client, source, &lans, &hosts).await?;
-    let mut plan = Plan {
+    let hosts = HostSteps::plan(everywhere, file).await?;
+    let teams = TeamSteps::plan(cluster, file, &lans, &hosts).await?;
+    let mut plan = Steps {
         networks,
-        volumes: volumes::plan(client, source, &images, &teams, &hosts.pool_names()).await?,
-        policies: policies::plan(everywhere, source, &teams).await?,
+        volumes: volumes::plan(cluster, file, &images, &teams, &hosts.pool_names()).await?,
+        policies: policies::plan(everywhere, file, &teams).await?,
         teams,
         hosts,
         images,
         imports,
-        vms: source.vms.iter().map(step).collect(),
-        attachments: attachments::plan(client, source, home, &apply.replace).await?,
+        vms,
+        attachments: attachments::plan(cluster, file, home, &options.replaced).await?,
         left_over: Vec::new(),
         ended_protections: Vec::new(),
     };
 
-    let is_own = |view: &DefinitionView| {
-        !view.deleting
-            && view.definition.name.project() == home.as_str()
-            && source.project.is_some()
-            && view.definition.labels.get(PROJECT_LABEL) == source.project.as_ref()
-    };
-    for (name, view) in present.into_iter().filter(|(_, view)| is_own(view)) {
-        match apply.prune {
-            true => plan.vms.push(Step {
+    // The VMs that are left in `present` are not in the file.
+    for (name, view) in present {
+        if !was_made_by(file, home, &view) {
+            continue;
+        }
+        if options.prunes {
+            plan.vms.push(Step {
                 old: Some(view),
                 ..Step::new(name, Action::Delete)
-            }),
-            false => plan.left_over.push(name),
+            });
+        } else {
+            plan.left_over.push(name);
         }
     }
 
-    let new_volumes = plan
-        .volumes
-        .iter()
-        .filter(|step| step.is_new)
-        .map(|step| step.definition.name.clone());
-    let lans = plan
-        .networks
-        .iter()
-        .map(|step| step.definition.name.clone());
-    let projects = plan
-        .teams
-        .projects
-        .iter()
-        .map(|step| step.entry.name.clone());
-    let missing = Missing {
-        images: plan.images.iter().cloned().collect(),
-        lans: lans.collect(),
-        volumes: new_volumes.collect(),
-        projects: projects.collect(),
-        pools: plan
-            .hosts
-            .pool_names()
-            .into_iter()
-            .map(str::to_owned)
-            .collect(),
-        devices: plan
-            .hosts
-            .device_names()
-            .into_iter()
-            .map(str::to_owned)
-            .collect(),
-    };
-    plan.check(client, source, &missing).await?;
+    let missing = Missing::of(&plan);
+    plan.check(cluster, file, &missing).await?;
 
     // No node can check a VM whose image or volume does not exist yet.
     for step in plan.vms.iter().filter(|step| !step.checked) {
         if let Some((request, at)) = &step.request
             && let Err(rejection) = request.definition.check_limits()
         {
-            let text = format!("{}: VM {}: {rejection}", source.position(*at), step.name);
-            return Err(Failure::new(Exit::Conflict, text).into());
+            let text = format!("{}: VM {}: {rejection}", file.position(*at), step.name);
+            return Err(Failure::new(FailureKind::Conflict, text).into());
         }
     }
-    plan.ended_protections = super::protections::ended_by(client, &plan).await?;
+    plan.ended_protections = super::protections::ended_by(cluster, &plan).await?;
     Ok(plan)
 }
 
-impl Plan {
+/// Returns true for a VM of the home project that has the label of this file, and is not in deletion.
+fn was_made_by(file: &ClusterFile, home: &ProjectName, view: &DefinitionView) -> bool {
+    !view.deleting
+        && view.definition.name.project() == home.as_str()
+        && file.project.is_some()
+        && view.definition.labels.get(PROJECT_LABEL) == file.project.as_ref()
+}
+
+impl Steps {
     /// Returns true if anything has to be written before the VMs.
     pub(super) fn precedes_vms(&self) -> bool {
         !self.images.is_empty()
@@ -214,46 +293,33 @@ impl Plan {
             || !self.teams.is_empty()
     }
 
-    pub(super) fn changed_names(&self) -> Vec<VmName> {
-        self.vms
-            .iter()
-            .filter(|step| step.action != Action::None)
-            .map(|step| step.name.clone())
-            .collect()
-    }
-
-    /// Returns the names of the VMs that would lose their disks, if there are any.
-    pub(super) fn erased_names(&self) -> Option<String> {
-        let erased = self
-            .vms
-            .iter()
-            .filter(|step| matches!(step.action, Action::Replace | Action::Delete));
-        let names: Vec<&str> = erased.map(|step| step.name.as_str()).collect();
-        (!names.is_empty()).then(|| names.join(", "))
+    fn vms_with(&self, is_wanted: fn(Action) -> bool) -> Vec<VmName> {
+        let steps = self.vms.iter().filter(|step| is_wanted(step.action));
+        steps.map(|step| step.name.clone()).collect()
     }
 
     /// Checks the steps that had to wait for their images or volumes.
     pub(super) async fn check_unchecked(
         &mut self,
-        client: &Client,
-        source: &Source,
+        cluster: &ClusterClient,
+        file: &ClusterFile,
     ) -> anyhow::Result<()> {
-        self.check(client, source, &Missing::default()).await
+        self.check(cluster, file, &Missing::default()).await
     }
 
     async fn check(
         &mut self,
-        client: &Client,
-        source: &Source,
+        cluster: &ClusterClient,
+        file: &ClusterFile,
         missing: &Missing,
     ) -> anyhow::Result<()> {
         let checks = self
             .vms
             .iter_mut()
             .filter(|step| !step.checked)
-            .map(async |step| match step.check(client, missing).await {
+            .map(async |step| match step.check(cluster, missing).await {
                 Ok(()) => Ok(None),
-                Err(error) if is_refusal(&error) => Ok(Some(step.refusal(error, source))),
+                Err(error) if is_refusal(&error) => Ok(Some(step.refusal(error, file))),
                 Err(error) => Err(error),
             });
         let refusals: Vec<_> = futures::stream::iter(checks)
@@ -265,9 +331,9 @@ impl Plan {
         let Some(last) = refusals.pop() else {
             return Ok(());
         };
-        refusals
-            .iter()
-            .for_each(|refusal| output::report(refusal, None));
+        for refusal in refusals {
+            cluster.report(Progress::Failed(&Error::new(refusal)));
+        }
         Err(last)
     }
 }
@@ -305,12 +371,12 @@ impl Step {
     fn of(
         vm: &Spanned<VmDefinition>,
         present: Option<DefinitionView>,
-        source: &Source,
-        apply: &Apply,
+        file: &ClusterFile,
+        options: &PlanOptions,
     ) -> Self {
         let name = &vm.value.name;
         let action = match &present {
-            Some(view) if !view.deleting && apply.replace.contains(name) => Action::Replace,
+            Some(view) if !view.deleting && options.replaced.contains(name) => Action::Replace,
             Some(view) if !view.deleting => Action::Change,
             _ => Action::Create,
         };
@@ -319,8 +385,8 @@ impl Step {
             step.warnings.extend(warning_about_placeholder(name, value));
         }
         let mut request = PutDefinition::new(vm.value.clone());
-        request.start = !apply.no_start;
-        request.unchecked_user_data = apply.no_check;
+        request.start = !options.leaves_stopped;
+        request.unchecked_user_data = options.skips_user_data_check;
 
         // A VM keeps the project that made it, or none.
         let project = match present {
@@ -331,7 +397,7 @@ impl Step {
             old => {
                 request.only_new = true;
                 step.old = old;
-                source.project.clone()
+                file.project.clone()
             }
         };
         if let Some(project) = project {
@@ -340,7 +406,7 @@ impl Step {
                 .labels
                 .entry(PROJECT_LABEL.to_owned())
                 .or_insert(project);
-            if Some(&*project) != source.project.as_ref() {
+            if Some(&*project) != file.project.as_ref() {
                 step.warnings.push(format!(
                     "it belongs to {project}, and `--prune` with that file can delete it"
                 ));
@@ -356,7 +422,7 @@ impl Step {
     /// Has the node check the step, and keeps its answer.
     async fn check(
         &mut self,
-        client: &Client,
+        cluster: &ClusterClient,
         Missing {
             images,
             lans,
@@ -369,10 +435,9 @@ impl Step {
         if let Some(old) = self.old.as_ref().filter(|old| !old.deleting) {
             let mut conditions = DeleteDefinition::expecting(old);
             conditions.dry_run = true;
-            patiently(client, async |client| {
-                client.delete_definition(&self.name, conditions).await
-            })
-            .await?;
+            cluster
+                .patiently(async |client| client.delete_definition(&self.name, conditions).await)
+                .await?;
         }
 
         if let Some((request, _)) = &self.request {
@@ -423,7 +488,7 @@ impl Step {
                 request.definition.name = name.in_project(&self.name.project_name());
             }
 
-            let defined = match super::write::put(client, &request).await {
+            let defined = match write::put(cluster, &request).await {
                 // The old VM still counts, and the quota is the last of the checks.
                 Err(error) if self.old.is_some() && error.code() == ErrorCode::OverQuota => {
                     self.checked = true;
@@ -449,11 +514,11 @@ impl Step {
         Ok(())
     }
 
-    fn refusal(&self, error: ClientError, source: &Source) -> anyhow::Error {
-        let place = self
-            .request
-            .as_ref()
-            .map_or_else(|| "--prune".to_owned(), |(_, at)| source.position(*at));
+    fn refusal(&self, error: ClientError, file: &ClusterFile) -> anyhow::Error {
+        let place = match &self.request {
+            Some((_, at)) => file.position(*at),
+            None => "--prune".to_owned(),
+        };
         let text = error.to_string();
         let code = error.code();
         let mut next_step = "no VM was changed".to_owned();
@@ -463,8 +528,11 @@ impl Step {
                 self.name
             );
         }
-        let exit = crate::failure::exit_of(&error.into());
-        Failure::new(exit, format!("{place}: VM {}: {text}", self.name))
+        let kind = match &error {
+            ClientError::Fault(fault) if fault.kind == FaultKind::NotFound => FailureKind::NotFound,
+            _ => FailureKind::Conflict,
+        };
+        Failure::new(kind, format!("{place}: VM {}: {text}", self.name))
             .code(code)
             .next_step(next_step)
             .into()

@@ -1,16 +1,16 @@
 //! Finds the protections that a plan ends.
 
-use blixard_api::Client;
 use blixard_core::Proposal;
 
-use super::plan::{Action, Plan};
-use crate::support::protections;
+use super::plan::{Action, Steps};
+use crate::cluster::ClusterClient;
+use crate::protections;
 
 /// Definitions in one request, which keeps it far below the largest body.
 const DEFINITIONS_PER_REQUEST: usize = 200;
 
 /// Returns a sentence for each protection that ends with the policies and the changed VMs of a plan.
-pub(super) async fn ended_by(client: &Client, plan: &Plan) -> anyhow::Result<Vec<String>> {
+pub(super) async fn ended_by(cluster: &ClusterClient, plan: &Steps) -> anyhow::Result<Vec<String>> {
     let mut changed = Vec::new();
     for step in plan.vms.iter().filter(|step| step.action == Action::Change) {
         if let Some((request, _)) = &step.request {
@@ -32,7 +32,7 @@ pub(super) async fn ended_by(client: &Client, plan: &Plan) -> anyhow::Result<Vec
     let first = parts.next().unwrap_or_default();
     for part in [first].into_iter().chain(parts) {
         proposal.definitions = part.to_vec();
-        for sentence in protections::ended_by(client, &proposal).await? {
+        for sentence in protections::ended_by(&cluster.client, &proposal).await? {
             if !sentences.contains(&sentence) {
                 sentences.push(sentence);
             }

@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context;
-use blixard_api::Client;
 use blixard_core::NodeId;
 use serde::Serialize;
 use serde_saphyr::Spanned;
 
-use super::super::host_entries::{DeviceEntry, HostEntry, PoolEntry, node_of};
 use super::check_count;
-use super::file::Source;
-use crate::failure::Failure;
+use super::file::ClusterFile;
+use crate::cluster::ClusterClient;
+use crate::error::Failure;
+use crate::host_entries::{DeviceEntry, HostEntry, PoolEntry, node_of};
+use crate::text::clean;
 
 /// The pools and devices that have to be written.
 #[derive(Debug, Serialize)]
@@ -34,39 +35,39 @@ struct HostStep<Entry> {
 impl<Entry: HostEntry> HostStep<Entry> {
     /// Returns the entries that differ from the cluster, after their nodes have checked them.
     async fn plan(
-        client: &Client,
-        source: &Source,
+        cluster: &ClusterClient,
+        file: &ClusterFile,
         entries: &[Spanned<Entry>],
     ) -> anyhow::Result<Vec<Self>> {
         let mut steps = Vec::new();
         let mut listed = BTreeMap::<NodeId, Vec<&Entry>>::new();
         let mut added = BTreeMap::<NodeId, usize>::new();
         for wanted in entries {
-            let position = source.position(wanted.referenced);
+            let position = file.position(wanted.referenced);
             let mut step = Self {
                 entry: wanted.value.clone(),
                 is_new: true,
                 position,
             };
             let (name, host) = wanted.value.key();
-            let node = node_of(client, host)
+            let node = node_of(cluster, host)
                 .await
                 .with_context(|| step.context())?;
             let earlier = listed.entry(node).or_default();
             step.check_is_unique(earlier)?;
             earlier.push(&wanted.value);
 
-            let present = Entry::read(client, name, host)
+            let present = Entry::read(cluster, name, host)
                 .await
                 .with_context(|| step.context())?;
             step.is_new = present.is_none();
-            if present.is_none_or(|it| !wanted.value.describes(&it)) {
-                step.write(client, true).await?;
+            if present.is_none_or(|present| !wanted.value.describes(&present)) {
+                step.write(cluster, true).await?;
                 if step.is_new {
                     // The node checks each entry alone.
                     let count = added.entry(node).or_default();
                     *count += 1;
-                    let total = Entry::count(client, node).await? + *count;
+                    let total = Entry::count(cluster, node).await? + *count;
                     let what = format!("{}s of one host", Entry::NOUN);
                     check_count(total, Entry::PER_HOST_MAX, &what)
                         .with_context(|| step.context())?;
@@ -89,7 +90,7 @@ impl<Entry: HostEntry> HostStep<Entry> {
             } else {
                 continue;
             };
-            let failure = Failure::usage(format!("{}: {problem}", self.context()));
+            let failure = Failure::input(format!("{}: {problem}", self.context()));
             return Err(failure.next_step("remove one of them; nothing was changed"));
         }
         Ok(())
@@ -97,30 +98,26 @@ impl<Entry: HostEntry> HostStep<Entry> {
 
     fn subject(&self) -> String {
         let (name, host) = self.entry.key();
-        format!(
-            "{} {name} of {}",
-            Entry::NOUN,
-            crate::support::output::clean(host)
-        )
+        format!("{} {name} of {}", Entry::NOUN, clean(host))
     }
 
     fn context(&self) -> String {
         format!("{}: {}", self.position, self.subject())
     }
 
-    async fn write(&self, client: &Client, dry_run: bool) -> anyhow::Result<()> {
+    async fn write(&self, cluster: &ClusterClient, dry_run: bool) -> anyhow::Result<()> {
         self.entry
-            .write(client, dry_run)
+            .write(cluster, dry_run)
             .await
             .with_context(|| self.context())
     }
 }
 
 impl HostSteps {
-    pub(super) async fn plan(client: &Client, source: &Source) -> anyhow::Result<Self> {
+    pub(super) async fn plan(cluster: &ClusterClient, file: &ClusterFile) -> anyhow::Result<Self> {
         Ok(Self {
-            pools: HostStep::plan(client, source, &source.pools).await?,
-            devices: HostStep::plan(client, source, &source.devices).await?,
+            pools: HostStep::plan(cluster, file, &file.pools).await?,
+            devices: HostStep::plan(cluster, file, &file.devices).await?,
         })
     }
 
@@ -130,26 +127,30 @@ impl HostSteps {
 
     /// Returns the names of the pools that a host is to get.
     pub(super) fn pool_names(&self) -> Vec<&str> {
-        self.pools.iter().map(|it| it.entry.key().0).collect()
+        self.pools.iter().map(|step| step.entry.key().0).collect()
     }
 
     /// Returns the same for devices.
     pub(super) fn device_names(&self) -> Vec<&str> {
-        self.devices.iter().map(|it| it.entry.key().0).collect()
+        self.devices.iter().map(|step| step.entry.key().0).collect()
     }
 
     /// Returns the subject of each step, and true if that is new.
     pub(super) fn subjects(&self) -> impl Iterator<Item = (String, bool)> {
-        let pools = self.pools.iter().map(|it| (it.subject(), it.is_new));
-        pools.chain(self.devices.iter().map(|it| (it.subject(), it.is_new)))
+        let pools = self.pools.iter().map(|step| (step.subject(), step.is_new));
+        pools.chain(
+            self.devices
+                .iter()
+                .map(|step| (step.subject(), step.is_new)),
+        )
     }
 
-    pub(super) async fn write(&self, client: &Client) -> anyhow::Result<()> {
+    pub(super) async fn write(&self, cluster: &ClusterClient) -> anyhow::Result<()> {
         for step in &self.pools {
-            step.write(client, false).await?;
+            step.write(cluster, false).await?;
         }
         for step in &self.devices {
-            step.write(client, false).await?;
+            step.write(cluster, false).await?;
         }
         Ok(())
     }

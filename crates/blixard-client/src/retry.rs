@@ -8,22 +8,19 @@ use std::time::Duration;
 use blixard_api::{Client, ClientError};
 use tokio::time::Instant;
 
-use crate::support::output;
-
 /// Time after which a request is given up. A node restarts, and a lost leader is replaced, within seconds.
-pub(in crate::commands) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Wait between two attempts.
-pub(in crate::commands) const RETRY_DELAY: Duration = Duration::from_millis(200);
+pub const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Repeats a request until it succeeds, fails with a permanent error, or `timeout` has passed. `what` is the result's name
-/// in messages.
+/// Repeats a request until it succeeds, fails with a permanent error, or `timeout` has passed.
 ///
 /// # Errors
 /// Returns the last error.
-pub(in crate::commands) async fn retry<T>(
+pub async fn retry<T>(
     client: &mut Client,
     timeout: Duration,
-    what: &str,
+    on_first_retry: impl Fn(&ClientError),
     request: impl AsyncFn(&Client) -> Result<T, ClientError>,
 ) -> Result<T, ClientError> {
     let since = Instant::now();
@@ -37,18 +34,10 @@ pub(in crate::commands) async fn retry<T>(
             // Another node may reach a node that this one does not.
             client.switch_node().await;
         }
-        if !std::mem::replace(&mut is_reported, true) {
-            let why = output::clean(&format!("{:#}", anyhow::Error::from(error)));
-            output::note(&format!("waiting for {what}: {why}"));
+        if !is_reported {
+            is_reported = true;
+            on_first_retry(&error);
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
-}
-
-/// Repeats a request while the cluster has no leader, or the node that was asked is lost.
-pub(in crate::commands) async fn patiently<T>(
-    client: &Client,
-    request: impl AsyncFn(&Client) -> Result<T, ClientError>,
-) -> Result<T, ClientError> {
-    retry(&mut client.clone(), RETRY_TIMEOUT, "the cluster", request).await
 }

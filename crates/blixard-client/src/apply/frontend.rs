@@ -1,0 +1,68 @@
+//! The steps of an apply that a program with a terminal carries out in its own way: imports of images, and waits.
+
+use std::path::Path;
+
+use anyhow::bail;
+use blixard_api::Client;
+use blixard_core::ImageName;
+
+use crate::cluster::ClusterClient;
+use crate::error::{Failure, FailureKind};
+use crate::wait::VmWait;
+
+/// Origin of an image, as a file names it.
+#[derive(Debug, Clone, Copy)]
+pub struct ImageSource<'a> {
+    /// A path, a URL, a reference to a registry, or a name of the library of images.
+    pub from: &'a str,
+    /// Hash of a download, or the URL of a list of hashes.
+    pub checksum: Option<&'a str>,
+    /// Folder in which a relative path starts.
+    pub folder: &'a Path,
+}
+
+/// The program that applies a file.
+#[allow(
+    async_fn_in_trait,
+    reason = "no caller sends these futures to another thread"
+)]
+pub trait Frontend {
+    /// Checks that an image can be imported, as far as that shows without a download.
+    fn check_image(&self, source: ImageSource<'_>) -> anyhow::Result<()>;
+
+    /// Imports an image. `is_data` marks the content of a volume or a CD, which need not boot.
+    async fn import_image(
+        &self,
+        client: &Client,
+        name: &ImageName,
+        source: ImageSource<'_>,
+        is_data: bool,
+    ) -> anyhow::Result<()>;
+
+    /// Waits for a VM.
+    async fn wait_for_vm(&self, cluster: &ClusterClient, wait: &VmWait) -> anyhow::Result<()>;
+}
+
+/// A program that uses the stable API. It imports its images before it applies a file.
+pub(super) struct Unattended;
+
+impl Frontend for Unattended {
+    fn check_image(&self, _: ImageSource<'_>) -> anyhow::Result<()> {
+        let failure = Failure::new(FailureKind::NotFound, "the cluster does not have it");
+        bail!(failure.next_step("import it first, or use `blixard apply`"))
+    }
+
+    async fn import_image(
+        &self,
+        _: &Client,
+        _: &ImageName,
+        source: ImageSource<'_>,
+        _: bool,
+    ) -> anyhow::Result<()> {
+        self.check_image(source)
+    }
+
+    async fn wait_for_vm(&self, cluster: &ClusterClient, wait: &VmWait) -> anyhow::Result<()> {
+        cluster.run_wait(wait).await.map(drop)
+    }
+}
