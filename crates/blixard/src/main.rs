@@ -9,6 +9,7 @@
 
 mod commands;
 mod failure;
+mod provision;
 mod support;
 
 use std::process::ExitCode;

@@ -110,7 +110,7 @@ const EFFECTS: &[Effect] = &[
             "crates/blixard-lab/src/",
             "crates/blixard-router/src/",
             "crates/blixard-telemetry/src/logs/journal.rs",
-            "crates/blixard/src/commands/provision/ssh.rs",
+            "crates/blixard/src/provision/ssh.rs",
             "crates/blixard/src/commands/vm/ssh.rs",
             "crates/blixard/src/commands/top/child.rs",
             "crates/blixard/src/commands/ui.rs",

@@ -9,9 +9,9 @@ use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
 
 use super::drain::{Drain, OfNode};
-use super::provision::{Addition, Creation};
 use super::{status, vm};
 use crate::failure::{Exit, Failure};
+use crate::provision::{Addition, Creation};
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
 use crate::support::output::{self, Output, Table};

@@ -37,7 +37,6 @@ mod policy;
 mod pool;
 mod project;
 mod provider;
-mod provision;
 mod recover;
 mod reference;
 mod relay;

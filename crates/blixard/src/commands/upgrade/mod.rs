@@ -14,8 +14,8 @@ use futures::StreamExt;
 use serde::Serialize;
 
 use super::level::LevelStatus;
-use super::provision::{Destination, ReleaseFlag, SshFlags};
 use super::status;
+use crate::provision::{Destination, ReleaseFlag, SshFlags};
 use crate::support::confirmation::Confirmation;
 use crate::support::hosts;
 use crate::support::output::{self, Output, Table};

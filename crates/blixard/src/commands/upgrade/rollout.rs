@@ -9,8 +9,8 @@ use blixard_core::{NodeId, Release};
 use serde::Serialize;
 
 use super::{Step, Upgrade, dependent_vms, steps};
-use crate::commands::provision::{Destination, Destinations, Machine, Software, SshFlags};
 use crate::failure::{Exit, Failure, exit_of};
+use crate::provision::{Destination, Destinations, Machine, Software, SshFlags};
 use crate::support::{hosts, output};
 
 /// Time for the cluster to answer again after the restart of a node, and to list that node as ready.

@@ -12,8 +12,8 @@ mod machine;
 mod software;
 mod ssh;
 
-pub(super) use destination::{Destination, SshFlags};
-pub(super) use destinations::Destinations;
-pub(super) use join::{Addition, Creation};
-pub(super) use machine::Machine;
-pub(super) use software::{ReleaseFlag, Software};
+pub(crate) use destination::{Destination, SshFlags};
+pub(crate) use destinations::Destinations;
+pub(crate) use join::{Addition, Creation};
+pub(crate) use machine::Machine;
+pub(crate) use software::{ReleaseFlag, Software};

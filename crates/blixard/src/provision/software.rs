@@ -42,7 +42,7 @@ macro_rules! packaged {
     ($name:literal) => {
         (
             $name,
-            include_str!(concat!("../../../../../packaging/", $name)),
+            include_str!(concat!("../../../../packaging/", $name)),
         )
     };
 }
