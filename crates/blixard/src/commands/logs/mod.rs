@@ -15,7 +15,6 @@ use blixard_api::{Client, LogLevel, LogSearch};
 use blixard_core::{NodeId, UnixMs, VmName};
 use clap::{Args, Subcommand};
 
-use super::vm::plain_text;
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
 use crate::support::hosts;
@@ -23,6 +22,8 @@ use crate::support::output::{self, Output, unix_ms};
 use crate::support::{times, values};
 use merge::Merge;
 use source::NodeLine;
+
+use crate::support::terminal::plain_text;
 
 /// Longest text of `--grep`. It is sent in a URL.
 const TEXT_BYTES_MAX: usize = 1000;

@@ -13,8 +13,8 @@ use rustix::termios::{self, LocalModes};
 use tokio::process::Command;
 use tokio::sync::mpsc;
 
-use super::super::vm::plain_text;
 use super::terminal::Terminal;
+use crate::support::terminal::plain_text;
 
 /// The keys Ctrl-] and Ctrl-C.
 const LEAVE: u8 = 0x1d;

@@ -13,9 +13,9 @@ use ratatui::layout::Rect;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::super::vm::terminal::RawTerminal;
 use crate::failure::Failure;
 use crate::support::output;
+use crate::support::terminal::RawTerminal;
 
 /// Switches to the alternate screen, hides the cursor, turns line wrapping off, and has pasted text marked.
 pub(super) const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l\x1b[?2004h";

@@ -19,11 +19,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::screen::Screen;
-use super::terminal::RawTerminal;
 use super::text;
 use crate::failure::{Exit, Failure};
 use crate::support::output;
 use crate::support::retry::{RETRY_TIMEOUT, retry};
+use crate::support::terminal::RawTerminal;
 
 /// Ctrl-], as in `telnet` and `virsh console`.
 const LEAVE_KEY: u8 = 0x1d;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use blixard_api::Client;
 use blixard_core::{Protocol, PublishedPort, VmName};
-use blixard_transport::tunnel::{Broken, Cut, Progress, Socket, Stream, carry};
+use blixard_transport::tunnel::{Progress, Socket, Stream, carry};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -20,6 +20,7 @@ use tokio::sync::Semaphore;
 
 use super::ssh::boot::CLOSED_PORT;
 use crate::failure::{Exit, Failure};
+use crate::support::tunnel::reason;
 use crate::support::{interrupt, output};
 
 /// Open connections of one port: half of the tunnels that a node carries.
@@ -187,21 +188,4 @@ pub(super) async fn pass(local: Socket, stream: Stream) -> anyhow::Result<()> {
     )
     .await
     .map_err(reason)
-}
-
-/// Explains why a tunnel broke.
-pub(super) fn reason(broken: Broken) -> anyhow::Error {
-    match broken {
-        Broken::Guest(error) => match Cut::of(&error) {
-            Some(cut @ Cut::Refused) => {
-                anyhow!("{cut}: no server listens on this port of its network address")
-            }
-            Some(cut) => cut.into(),
-            None if error.kind() == std::io::ErrorKind::NotConnected => {
-                anyhow::Error::from(error).context("the node no longer answers")
-            }
-            None => anyhow!("the guest accepts no more data"),
-        },
-        other => anyhow::Error::from(other).context("the local program has left"),
-    }
 }

@@ -9,8 +9,8 @@ use clap::Args;
 
 use super::log_reader::LogReader;
 use super::screen::Screen;
-use super::terminal::LogFilter;
 use crate::support::retry::RETRY_TIMEOUT;
+use crate::support::terminal::LogFilter;
 
 /// Maximum size of a log. Nodes keep less of each console, so a request for this size returns the whole log.
 pub(super) const LOG_BYTES_MAX: usize = 64 << 20;
@@ -113,14 +113,6 @@ async fn show(mut log: LogReader<'_>, raw: bool) -> anyhow::Result<()> {
             }
         }
     }
-}
-
-/// Returns a line of a console without its control sequences, and with blanks for tabs and carriage returns.
-pub(in crate::commands) fn plain_text(line: &str) -> String {
-    String::from_utf8_lossy(
-        &LogFilter::without_colours().pass(line.replace(['\t', '\r'], " ").as_bytes()),
-    )
-    .into_owned()
 }
 
 #[cfg(test)]

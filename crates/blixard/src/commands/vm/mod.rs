@@ -27,7 +27,6 @@ pub(super) mod set;
 pub(super) mod snapshot;
 pub(super) mod ssh;
 mod ssh_keys;
-pub(super) mod terminal;
 pub(super) mod text;
 mod trash_room;
 mod user_data;
@@ -44,7 +43,6 @@ use crate::support::connect::NodeAddress;
 use crate::support::listing;
 use crate::support::output::{self, Output};
 pub(super) use arguments::{Labels, Selection, Verb, Waiting};
-pub(super) use logs::plain_text;
 use wait::{Goal, Limit, Wait};
 
 /// Runs `blixard vm`.

@@ -11,10 +11,10 @@ use futures::StreamExt;
 use super::log_reader::LogReader;
 use super::logs::{FINISH_TIMEOUT, LOG_BYTES_MAX};
 use super::screen::Screen;
-use super::terminal::LogFilter;
 use super::wait::{Goal, Limit, Wait};
 use crate::failure::{Exit, Failure};
 use crate::support::retry::{RETRY_DELAY, RETRY_TIMEOUT, patiently};
+use crate::support::terminal::LogFilter;
 use crate::support::{interrupt, output};
 
 /// Line of init before the workload's output, and the beginning of its line afterwards.

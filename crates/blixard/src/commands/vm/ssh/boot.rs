@@ -12,9 +12,9 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::super::plain_text;
 use crate::failure::{Exit, Failure};
 use crate::support::output;
+use crate::support::terminal::plain_text;
 
 /// Port on which no guest listens. Its refusal shows that the guest's network is up.
 pub(in crate::commands::vm) const CLOSED_PORT: u16 = 9;

@@ -15,8 +15,8 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixListener;
 use tokio::net::unix::pipe;
 
-use super::super::forward::reason;
 use super::boot::{self, Greeted};
+use crate::support::tunnel::reason;
 
 /// Time in which ssh ends by itself, if it was the first to end the connection.
 const OWN_END_TIME: Duration = Duration::from_secs(1);

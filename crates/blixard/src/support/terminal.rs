@@ -8,7 +8,7 @@ use nix::sys::termios::{self, SetArg, Termios};
 
 /// Terminal in raw mode, which passes every key to the guest. Dropping this value restores the previous mode, also
 /// after a panic.
-pub(in crate::commands) struct RawTerminal {
+pub(crate) struct RawTerminal {
     before: Termios,
 }
 
@@ -17,7 +17,7 @@ impl RawTerminal {
     ///
     /// # Errors
     /// Fails when the mode cannot be read or set.
-    pub(in crate::commands) fn enter() -> anyhow::Result<Self> {
+    pub(crate) fn enter() -> anyhow::Result<Self> {
         let stdin = io::stdin();
         let before = termios::tcgetattr(stdin.as_fd()).context("read the terminal's mode")?;
         let mut raw = before.clone();
@@ -42,7 +42,7 @@ const BELL: u8 = 0x07;
 
 /// Filter for a stream of text. Drops everything that could do more to a terminal than show coloured text.
 #[derive(Debug, Default)]
-pub(super) struct LogFilter {
+pub(crate) struct LogFilter {
     state: State,
     drops_colours: bool,
 }
@@ -65,7 +65,7 @@ enum State {
 
 impl LogFilter {
     /// Creates a filter for files and programs, which get plain text.
-    pub(super) fn without_colours() -> Self {
+    pub(crate) fn without_colours() -> Self {
         Self {
             drops_colours: true,
             ..Self::default()
@@ -73,7 +73,7 @@ impl LogFilter {
     }
 
     /// Returns the part of the next `bytes` that is safe to show.
-    pub(super) fn pass(&mut self, bytes: &[u8]) -> Vec<u8> {
+    pub(crate) fn pass(&mut self, bytes: &[u8]) -> Vec<u8> {
         let mut shown = Vec::with_capacity(bytes.len());
         for &byte in bytes {
             self.step(byte, &mut shown);
@@ -120,6 +120,14 @@ impl LogFilter {
             (State::Text, _) => State::Text,
         };
     }
+}
+
+/// Returns a line of a console without its control sequences, and with blanks for tabs and carriage returns.
+pub(crate) fn plain_text(line: &str) -> String {
+    String::from_utf8_lossy(
+        &LogFilter::without_colours().pass(line.replace(['\t', '\r'], " ").as_bytes()),
+    )
+    .into_owned()
 }
 
 #[cfg(test)]
