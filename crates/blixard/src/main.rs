@@ -10,6 +10,7 @@
 mod commands;
 mod failure;
 mod provision;
+mod ssh;
 mod support;
 
 use std::process::ExitCode;

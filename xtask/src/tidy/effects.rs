@@ -95,6 +95,7 @@ const EFFECTS: &[Effect] = &[
         allowed_folders: &[
             "crates/blixard/src/commands/",
             "crates/blixard/src/support/",
+            "crates/blixard/src/ssh/",
             HYPERVISOR,
             "crates/blixard-router/src/server.rs",
         ],
@@ -111,7 +112,7 @@ const EFFECTS: &[Effect] = &[
             "crates/blixard-router/src/",
             "crates/blixard-telemetry/src/logs/journal.rs",
             "crates/blixard/src/provision/ssh.rs",
-            "crates/blixard/src/commands/vm/ssh.rs",
+            "crates/blixard/src/ssh/mod.rs",
             "crates/blixard/src/commands/top/child.rs",
             "crates/blixard/src/commands/ui.rs",
         ],

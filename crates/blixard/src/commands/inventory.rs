@@ -11,7 +11,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::vm::Labels;
-use super::vm::ssh::{arguments::DOMAIN, config};
+use crate::ssh::{arguments::DOMAIN, config};
 use crate::support::connect::NodeAddress;
 use crate::support::output;
 

@@ -61,6 +61,7 @@ use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::failure::{Exit, Failure};
+use crate::ssh;
 use crate::support::connect::{self, NodeAddress};
 use crate::support::hosts::{self, UnknownHost};
 use crate::support::log;
@@ -450,7 +451,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
             })
         }
         Verb::Names { line } => block_on(shell::names(&line)),
-        Verb::SshConfig => vm::ssh::config::print(&node),
+        Verb::SshConfig => ssh::config::print(&node),
         Verb::Man(args) => reference::write(command(), &args),
         Verb::Ui(ui) => ask(&full_name, ui::run(node, ui)),
         Verb::Api(verb) => ask(&full_name, api::run(node, verb)),

@@ -9,10 +9,10 @@ use blixard_core::limits::STOP_TIMEOUT_MS_DEFAULT;
 use blixard_core::{PublishedPort, VmName};
 use clap::{Args, Subcommand};
 
-use super::ssh::{Destination, Patience};
 use super::wait::Limit;
-use super::{copy, create, logs, ssh};
+use super::{create, logs};
 use crate::failure::{Exit, Failure};
+use crate::ssh::{self, Destination, Patience, copy};
 use crate::support::confirmation::Confirmation;
 use crate::support::listing;
 use crate::support::output::Output;

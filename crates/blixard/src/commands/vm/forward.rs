@@ -18,8 +18,8 @@ use rustix::net::sockopt::set_tcp_keepidle;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 
-use super::ssh::boot::CLOSED_PORT;
 use crate::failure::{Exit, Failure};
+use crate::ssh::boot::CLOSED_PORT;
 use crate::support::tunnel::reason;
 use crate::support::{interrupt, output};
 

@@ -6,7 +6,6 @@ mod cards;
 mod cd;
 pub(super) mod console;
 mod container_flags;
-mod copy;
 mod create;
 mod equipment;
 mod explain;
@@ -25,7 +24,6 @@ mod screen;
 mod seed_file;
 pub(super) mod set;
 pub(super) mod snapshot;
-pub(super) mod ssh;
 mod ssh_keys;
 pub(super) mod text;
 mod trash_room;
@@ -44,6 +42,8 @@ use crate::support::listing;
 use crate::support::output::{self, Output};
 pub(super) use arguments::{Labels, Selection, Verb, Waiting};
 use wait::{Goal, Limit, Wait};
+
+use crate::ssh::{self, copy};
 
 /// Runs `blixard vm`.
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {

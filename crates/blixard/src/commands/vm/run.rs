@@ -9,10 +9,10 @@ use clap::Args;
 
 use super::super::image::{self, ImageArgument};
 use super::create::{self, Settings};
-use super::ssh::{Patience, Session, boot};
 use super::wait::{Goal, Limit, Wait};
 use super::{text, workload};
 use crate::failure::{Exit, Failure};
+use crate::ssh::{Patience, Session, boot};
 use crate::support::connect::NodeAddress;
 use crate::support::output;
 
@@ -217,7 +217,7 @@ pub(in crate::commands) async fn run(node: NodeAddress, run: Run) -> anyhow::Res
         Started::Done(code) => Ok(code.into()),
         Started::ForLogin(name) => {
             let session = Session::as_root(name, run.command, run.patience);
-            super::ssh::run(&node, session).await?;
+            crate::ssh::run(&node, session).await?;
             Ok(ExitCode::SUCCESS)
         }
     }

@@ -30,7 +30,7 @@ const ERROR_BYTES_MAX: u64 = 1024;
 
 /// Arguments of `blixard cluster rotate-logins`.
 #[derive(Debug, Args)]
-pub(in crate::commands) struct Rotate {
+pub(crate) struct Rotate {
     /// Keep the current secret, and change only the guests that the last rotation did not reach.
     #[arg(long)]
     finish: bool,
@@ -55,7 +55,7 @@ struct GuestResult {
 }
 
 /// Runs the command. Fails if a guest may still trust an earlier secret.
-pub(in crate::commands) async fn run(
+pub(crate) async fn run(
     client: &Client,
     node: &NodeAddress,
     arguments: Rotate,

@@ -18,7 +18,7 @@ use blixard_api::Client;
 use clap::Args;
 use tokio::time::timeout;
 
-use super::ssh::{Access, Destination, Signals, Ssh};
+use super::{Access, Destination, Signals, Ssh};
 use crate::failure::{Exit, Failure, exit_of};
 use crate::support::connect::NodeAddress;
 use crate::support::progress::ByteBar;
@@ -32,7 +32,7 @@ const END_TIME: Duration = Duration::from_secs(10);
 
 /// Arguments of `blixard vm cp`.
 #[derive(Debug, Args)]
-pub(in crate::commands) struct CopyArgs {
+pub(crate) struct CopyArgs {
     /// The sources, then the target. A path in a VM is [USER@]NAME:PATH.
     #[arg(value_name = "PATH", required = true, num_args = 2..)]
     paths: Vec<OsString>,
@@ -112,7 +112,7 @@ impl Guest {
 }
 
 /// Runs the command.
-pub(super) async fn run(node: &NodeAddress, arguments: CopyArgs) -> anyhow::Result<()> {
+pub(crate) async fn run(node: &NodeAddress, arguments: CopyArgs) -> anyhow::Result<()> {
     let (sources, target) = paths::parse(&arguments.paths, |path| path.symlink_metadata().is_ok())?;
     node.ask(async |client| {
         let mut guests = Vec::<Guest>::new();

@@ -13,13 +13,13 @@ use super::command::GuestCommand;
 use crate::support::values;
 
 /// Ending of the host names that the configuration of ssh covers.
-pub(in crate::commands) const DOMAIN: &str = ".blixard";
+pub(crate) const DOMAIN: &str = ".blixard";
 
 /// A VM, and the user to log in as.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::commands) struct Destination {
-    pub(in crate::commands::vm) user: String,
-    pub(in crate::commands::vm) vm: VmName,
+pub(crate) struct Destination {
+    pub(crate) user: String,
+    pub(crate) vm: VmName,
 }
 
 impl FromStr for Destination {
@@ -76,15 +76,15 @@ fn variable(text: &str) -> Result<OsString, String> {
 
 /// Time limit for a guest that still boots.
 #[derive(Debug, Clone, Copy, Args)]
-pub(in crate::commands) struct Patience {
+pub(crate) struct Patience {
     /// Wait at most this long for the guest's ssh server.
     #[arg(long = "wait", alias = "timeout", value_name = "TIME", default_value = "5m", value_parser = values::duration)]
-    pub(in crate::commands::vm) time: Duration,
+    pub(crate) time: Duration,
 }
 
 /// Flags of all commands that log in.
 #[derive(Debug, Args)]
-pub(in crate::commands) struct Access {
+pub(crate) struct Access {
     /// Log in with this private key. Default for root: a certificate of the cluster; for other users: your ssh keys.
     #[arg(long, value_name = "FILE")]
     pub(super) identity: Option<PathBuf>,
@@ -115,7 +115,7 @@ impl Streams {
 /// Arguments of `blixard vm ssh`.
 #[derive(Debug, Args)]
 #[command(mut_arg("identity", |identity| identity.short('i')))]
-pub(in crate::commands) struct SshArgs {
+pub(crate) struct SshArgs {
     /// The VM.
     #[arg(value_name = "[USER@]NAME")]
     to: Destination,
@@ -136,7 +136,7 @@ pub(in crate::commands) struct SshArgs {
 
 /// Arguments of `blixard vm exec`.
 #[derive(Debug, Args)]
-pub(in crate::commands) struct ExecArgs {
+pub(crate) struct ExecArgs {
     /// The VM.
     #[arg(value_name = "[USER@]NAME")]
     to: Destination,
@@ -162,7 +162,7 @@ pub(in crate::commands) struct ExecArgs {
 }
 
 /// A shell or a command in a guest.
-pub(in crate::commands::vm) struct Session {
+pub(crate) struct Session {
     pub(super) to: Destination,
     pub(super) access: Access,
     /// The command, or `None` for a shell.
@@ -175,11 +175,7 @@ pub(in crate::commands::vm) struct Session {
 
 impl Session {
     /// Returns the session of `blixard run`.
-    pub(in crate::commands::vm) fn as_root(
-        vm: VmName,
-        command: Vec<OsString>,
-        patience: Patience,
-    ) -> Self {
+    pub(crate) fn as_root(vm: VmName, command: Vec<OsString>, patience: Patience) -> Self {
         Self {
             to: Destination {
                 user: ssh::USER.to_owned(),

@@ -120,7 +120,7 @@ async fn fetch_certificate(client: &Client, folder: &Path, vm: &VmName) -> anyho
 }
 
 /// Fetches the certificate for plain ssh. Configurations of release 0.2.0 name no folder.
-pub(in crate::commands::vm) async fn for_plain_ssh(
+pub(crate) async fn for_plain_ssh(
     node: &NodeAddress,
     vm: &VmName,
     named: Option<PathBuf>,

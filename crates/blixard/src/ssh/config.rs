@@ -48,7 +48,7 @@ const FIRST_LINE: &str = "# Guests of Blixard";
 const LAST_LINE: &str = "Match all";
 
 /// Prints the configuration.
-pub(in crate::commands) fn print(node: &NodeAddress) -> anyhow::Result<()> {
+pub(crate) fn print(node: &NodeAddress) -> anyhow::Result<()> {
     let section = section(node)?;
     let earlier = appended_file();
     // This also reserves the space for the move.
@@ -73,7 +73,7 @@ pub(in crate::commands) fn print(node: &NodeAddress) -> anyhow::Result<()> {
 }
 
 /// Writes the configuration to a file of its own, for `ssh -F`. Returns its path, quoted for a shell.
-pub(in crate::commands) fn write(node: &NodeAddress) -> anyhow::Result<String> {
+pub(crate) fn write(node: &NodeAddress) -> anyhow::Result<String> {
     let path = login::folder(node)?.join("config");
     write_private(&path, section(node)?.as_bytes())?;
     Ok(quoted(&path.to_string_lossy()))

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 
-use super::super::ssh::Destination;
+use super::super::Destination;
 use super::files::Files;
 use crate::failure::Failure;
 

@@ -4,13 +4,14 @@
 //! login and from the end of the guest's program. ssh reads no configuration file. It checks no host key, because the
 //! tunnel already leads to exactly one guest.
 
-pub(in crate::commands) mod arguments;
-pub(super) mod boot;
+pub(crate) mod arguments;
+pub(crate) mod boot;
 mod command;
-pub(in crate::commands) mod config;
-pub(super) mod login;
-pub(super) mod proxy;
-pub(in crate::commands) mod rotation;
+pub(crate) mod config;
+pub(crate) mod copy;
+pub(crate) mod login;
+pub(crate) mod proxy;
+pub(crate) mod rotation;
 mod signals;
 
 use std::io::IsTerminal;
@@ -31,9 +32,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
-pub(super) use arguments::{Access, Destination, ExecArgs, Patience, Session, SshArgs};
+pub(crate) use arguments::{Access, Destination, ExecArgs, Patience, Session, SshArgs};
 use command::quoted;
-pub(super) use signals::Signals;
+use signals::Signals;
 
 /// Exit code of ssh for its own failures.
 const SSH_FAILED: i32 = Exit::NoLogin as i32;
@@ -51,7 +52,7 @@ const CONTROL_SOCKET: &str = "control";
 const LOG: &str = "log";
 
 /// Runs a shell or a command in the guest, and ends this process with its exit code. Returns only on failure.
-pub(super) async fn run(node: &NodeAddress, session: Session) -> anyhow::Result<()> {
+pub(crate) async fn run(node: &NodeAddress, session: Session) -> anyhow::Result<()> {
     let code = node
         .ask(async |client| supervise(client, node, &session).await)
         .await?;
@@ -131,7 +132,7 @@ async fn reach(
 }
 
 /// A running ssh, and its connection to a guest.
-pub(super) struct Ssh {
+struct Ssh {
     process: Child,
     to: Destination,
     folder: TempDir,
@@ -142,7 +143,7 @@ pub(super) struct Ssh {
 
 impl Ssh {
     /// Starts the guest's SFTP server. Returns its input and output too.
-    pub(super) async fn sftp(
+    async fn sftp(
         client: &Client,
         node: &NodeAddress,
         to: &Destination,
@@ -218,7 +219,7 @@ impl Ssh {
     }
 
     /// Waits until ssh ends. Returns the exit code of the guest's program, or the reason why there is none.
-    pub(super) async fn wait(&mut self) -> anyhow::Result<i32> {
+    async fn wait(&mut self) -> anyhow::Result<i32> {
         let status = tokio::select! {
             status = self.process.wait() => status.context("wait for ssh")?,
             never = signals::follow_stops() => match never {},
@@ -261,7 +262,7 @@ impl Ssh {
     }
 
     /// Ends the connection, and waits for ssh.
-    pub(super) async fn hang_up(mut self) {
+    async fn hang_up(mut self) {
         self.carrier.abort();
         // Dropping the process kills it.
         let _ = timeout(END_TIME, self.process.wait()).await;

@@ -22,7 +22,7 @@ use crate::support::tunnel::reason;
 const OWN_END_TIME: Duration = Duration::from_secs(1);
 
 /// Gives ssh a connection to a socket, as its option `ProxyUseFdpass` asks.
-pub(in crate::commands::vm) fn pass_socket(path: &Path) -> anyhow::Result<()> {
+pub(crate) fn pass_socket(path: &Path) -> anyhow::Result<()> {
     let socket = std::os::unix::net::UnixStream::connect(path)
         .with_context(|| format!("open {}", path.display()))?;
     let byte = [IoSlice::new(&[0])];
@@ -52,11 +52,7 @@ pub(super) async fn serve(listener: UnixListener, greeted: Greeted, loss: Arc<On
 }
 
 /// Connects standard input and output to the guest's ssh server. Waits for a guest that still boots.
-pub(in crate::commands::vm) async fn pipe(
-    client: &Client,
-    name: &VmName,
-    limit: Duration,
-) -> anyhow::Result<()> {
+pub(crate) async fn pipe(client: &Client, name: &VmName, limit: Duration) -> anyhow::Result<()> {
     let greeted = boot::wait_for_ssh(client, name, limit).await?;
     // Tokio's own standard input would pass each keystroke through another thread.
     let input = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;

@@ -15,14 +15,14 @@ use tokio::signal::unix::{SignalKind, signal};
 const DUPLICATE_TIME: Duration = Duration::from_millis(100);
 
 /// The signals that end a program by default.
-pub(in crate::commands::vm) struct Signals {
+pub(crate) struct Signals {
     received: SelectAll<BoxStream<'static, Signal>>,
     last: Option<(Signal, Instant)>,
 }
 
 impl Signals {
     /// Catches these signals from now on.
-    pub(in crate::commands::vm) fn listen() -> anyhow::Result<Self> {
+    pub(crate) fn listen() -> anyhow::Result<Self> {
         let hangup = Some(Signal::SIGHUP).filter(|_| !runs_under_nohup());
         let mut received = SelectAll::new();
         for kind in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGQUIT]
@@ -44,7 +44,7 @@ impl Signals {
     }
 
     /// Waits for a signal. Returns true with it if it is a second Ctrl-C.
-    pub(in crate::commands::vm) async fn next(&mut self) -> (Signal, bool) {
+    pub(crate) async fn next(&mut self) -> (Signal, bool) {
         loop {
             let signal = self.received.select_next_some().await;
             let earlier = self.last.filter(|(earlier, _)| *earlier == signal);

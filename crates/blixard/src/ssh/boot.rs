@@ -17,7 +17,7 @@ use crate::support::output;
 use crate::support::terminal::plain_text;
 
 /// Port on which no guest listens. Its refusal shows that the guest's network is up.
-pub(in crate::commands::vm) const CLOSED_PORT: u16 = 9;
+pub(crate) const CLOSED_PORT: u16 = 9;
 /// Time between two attempts while a guest boots. It grows to a part of the time waited so far, up to a limit, so that
 /// a slow boot does not compete with the attempts.
 const ATTEMPT_EVERY: Duration = Duration::from_millis(100);
@@ -181,10 +181,7 @@ async fn has_network(client: &Client, name: &VmName) -> Result<bool, ClientError
 }
 
 /// Waits until the guest's network is up.
-pub(in crate::commands::vm) async fn wait_for_network(
-    client: &Client,
-    name: &VmName,
-) -> Result<(), ClientError> {
+pub(crate) async fn wait_for_network(client: &Client, name: &VmName) -> Result<(), ClientError> {
     // Each probe may take longer than the interval, on a distant node.
     let ticks = futures::stream::repeat(()).then(|()| sleep(PROBE_EVERY));
     let mut probes = std::pin::pin!(
