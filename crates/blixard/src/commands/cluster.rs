@@ -5,9 +5,9 @@ use blixard_core::{NodeId, Proposal, Settings, TokenId};
 use blixard_transport::Domain;
 use clap::{Args, Subcommand};
 
-use super::audit;
-use super::client;
+use super::access;
 use super::dns;
+use super::history;
 use super::host;
 use super::recover::{self, Recover};
 use super::status;
@@ -146,7 +146,7 @@ Each voter has a record with its addresses. The records contain no secret. Publi
   blixard cluster log
   blixard cluster log -n 1000 -o json
   blixard cluster log -f")]
-    Log(audit::Log),
+    Log(history::Log),
     /// Earlier name of `blixard host drain`.
     #[command(hide = true)]
     Drain(super::drain::Drain),
@@ -161,10 +161,10 @@ Each voter has a record with its addresses. The records contain no secret. Publi
     Remove(host::Removal),
     /// Earlier name of `blixard client grant`.
     #[command(hide = true)]
-    Grant(client::Grant),
+    Grant(access::Grant),
     /// Earlier name of `blixard client revoke`.
     #[command(hide = true)]
-    Revoke(client::Revocation),
+    Revoke(access::Revocation),
     /// Earlier name of `blixard client list`.
     #[command(hide = true)]
     Clients(Output),
@@ -320,11 +320,11 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Recover(recover) => recover::run(client, recover).await,
         Verb::DnsRecord { name, output } => dns::print_records(client, &name, output).await,
         Verb::Token(verb) => run_token(client, verb).await,
-        Verb::Grant(grant) => client::grant(&node, client, grant).await,
+        Verb::Grant(grant) => access::grant(&node, client, grant).await,
         Verb::Revoke(revocation) => revocation.run(&node, client).await,
-        Verb::Clients(output) => client::list(client, output).await,
+        Verb::Clients(output) => access::list(client, output).await,
         Verb::RotateLogins(rotate) => rotation::run(client, &node, rotate).await,
-        Verb::Log(log) => audit::run(client, log).await,
+        Verb::Log(log) => history::run(client, log).await,
     })
     .await
 }

@@ -4,24 +4,24 @@
 //! the client of the control API, and prints the answer. It takes no decision about the cluster. Results go to standard
 //! output, and everything else to standard error.
 
+mod access;
 mod api;
 mod apply;
-mod audit;
 mod backup;
 mod catalog;
-mod client;
 mod cluster;
 mod context;
 mod device;
 mod discover;
 mod disk_export;
 mod dns;
-mod doc;
 mod doctor;
+mod document;
 mod drain;
-mod events;
+mod event;
 mod fetch;
 mod help;
+mod history;
 mod host;
 mod image;
 mod inventory;
@@ -29,8 +29,8 @@ mod level;
 #[cfg_attr(not(feature = "node"), path = "local/refusals.rs")]
 mod local;
 mod logs;
-mod net;
-mod notify;
+mod network;
+mod notification;
 mod operation;
 mod peer;
 mod policy;
@@ -40,11 +40,11 @@ mod provider;
 mod recover;
 mod reference;
 mod relay;
-mod replicas;
+mod replica;
 mod share;
 mod shell;
-mod sso;
 mod status;
+mod team;
 mod top;
 mod transfer;
 mod trash;
@@ -124,7 +124,7 @@ enum Verb {
     Host(host::Verb),
     /// Show your key, and give other keys access to the cluster.
     #[command(subcommand)]
-    Client(client::Verb),
+    Client(access::Verb),
     /// Give HA, replicas, backups and snapshots to all VMs with a label.
     #[command(subcommand)]
     Policy(policy::Verb),
@@ -139,12 +139,12 @@ enum Verb {
     Project(project::Verb),
     /// Let users and CI jobs sign in by OpenID Connect.
     #[command(subcommand)]
-    Sso(sso::Verb),
+    Sso(team::Verb),
     /// Get a role for your key by single sign-on. It prints a page to open, and a code.
     #[command(after_help = "Examples:
   blixard login --addr 10.0.0.1:7001
   blixard login --token-file token.jwt          a CI job with its own ID token")]
-    Login(sso::Login),
+    Login(team::Login),
     /// Manage the cluster with OpenTofu or Terraform.
     #[command(subcommand)]
     Provider(provider::Verb),
@@ -156,7 +156,7 @@ enum Verb {
     Catalog(catalog::Verb),
     /// Read and write small values that every host stores. These documents work without a leader, too.
     #[command(subcommand)]
-    Doc(doc::Verb),
+    Doc(document::Verb),
     /// Share a file or a folder. Prints a ticket: each user who has it can fetch the content.
     #[command(after_help = "Examples:
   blixard share report.pdf                         share it for a day
@@ -175,7 +175,7 @@ enum Verb {
     Peer(peer::Verb),
     /// Manage the networks of guests, and check those of hosts.
     #[command(subcommand)]
-    Net(net::Verb),
+    Net(network::Verb),
     /// Find problems of a host, with advice for each. It checks the host itself, its network, peers, consensus and transfers.
     #[command(after_help = "Examples:
   blixard doctor                             check the node that answers
@@ -243,7 +243,7 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
   blixard events -f                     the last 50, and new ones as they happen
   blixard events --vm web -n 1000       all stored events of a vm
   blixard events -f --host rack -o json   one JSON object per line")]
-    Events(events::Events),
+    Events(event::Events),
     /// Show the logs of all hosts and guests, merged by time. This works without a leader, too.
     #[command(after_help = "Examples:
   blixard logs                                   the last hour
@@ -254,7 +254,7 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     Logs(logs::Logs),
     /// Send notifications about problems by webhook, email or ntfy.
     #[command(subcommand)]
-    Notify(notify::Verb),
+    Notify(notification::Verb),
     /// Open a dashboard in this terminal. It shows VMs, hosts, transfers and events, starts and stops VMs, and opens consoles.
     #[command(after_help = "Examples:
   blixard top                           `?` lists the keys, `q` quits
@@ -305,7 +305,7 @@ impl Verb {
     fn ignores_node_address(&self) -> bool {
         match self {
             Self::Context(verb) => !matches!(verb, context::Verb::Show { .. }),
-            Self::Client(verb) => matches!(verb, client::Verb::Id { .. }),
+            Self::Client(verb) => matches!(verb, access::Verb::Id { .. }),
             Self::Host(verb) => matches!(verb, host::Verb::Init(_)),
             Self::Node(_) | Self::Config(_) | Self::Fetch(_) | Self::Provider(_) => true,
             Self::Pool(_) | Self::Device(_) => false,
@@ -425,20 +425,20 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     } = with_host_numbers(cli)?;
     let done = match verb {
         // These commands choose their exit code: the severity of their findings, or the code of a workload.
-        Verb::Net(verb) => return ask(&full_name, net::run(node, verb)),
+        Verb::Net(verb) => return ask(&full_name, network::run(node, verb)),
         Verb::Doctor(doctor) => return ask(&full_name, doctor::run(node, doctor)),
         Verb::Top => return ask(&full_name, top::run(node)),
         Verb::Run(run) => return ask(&full_name, vm::run::run(node, *run)),
         Verb::Node(arguments) => block_on(local::run_node(arguments)),
         Verb::Relay(arguments) => block_on(relay::run(node, arguments)),
         Verb::Config(verb) => local::show_config(verb),
-        Verb::Client(verb) => ask(&full_name, client::run(node, verb)),
+        Verb::Client(verb) => ask(&full_name, access::run(node, verb)),
         Verb::Policy(verb) => ask(&full_name, policy::run(node, verb)),
         Verb::Pool(verb) => ask(&full_name, pool::run(node, verb)),
         Verb::Device(verb) => ask(&full_name, device::run(node, verb)),
         Verb::Project(verb) => ask(&full_name, project::run(node, verb)),
-        Verb::Sso(verb) => ask(&full_name, sso::run(node, verb)),
-        Verb::Login(login) => ask(&full_name, sso::log_in(node, login)),
+        Verb::Sso(verb) => ask(&full_name, team::run(node, verb)),
+        Verb::Login(login) => ask(&full_name, team::log_in(node, login)),
         Verb::Provider(verb) => ask(&full_name, provider::run(verb)),
         Verb::Host(verb) => ask(&full_name, host::run(node, verb)),
         Verb::Context(verb) => context::run(&node, verb),
@@ -459,7 +459,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Cluster(ClusterVerb::WithoutNode(verb)) => ask(&full_name, discover::run(verb)),
         Verb::Image(verb) => ask(&full_name, image::run(node, verb)),
         Verb::Catalog(verb) => ask(&full_name, catalog::run(node, verb)),
-        Verb::Doc(verb) => ask(&full_name, doc::run(node, verb)),
+        Verb::Doc(verb) => ask(&full_name, document::run(node, verb)),
         Verb::Share(share) => ask(&full_name, share::run(node, share)),
         Verb::Fetch(fetch) => ask(&full_name, fetch::run(fetch)),
         Verb::Peer(verb) => ask(&full_name, peer::run(node, verb)),
@@ -473,8 +473,8 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Export(arguments) => ask(&full_name, apply::export(node, arguments)),
         Verb::Inventory(arguments) => ask(&full_name, inventory::run(node, arguments)),
         Verb::Logs(logs) => ask(&full_name, logs::run(node, logs)),
-        Verb::Notify(verb) => ask(&full_name, notify::run(node, verb)),
-        Verb::Events(events) => ask(&full_name, events::run(node, events)),
+        Verb::Notify(verb) => ask(&full_name, notification::run(node, verb)),
+        Verb::Events(events) => ask(&full_name, event::run(node, events)),
     };
     done.map(|()| Exit::Success.into())
 }

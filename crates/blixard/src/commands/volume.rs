@@ -14,7 +14,7 @@ use serde::Serialize;
 use super::disk_export::until_interrupted;
 use super::operation::follow::Follower;
 use super::operation::released;
-use super::replicas::{self, FailoverArgs};
+use super::replica::{self, FailoverArgs};
 use super::vm::Waiting;
 use super::vm::set::edit;
 use crate::failure::{Exit, Failure};
@@ -302,7 +302,7 @@ fn table(volumes: &[VolumeView]) -> String {
         let size = output::mebibytes(view.size_mib);
         let age = output::age(view.created_at);
         let copies = output::list(
-            Some(replicas::copies_text(&view.copies, 0)).filter(|text| !text.is_empty()),
+            Some(replica::copies_text(&view.copies, 0)).filter(|text| !text.is_empty()),
         );
         table.row([
             &view.name,
@@ -344,7 +344,7 @@ async fn status(client: &Client, named: &Named) -> anyhow::Result<()> {
         table.row([&"host", &hosts::names(&volume.node)]);
         table.row([&"pool", &super::pool::disk_text(&volume.pool)]);
         table.row([&"replicas", &volume.replicas]);
-        replicas::add_rows(&mut table, replica_status);
+        replica::add_rows(&mut table, replica_status);
         table.row([
             &"created",
             &format!("{} ago", output::age(volume.created_at)),

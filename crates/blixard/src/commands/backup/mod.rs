@@ -1,6 +1,6 @@
 //! `blixard backup`: makes, lists, verifies, attaches and restores backups of VMs.
 
-mod attach;
+mod attachment;
 mod choice;
 mod listing;
 mod local;
@@ -88,12 +88,12 @@ The exit code is 13 if a backup is damaged.")]
   blixard backup attach db@before-upgrade --to rescue   a snapshot
 
 Only what the guest reads is fetched. The guest has the disks until it stops or reboots.")]
-    Attach(attach::Attach),
+    Attach(attachment::Attach),
     /// Take attached backups and snapshots from a guest. Unmount them first.
     #[command(after_help = "Examples:
   blixard backup detach --from rescue
   blixard backup detach 6a1f0c9d2e4b8a37 --from rescue")]
-    Detach(attach::Detach),
+    Detach(attachment::Detach),
     /// List the backups and snapshots that a guest has attached.
     #[command(after_help = "Examples:
   blixard backup attachments rescue")]
@@ -258,7 +258,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Attach(attach) => node.ask(async |client| attach.run(client).await).await,
         Verb::Detach(detach) => node.ask(async |client| detach.run(client).await).await,
         Verb::Attachments { vm, output } => {
-            node.ask(async |client| attach::list(client, &vm, output).await)
+            node.ask(async |client| attachment::list(client, &vm, output).await)
                 .await
         }
         Verb::Delete(arguments) => {

@@ -6,7 +6,7 @@ use blixard_api::{ClusterView, EventView, NodeTransfersView, NodeView, QueuedVie
 use blixard_core::{ImageName, NodeId, VmId};
 use ratatui::text::Span;
 
-use super::super::{events, status, transfer, vm};
+use super::super::{event, status, transfer, vm};
 use crate::support::output::{self, Table};
 
 /// Space between two columns.
@@ -143,7 +143,7 @@ impl Listing {
         if self.selected == 0 {
             self.forget_selection();
         }
-        self.show(events::rows(events), events, |event, column| {
+        self.show(event::rows(events), events, |event, column| {
             (
                 RowId::Event(event.number),
                 (column == "TIME").then_some(event.number),

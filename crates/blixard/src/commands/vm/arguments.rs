@@ -141,7 +141,7 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
 
 Ctrl-C cancels the move, and the guest runs on where it is."
     )]
-    Migrate(super::migrate::MigrateArgs),
+    Migrate(super::migration::MigrateArgs),
     /// Save the memory of running guests on their hosts, and end them.
     #[command(after_help = "Examples:
   blixard vm suspend web
@@ -178,7 +178,7 @@ Make sure first that the lost host is off. Without a terminal, the command needs
         #[command(flatten)]
         vm: Named,
         #[command(flatten)]
-        failover: super::super::replicas::FailoverArgs,
+        failover: super::super::replica::FailoverArgs,
         #[command(flatten)]
         waiting: Waiting,
         #[command(flatten)]

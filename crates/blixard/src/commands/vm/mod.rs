@@ -14,7 +14,7 @@ mod hardware;
 mod import;
 mod log_reader;
 mod logs;
-mod migrate;
+mod migration;
 pub(super) mod policy_flags;
 mod properties;
 mod recover;
@@ -123,7 +123,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         } => {
             node.ask(async |client| {
                 let suspend = async |name| {
-                    let view = migrate::suspend(client, &name, waiting).await?;
+                    let view = migration::suspend(client, &name, waiting).await?;
                     if waiting.limit().is_some() {
                         output.show(&view, text::outcome, name_of)
                     } else {
@@ -141,7 +141,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         } => {
             node.ask(async |client| {
                 let resume = async |name| {
-                    let view = migrate::resume(client, &name).await?;
+                    let view = migration::resume(client, &name).await?;
                     outcome(client, view, waiting.limit(), output).await
                 };
                 listing::for_each(vms.names(client).await?, resume).await

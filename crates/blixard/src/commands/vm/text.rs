@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use blixard_api::{ConfinementView, ReplicaView, TransferView, UsageView, VmView, VolumeView};
 use blixard_core::{Firmware, Power, ProtectionGap, VmDefinition, VmId};
 
-use super::super::replicas;
+use super::super::replica;
 use crate::support::hosts;
 use crate::support::output::{self, Table};
 
@@ -226,7 +226,7 @@ pub(super) fn status(
     for (name, value) in super::backup_status::policy_rows(view) {
         table.row([&name, &value]);
     }
-    replicas::add_rows(&mut table, replica_status);
+    replica::add_rows(&mut table, replica_status);
     if (view.node.is_none() || view.unknown_since.is_some())
         && !view
             .options
@@ -423,7 +423,7 @@ fn optional_rows(table: &mut Table, view: &VmView) {
         ),
         (
             "replicas",
-            replicas::copies_text(&options.replicas, options.replicas_wanted),
+            replica::copies_text(&options.replicas, options.replicas_wanted),
         ),
         ("HA", protection.unwrap_or_default()),
     ]

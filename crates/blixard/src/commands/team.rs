@@ -12,8 +12,8 @@ use blixard_core::{ClientRole, DeviceClient, IdentityProvider, RuleId, SignOnRul
 use blixard_runtime::text::decode_text;
 use clap::{Args, Subcommand};
 
+use super::access::roles_text;
 use super::backup::read_certificates;
-use super::client::roles_text;
 use crate::failure::{Failure, has_key_variable};
 use crate::support::connect::NodeAddress;
 use crate::support::output::{self, Output, Table};
