@@ -1,6 +1,8 @@
 //! `blixard`: turns Linux hosts in any location into one VM cluster.
 //!
 //! `main` picks the exit code. The commands are in [`commands`], and the parts that they share in [`support`].
+//! Four larger programs have modules of their own. The commands call [`ssh`] and [`provision`]. [`top`] and
+//! [`provider`] use parts of the commands, and `main` starts them.
 //!
 //! Without the feature `node`, the program is a client, which also builds for macOS.
 
@@ -9,12 +11,15 @@
 
 mod commands;
 mod failure;
+mod provider;
 mod provision;
 mod ssh;
 mod support;
+mod top;
 
 use std::process::ExitCode;
 
+use commands::{Cli, Next};
 use failure::{ErrorView, Exit};
 use support::output::Output;
 
@@ -27,7 +32,18 @@ fn main() -> ExitCode {
     }
     let cli = commands::parse();
     let output = cli.output;
-    exit_code(commands::run(cli), output)
+    exit_code(run(cli), output)
+}
+
+fn run(cli: Cli) -> anyhow::Result<ExitCode> {
+    match commands::run(cli)? {
+        Next::Exit(code) => Ok(code),
+        Next::RunTop(node) => commands::ask("blixard top", top::run(node)),
+        Next::ServeProvider => {
+            commands::ask("blixard provider serve", provider::serve())?;
+            Ok(Exit::Success.into())
+        }
+    }
 }
 
 /// Shows the error of a command, and returns its exit code.

@@ -173,7 +173,7 @@ fn table(events: &[EventView]) -> String {
 }
 
 /// Returns a table with one row for each event.
-pub(super) fn rows(events: &[EventView]) -> Table {
+pub(crate) fn rows(events: &[EventView]) -> Table {
     let mut table = Table::new(&["TIME", "EVENT", "DESCRIPTION"]);
     for event in events {
         table.row([&time(event), &event.kind, &text(event)]);

@@ -6,7 +6,7 @@
 
 mod access;
 mod api;
-mod apply;
+pub(crate) mod apply;
 mod backup;
 mod catalog;
 mod cluster;
@@ -18,7 +18,7 @@ mod dns;
 mod doctor;
 mod document;
 mod drain;
-mod event;
+pub(crate) mod event;
 mod fetch;
 mod help;
 mod history;
@@ -43,14 +43,13 @@ mod relay;
 mod replica;
 mod share;
 mod shell;
-mod status;
+pub(crate) mod status;
 mod team;
-mod top;
-mod transfer;
+pub(crate) mod transfer;
 mod trash;
 mod ui;
 mod upgrade;
-mod vm;
+pub(crate) mod vm;
 mod volume;
 mod voters;
 mod what_if;
@@ -415,8 +414,16 @@ fn try_parse() -> Result<Cli, clap::Error> {
     Ok(cli)
 }
 
-/// Runs the command. Returns success, or an exit code of the command's own, as checks and workloads have.
-pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
+/// Work that is left for `main`. `top` and the provider use parts of the commands, so no command can call them.
+pub(crate) enum Next {
+    /// End with success, or with an exit code of the command's own, as checks and workloads have.
+    Exit(ExitCode),
+    RunTop(NodeAddress),
+    ServeProvider,
+}
+
+/// Runs the command.
+pub(crate) fn run(cli: Cli) -> anyhow::Result<Next> {
     let Cli {
         node,
         verb,
@@ -424,11 +431,12 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         ..
     } = with_host_numbers(cli)?;
     let done = match verb {
+        Verb::Top => return Ok(Next::RunTop(node)),
+        Verb::Provider(provider::Verb::Serve) => return Ok(Next::ServeProvider),
         // These commands choose their exit code: the severity of their findings, or the code of a workload.
-        Verb::Net(verb) => return ask(&full_name, network::run(node, verb)),
-        Verb::Doctor(doctor) => return ask(&full_name, doctor::run(node, doctor)),
-        Verb::Top => return ask(&full_name, top::run(node)),
-        Verb::Run(run) => return ask(&full_name, vm::run::run(node, *run)),
+        Verb::Net(verb) => return ask(&full_name, network::run(node, verb)).map(Next::Exit),
+        Verb::Doctor(doctor) => return ask(&full_name, doctor::run(node, doctor)).map(Next::Exit),
+        Verb::Run(run) => return ask(&full_name, vm::run::run(node, *run)).map(Next::Exit),
         Verb::Node(arguments) => block_on(local::run_node(arguments)),
         Verb::Relay(arguments) => block_on(relay::run(node, arguments)),
         Verb::Config(verb) => local::show_config(verb),
@@ -439,7 +447,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Project(verb) => ask(&full_name, project::run(node, verb)),
         Verb::Sso(verb) => ask(&full_name, team::run(node, verb)),
         Verb::Login(login) => ask(&full_name, team::log_in(node, login)),
-        Verb::Provider(verb) => ask(&full_name, provider::run(verb)),
+        Verb::Provider(provider::Verb::Install { dir, output }) => provider::install(dir, output),
         Verb::Host(verb) => ask(&full_name, host::run(node, verb)),
         Verb::Context(verb) => context::run(&node, verb),
         Verb::Completions(args) => shell::completions(command(), &args),
@@ -476,11 +484,14 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Notify(verb) => ask(&full_name, notification::run(node, verb)),
         Verb::Events(events) => ask(&full_name, event::run(node, events)),
     };
-    done.map(|()| Exit::Success.into())
+    done.map(|()| Next::Exit(Exit::Success.into()))
 }
 
 /// Runs a command that talks to a node.
-fn ask<T>(full_name: &str, verb: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+pub(crate) fn ask<T>(
+    full_name: &str,
+    verb: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
     let traces = Traces::of_command().map_err(|error| Failure::usage(format!("{error:#}")))?;
     if traces.is_some() || std::env::var_os(log::VARIABLE).is_some() {
         log::start("off", log::LogFormat::Pretty, traces.as_ref())?;

@@ -181,7 +181,7 @@ fn advice(view: &ClusterView) -> String {
 }
 
 /// Returns a table with one row for each node.
-pub(super) fn table(nodes: &[&NodeView]) -> Table {
+pub(crate) fn table(nodes: &[&NodeView]) -> Table {
     let mut table = Table::new(&[
         "HOST", "NODE", "ADDRESS", "ROLE", "STATE", "CONTACT", "VCPUS", "MEMORY", "DISK", "VMS",
         "LABELS", "VERSION", "QEMU",
@@ -275,7 +275,7 @@ pub(super) fn state_word(node: &NodeView) -> &'static str {
 }
 
 /// Counts equal words, the most frequent first.
-pub(super) fn count<'a>(words: impl Iterator<Item = &'a str>) -> Vec<(&'a str, usize)> {
+pub(crate) fn count<'a>(words: impl Iterator<Item = &'a str>) -> Vec<(&'a str, usize)> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     words.for_each(|word| *counts.entry(word).or_default() += 1);
     let mut counts: Vec<_> = counts.into_iter().collect();
@@ -284,7 +284,7 @@ pub(super) fn count<'a>(words: impl Iterator<Item = &'a str>) -> Vec<(&'a str, u
 }
 
 /// Formats the number of nodes in each state. Names those with problems while they are few.
-pub(super) fn nodes_text(view: &ClusterView) -> String {
+pub(crate) fn nodes_text(view: &ClusterView) -> String {
     const NAMED_MAX: usize = 5;
     let counts = count(view.nodes.iter().map(state_word))
         .into_iter()
@@ -306,7 +306,7 @@ pub(super) fn nodes_text(view: &ClusterView) -> String {
 }
 
 /// Formats the resources that all vms use, out of those that all nodes have.
-pub(super) fn use_text(view: &ClusterView) -> String {
+pub(crate) fn use_text(view: &ClusterView) -> String {
     let sum =
         |amount: fn(&NodeView) -> u64| view.nodes.iter().map(amount).fold(0, u64::saturating_add);
     format!(
@@ -353,7 +353,7 @@ pub(super) fn share(used_mib: u64, capacity_mib: u64) -> String {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use blixard_core::{BlobHash, ClusterId, EndpointId, NodeId, Resources, Settings};
 
     use super::*;

@@ -1,6 +1,6 @@
 //! `blixard transfer`: transfers of images between nodes, and their rate limits.
 
-pub(super) mod text;
+pub(crate) mod text;
 
 use std::time::{Duration, Instant};
 

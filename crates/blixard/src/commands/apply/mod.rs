@@ -125,8 +125,8 @@ impl Apply {
     }
 }
 
-/// Imports and waits with progress on the terminal, and ends a wait at Ctrl-C.
-struct Terminal;
+/// Imports and waits with progress on the terminal, and ends a wait at Ctrl-C. The provider imports in the same way.
+pub(crate) struct Terminal;
 
 impl Frontend for Terminal {
     fn check_image(&self, source: ImageSource<'_>) -> anyhow::Result<()> {

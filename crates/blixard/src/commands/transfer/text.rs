@@ -60,7 +60,7 @@ pub(super) fn queues(views: &[NodeTransfersView]) -> String {
 }
 
 /// Returns a table with, for each node, one row for each transfer, and then one if the node did not answer.
-pub(in crate::commands) fn table(views: &[NodeTransfersView]) -> Table {
+pub(crate) fn table(views: &[NodeTransfersView]) -> Table {
     let mut table = Table::new(&[
         "HOST", "IMAGE", "FOR", "STATE", "DONE", "OF", "REUSED", "RATE", "LEFT", "FROM", "WHY",
     ]);

@@ -50,7 +50,7 @@ const STATE_CHECKS: usize = 3;
 const STATE_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Reason why the console ended.
-pub(in crate::commands) enum End {
+pub(crate) enum End {
     /// The user pressed Ctrl-], or the terminal is gone.
     Left,
     /// The other end closed the connection.
@@ -94,12 +94,12 @@ pub(super) async fn run(client: &Client, name: &VmName) -> anyhow::Result<()> {
 }
 
 /// Returns the line that a terminal shows before the guest's output.
-pub(in crate::commands) fn greeting(name: &VmName) -> String {
+pub(crate) fn greeting(name: &VmName) -> String {
     format!("This is the console of VM {name}. Ctrl-] leaves it. Press Enter to see a prompt.")
 }
 
 /// Returns the failure for a console that the other end has closed.
-pub(in crate::commands) async fn closed(client: &Client, name: &VmName) -> Failure {
+pub(crate) async fn closed(client: &Client, name: &VmName) -> Failure {
     let found = tokio::time::timeout(REASON_TIMEOUT, why_closed(client, name)).await;
     let (exit, why) =
         found.unwrap_or_else(|_| (Exit::Unreachable, "the vm's state is unknown".to_owned()));
@@ -149,7 +149,7 @@ async fn why_closed(client: &Client, name: &VmName) -> (Exit, String) {
 }
 
 /// Copies keys to the console, and its output to standard output, until it ends.
-pub(in crate::commands) async fn exchange(
+pub(crate) async fn exchange(
     console: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin,
     mut keyboard: Keyboard,
 ) -> anyhow::Result<End> {
@@ -207,7 +207,7 @@ pub(in crate::commands) async fn exchange(
 
 /// Input of the user. A thread reads it, because asynchronous reads of standard input do not work for every kind of
 /// input.
-pub(in crate::commands) struct Keyboard {
+pub(crate) struct Keyboard {
     is_terminal: bool,
     keys: mpsc::Receiver<Vec<u8>>,
     left: oneshot::Receiver<()>,
@@ -230,7 +230,7 @@ impl Keyboard {
 
     /// Returns a keyboard for a caller that reads the terminal itself, and a future that passes its `input` on. The
     /// future takes no more input after Ctrl-].
-    pub(in crate::commands) fn fed_from(
+    pub(crate) fn fed_from(
         input: &mut mpsc::Receiver<Vec<u8>>,
     ) -> (Self, impl Future<Output = ()>) {
         let (send, keys) = mpsc::channel(KEYS_MAX);

@@ -437,7 +437,7 @@ pub(in crate::commands) async fn edit(
 }
 
 /// Describes a difference in one line.
-pub(in crate::commands) fn difference_text(difference: &Difference) -> String {
+pub(crate) fn difference_text(difference: &Difference) -> String {
     let Difference {
         property,
         from,

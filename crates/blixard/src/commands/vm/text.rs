@@ -72,7 +72,7 @@ pub(in crate::commands) fn value_with_names(property: &str, value: &str) -> Stri
 }
 
 /// Returns the word for the state of a VM: its phase, unless its node does not answer.
-pub(in crate::commands) fn state(view: &VmView) -> &str {
+pub(crate) fn state(view: &VmView) -> &str {
     match view.unknown_since {
         Some(_) => "unknown",
         None if view.options.is_suspended
@@ -104,7 +104,7 @@ fn reason(view: &VmView) -> Option<String> {
 }
 
 /// Describes the state of a vm in one line. `speed` is the transfer rate of its image, in bytes per second.
-pub(in crate::commands) fn progress(view: &VmView, speed: Option<u64>) -> String {
+pub(crate) fn progress(view: &VmView, speed: Option<u64>) -> String {
     let mut text = format!("{}{}", state(view), on_node(view));
     if let Some(transfer) = view.live.as_ref().and_then(|live| live.transfer.as_ref()) {
         text.push_str(&format!(", image {}", transfer_text(transfer)));
@@ -148,7 +148,7 @@ fn transfer_text(transfer: &TransferView) -> String {
 }
 
 /// Describes the result of a request.
-pub(in crate::commands) fn outcome(view: &VmView) -> String {
+pub(crate) fn outcome(view: &VmView) -> String {
     let name = output::clean(view.name.as_str());
     let place = on_node(view);
     match view.desired.power {
@@ -247,7 +247,7 @@ pub(super) fn status(
 }
 
 /// Returns the details of a vm as names and values.
-pub(in crate::commands) fn details(view: &VmView) -> Table {
+pub(crate) fn details(view: &VmView) -> Table {
     let mut table = Table::of_pairs();
     table.row([&"name", &view.name]);
     table.row([&"id", &view.id]);
@@ -499,9 +499,9 @@ fn disk_text(view: &VmView) -> String {
 }
 
 /// Resources that VMs use now.
-pub(in crate::commands) type Usage = HashMap<VmId, UsageView>;
+pub(crate) type Usage = HashMap<VmId, UsageView>;
 
-pub(in crate::commands) fn by_vm(usage: Vec<UsageView>) -> Usage {
+pub(crate) fn by_vm(usage: Vec<UsageView>) -> Usage {
     usage.into_iter().map(|view| (view.vm, view)).collect()
 }
 
@@ -514,7 +514,7 @@ fn address(view: &VmView) -> Option<String> {
 }
 
 /// Returns a table with one row for each vm.
-pub(in crate::commands) fn table(vms: &[VmView], usage: &Usage) -> Table {
+pub(crate) fn table(vms: &[VmView], usage: &Usage) -> Table {
     let mut table = Table::new(&[
         "NAME", "STATE", "HOST", "HA", "IMAGE", "VCPUS", "CPU-USE", "MEMORY", "MEM-USE", "DISK",
         "DISK-USE", "PORTS", "AGE", "ADDRESS", "REASON",
@@ -566,7 +566,7 @@ pub(in crate::commands) fn table(vms: &[VmView], usage: &Usage) -> Table {
 }
 
 #[cfg(test)]
-pub(in crate::commands) mod tests {
+pub(crate) mod tests {
     use blixard_api::{LiveView, PrivilegesView};
     use blixard_core::{Desired, ImageId, NodeId, UnixMs, VmId};
 

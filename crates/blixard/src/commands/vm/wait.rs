@@ -62,7 +62,7 @@ impl Wait {
 }
 
 /// Runs a wait of the library, and shows its progress.
-pub(in crate::commands) async fn with_status_line(
+pub(crate) async fn with_status_line(
     client: &Client,
     wait: &VmWait,
 ) -> anyhow::Result<Option<VmView>> {

@@ -332,8 +332,8 @@ async fn follow(clients: &watch::Receiver<Client>, focus: &Focus, send: &mpsc::S
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::status::tests::cluster;
     use super::*;
+    use crate::commands::status::tests::cluster;
 
     #[test]
     fn retries_slow_down_to_a_limit() {

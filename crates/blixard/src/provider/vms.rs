@@ -10,10 +10,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::super::vm::set::difference_text;
 use super::resources::{Json, Run, Written, check_sees, decode, existing, joined};
+use crate::commands::vm::set::difference_text;
 
-use super::super::vm::wait;
+use crate::commands::vm::wait;
 use crate::support::retry::patiently;
 
 /// Time for which an apply waits until a VM runs or is gone, unless the block `timeouts` has another.

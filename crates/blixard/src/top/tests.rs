@@ -4,11 +4,11 @@ use blixard_api::{ClusterView, EventView, NodeTransfersView, TransferStatsView};
 use blixard_core::{Desired, NodeId, UnixMs, VmId};
 use ratatui::layout::Rect;
 
-use super::super::status::tests::cluster;
-use super::super::vm::text::tests::view;
 use super::feed::{Focus, Update};
 use super::graphs::tests::history;
 use super::*;
+use crate::commands::status::tests::cluster;
+use crate::commands::vm::text::tests::view;
 use crate::failure::Failure;
 
 fn vm(number: u16, phase: &str) -> VmView {

@@ -6,7 +6,7 @@ use blixard_api::{ClusterView, EventView, NodeTransfersView, NodeView, QueuedVie
 use blixard_core::{ImageName, NodeId, VmId};
 use ratatui::text::Span;
 
-use super::super::{event, status, transfer, vm};
+use crate::commands::{event, status, transfer, vm};
 use crate::support::output::{self, Table};
 
 /// Space between two columns.

@@ -5,11 +5,11 @@ use blixard_client::internal::{Goal, WaitOutcome, evaluate};
 use blixard_core::{Desired, Power, VmId, VmName};
 use blixard_runtime::secret::without_tickets;
 
-use super::super::vm::text;
 use super::feed::{Focus, Update};
 use super::graphs::{Graphed, SPANS, Subject};
 use super::keys::Key;
 use super::listing::{Listing, RowId};
+use crate::commands::vm::text;
 use crate::failure::next_step_of;
 use crate::support::hosts;
 use crate::support::output;

@@ -33,7 +33,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::vm::console::{self, End, Keyboard};
+use crate::commands::vm::console::{self, End, Keyboard};
 use crate::failure::Exit;
 use crate::support::connect::NodeAddress;
 use crate::support::output;
@@ -53,7 +53,7 @@ const AGE_INTERVAL: Duration = Duration::from_secs(3);
 const ESCAPE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Runs `blixard top`.
-pub(super) async fn run(node: NodeAddress) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(node: NodeAddress) -> anyhow::Result<ExitCode> {
     terminal::check()?;
     node.ask(async |client| {
         // Fails like any other command if no node answers at the start.

@@ -4,14 +4,15 @@ use std::path::Path;
 
 use anyhow::Context;
 use blixard_api::{Client, ImageView};
+use blixard_client::internal::apply::{Frontend, ImageSource};
 use blixard_core::{ImageName, ProjectName};
 use blixard_provider::Reply;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::super::image::{Purpose, check_source, import_source};
 use super::resources::{Json, decode, existing, fields_of, joined, name_taken};
+use crate::commands::apply::Terminal;
 use crate::support::retry::patiently;
 
 /// Name of the attribute [`Status::file_hash`].
@@ -83,7 +84,11 @@ pub(super) async fn plan_source(
     let source = match from {
         // The value is known only at the apply.
         "" => Ok(()),
-        _ => check_source(from, wanted["checksum"].as_str(), "".as_ref()),
+        _ => Terminal.check_image(ImageSource {
+            from,
+            checksum: wanted["checksum"].as_str(),
+            folder: "".as_ref(),
+        }),
     };
     let Some(stored) = stored else {
         return match source {
@@ -131,23 +136,17 @@ pub(super) async fn create(client: &Client, wanted: &Json, dry_run: bool) -> any
         return Ok(wanted.clone());
     }
 
-    let purpose = if spec.data == Some(true) {
-        Purpose::Data
-    } else {
-        Purpose::Boot
-    };
     let file_hash = hash_of_file(&spec.from).await?;
     let importer = client_for(client, wanted)?;
-    let checksum = spec.checksum.as_deref();
-    import_source(
-        &importer,
-        &spec.name,
-        &spec.from,
-        checksum,
-        ".".as_ref(),
-        purpose,
-    )
-    .await?;
+    let source = ImageSource {
+        from: &spec.from,
+        checksum: spec.checksum.as_deref(),
+        folder: ".".as_ref(),
+    };
+    let is_data = spec.data == Some(true);
+    Terminal
+        .import_image(&importer, &spec.name, source, is_data)
+        .await?;
 
     let imported = read(client, wanted).await?;
     let imported = imported.context("the image was deleted right after its import")?;

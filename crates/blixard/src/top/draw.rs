@@ -17,10 +17,10 @@ use ratatui::style::{Style, Stylize};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Borders, Widget};
 
-use super::super::{status, vm};
 use super::graphs;
 use super::listing::{GAP, Listing};
 use super::state::{Action, Dashboard, Mode, Progress, TABS, Tab, console_command};
+use crate::commands::{status, vm};
 use crate::support::output::{self, STATE_COLUMN};
 
 /// Smallest screen, in columns and rows.
