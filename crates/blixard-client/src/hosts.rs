@@ -26,7 +26,7 @@ pub struct Directory {
 #[allow(missing_docs, reason = "the messages explain the fields")]
 pub enum UnknownHost {
     /// No host has the name. `known` lists the hosts of a small cluster.
-    #[error("no host is named {name}{}", known.as_ref().map(|it| format!("; the hosts are {it}")).unwrap_or_default())]
+    #[error("no host is named {name}{}", known.as_ref().map(|hosts| format!("; the hosts are {hosts}")).unwrap_or_default())]
     Missing { name: String, known: Option<String> },
     /// Several hosts have the name.
     #[error("several hosts are named {name}: give one of the numbers {numbers}")]

@@ -18,7 +18,7 @@ pub use crate::wait::{Goal, TimeLimit, VmWait, WaitOutcome, evaluate};
 /// The steps of planning and applying, for a caller that asks and prints between them.
 pub mod apply {
     pub use crate::apply::file::{Content, ImageEntry, Plain, names_hosts, read_path, read_stream};
-    pub use crate::apply::frontend::{Frontend, ImageSource};
+    pub use crate::apply::frontend::{Frontend, ImageOrigin};
     pub use crate::apply::plan::{Steps, steps_of};
     pub use crate::apply::schema::{encode, schema};
     pub use crate::apply::text::{done, planned};

@@ -59,7 +59,7 @@ pub struct Reply {
 pub(crate) type Calls = mpsc::Sender<(Call, oneshot::Sender<Reply>)>;
 
 fn value_of(value: Option<DynamicValue>) -> anyhow::Result<Value> {
-    match value.filter(|it| !it.msgpack.is_empty()) {
+    match value.filter(|value| !value.msgpack.is_empty()) {
         Some(value) => Value::decode(&value.msgpack),
         None => Ok(Value::Null),
     }
@@ -183,7 +183,7 @@ fn encode_response(
         .chain(
             reply
                 .error
-                .map(|it| diagnostic(messages::SEVERITY_ERROR, it)),
+                .map(|error| diagnostic(messages::SEVERITY_ERROR, error)),
         )
         .collect();
 

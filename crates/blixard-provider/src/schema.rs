@@ -61,7 +61,7 @@ fn without_null(schema: &serde_json::Value) -> &serde_json::Value {
     let choices = ["anyOf", "oneOf", "allOf"]
         .iter()
         .find_map(|key| schema[key].as_array());
-    let first = choices.and_then(|all| all.iter().find(|it| it["type"] != "null"));
+    let first = choices.and_then(|all| all.iter().find(|choice| choice["type"] != "null"));
     match first {
         Some(first) if schema["type"].is_null() => without_null(first),
         _ => schema,
@@ -72,7 +72,7 @@ impl Shape {
     fn of(schema: &serde_json::Value) -> Self {
         let schema = without_null(schema);
         let types = schema["type"].as_array();
-        let first = types.and_then(|all| all.iter().find(|it| *it != "null"));
+        let first = types.and_then(|all| all.iter().find(|name| *name != "null"));
         match first.unwrap_or(&schema["type"]).as_str() {
             Some("boolean") => Self::Plain("bool".into()),
             Some("integer" | "number") => Self::Plain("number".into()),
@@ -102,7 +102,7 @@ impl Attribute {
     pub fn all_of(schema: &serde_json::Value) -> Vec<Self> {
         let required = schema["required"].as_array();
         let attribute = |(name, property): (&String, &serde_json::Value)| {
-            let is_required = required.is_some_and(|all| all.iter().any(|it| it == name));
+            let is_required = required.is_some_and(|all| all.iter().any(|listed| listed == name));
             Self {
                 name: name.clone(),
                 description: property["description"]
@@ -127,7 +127,9 @@ impl Attribute {
     pub fn change_all(&mut self, change: &impl Fn(&mut Self)) {
         change(self);
         if let Shape::Object(inner) | Shape::Objects(inner) = &mut self.shape {
-            inner.iter_mut().for_each(|it| it.change_all(change));
+            inner
+                .iter_mut()
+                .for_each(|attribute| attribute.change_all(change));
         }
     }
 
@@ -175,7 +177,7 @@ impl Value {
                 (Shape::Objects(inner), Self::List(items)) => Self::List(
                     items
                         .iter()
-                        .map(|it| it.with_attributes(inner, missing))
+                        .map(|element| element.with_attributes(inner, missing))
                         .collect(),
                 ),
                 (_, value) => value,
@@ -214,7 +216,7 @@ impl Schemas {
         };
         let by_name = |all: &BTreeMap<String, _>| {
             all.iter()
-                .map(|(name, it)| (name.clone(), schema(it)))
+                .map(|(name, attributes)| (name.clone(), schema(attributes)))
                 .collect()
         };
         messages::SchemaResponse {

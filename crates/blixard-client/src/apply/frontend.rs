@@ -12,7 +12,7 @@ use crate::wait::VmWait;
 
 /// Origin of an image, as a file names it.
 #[derive(Debug, Clone, Copy)]
-pub struct ImageSource<'a> {
+pub struct ImageOrigin<'a> {
     /// A path, a URL, a reference to a registry, or a name of the library of images.
     pub from: &'a str,
     /// Hash of a download, or the URL of a list of hashes.
@@ -28,14 +28,14 @@ pub struct ImageSource<'a> {
 )]
 pub trait Frontend {
     /// Checks that an image can be imported, as far as that shows without a download.
-    fn check_image(&self, source: ImageSource<'_>) -> anyhow::Result<()>;
+    fn check_image(&self, source: ImageOrigin<'_>) -> anyhow::Result<()>;
 
     /// Imports an image. `is_data` marks the content of a volume or a CD, which need not boot.
     async fn import_image(
         &self,
         client: &Client,
         name: &ImageName,
-        source: ImageSource<'_>,
+        source: ImageOrigin<'_>,
         is_data: bool,
     ) -> anyhow::Result<()>;
 
@@ -47,7 +47,7 @@ pub trait Frontend {
 pub(super) struct Unattended;
 
 impl Frontend for Unattended {
-    fn check_image(&self, _: ImageSource<'_>) -> anyhow::Result<()> {
+    fn check_image(&self, _: ImageOrigin<'_>) -> anyhow::Result<()> {
         let failure = Failure::new(FailureKind::NotFound, "the cluster does not have it");
         bail!(failure.next_step("import it first, or use `blixard apply`"))
     }
@@ -56,7 +56,7 @@ impl Frontend for Unattended {
         &self,
         _: &Client,
         _: &ImageName,
-        source: ImageSource<'_>,
+        source: ImageOrigin<'_>,
         _: bool,
     ) -> anyhow::Result<()> {
         self.check_image(source)

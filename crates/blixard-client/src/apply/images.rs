@@ -8,7 +8,7 @@ use blixard_api::ErrorCode;
 use blixard_core::{ImageId, ImageName, ProjectName};
 
 use super::file::{ClusterFile, ImageEntry};
-use super::frontend::{Frontend, ImageSource};
+use super::frontend::{Frontend, ImageOrigin};
 use crate::cluster::ClusterClient;
 use crate::error::{Failure, FailureKind};
 
@@ -139,7 +139,7 @@ fn check_origin(
             .next_step(next_step)
             .into());
     };
-    let source = ImageSource {
+    let source = ImageOrigin {
         from,
         checksum: entry.checksum.as_deref(),
         folder: &file.folder,
@@ -169,7 +169,7 @@ pub(super) async fn import(
             .from
             .as_deref()
             .context("the plan has an image without an origin")?;
-        let source = ImageSource {
+        let source = ImageOrigin {
             from,
             checksum: entry.value.checksum.as_deref(),
             folder: &file.folder,

@@ -43,6 +43,27 @@ struct Missing {
 }
 
 impl Missing {
+    /// Returns true if a node would refuse a definition only because an object is still missing.
+    fn prevents_dry_run(&self, request: &PutDefinition) -> bool {
+        let vm = &request.definition;
+        let hardware = &vm.hardware;
+        self.projects.contains(vm.name.project())
+            || self.pools.contains(vm.pool.as_str())
+            || vm.lan_cards().any(|(lan, _)| self.lans.contains(lan))
+            || vm
+                .volumes
+                .iter()
+                .any(|volume| self.volumes.contains(volume))
+            || hardware
+                .devices
+                .iter()
+                .any(|device| self.devices.contains(device.as_str()))
+            || hardware
+                .cd_images()
+                .any(|image| self.images.contains(image))
+            || (request.only_new && self.images.contains(&vm.image))
+    }
+
     fn of(plan: &Steps) -> Self {
         let new_volumes = plan.volumes.iter().filter(|step| step.is_new);
         let projects = &plan.teams.projects;
@@ -338,6 +359,26 @@ impl Steps {
     }
 }
 
+/// Changes a definition for a dry run beside the VM that it replaces. That VM still has the name, its addresses and its
+/// volumes.
+fn make_room_beside(old: &DefinitionView, definition: &mut VmDefinition) {
+    for card in &mut definition.network_cards {
+        card.ip = None;
+        card.gateway = None;
+        card.mac = None;
+    }
+    definition
+        .volumes
+        .retain(|volume| !old.definition.volumes.contains(volume));
+
+    let name: VmName = old
+        .id
+        .to_string()
+        .parse()
+        .expect("hexadecimal digits are a name");
+    definition.name = name.in_project(&definition.name.project_name());
+}
+
 /// Returns true if an error concerns one VM, and not the cluster or the caller.
 fn is_refusal(error: &ClientError) -> bool {
     use FaultKind::{BadRequest, Conflict, NotFound};
@@ -419,20 +460,15 @@ impl Step {
         }
     }
 
-    /// Has the node check the step, and keeps its answer.
+    /// Has the node check the step, and keeps its answer. The step stays unchecked while its VM needs a missing object.
     async fn check(
         &mut self,
         cluster: &ClusterClient,
-        Missing {
-            images,
-            lans,
-            volumes,
-            projects,
-            pools,
-            devices,
-        }: &Missing,
+        missing: &Missing,
     ) -> Result<(), ClientError> {
-        if let Some(old) = self.old.as_ref().filter(|old| !old.deleting) {
+        if let Some(old) = &self.old
+            && !old.deleting
+        {
             let mut conditions = DeleteDefinition::expecting(old);
             conditions.dry_run = true;
             cluster
@@ -441,51 +477,14 @@ impl Step {
         }
 
         if let Some((request, _)) = &self.request {
-            let lacks_volume = request
-                .definition
-                .volumes
-                .iter()
-                .any(|name| volumes.contains(name));
-            let lacks_lan = request
-                .definition
-                .lan_cards()
-                .any(|(name, _)| lans.contains(name));
-            let lacks_cd = request
-                .definition
-                .hardware
-                .cd_images()
-                .any(|name| images.contains(name));
-            let lacks_image = images.contains(&request.definition.image);
-            let mut own_devices = request.definition.hardware.devices.iter();
-            if lacks_lan
-                || pools.contains(request.definition.pool.as_str())
-                || own_devices.any(|name| devices.contains(name.as_str()))
-                || projects.contains(self.name.project())
-                || lacks_volume
-                || lacks_cd
-                || request.only_new && lacks_image
-            {
+            if missing.prevents_dry_run(request) {
                 return Ok(());
             }
+            let lacks_image = missing.images.contains(&request.definition.image);
             let mut request = request.clone();
             request.dry_run = true;
             if let Some(old) = &self.old {
-                // The old VM still has the name, its addresses and its volumes.
-                for card in &mut request.definition.network_cards {
-                    card.ip = None;
-                    card.gateway = None;
-                    card.mac = None;
-                }
-                request
-                    .definition
-                    .volumes
-                    .retain(|name| !old.definition.volumes.contains(name));
-                let name: VmName = old
-                    .id
-                    .to_string()
-                    .parse()
-                    .expect("hexadecimal digits are a name");
-                request.definition.name = name.in_project(&self.name.project_name());
+                make_room_beside(old, &mut request.definition);
             }
 
             let defined = match write::put(cluster, &request).await {

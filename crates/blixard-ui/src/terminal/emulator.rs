@@ -149,7 +149,7 @@ impl Emulator {
         let mut passed = Vec::from_iter(output.iter().filter_map(|byte| self.filter.pass(*byte)));
         self.marks += String::from_utf8_lossy(&passed)
             .chars()
-            .filter(|it| it.width() == Some(0))
+            .filter(|character| character.width() == Some(0))
             .count();
         if self.marks > MARKS_MAX {
             self.marks = 0;

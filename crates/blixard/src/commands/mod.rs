@@ -370,7 +370,7 @@ fn with_host_numbers(cli: Cli) -> anyhow::Result<Cli> {
     }
     block_on(cli.node.ask(async |client| Ok(hosts::load(client).await?)))?;
     try_parse().map_err(|error| {
-        let cause = std::error::Error::source(&error).and_then(|it| it.downcast_ref());
+        let cause = std::error::Error::source(&error).and_then(|source| source.downcast_ref());
         let failure = match cause {
             Some(missing @ UnknownHost::Missing { .. }) => Failure::new(Exit::NotFound, missing),
             Some(ambiguous) => Failure::usage(ambiguous),
@@ -393,7 +393,10 @@ fn try_parse() -> Result<Cli, clap::Error> {
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
 
     let verbs = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
-    let output = verbs.clone().last().and_then(|(_, it)| Output::of(it));
+    let output = verbs
+        .clone()
+        .last()
+        .and_then(|(_, flags)| Output::of(flags));
     cli.output = output.unwrap_or_default();
     cli.full_name = ["blixard"]
         .into_iter()

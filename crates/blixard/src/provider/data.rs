@@ -49,7 +49,7 @@ pub(super) fn schemas() -> BTreeMap<String, Vec<Attribute>> {
     let by_name = |mut attributes: Vec<Attribute>| {
         attributes.retain(|attribute| attribute.name != super::timeouts::NAME);
         for attribute in &mut attributes {
-            attribute.change_all(&|it| it.mode = Mode::Computed);
+            attribute.change_all(&|part| part.mode = Mode::Computed);
             if attribute.name == "name" {
                 attribute.mode = Mode::Required;
             }

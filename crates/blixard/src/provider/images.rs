@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use blixard_api::{Client, ImageView};
-use blixard_client::internal::apply::{Frontend, ImageSource};
+use blixard_client::internal::apply::{Frontend, ImageOrigin};
 use blixard_core::{ImageName, ProjectName};
 use blixard_provider::Reply;
 use schemars::JsonSchema;
@@ -84,7 +84,7 @@ pub(super) async fn plan_source(
     let source = match from {
         // The value is known only at the apply.
         "" => Ok(()),
-        _ => Terminal.check_image(ImageSource {
+        _ => Terminal.check_image(ImageOrigin {
             from,
             checksum: wanted["checksum"].as_str(),
             folder: "".as_ref(),
@@ -138,7 +138,7 @@ pub(super) async fn create(client: &Client, wanted: &Json, dry_run: bool) -> any
 
     let file_hash = hash_of_file(&spec.from).await?;
     let importer = client_for(client, wanted)?;
-    let source = ImageSource {
+    let source = ImageOrigin {
         from: &spec.from,
         checksum: spec.checksum.as_deref(),
         folder: ".".as_ref(),

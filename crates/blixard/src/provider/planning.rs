@@ -29,7 +29,7 @@ const INDEPENDENT: [&str; 7] = [
 /// Returns true if a change leaves a computed attribute as it is. Each other one makes OpenTofu plan its users too.
 fn outlasts_change(resource: Resource, name: &str, prior: &Value, planned: &Value) -> bool {
     let networks = |vm: &Value| match vm.get("network_cards") {
-        Value::List(cards) => Vec::from_iter(cards.iter().map(|it| it.get("network").clone())),
+        Value::List(cards) => Vec::from_iter(cards.iter().map(|card| card.get("network").clone())),
         _ => Vec::new(),
     };
     match name {

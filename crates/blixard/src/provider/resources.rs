@@ -96,12 +96,13 @@ struct VolumeStatus {
 
 /// Returns the attributes for the fields of a type.
 pub(super) fn attributes_of<T: JsonSchema>() -> Vec<Attribute> {
-    let settings =
-        schemars::generate::SchemaSettings::draft07().with(|it| it.inline_subschemas = true);
+    let settings = schemars::generate::SchemaSettings::draft07()
+        .with(|settings| settings.inline_subschemas = true);
     let schema = settings.into_generator().into_root_schema_for::<T>();
     let mut attributes = Attribute::all_of(schema.as_value());
     for attribute in &mut attributes {
-        attribute.change_all(&|it| it.is_sensitive = matches!(&*it.name, "user_data" | "env"));
+        attribute
+            .change_all(&|part| part.is_sensitive = matches!(&*part.name, "user_data" | "env"));
     }
     attributes
 }
@@ -110,7 +111,7 @@ pub(super) fn attributes_of<T: JsonSchema>() -> Vec<Attribute> {
 pub(super) fn computed_of<T: JsonSchema>() -> Vec<Attribute> {
     let mut attributes = attributes_of::<T>();
     for attribute in &mut attributes {
-        attribute.change_all(&|it| it.mode = Mode::Computed);
+        attribute.change_all(&|part| part.mode = Mode::Computed);
     }
     attributes
 }
@@ -159,7 +160,7 @@ pub(super) async fn check_sees(client: &Client, project: &str) -> anyhow::Result
         grant
             .project
             .as_ref()
-            .is_none_or(|it| it.as_str() == project)
+            .is_none_or(|name| name.as_str() == project)
     };
     anyhow::ensure!(
         caller.grants.iter().any(covers) || caller.grants.is_empty(),
@@ -208,7 +209,9 @@ impl Resource {
     }
 
     pub(super) fn named(name: &str) -> anyhow::Result<Self> {
-        let found = Self::ALL.into_iter().find(|it| it.name() == name);
+        let found = Self::ALL
+            .into_iter()
+            .find(|resource| resource.name() == name);
         found.with_context(|| format!("the provider has no resource {name}"))
     }
 
@@ -335,7 +338,7 @@ impl Resource {
             return Ok(());
         }
         let present = self.read(client, stored).await?;
-        if present.is_some_and(|it| it["revision"] == stored["revision"]) {
+        if present.is_some_and(|present| present["revision"] == stored["revision"]) {
             return Ok(());
         }
         let name = self.name_for_import(stored);
@@ -498,7 +501,7 @@ impl Resource {
 
 /// Returns a client in the project of a stored volume, which stays there when the provider gets another project.
 fn volume_client(client: &Client, stored: Option<&Json>) -> anyhow::Result<Client> {
-    let Some(stored) = stored.filter(|it| !it["id"].is_null()) else {
+    let Some(stored) = stored.filter(|stored| !stored["id"].is_null()) else {
         return Ok(client.clone());
     };
     let name: VolumeName = decode(&stored["full_name"])?;
@@ -536,8 +539,11 @@ async fn write_volume(
     request.replicas = Some(definition.replicas);
     request.image.clone_from(&definition.image);
     // Nodes of earlier releases refuse a request that names a pool.
-    let had_pool =
-        stored.is_some_and(|it| it["pool"].as_str().is_some_and(|pool| pool != "default"));
+    let had_pool = stored.is_some_and(|stored| {
+        stored["pool"]
+            .as_str()
+            .is_some_and(|pool| pool != "default")
+    });
     request.pool = (had_pool || !definition.pool.is_default()).then(|| definition.pool.clone());
     request.only_new = is_new;
     request.dry_run = dry_run;
@@ -553,7 +559,7 @@ fn grant_fields(view: &ClientView, project: Option<ProjectName>) -> Option<Json>
     let grant = view
         .grants
         .iter()
-        .find(|it| it.project == project && it.rule.is_none())?;
+        .find(|grant| grant.project == project && grant.rule.is_none())?;
     let id = match &project {
         Some(project) => format!("{}/{project}", view.id),
         None => view.id.to_string(),
@@ -582,7 +588,7 @@ async fn write_grant(
         let is_same = |stored: &Json| {
             ["role", "name", "ttl_s"]
                 .iter()
-                .all(|it| stored[it] == written.fields[it])
+                .all(|name| stored[name] == written.fields[name])
         };
         written.is_unchanged = stored.is_some_and(is_same);
         return Ok(written);

@@ -44,7 +44,8 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn new() -> Self {
-        let resources = Resource::ALL.map(|it| (it.name().to_owned(), it.attributes()));
+        let resources =
+            Resource::ALL.map(|resource| (resource.name().to_owned(), resource.attributes()));
         Self {
             schemas: Schemas {
                 provider: attributes_of::<Settings>(),
@@ -81,7 +82,9 @@ impl Session {
 
     /// Returns what a node has said of a resource as a state, with all defaults written out.
     pub(super) fn state_of(&self, resource: Resource, fields: serde_json::Value) -> Value {
-        Value::from(fields).with_attributes(self.attributes(resource), |it| it.default.clone())
+        Value::from(fields).with_attributes(self.attributes(resource), |attribute| {
+            attribute.default.clone()
+        })
     }
 
     pub(super) async fn answer(&self, call: Call) -> Reply {
@@ -145,7 +148,8 @@ impl Session {
                 let name = config.get("name").to_json().unwrap_or_default();
                 let fields = Value::from(data::read(self.client()?, &kind, &name).await?);
                 let attributes = &self.schemas.data_sources[&kind];
-                let fields = fields.with_attributes(attributes, |it| it.default.clone());
+                let fields =
+                    fields.with_attributes(attributes, |attribute| attribute.default.clone());
                 reply.value = merge(attributes, &config, &fields);
             }
         }

@@ -34,7 +34,10 @@ pub(super) async fn of_node(machine: &Machine, node: &Registry) -> PeerAddress {
     // Behind a jump host, only that host may know the name.
     if let Ok(Ok(found)) = tokio::time::timeout(LOOKUP_TIME_MAX, lookup).await {
         // Such an address is the near end of a tunnel.
-        add_addresses(&mut peer, found.filter(|it| !it.ip().is_loopback()));
+        add_addresses(
+            &mut peer,
+            found.filter(|address| !address.ip().is_loopback()),
+        );
     }
     peer
 }
@@ -51,7 +54,7 @@ fn add_addresses(peer: &mut PeerAddress, addresses: impl IntoIterator<Item = Soc
 pub(super) fn complete(ticket: &mut Ticket, known: &[PeerAddress]) {
     for peer in &mut ticket.peers {
         let key = peer.endpoint;
-        for same in known.iter().filter(|it| it.endpoint == key) {
+        for same in known.iter().filter(|other| other.endpoint == key) {
             add_addresses(peer, same.addresses.iter().copied());
         }
     }
@@ -110,7 +113,10 @@ mod tests {
     fn peer(key: u8, addresses: &[&str]) -> PeerAddress {
         PeerAddress {
             endpoint: EndpointId([key; 32]),
-            addresses: addresses.iter().map(|it| it.parse().unwrap()).collect(),
+            addresses: addresses
+                .iter()
+                .map(|address| address.parse().unwrap())
+                .collect(),
             relay_url: None,
         }
     }

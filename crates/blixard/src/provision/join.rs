@@ -105,7 +105,10 @@ impl Setup {
         machine.note("running a tiny guest");
         let findings = machine.test_guest().await?;
         note_findings(machine, &findings);
-        if findings.iter().any(|it| it.severity == Severity::Failure) {
+        if findings
+            .iter()
+            .any(|finding| finding.severity == Severity::Failure)
+        {
             let failure = Failure::new(Exit::Failure, "it cannot run guests, and has no node yet");
             bail!(failure.next_step("correct that, or add --no-test; then repeat this command"));
         }
@@ -114,7 +117,10 @@ impl Setup {
 }
 
 fn note_findings(machine: &Machine, findings: &[Finding]) {
-    for finding in findings.iter().filter(|it| it.severity != Severity::Ok) {
+    for finding in findings
+        .iter()
+        .filter(|finding| finding.severity != Severity::Ok)
+    {
         let mut text = format!("{}: {}", finding.severity.word(), finding.says);
         if let Some(advice) = &finding.advice {
             text += &format!("; to do: {advice}");
@@ -165,7 +171,8 @@ impl Creation {
                 member.ssh, self.name
             )
         };
-        self.output.show(&member, text, |it| vec![it.node])?;
+        self.output
+            .show(&member, text, |member| vec![member.node])?;
         output::note("add hosts with `blixard host add USER@HOST`");
         Ok(())
     }
@@ -181,7 +188,7 @@ impl Creation {
             let mut tickets = context
                 .nodes
                 .iter()
-                .filter_map(|it| addresses::as_ticket(it));
+                .filter_map(|node| addresses::as_ticket(node));
             if !tickets.any(|ticket| Some(ticket.cluster) == cluster) {
                 let message = format!("the context {} belongs to another cluster", self.name);
                 bail!(Failure::usage(message).next_step(
@@ -230,7 +237,7 @@ impl Addition {
         let tickets = choice
             .nodes
             .iter()
-            .filter_map(|it| addresses::as_ticket(it));
+            .filter_map(|node| addresses::as_ticket(node));
         let mut known = Vec::from_iter(tickets.flat_map(|ticket| ticket.peers));
 
         node.ask(async |client| {
@@ -274,7 +281,10 @@ impl Addition {
         let mut machines: Vec<Machine> = Vec::new();
         for destination in &self.destinations {
             let destination = &destination.with(&self.setup.ssh);
-            if machines.iter().any(|it| it.destination() == destination) {
+            if machines
+                .iter()
+                .any(|machine| machine.destination() == destination)
+            {
                 continue;
             }
             let machine = Machine::connect(destination.clone()).await?;
@@ -318,7 +328,8 @@ impl Addition {
     fn show(&self, members: &Vec<Member>, mut errors: Vec<anyhow::Error>) -> anyhow::Result<()> {
         let text = |members: &Vec<Member>| members.iter().map(Member::text).collect::<String>();
         let Some(last) = errors.pop() else {
-            let numbers = |members: &Vec<Member>| members.iter().map(|it| it.node).collect();
+            let numbers =
+                |members: &Vec<Member>| members.iter().map(|member| member.node).collect();
             return self.output.show(members, text, numbers);
         };
 
@@ -333,7 +344,7 @@ impl Addition {
 
 /// Checks that the node of a host is a member of this cluster.
 fn check_member(node: &Registry, cluster: &ClusterView) -> Result<(), Failure> {
-    let is_member = |it: &blixard_api::NodeView| it.endpoint_id == node.endpoint_id;
+    let is_member = |member: &blixard_api::NodeView| member.endpoint_id == node.endpoint_id;
     let problem = if node.cluster_id != cluster.cluster_id {
         format!("it belongs to another cluster, {}", node.cluster_id.short())
     } else if !cluster.nodes.iter().any(is_member) {
@@ -359,7 +370,12 @@ async fn join(
     let mut ticket: Ticket = created.ticket.parse()?;
     addresses::complete(&mut ticket, known);
 
-    let addresses = output::list(ticket.peers.iter().filter_map(|it| it.addresses.first()));
+    let addresses = output::list(
+        ticket
+            .peers
+            .iter()
+            .filter_map(|peer| peer.addresses.first()),
+    );
     machine.start(Some(&ticket)).await.map_err(|error| {
         if next_step_of(&error).is_some() {
             return error;
@@ -398,7 +414,9 @@ fn update_context(name: &ContextName, ticket: &Ticket) -> anyhow::Result<()> {
     ContextFile::require()?.change(|contexts| {
         if let Some(entry) = contexts.contexts.get_mut(name) {
             let count = entry.nodes.len();
-            entry.nodes.retain(|it| addresses::as_ticket(it).is_none());
+            entry
+                .nodes
+                .retain(|node| addresses::as_ticket(node).is_none());
             if entry.nodes.len() < count {
                 entry.nodes.push(ticket.to_string());
             }

@@ -137,7 +137,11 @@ impl Machine {
         if !matches!(software.payload, Payload::OwnProgram) {
             return Ok(());
         }
-        let problem = if self.installation.as_ref().is_some_and(|it| it.is_package) {
+        let problem = if self
+            .installation
+            .as_ref()
+            .is_some_and(|installed| installed.is_package)
+        {
             "it has the package of Blixard, which only a package can replace".to_owned()
         } else if !cfg!(feature = "node") {
             "this program is a client, which has no node to send".to_owned()
@@ -241,7 +245,10 @@ impl Machine {
                 output::clean(&text)
             );
         };
-        Ok(checkups.into_iter().flat_map(|it| it.findings).collect())
+        Ok(checkups
+            .into_iter()
+            .flat_map(|checkup| checkup.findings)
+            .collect())
     }
 
     /// Starts the service, and returns its node. Without a ticket, a new node creates a cluster.
@@ -274,7 +281,7 @@ fn facts(output: &str) -> BTreeMap<String, String> {
     let mut facts = BTreeMap::new();
     for line in output.lines() {
         let fact = line.strip_prefix("blixard-fact ");
-        if let Some((name, value)) = fact.and_then(|it| it.split_once(' ')) {
+        if let Some((name, value)) = fact.and_then(|fact| fact.split_once(' ')) {
             facts.insert(name.to_owned(), value.to_owned());
         }
     }

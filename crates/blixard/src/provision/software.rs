@@ -107,8 +107,8 @@ impl ReleaseFolder {
             .context("read install.sh")?;
 
         let mut lines = text.lines().map(str::trim);
-        let version = lines.find_map(|it| it.strip_prefix("version='")?.strip_suffix('\''));
-        let version = version.filter(|it| is_plain(it) && Release::of(it).is_some());
+        let version = lines.find_map(|line| line.strip_prefix("version='")?.strip_suffix('\''));
+        let version = version.filter(|version| is_plain(version) && Release::of(version).is_some());
         Ok(version.context("its install.sh names no version")?.into())
     }
 
@@ -122,7 +122,7 @@ impl ReleaseFolder {
     pub(super) async fn open_package(&self, name: &str) -> anyhow::Result<File> {
         let is_package = [".deb", ".rpm", ".tar.gz"]
             .iter()
-            .any(|it| name.ends_with(it));
+            .any(|ending| name.ends_with(ending));
         ensure!(
             is_package && name.starts_with("blixard") && is_plain(name),
             "the host asks for `{}`, which is no package",
@@ -147,8 +147,9 @@ mod tests {
         let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../packaging");
         let sent = std::collections::BTreeMap::from(Payload::FILES_OF_PROGRAM);
         let words = sent["setup.sh"].split_whitespace();
-        let files =
-            Vec::from_iter(words.filter(|it| !it.starts_with('/') && folder.join(it).is_file()));
+        let files = Vec::from_iter(
+            words.filter(|word| !word.starts_with('/') && folder.join(word).is_file()),
+        );
         assert!(files.contains(&"blixard.service"), "{files:?}");
         for file in files {
             assert!(sent.contains_key(file), "{file} is not sent");

@@ -248,7 +248,7 @@ impl Connection {
         let settings = String::from_utf8_lossy(&settings);
         let mut names = settings
             .lines()
-            .filter_map(|it| it.strip_prefix("hostname "));
+            .filter_map(|line| line.strip_prefix("hostname "));
         names.next().map(str::to_owned)
     }
 }

@@ -151,7 +151,10 @@ impl NodeAddress {
             _ => node,
         };
         let choice = self.choose();
-        let context = choice.as_ref().ok().and_then(|it| it.context.as_ref());
+        let context = choice
+            .as_ref()
+            .ok()
+            .and_then(|choice| choice.context.as_ref());
         let project = self.chosen_project(context).ok().flatten();
         let mut flags = match choice {
             Ok(Choice {

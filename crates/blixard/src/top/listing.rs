@@ -67,9 +67,9 @@ impl Listing {
                 "VCPUS" => Some(u64::from(vm.vcpus)),
                 "MEMORY" => Some(vm.memory_mib),
                 "DISK" => Some(vm.disk_mib),
-                "CPU-USE" => used.and_then(|it| it.cpu_permille),
-                "MEM-USE" => used.and_then(|it| it.memory_bytes),
-                "DISK-USE" => used.map(|it| it.disk_bytes),
+                "CPU-USE" => used.and_then(|usage| usage.cpu_permille),
+                "MEM-USE" => used.and_then(|usage| usage.memory_bytes),
+                "DISK-USE" => used.map(|usage| usage.disk_bytes),
                 "AGE" => Some(u64::MAX - vm.created_at.0),
                 _ => None,
             };

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use blixard_api::Client;
 use blixard_client::internal::VmWait;
-use blixard_client::internal::apply::{self as engine, Frontend, ImageSource};
+use blixard_client::internal::apply::{self as engine, Frontend, ImageOrigin};
 use blixard_client::{ClusterClient, ClusterFile, Plan, PlanOptions};
 use blixard_core::{ImageName, VmName};
 use clap::Args;
@@ -129,7 +129,7 @@ impl Apply {
 pub(crate) struct Terminal;
 
 impl Frontend for Terminal {
-    fn check_image(&self, source: ImageSource<'_>) -> anyhow::Result<()> {
+    fn check_image(&self, source: ImageOrigin<'_>) -> anyhow::Result<()> {
         image::check_source(source.from, source.checksum, source.folder)
     }
 
@@ -137,7 +137,7 @@ impl Frontend for Terminal {
         &self,
         client: &Client,
         name: &ImageName,
-        source: ImageSource<'_>,
+        source: ImageOrigin<'_>,
         is_data: bool,
     ) -> anyhow::Result<()> {
         let purpose = if is_data {

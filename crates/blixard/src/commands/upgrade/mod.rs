@@ -107,8 +107,8 @@ async fn show_plan(client: &Client, output: Output) -> anyhow::Result<()> {
             step.stays_in_drain = Some(
                 view.moves
                     .into_iter()
-                    .filter(|it| it.is_blocked())
-                    .map(|it| it.name)
+                    .filter(|migration| migration.is_blocked())
+                    .map(|migration| migration.name)
                     .collect(),
             );
         });

@@ -68,7 +68,9 @@ pub(super) async fn run(client: &Client, upgrade: Upgrade) -> anyhow::Result<()>
         upgraded,
     };
     let text = |result: &Upgraded| format!("all hosts run Blixard {}\n", result.version);
-    upgrade.output.show(&result, text, |it| it.upgraded.clone())
+    upgrade
+        .output
+        .show(&result, text, |result| result.upgraded.clone())
 }
 
 fn changed(message: String) -> Failure {
@@ -103,7 +105,10 @@ async fn check_again(
 /// Returns the nodes that are older than the software. Fails if another node is newer.
 fn outdated_nodes(mut nodes: Vec<NodeView>, software: &Software) -> Result<Vec<NodeView>, Failure> {
     let release = Some(software.release());
-    if let Some(newer) = nodes.iter().find(|it| Release::of(&it.version) > release) {
+    if let Some(newer) = nodes
+        .iter()
+        .find(|node| Release::of(&node.version) > release)
+    {
         let message = format!(
             "node {} runs {}, which is newer than {}",
             newer.id,

@@ -113,9 +113,13 @@ pub(super) async fn send_all(
     let results = client.change_vms(&VmBatch::new(steps.collect())).await;
     let mut views = Vec::new();
     for (request, result) in requests.iter().zip(results) {
-        views.push(created(client, request, result.map(|it| it.defined)).await);
+        views.push(created(client, request, result.map(|view| view.defined)).await);
     }
-    let names = Vec::from_iter(requests.iter().map(|it| it.definition.name.clone()));
+    let names = Vec::from_iter(
+        requests
+            .iter()
+            .map(|request| request.definition.name.clone()),
+    );
     super::name_the_rest(views, &names)
 }
 
@@ -135,7 +139,7 @@ async fn created(
                 });
             }
             return defined
-                .and_then(|it| it.vm)
+                .and_then(|defined| defined.vm)
                 .context("the node's response has no VM");
         }
         Err(error) => error,
@@ -220,7 +224,7 @@ impl Create {
         };
         let mut definition = VmDefinition::new(self.name.clone(), image);
         definition.cdrom = self.cdrom.is_some();
-        definition.container.command = Some(self.command.clone()).filter(|it| !it.is_empty());
+        definition.container.command = Some(self.command.clone()).filter(|words| !words.is_empty());
         let mut vm = self.settings.vm(definition)?;
         vm.start = !self.no_start;
         let Some(count) = self.count else {
@@ -289,14 +293,14 @@ impl Settings {
         if let Some(first) = vms
             .first()
             .map(|vm| &vm.definition)
-            .filter(|it| !it.hardware.cds.is_empty())
+            .filter(|definition| !definition.hardware.cds.is_empty())
             && (first.cdrom || client.image(&first.image).await?.boot_mode.cdrom)
         {
             let installer = CdDrive::new(Some(first.image.clone()));
             for drives in vms
                 .iter_mut()
                 .map(|vm| &mut vm.definition.hardware.cds)
-                .filter(|it| !it.contains(&installer))
+                .filter(|cds| !cds.contains(&installer))
             {
                 drives.insert(0, installer.clone());
             }

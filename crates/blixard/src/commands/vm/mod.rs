@@ -305,7 +305,7 @@ async fn status(client: &Client, name: &VmName, output: Output) -> anyhow::Resul
     let text = |status: &Status| {
         text::status(
             &status.vm,
-            read.as_ref().map(|it| &it.definition),
+            read.as_ref().map(|view| &view.definition),
             &status.replica_status,
         )
     };

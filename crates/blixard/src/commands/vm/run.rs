@@ -121,7 +121,10 @@ impl Run {
             return Err(Failure::usage(text).next_step(next_step).into());
         }
         if is_container && !self.command.is_empty() {
-            let words = self.command.iter().map(|it| Some(it.to_str()?.to_owned()));
+            let words = self
+                .command
+                .iter()
+                .map(|word| Some(word.to_str()?.to_owned()));
             let words = words.collect::<Option<_>>();
             definition.container.command =
                 Some(words.ok_or(Failure::usage("the command of a container must be UTF-8"))?);

@@ -187,7 +187,7 @@ impl<'a> Files<'a> {
             let exists = |entry: &io::Result<_>| {
                 !entry
                     .as_ref()
-                    .is_err_and(|it| it.kind() == io::ErrorKind::NotFound)
+                    .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
             };
             return fs::read_dir(path)?
                 .map(|entry| read(entry?))

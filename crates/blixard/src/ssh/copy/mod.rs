@@ -221,7 +221,8 @@ async fn copy_all(
             to,
             outcome,
         };
-        if place.guest.as_ref().map(|it| &it.vm) == target.guest.as_ref().map(|it| &it.vm)
+        if place.guest.as_ref().map(|guest| &guest.vm)
+            == target.guest.as_ref().map(|guest| &guest.vm)
             && attributes.kind == Kind::Folder
         {
             refuse_own_folder(to, &source, path).await?;

@@ -60,7 +60,7 @@ pub(super) fn parse(
     exists: impl Fn(&Path) -> bool,
 ) -> anyhow::Result<(Vec<Place>, Place)> {
     let is_only_remote = |word: &OsString| {
-        !exists(word.as_ref()) && Place::parse(word).is_ok_and(|it| it.guest.is_some())
+        !exists(word.as_ref()) && Place::parse(word).is_ok_and(|place| place.guest.is_some())
     };
     let prefers_local = words.iter().any(is_only_remote);
     let place = |word: &OsString| match prefers_local && exists(word.as_ref()) {
@@ -175,7 +175,7 @@ fn match_one(pattern: &[char], character: char) -> Option<&[char]> {
             let after = &class[end + 2..];
             let in_range = members
                 .windows(3)
-                .any(|it| it[1] == '-' && (it[0]..=it[2]).contains(&character));
+                .any(|range| range[1] == '-' && (range[0]..=range[2]).contains(&character));
             let is_listed = |(at, member): (usize, &char)| {
                 *member == character && (character != '-' || at == 0 || at == end)
             };
