@@ -7,6 +7,7 @@ mod bench;
 mod cache;
 mod catalogs;
 mod changes;
+mod client_library;
 mod consensus;
 mod discovery;
 mod disks;
