@@ -34,6 +34,10 @@ const CRATES: &[(&str, &[&str])] = &[
         &["blixard-core", "blixard-runtime", "blixard-transport"],
     ),
     (
+        "blixard-client",
+        &["blixard-api", "blixard-core", "blixard-runtime"],
+    ),
+    (
         "blixard-repository",
         &[
             "blixard-core",
@@ -102,7 +106,12 @@ const CRATES: &[(&str, &[&str])] = &[
     ("blixard-provider", &[]),
     (
         "blixard-ui",
-        &["blixard-core", "blixard-runtime", "blixard-api"],
+        &[
+            "blixard-core",
+            "blixard-runtime",
+            "blixard-api",
+            "blixard-client",
+        ],
     ),
     (
         "blixard-simulator",
@@ -111,6 +120,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "blixard-node",
         &[
+            "blixard-client",
             "blixard-containers",
             "blixard-images",
             "blixard-oidc",
@@ -140,6 +150,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-core",
             "blixard-hypervisor",
             "blixard-api",
+            "blixard-client",
             "blixard-disks",
             "blixard-node",
             "blixard-outbound",
@@ -211,6 +222,11 @@ const FORBIDDEN: &[(&str, &[&str], &str)] = &[
         "the binary uses the node through its API",
     ),
     ("blixard", &["blixard-lab"], "the lab is only for tests"),
+    (
+        "blixard-client",
+        &["clap", "indicatif"],
+        "the library reads no flags and prints nothing",
+    ),
     (
         "blixard-hypervisor",
         &["blixard-lab"],

@@ -14,8 +14,8 @@ use futures::StreamExt;
 use serde::Serialize;
 
 use super::level::LevelStatus;
-use super::provision::{Destination, ReleaseFlag, SshFlags};
 use super::status;
+use crate::provision::{Destination, ReleaseFlag, SshFlags};
 use crate::support::confirmation::Confirmation;
 use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
@@ -107,8 +107,8 @@ async fn show_plan(client: &Client, output: Output) -> anyhow::Result<()> {
             step.stays_in_drain = Some(
                 view.moves
                     .into_iter()
-                    .filter(|it| it.is_blocked())
-                    .map(|it| it.name)
+                    .filter(|migration| migration.is_blocked())
+                    .map(|migration| migration.name)
                     .collect(),
             );
         });

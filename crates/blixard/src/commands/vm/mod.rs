@@ -4,9 +4,8 @@ mod arguments;
 mod backup_status;
 mod cards;
 mod cd;
-pub(super) mod console;
-pub(super) mod container_flags;
-mod copy;
+pub(crate) mod console;
+mod container_flags;
 mod create;
 mod equipment;
 mod explain;
@@ -15,25 +14,22 @@ mod hardware;
 mod import;
 mod log_reader;
 mod logs;
-mod migrate;
+mod migration;
 pub(super) mod policy_flags;
 mod properties;
 mod recover;
 mod released;
-pub(super) mod retry;
 pub(super) mod run;
 mod screen;
 mod seed_file;
-pub(super) mod set;
+pub(crate) mod set;
 pub(super) mod snapshot;
-pub(super) mod ssh;
 mod ssh_keys;
-pub(super) mod terminal;
-pub(super) mod text;
+pub(crate) mod text;
 mod trash_room;
 mod user_data;
 mod vnc;
-pub(super) mod wait;
+pub(crate) mod wait;
 mod workload;
 
 use anyhow::Context;
@@ -45,8 +41,9 @@ use crate::support::connect::NodeAddress;
 use crate::support::listing;
 use crate::support::output::{self, Output};
 pub(super) use arguments::{Labels, Selection, Verb, Waiting};
-pub(super) use logs::plain_text;
 use wait::{Goal, Limit, Wait};
+
+use crate::ssh::{self, copy};
 
 /// Runs `blixard vm`.
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
@@ -126,7 +123,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         } => {
             node.ask(async |client| {
                 let suspend = async |name| {
-                    let view = migrate::suspend(client, &name, waiting).await?;
+                    let view = migration::suspend(client, &name, waiting).await?;
                     if waiting.limit().is_some() {
                         output.show(&view, text::outcome, name_of)
                     } else {
@@ -144,7 +141,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         } => {
             node.ask(async |client| {
                 let resume = async |name| {
-                    let view = migrate::resume(client, &name).await?;
+                    let view = migration::resume(client, &name).await?;
                     outcome(client, view, waiting.limit(), output).await
                 };
                 listing::for_each(vms.names(client).await?, resume).await
@@ -308,7 +305,7 @@ async fn status(client: &Client, name: &VmName, output: Output) -> anyhow::Resul
     let text = |status: &Status| {
         text::status(
             &status.vm,
-            read.as_ref().map(|it| &it.definition),
+            read.as_ref().map(|view| &view.definition),
             &status.replica_status,
         )
     };

@@ -9,10 +9,10 @@ use clap::Args;
 
 use super::super::image::{self, ImageArgument};
 use super::create::{self, Settings};
-use super::ssh::{Patience, Session, boot};
 use super::wait::{Goal, Limit, Wait};
 use super::{text, workload};
 use crate::failure::{Exit, Failure};
+use crate::ssh::{Patience, Session, boot};
 use crate::support::connect::NodeAddress;
 use crate::support::output;
 
@@ -121,7 +121,10 @@ impl Run {
             return Err(Failure::usage(text).next_step(next_step).into());
         }
         if is_container && !self.command.is_empty() {
-            let words = self.command.iter().map(|it| Some(it.to_str()?.to_owned()));
+            let words = self
+                .command
+                .iter()
+                .map(|word| Some(word.to_str()?.to_owned()));
             let words = words.collect::<Option<_>>();
             definition.container.command =
                 Some(words.ok_or(Failure::usage("the command of a container must be UTF-8"))?);
@@ -217,7 +220,7 @@ pub(in crate::commands) async fn run(node: NodeAddress, run: Run) -> anyhow::Res
         Started::Done(code) => Ok(code.into()),
         Started::ForLogin(name) => {
             let session = Session::as_root(name, run.command, run.patience);
-            super::ssh::run(&node, session).await?;
+            crate::ssh::run(&node, session).await?;
             Ok(ExitCode::SUCCESS)
         }
     }

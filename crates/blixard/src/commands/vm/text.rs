@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use blixard_api::{ConfinementView, ReplicaView, TransferView, UsageView, VmView, VolumeView};
 use blixard_core::{Firmware, Power, ProtectionGap, VmDefinition, VmId};
 
-use super::super::replicas;
+use super::super::replica;
 use crate::support::hosts;
 use crate::support::output::{self, Table};
 
@@ -72,7 +72,7 @@ pub(in crate::commands) fn value_with_names(property: &str, value: &str) -> Stri
 }
 
 /// Returns the word for the state of a VM: its phase, unless its node does not answer.
-pub(in crate::commands) fn state(view: &VmView) -> &str {
+pub(crate) fn state(view: &VmView) -> &str {
     match view.unknown_since {
         Some(_) => "unknown",
         None if view.options.is_suspended
@@ -104,7 +104,7 @@ fn reason(view: &VmView) -> Option<String> {
 }
 
 /// Describes the state of a vm in one line. `speed` is the transfer rate of its image, in bytes per second.
-pub(in crate::commands) fn progress(view: &VmView, speed: Option<u64>) -> String {
+pub(crate) fn progress(view: &VmView, speed: Option<u64>) -> String {
     let mut text = format!("{}{}", state(view), on_node(view));
     if let Some(transfer) = view.live.as_ref().and_then(|live| live.transfer.as_ref()) {
         text.push_str(&format!(", image {}", transfer_text(transfer)));
@@ -148,7 +148,7 @@ fn transfer_text(transfer: &TransferView) -> String {
 }
 
 /// Describes the result of a request.
-pub(in crate::commands) fn outcome(view: &VmView) -> String {
+pub(crate) fn outcome(view: &VmView) -> String {
     let name = output::clean(view.name.as_str());
     let place = on_node(view);
     match view.desired.power {
@@ -226,7 +226,7 @@ pub(super) fn status(
     for (name, value) in super::backup_status::policy_rows(view) {
         table.row([&name, &value]);
     }
-    replicas::add_rows(&mut table, replica_status);
+    replica::add_rows(&mut table, replica_status);
     if (view.node.is_none() || view.unknown_since.is_some())
         && !view
             .options
@@ -247,7 +247,7 @@ pub(super) fn status(
 }
 
 /// Returns the details of a vm as names and values.
-pub(in crate::commands) fn details(view: &VmView) -> Table {
+pub(crate) fn details(view: &VmView) -> Table {
     let mut table = Table::of_pairs();
     table.row([&"name", &view.name]);
     table.row([&"id", &view.id]);
@@ -423,7 +423,7 @@ fn optional_rows(table: &mut Table, view: &VmView) {
         ),
         (
             "replicas",
-            replicas::copies_text(&options.replicas, options.replicas_wanted),
+            replica::copies_text(&options.replicas, options.replicas_wanted),
         ),
         ("HA", protection.unwrap_or_default()),
     ]
@@ -499,9 +499,9 @@ fn disk_text(view: &VmView) -> String {
 }
 
 /// Resources that VMs use now.
-pub(in crate::commands) type Usage = HashMap<VmId, UsageView>;
+pub(crate) type Usage = HashMap<VmId, UsageView>;
 
-pub(in crate::commands) fn by_vm(usage: Vec<UsageView>) -> Usage {
+pub(crate) fn by_vm(usage: Vec<UsageView>) -> Usage {
     usage.into_iter().map(|view| (view.vm, view)).collect()
 }
 
@@ -514,7 +514,7 @@ fn address(view: &VmView) -> Option<String> {
 }
 
 /// Returns a table with one row for each vm.
-pub(in crate::commands) fn table(vms: &[VmView], usage: &Usage) -> Table {
+pub(crate) fn table(vms: &[VmView], usage: &Usage) -> Table {
     let mut table = Table::new(&[
         "NAME", "STATE", "HOST", "HA", "IMAGE", "VCPUS", "CPU-USE", "MEMORY", "MEM-USE", "DISK",
         "DISK-USE", "PORTS", "AGE", "ADDRESS", "REASON",
@@ -566,7 +566,7 @@ pub(in crate::commands) fn table(vms: &[VmView], usage: &Usage) -> Table {
 }
 
 #[cfg(test)]
-pub(in crate::commands) mod tests {
+pub(crate) mod tests {
     use blixard_api::{LiveView, PrivilegesView};
     use blixard_core::{Desired, ImageId, NodeId, UnixMs, VmId};
 
