@@ -10,8 +10,8 @@
 
 use super::PlantedBug;
 use super::copy::ReplicaSource;
-use super::moves::cancellation;
-use super::tasks::NodeStep;
+use super::migrations::cancellation;
+use super::node_step::NodeStep;
 use crate::disk::StorageReport;
 use crate::migration::{Migration, MigrationStage, MigrationStep};
 use crate::point::PointInfo;

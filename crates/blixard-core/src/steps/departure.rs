@@ -7,7 +7,7 @@
 //! The log decides between this cancellation and the commit of the new node.
 
 use super::PlantedBug;
-use super::moves::{SILENCE_MS_MAX, cancellation};
+use super::migrations::{SILENCE_MS_MAX, cancellation};
 use crate::migration::{Migration, MigrationStep};
 use crate::{State, VmId};
 

@@ -4,14 +4,14 @@
 //! decides about their order. These items are no interface for other programs.
 //!
 //! ```text
-//! tasks.rs       the tasks that the state gives to a node, and the waits between their attempts
+//! node_step.rs   the tasks that the state gives to a node, and the waits between their attempts
 //! copy.rs        one update of a replica
 //! deletion.rs    the deletion of a replica
 //! promotion.rs   replicas become disks
 //! demotion.rs    disks that a failover or move has left behind become a replica
 //! arrival.rs     the new node of a move
 //! departure.rs   the old node of a move
-//! moves.rs       the moves that a node follows, and what they leave behind
+//! migrations.rs  the moves that a node follows, and what they leave behind
 //! ```
 //!
 //! Uses `attachment`, `cluster`, `copies`, `disk`, `failover`, `image`, `migration`, `point`, `pool`, `stamp`, `vm`.
@@ -21,9 +21,9 @@ mod copy;
 mod deletion;
 mod demotion;
 mod departure;
-mod moves;
+mod migrations;
+mod node_step;
 mod promotion;
-mod tasks;
 
 use crate::limits;
 
@@ -33,9 +33,9 @@ pub use copy::{CopyRound, CopyStep, ReceiveMode, ReplicaSource};
 pub use deletion::{DeletionFacts, DeletionStep, VolumeFate};
 pub use demotion::{Demotion, OldFolder, OldGuest, SalvageFacts, SalvageStep};
 pub use departure::{DepartureStep, DepartureWatch};
-pub use moves::{CleanUp, FollowedMigrations, MigrationRole, SILENCE_MS_MAX};
+pub use migrations::{CleanUp, FollowedMigrations, MigrationRole, SILENCE_MS_MAX};
+pub use node_step::{AwaitedFacts, NodeStep};
 pub use promotion::{PendingPromotion, PromotionFacts, PromotionPlan, SnapshotFates};
-pub use tasks::{AwaitedFacts, NodeStep};
 
 // Names of release 0.4.0.
 pub use {FollowedMigrations as FollowedMoves, MigrationRole as MoveRole, NodeStep as NodeTask};

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use super::node_step::NodeStep;
 use super::reason_of;
-use super::tasks::NodeStep;
 use crate::migration::{Migration, MigrationStep};
 use crate::{HolderId, NodeId, OperationId, State, VmId};
 
