@@ -36,16 +36,21 @@ impl State {
         Ok(())
     }
 
+    /// Records that a restore has written the own disk of a VM on a node.
     pub(crate) fn record_restore(&mut self, id: VmId, node: NodeId, login: Option<PointLogin>) {
         let mut record = Disk::new(id, [node].into(), true);
         let before = self.disks.get(&DiskId::of_vm(id));
-        record.has_had_replica = before.is_some_and(|it| it.has_had_replica);
+        record.has_had_replica = before.is_some_and(|earlier| earlier.has_had_replica);
         self.disks.insert(DiskId::of_vm(id), record);
+
+        // The restored disk trusts the authority of its point, which a rotation may have replaced since.
         match login {
             Some(login) if login.is_exclusive && Some(login.trusted) == self.current_login() => {
                 self.logins.unfinished.remove(&id);
             }
-            Some(login) => drop(self.logins.unfinished.insert(id, login.trusted)),
+            Some(login) => {
+                self.logins.unfinished.insert(id, login.trusted);
+            }
             None => {}
         }
     }
@@ -87,13 +92,17 @@ pub(crate) fn add_disks_of_placed_vms(state: &mut State) {
             .is_some_and(|image| image.manifest.disk().is_some());
 
         let is_made = is_running && has_base;
-        let holders = is_made.then_some(placement.node).into_iter().collect();
+        let mut holders = BTreeSet::new();
+        if is_made {
+            holders.insert(placement.node);
+        }
         state
             .disks
             .insert(DiskId::of_vm(vm.id), Disk::new(vm.id, holders, is_made));
     }
 }
 
+/// Applies the report of a VM's node that it has the VM's own disk, or lacks that disk.
 pub(crate) fn report_vm_disk(
     state: &mut State,
     id: DiskId,

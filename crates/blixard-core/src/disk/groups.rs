@@ -1,4 +1,4 @@
-//! Groups of disks that are copied together, and the work that they give a node.
+//! Groups of disks that are copied together.
 //!
 //! A VM forms a group with its own disk and the volumes that it has on its node. Every other volume is a group of its
 //! own. A group has the id of its VM or volume.
@@ -41,30 +41,6 @@ pub struct GroupDisk {
     pub serial: Option<VolumeName>,
     /// Its size.
     pub size: Mebibytes,
-}
-
-/// Work of a node on volumes or replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
-pub enum DiskStep {
-    /// Create the file of a volume.
-    Create(DiskId),
-    /// Take a volume from the guest of a VM that no longer lists it.
-    Release(DiskId, VmId),
-    /// Keep the replicas of a group up to date.
-    Replicate(DiskId),
-    /// Report the replicas of an own group that fall behind.
-    Watch(DiskId),
-    /// Promote the replicas of a group that wait for that.
-    Promote(DiskId),
-    /// Delete the replica of a disk.
-    Delete(DiskId),
-    /// Save the disks that a failover has left here as a snapshot, and turn them into a replica.
-    Salvage(PointId),
-    /// Get that snapshot from the old node of an own VM.
-    Collect(PointId),
-    /// Turn the files that a move has left here into a replica.
-    Vacate(PointId),
 }
 
 impl DiskGroup {
@@ -139,9 +115,9 @@ impl State {
 
     /// Returns a volume that a VM lists, and that is not ready on its node.
     pub fn awaited_volume(&self, vm: VmId) -> Option<&Volume> {
-        let is_ready = |id: DiskId| self.ready_volumes(vm).any(|(ready, _)| ready == id);
+        let ready: BTreeSet<DiskId> = self.ready_volumes(vm).map(|(id, _)| id).collect();
         self.volumes_of(vm)
-            .find(|(id, volume)| !is_ready(*id) && !self.is_detaching(volume))
+            .find(|(id, volume)| !ready.contains(id) && !self.is_detaching(volume))
             .map(|(_, volume)| volume)
     }
 
@@ -173,8 +149,8 @@ impl State {
         let are_usable = self.level >= FeatureLevel::FOURTH;
         let salvages = self.storage.salvages.values();
         salvages
-            .filter(move |it| are_usable && it.vm == vm && it.saved.is_none())
-            .map(|it| it.at.node)
+            .filter(move |salvage| are_usable && salvage.vm == vm && salvage.saved.is_none())
+            .map(|salvage| salvage.at.node)
     }
 
     /// Returns true if a node has a complete point of a disk.
@@ -187,55 +163,10 @@ impl State {
 
     /// Returns the group with this id. A VM that is being deleted is none, and no group has a disk that was never made.
     pub fn disk_group(&self, id: DiskId) -> Option<DiskGroup> {
-        if let Some(volume) = self.storage.volumes.get(&id) {
-            return (volume.is_made && !is_with_vm(self, volume)).then(|| DiskGroup {
-                id,
-                name: GroupName::Volume(volume.definition.name.clone()),
-                node: volume.node,
-                disks: vec![GroupDisk::of_volume(id, volume)],
-                replicas: volume.definition.replicas,
-                rpo: Rpo::default(),
-                destination: self
-                    .node_awaiting(volume)
-                    .or_else(|| self.moves.drain_of(volume.node?)?.volumes.get(&id).copied()),
-            });
+        match self.storage.volumes.get(&id) {
+            Some(volume) => group_of_volume(self, id, volume),
+            None => group_of_vm(self, self.vm_with_disk(id)?),
         }
-
-        let vm = self.vm_with_disk(id).filter(|vm| !vm.desired.deleting)?;
-        let definition = self.definition(vm);
-        let own = definition.disks.first().map(|disk| GroupDisk {
-            id,
-            serial: None,
-            size: disk.size,
-        });
-        let own = own.filter(|_| self.is_disk_made(vm.id));
-        let volumes = || {
-            self.volumes_of(vm.id)
-                .filter(|(_, volume)| is_with_vm(self, volume))
-        };
-        let disks: Vec<_> = own
-            .into_iter()
-            .chain(volumes().map(|(id, it)| GroupDisk::of_volume(id, it)))
-            .collect();
-        let replicas = volumes()
-            .map(|(_, volume)| volume.definition.replicas)
-            .fold(self.replicas_wanted(vm), u8::max);
-        let name = GroupName::Vm(vm.name.clone());
-        let rpo = self.rpo_of(vm);
-        (!disks.is_empty()).then_some(DiskGroup {
-            id,
-            name,
-            node: node_of(vm),
-            disks,
-            replicas,
-            rpo,
-            destination: self
-                .moves
-                .active
-                .get(&vm.id)
-                .filter(|it| !it.is_committed())
-                .map(|it| it.to),
-        })
     }
 
     /// Returns the groups that a node has.
@@ -249,14 +180,13 @@ impl State {
 
     /// Returns the id of the group to which a disk belongs.
     pub fn group_id_of(&self, disk: DiskId) -> DiskId {
-        let volume = self
-            .storage
-            .volumes
-            .get(&disk)
-            .filter(|volume| is_with_vm(self, volume));
-        volume
-            .and_then(|volume| volume.vm)
-            .map_or(disk, DiskId::of_vm)
+        if let Some(volume) = self.storage.volumes.get(&disk)
+            && let Some(vm) = volume.vm
+            && is_with_vm(self, volume)
+        {
+            return DiskId::of_vm(vm);
+        }
+        disk
     }
 
     /// Returns the state of a node's replica of a disk.
@@ -264,28 +194,16 @@ impl State {
         self.storage.replicas.get(&disk)?.get(&node).copied()
     }
 
-    /// Returns the replicas of a group. One is whole only if it has all disks.
+    /// Returns the replicas of a group. A replica is whole only if it has all disks.
     pub fn replicas_of(&self, group: &DiskGroup) -> BTreeMap<NodeId, Replica> {
-        let entries = group
+        group
             .disks
             .iter()
             .filter_map(|disk| self.storage.replicas.get(&disk.id))
-            .flatten();
-        let nodes =
-            entries.filter(|(node, replica)| replica.is_wanted() && Some(**node) != group.node);
-        let combined = |node: NodeId| {
-            let all = || {
-                group
-                    .disks
-                    .iter()
-                    .map(move |disk| self.replica(disk.id, node))
-            };
-            Replica::wanted(
-                all().all(|it| it.is_some_and(Replica::is_whole)),
-                all().flatten().any(Replica::is_behind),
-            )
-        };
-        nodes.map(|(node, _)| (*node, combined(*node))).collect()
+            .flatten()
+            .filter(|(node, replica)| replica.is_wanted() && Some(**node) != group.node)
+            .map(|(node, _)| (*node, combined_replica(self, group, *node)))
+            .collect()
     }
 
     /// Returns a promotion for which disks of a group wait.
@@ -322,12 +240,12 @@ impl State {
         Ok(())
     }
 
-    /// Returns the VMs whose image a node needs for a replica of their disk, or for their move.
+    /// Returns the VMs whose image a node needs for a replica of their disk, or for their migration.
     pub fn vms_copied_to(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         let here = self
             .disks_on(node)
             .into_iter()
-            .filter(move |it| self.replica(*it, node).is_some_and(Replica::is_wanted));
+            .filter(move |disk| self.replica(*disk, node).is_some_and(Replica::is_wanted));
         let without_disk = self
             .vms_moving_to(node)
             .filter(move |vm| self.replica(DiskId::of_vm(vm.id), node).is_none());
@@ -335,98 +253,19 @@ impl State {
             .chain(without_disk)
     }
 
-    /// Returns all work that a node has with volumes and replicas.
-    pub fn disk_duties(&self, me: NodeId) -> BTreeSet<DiskStep> {
-        let mut duties = BTreeSet::new();
-        for (id, volume) in volumes_on(self, me) {
-            let has_source = volume.source.is_none_or(|id| {
-                self.images
-                    .get(&id)
-                    .is_some_and(|it| it.holders.contains(&me))
-            });
-            duties.extend((!volume.is_made && has_source).then_some(DiskStep::Create(id)));
-            duties.extend(
-                volume
-                    .vm
-                    .filter(|_| self.is_detaching(volume))
-                    .map(|vm| DiskStep::Release(id, vm)),
-            );
-        }
-
-        for (disk, replicas) in self
-            .disks_on(me)
-            .iter()
-            .filter_map(|disk| self.storage.replicas.get_key_value(disk))
-        {
-            let group = self.group_id_of(*disk);
-            let own = replicas.get(&me);
-            let node = self.node_of_disk(*disk);
-            duties.extend(match own {
-                Some(replica) if !replica.is_wanted() => Some(DiskStep::Delete(*disk)),
-                _ if node != Some(me) => own.map(|_| DiskStep::Replicate(group)),
-                _ if self.storage.promotions.contains_key(disk) => Some(DiskStep::Promote(group)),
-                _ => Some(DiskStep::Watch(group)),
-            });
-        }
-
-        for (id, salvage) in &self.storage.salvages {
-            duties
-                .extend((self.collector_of(salvage) == Some(me)).then_some(DiskStep::Collect(*id)));
-            if salvage.at.node != me {
-                continue;
-            }
-            // The node would report a snapshot in its trash as lost, although the VM may yet be restored from there.
-            let may_come_back =
-                salvage.name.is_some() && self.needs_its_copies(DiskId::of_vm(salvage.vm));
-            if !may_come_back {
-                duties.insert(DiskStep::Salvage(*id));
-            }
-            // Nothing may delete the snapshot before it is collected, or use the folders that the disks will get.
-            duties.remove(&DiskStep::Delete(DiskId::of_vm(salvage.vm)));
-            for disk in salvage.disks().filter(|_| salvage.saved.is_none()) {
-                duties.remove(&DiskStep::Delete(disk));
-                duties.remove(&DiskStep::Replicate(self.group_id_of(disk)));
-            }
-            // A VM that returns at once must not have its new disk taken for the old one.
-            if salvage.saved.is_none() {
-                duties.remove(&DiskStep::Promote(DiskId::of_vm(salvage.vm)));
-            }
-        }
-
-        // A move updates and promotes its own replicas, and the old node's folders are not those of a replica yet.
-        for (vm, _) in self.moves.active.iter().filter(|(_, it)| it.to == me) {
-            duties.remove(&DiskStep::Replicate(DiskId::of_vm(*vm)));
-            duties.remove(&DiskStep::Promote(DiskId::of_vm(*vm)));
-        }
-        for (id, departure) in self
-            .moves
-            .departures
-            .iter()
-            .filter(|(_, it)| it.at.node == me)
-        {
-            duties.insert(DiskStep::Vacate(*id));
-            for disk in &departure.disks {
-                duties.remove(&DiskStep::Delete(*disk));
-                duties.remove(&DiskStep::Replicate(self.group_id_of(*disk)));
-                duties.remove(&DiskStep::Promote(self.group_id_of(*disk)));
-            }
-        }
-        duties
-    }
-
     /// Returns the node that has to get the snapshot of a VM's old node now.
     pub(crate) fn collector_of(&self, salvage: &Salvage) -> Option<NodeId> {
+        let disk = DiskId::of_vm(salvage.vm);
         // An old pool may yet give way to the right one, which would lack the snapshot.
         let is_ready = salvage.saved.is_some()
-            && !self.is_outdated(DiskId::of_vm(salvage.vm))
-            && !self
-                .storage
-                .promotions
-                .contains_key(&DiskId::of_vm(salvage.vm));
-        self.vms
-            .get(&salvage.vm)
-            .filter(|vm| is_ready && !vm.desired.deleting)
-            .and_then(node_of)
+            && !self.is_outdated(disk)
+            && !self.storage.promotions.contains_key(&disk);
+
+        let vm = self.vms.get(&salvage.vm)?;
+        if !is_ready || vm.desired.deleting {
+            return None;
+        }
+        node_of(vm)
     }
 
     /// Returns the snapshots of a VM that a node has to keep, although the state may not list them: the VM's node has
@@ -435,7 +274,9 @@ impl State {
         self.storage
             .salvages
             .iter()
-            .filter(|(_, it)| it.vm == vm && (it.at.node == node || it.name.is_some()))
+            .filter(|(_, salvage)| {
+                salvage.vm == vm && (salvage.at.node == node || salvage.name.is_some())
+            })
             .map(|(id, _)| *id)
             .collect()
     }
@@ -445,6 +286,88 @@ impl State {
         let volumes = self.ready_volumes(vm).map(|(id, _)| id);
         [DiskId::of_vm(vm)].into_iter().chain(volumes).collect()
     }
+}
+
+/// Returns the group of a volume that exists, and that is not part of a VM's group.
+fn group_of_volume(state: &State, id: DiskId, volume: &Volume) -> Option<DiskGroup> {
+    if !volume.is_made || is_with_vm(state, volume) {
+        return None;
+    }
+    Some(DiskGroup {
+        id,
+        name: GroupName::Volume(volume.definition.name.clone()),
+        node: volume.node,
+        disks: vec![GroupDisk::of_volume(id, volume)],
+        replicas: volume.definition.replicas,
+        rpo: Rpo::default(),
+        destination: destination_of_volume(state, id, volume),
+    })
+}
+
+/// Returns the node of the VM that waits for a volume, or else the node that a drain has chosen.
+fn destination_of_volume(state: &State, id: DiskId, volume: &Volume) -> Option<NodeId> {
+    if let Some(node) = state.node_awaiting(volume) {
+        return Some(node);
+    }
+    let drain = state.moves.drain_of(volume.node?)?;
+    drain.volumes.get(&id).copied()
+}
+
+/// Returns the own disk of a VM and the volumes on its node, if there is any of them.
+fn group_of_vm(state: &State, vm: &Vm) -> Option<DiskGroup> {
+    if vm.desired.deleting {
+        return None;
+    }
+    let id = DiskId::of_vm(vm.id);
+
+    let mut disks = Vec::new();
+    if let Some(own) = state.definition(vm).disks.first()
+        && state.is_disk_made(vm.id)
+    {
+        disks.push(GroupDisk {
+            id,
+            serial: None,
+            size: own.size,
+        });
+    }
+
+    // The disks are copied together, so the highest number of replicas counts for all.
+    let mut replicas = state.replicas_wanted(vm);
+    for (volume_id, volume) in state.volumes_of(vm.id) {
+        if is_with_vm(state, volume) {
+            disks.push(GroupDisk::of_volume(volume_id, volume));
+            replicas = replicas.max(volume.definition.replicas);
+        }
+    }
+    if disks.is_empty() {
+        return None;
+    }
+
+    let destination = match state.moves.active.get(&vm.id) {
+        Some(migration) if !migration.is_committed() => Some(migration.to),
+        _ => None,
+    };
+    Some(DiskGroup {
+        id,
+        name: GroupName::Vm(vm.name.clone()),
+        node: node_of(vm),
+        disks,
+        replicas,
+        rpo: state.rpo_of(vm),
+        destination,
+    })
+}
+
+/// Sums up a node's replicas of the disks of a group: whole if all are whole, and behind if any is behind.
+fn combined_replica(state: &State, group: &DiskGroup, node: NodeId) -> Replica {
+    let mut is_whole = true;
+    let mut is_behind = false;
+    for disk in &group.disks {
+        let replica = state.replica(disk.id, node);
+        is_whole &= replica.is_some_and(Replica::is_whole);
+        is_behind |= replica.is_some_and(Replica::is_behind);
+    }
+    Replica::wanted(is_whole, is_behind)
 }
 
 /// Returns true if a volume belongs to the group of its VM.
@@ -457,7 +380,7 @@ fn is_with_vm(state: &State, volume: &Volume) -> bool {
         && (volume.node.is_some() || state.awaits_failover(vm))
 }
 
-fn volumes_on(state: &State, node: NodeId) -> impl Iterator<Item = (DiskId, &Volume)> {
+pub(super) fn volumes_on(state: &State, node: NodeId) -> impl Iterator<Item = (DiskId, &Volume)> {
     let volumes = state
         .disks_on(node)
         .into_iter()

@@ -24,20 +24,22 @@ impl State {
         if let Some(promotion) = self.storage.promotions.get(&disk) {
             return Original::Promoting(promotion.node);
         }
-        let on = |node| match self.pools.obstacle_of_copy(node, disk) {
-            None if !self.lacks_its_content(disk) => Original::On(node),
-            _ => Original::Missing(Some(node)),
-        };
         if let Some(volume) = self.storage.volumes.get(&disk) {
-            return volume.node.map_or(Original::Missing(None), on);
+            return match volume.node {
+                Some(node) => original_on(self, disk, node),
+                None => Original::Missing(None),
+            };
         }
-        let vm = self.vm_with_disk(disk);
-        let Some(vm) = vm.filter(|vm| !vm.desired.deleting) else {
-            return Original::Deleted;
+
+        let vm = match self.vm_with_disk(disk) {
+            Some(vm) if !vm.desired.deleting => vm,
+            _ => return Original::Deleted,
         };
         let node = vm.placement.map(|at| at.node);
         match (node, self.disks.get(&disk)) {
-            (Some(node), Some(record)) if record.holders.contains(&node) => on(node),
+            (Some(node), Some(record)) if record.holders.contains(&node) => {
+                original_on(self, disk, node)
+            }
             _ => Original::Missing(node),
         }
     }
@@ -62,6 +64,14 @@ impl State {
             Original::Deleted => false,
         }
     }
+}
+
+/// Returns the place of a disk that the records give to a node. A failed pool or an old copy makes the disk missing.
+fn original_on(state: &State, disk: DiskId, node: NodeId) -> Original {
+    if state.pools.obstacle_of_copy(node, disk).is_some() || state.lacks_its_content(disk) {
+        return Original::Missing(Some(node));
+    }
+    Original::On(node)
 }
 
 fn is_in_reach(state: &State, node: NodeId) -> bool {

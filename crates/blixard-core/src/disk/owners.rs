@@ -65,8 +65,9 @@ impl State {
     pub(crate) fn is_superseded(&self, id: VmId, made_for: Placement) -> bool {
         let disk = DiskId::of_vm(id);
         // A folder without a readable record has the epoch 0, and may belong to the present placement.
-        let is_earlier = |vm: &Vm| (1..vm.epoch).contains(&made_for.epoch);
-        self.vms.get(&id).is_some_and(is_earlier)
+        let vm = self.vms.get(&id);
+        let is_earlier = vm.is_some_and(|vm| (1..vm.epoch).contains(&made_for.epoch));
+        is_earlier
             && self.level >= FeatureLevel::FOURTH
             && self.is_disk_made(id)
             && self.original_of(disk) == Original::Missing(Some(made_for.node))
@@ -82,15 +83,16 @@ impl State {
             || self.has_left_files(disk, node)
     }
 
-    /// Returns true if a node has work with the files that a failover or move has left of a disk.
+    /// Returns true if a node has work with the files that a failover or migration has left of a disk.
     pub(crate) fn has_left_files(&self, disk: DiskId, node: NodeId) -> bool {
-        let is_salvaged = self.storage.salvages.values().any(|it| {
+        let is_salvaged = self.storage.salvages.values().any(|salvage| {
             // Without a node that can collect a snapshot, the trash offers more: the whole disk.
-            let has_work = it.saved.is_none() || !self.needs_its_copies(disk);
-            it.at.node == node && has_work && it.disks().any(|own| own == disk)
+            let has_work = salvage.saved.is_none() || !self.needs_its_copies(disk);
+            salvage.at.node == node && has_work && salvage.has_disk(disk)
         });
-        let is_vacated = self.moves.departures.values().any(|it| {
-            it.at.node == node && (it.disks.contains(&disk) || DiskId::of_vm(it.vm) == disk)
+        let is_vacated = self.moves.departures.values().any(|departure| {
+            departure.at.node == node
+                && (departure.disks.contains(&disk) || DiskId::of_vm(departure.vm) == disk)
         });
         is_salvaged || is_vacated
     }
@@ -107,6 +109,6 @@ impl State {
         let has_moved = self.vms.get(&vm).is_some_and(|vm| vm.epoch > 1);
         let record = self.disks.get(&DiskId::of_vm(vm));
         self.level >= FeatureLevel::FOURTH
-            && record.is_some_and(|it| it.is_made && (has_moved || it.has_had_replica))
+            && record.is_some_and(|record| record.is_made && (has_moved || record.has_had_replica))
     }
 }

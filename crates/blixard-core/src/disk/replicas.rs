@@ -21,29 +21,31 @@ impl State {
         self.reindex_disk(disk);
     }
 
-    /// Orders the deletion of all replicas of a disk that no longer exists.
+    /// Returns true if a node has a replica that it has to delete.
+    pub(crate) fn is_replica_dropped(&self, disk: DiskId, node: NodeId) -> bool {
+        self.replica(disk, node)
+            .is_some_and(|replica| !replica.is_wanted())
+    }
+
+    /// Marks all replicas of a disk that no longer exists for deletion.
     pub(crate) fn drop_replicas_of(&mut self, disk: DiskId) {
         self.storage.promotions.remove(&disk);
-        let replicas = self
-            .storage
-            .replicas
-            .get_mut(&disk)
-            .into_iter()
-            .flat_map(|replicas| replicas.values_mut());
-        replicas
-            .filter(|replica| replica.is_wanted())
-            .for_each(|replica| *replica = Replica::Dropped);
+        if let Some(replicas) = self.storage.replicas.get_mut(&disk) {
+            for replica in replicas.values_mut().filter(|replica| replica.is_wanted()) {
+                *replica = Replica::Dropped;
+            }
+        }
         self.reindex_disk(disk);
     }
 
+    /// Records that a node has to turn its replica into the disk. A volume belongs to that node at once.
     pub(crate) fn begin_promotion(&mut self, disk: DiskId, promotion: Promotion) {
         self.storage.promotions.insert(disk, promotion);
         self.set_own_copy(disk, OwnCopy::Unread);
         self.set_promotion_interrupted(disk, false);
-        self.storage
-            .volumes
-            .entry(disk)
-            .and_modify(|volume| volume.node = Some(promotion.node));
+        if let Some(volume) = self.storage.volumes.get_mut(&disk) {
+            volume.node = Some(promotion.node);
+        }
         self.reindex_disk(disk);
     }
 }
@@ -54,6 +56,7 @@ pub(crate) fn existing_group(state: &State, id: DiskId) -> Result<DiskGroup, Rej
         .ok_or_else(|| DiskRefusal::NotFound { disk: id }.into())
 }
 
+/// Returns a node's replica of a disk, unless the node has to delete that replica.
 pub(crate) fn replica_mut(state: &mut State, disk: DiskId, node: NodeId) -> Option<&mut Replica> {
     state
         .storage
@@ -64,13 +67,11 @@ pub(crate) fn replica_mut(state: &mut State, disk: DiskId, node: NodeId) -> Opti
 }
 
 pub(crate) fn forget_replica(state: &mut State, disk: DiskId, node: NodeId) {
-    if state
-        .storage
-        .replicas
-        .get_mut(&disk)
-        .is_some_and(|all| all.remove(&node).is_some() && all.is_empty())
-    {
-        state.storage.replicas.remove(&disk);
+    if let Some(replicas) = state.storage.replicas.get_mut(&disk) {
+        let was_listed = replicas.remove(&node).is_some();
+        if was_listed && replicas.is_empty() {
+            state.storage.replicas.remove(&disk);
+        }
     }
     state.reindex_disk(disk);
 }

@@ -50,7 +50,7 @@ impl State {
         sought
     }
 
-    /// Has the node of a VM look for each snapshot again, after its pool has lost files. Replicas may have the others.
+    /// Asks the node of a VM to look for each snapshot again, after its pool has lost files. Replicas may have the rest.
     pub(crate) fn seek_snapshots_again(&mut self, vm: VmId) {
         let Some(at) = self.vms.get(&vm).and_then(|vm| vm.placement) else {
             return;
@@ -66,7 +66,9 @@ impl State {
     /// Lists only those snapshots of a VM that its new node has. The others come back when they are collected.
     pub(crate) fn keep_snapshots(&mut self, vm: VmId, present: &[PointId]) {
         if let Some(points) = self.points.vms.get_mut(&vm) {
-            points.snapshots.retain(|it| present.contains(&it.point.id));
+            points
+                .snapshots
+                .retain(|snapshot| present.contains(&snapshot.point.id));
             for snapshot in &points.snapshots {
                 self.storage.salvages.remove(&snapshot.point.id);
             }

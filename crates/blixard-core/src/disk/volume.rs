@@ -133,7 +133,7 @@ pub enum Replica {
     Unknown,
 }
 
-/// Order to a node to turn its replica of a disk into the disk.
+/// Decision that a node turns its replica of a disk into the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Promotion {
@@ -305,10 +305,19 @@ impl Salvage {
     pub fn disks(&self) -> impl Iterator<Item = DiskId> {
         std::iter::once(DiskId::of_vm(self.vm)).chain(self.volumes.keys().copied())
     }
+
+    pub(crate) fn has_disk(&self, disk: DiskId) -> bool {
+        self.disks().any(|own| own == disk)
+    }
+
+    /// Returns true if the old node has this disk, and has yet to save it as a snapshot.
+    pub(crate) fn has_unsaved_disk(&self, disk: DiskId) -> bool {
+        self.saved.is_none() && self.has_disk(disk)
+    }
 }
 
 impl Promotion {
-    /// Creates the order.
+    /// Creates the decision.
     pub fn new(id: PointId, node: NodeId) -> Self {
         Self { id, node }
     }
