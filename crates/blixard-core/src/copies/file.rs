@@ -1,4 +1,4 @@
-//! The file with the stamp of a disk or replica. It lies beside the data, so it returns with any old copy of a pool.
+//! The file with the stamp of a disk or replica. The file lies beside the data, so an old copy of a pool has the old stamp.
 
 use serde::{Deserialize, Serialize};
 
@@ -71,8 +71,10 @@ impl StampFile {
 impl FoundStamps {
     /// Returns the stamp of the data, unless that is incomplete or unknown.
     pub fn stamp(&self) -> Option<&Stamp> {
-        let complete = self.beside.as_ref().filter(|file| !file.is_changing);
-        complete.map(|file| &file.stamp)
+        match &self.beside {
+            Some(file) if !file.is_changing => Some(&file.stamp),
+            _ => None,
+        }
     }
 
     /// Returns true if the data is older than what the node has last written there.
@@ -90,7 +92,7 @@ impl FoundStamps {
 
     /// Returns the content that a point would overwrite in a replica. The part of a first copy has none.
     pub fn overwritten(&self, disk: DiskId, has_point: bool) -> Option<Stamp> {
-        if self.has_lost_its_stamp() || self.beside.is_none() && has_point {
+        if self.has_lost_its_stamp() || (self.beside.is_none() && has_point) {
             return Some(Stamp::of_unstamped(disk));
         }
         self.stamp().cloned()
@@ -126,6 +128,7 @@ impl FoundStamps {
     /// Returns true if the changes from `base` to `target` may be written to the data. A part of them may be there.
     pub fn takes_changes(&self, base: Option<&Stamp>, target: &Stamp) -> bool {
         match &self.beside {
+            // An earlier attempt has begun to write these changes, or has finished.
             Some(file) if file.stamp == *target => true,
             Some(_) => base.is_some() && self.stamp() == base,
             None => base.is_none(),

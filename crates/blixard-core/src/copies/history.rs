@@ -33,18 +33,17 @@ impl State {
         }
     }
 
-    /// Returns true if a disk is on this node, and no work is replacing it.
+    /// Returns true if a disk is on this node, and no deletion, restore or promotion is replacing the disk.
     pub fn is_settled_on(&self, disk: DiskId, node: NodeId) -> bool {
-        let is_there = match self.storage.volumes.get(&disk) {
-            Some(volume) => volume.is_made && volume.node == Some(node),
-            None => {
-                let record = self.disks.get(&disk);
-                record.is_some_and(|record| record.holders.contains(&node))
-            }
+        let is_there = match (self.storage.volumes.get(&disk), self.disks.get(&disk)) {
+            (Some(volume), _) => volume.is_made && volume.node == Some(node),
+            (None, Some(record)) => record.holders.contains(&node),
+            (None, None) => false,
         };
         let vm = self.vm_with_disk(self.group_id_of(disk));
         let is_replaced =
             vm.is_some_and(|vm| vm.desired.deleting || self.points_of(vm.id).is_restoring());
+
         is_there
             && !is_replaced
             && !self.storage.promotions.contains_key(&disk)
@@ -129,7 +128,7 @@ impl State {
             return replica.cloned();
         }
 
-        // A move loses no write, although other replicas may have got later points of the paused guest.
+        // A migration loses no write, although other replicas may have got later points of the paused guest.
         let vm = self.group_id_of(disk).owning_vm();
         let migration = self.moves.active.get(&vm);
         let whole_branch = replica.map(Stamp::at_end_of_branch);
@@ -148,11 +147,14 @@ impl State {
 
     /// Returns the report for a promotion whose copies have no common point, unless the state knows that.
     pub fn report_of_lost_point(&self, disks: &[DiskId], me: NodeId) -> Option<StorageReport> {
-        let is_news = |disk: &DiskId| {
+        let is_news = disks.iter().any(|disk| {
             stamp::is_promotion_interrupted(self, *disk)
                 && self.replica(*disk, me).is_some_and(Replica::is_whole)
-        };
-        disks.iter().any(is_news).then(|| StorageReport::Copied {
+        });
+        if !is_news {
+            return None;
+        }
+        Some(StorageReport::Copied {
             disks: disks.to_vec(),
             is_whole: false,
         })
@@ -184,10 +186,10 @@ impl State {
             None => !self.is_disk_made(vm),
             Some(found) => {
                 // An earlier attempt may have left its new disk without a stamp.
-                let is_old = found
-                    .stamp()
-                    .zip(head)
-                    .is_some_and(|(own, head)| own.is_behind(head));
+                let is_old = match (found.stamp(), head) {
+                    (Some(own), Some(head)) => own.is_behind(head),
+                    _ => false,
+                };
                 !is_old && !found.has_gone_back()
             }
         };
@@ -220,6 +222,9 @@ fn contradicts_use(state: &State, stamp: &Stamp) -> bool {
         && state.use_of(stamp.disk) == DiskUse::Open
 }
 
+/// Returns the stamp of the data that a node has found in the folder of one of its own disks.
+///
+/// The data is outdated if it is behind the cluster's head or the node's own note, unless a user has accepted that.
 fn present_stamp(
     state: &State,
     disk: DiskId,
@@ -274,8 +279,8 @@ fn branch_after(
     other: Option<&Stamp>,
     occasion: Occasion,
 ) -> Stamp {
-    let known = [state.head_of(disk), origin, other].into_iter();
-    let highest = known.flatten().map(|stamp| stamp.order().0).max();
+    let known = [state.head_of(disk), origin, other].into_iter().flatten();
+    let highest = known.map(|stamp| stamp.order().0).max();
     let number = highest.unwrap_or(0).saturating_add(1);
 
     let mut stamp = Stamp::new(disk, number, occasion.branch, occasion.at);
@@ -292,6 +297,7 @@ pub(super) fn has_lost_its_point(state: &State, disk: DiskId, node: NodeId) -> b
         && !state.replica(disk, node).is_some_and(Replica::is_whole)
 }
 
+/// Applies the report of a node about one of its own disks. The reported stamp becomes the head of the disk's history.
 pub(crate) fn report_stamp(state: &mut State, node: NodeId, report: &StampReport) -> Outcome {
     let stamp = report.stamp();
     let disk = stamp.disk;

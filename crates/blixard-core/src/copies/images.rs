@@ -1,6 +1,6 @@
 //! The image below each copy of a root disk.
 //!
-//! A copy has only its differences from an image, and is of use on no other. Only a container changes its image, so only
+//! A copy has only its differences from an image, and is useless on any other. Only a container changes its image, so only
 //! the stamps of containers name one.
 
 use super::file::FoundStamps;
@@ -74,9 +74,10 @@ pub(super) fn image_for_stamp(
     origin: Option<&Stamp>,
 ) -> Option<ImageId> {
     let vm = state.vm_with_disk(disk)?;
-    state
-        .is_container(vm)
-        .then(|| state.image_below(vm, origin))
+    if !state.is_container(vm) {
+        return None;
+    }
+    Some(state.image_below(vm, origin))
 }
 
 /// Checks that a guest could use a copy of a disk, as far as its image is concerned.

@@ -14,9 +14,11 @@
 //! images.rs          the image below each copy of a container's root disk
 //! rules.rs           the decisions about overwrites and expiry
 //! last_copies.rs     the copies that the removal of a node must not give up
+//! advice.rs          tells users how to get a disk back that is out of reach
 //! record.rs          the command that brings a VM back
 //! recovery.rs        the checks of that command
 //! trash_entries.rs   its checks for an entry of the trash
+//! refusal.rs         the refusals of this topic
 //! planner.rs         ranks the copies of a VM for that command
 //! ```
 //!
@@ -25,6 +27,7 @@
 //! Uses `attachment`, `backup`, `cluster`, `container`, `disk`, `image`, `migration`, `placement`, `point`, `pool`,
 //! `project`, `replica`, `stamp`, `vm`, `volume`.
 
+mod advice;
 mod file;
 mod history;
 mod images;
@@ -43,8 +46,8 @@ pub use planner::{Candidate, CopyContent, CopyPlace, CopyRank, FoundCopy, Loss, 
 pub use record::{Recovery, RecoverySource, VolumeSource};
 pub use rules::{BackupAge, Overwrite};
 
+pub(crate) use advice::advice_on_trash;
 pub(crate) use history::{check_histories, report_stamp, reread_stamps_of_unheard_guest};
 pub(crate) use images::awaits_image_of_disk;
-pub(crate) use last_copies::advice_on_trash;
 pub(crate) use recovery::check_has_its_data;
 pub(crate) use refusal::CopiesRefusal;

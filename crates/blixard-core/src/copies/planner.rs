@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::advice::obstacle_of_promotion;
 use super::history::has_lost_its_point;
 use super::images::check_image_of_copy;
-use super::last_copies::{failure_of_pool, obstacle_of_promotion};
+use super::last_copies::failure_of_pool;
 use super::record::{Recovery, RecoverySource, VolumeSource};
 use super::recovery::check_replica_is_usable;
 use crate::disk::Original;
@@ -270,13 +271,11 @@ impl State {
             }
         }
 
+        // Only a copy that has the first disk is a candidate. The others may still supply a volume.
         let mut ranked = Vec::new();
         if let Some(first) = planner.disks.first() {
-            ranked.extend(
-                readable
-                    .iter()
-                    .filter(|(_, copy)| copy.disks.contains_key(first)),
-            );
+            ranked = readable.clone();
+            ranked.retain(|(_, content)| content.disks.contains_key(first));
             ranked.sort_by_key(|(place, content)| planner.rank(*first, place, content));
         }
         let candidates = ranked.into_iter().map(|(place, content)| Candidate {
@@ -355,7 +354,10 @@ fn problem_of_disk(state: &State, disk: DiskId, reachable: &BTreeSet<NodeId>) ->
     let is_lost = state
         .vm_with_disk(disk)
         .is_some_and(|vm| state.has_lost_disk(vm));
-    (is_lost || state.lacks_its_content(disk)).then(|| "is lost".to_owned())
+    if is_lost || state.lacks_its_content(disk) {
+        return Some("is lost".to_owned());
+    }
+    None
 }
 
 /// Describes the content of a snapshot or backup of a VM.
@@ -399,13 +401,14 @@ fn recorded_copies(state: &State, vm: &Vm, reachable: &BTreeSet<NodeId>) -> Vec<
                 replica.disks.insert(disk, head.cloned());
             }
         }
-        for (place, content) in [
-            (CopyPlace::Disk(*node), own),
-            (CopyPlace::Replica(*node), replica),
-        ] {
-            let content = Ok(content);
-            found.push(FoundCopy { place, content });
-        }
+        found.push(FoundCopy {
+            place: CopyPlace::Disk(*node),
+            content: Ok(own),
+        });
+        found.push(FoundCopy {
+            place: CopyPlace::Replica(*node),
+            content: Ok(replica),
+        });
     }
 
     found.extend(state.snapshots_as_copies(vm, reachable));
@@ -416,7 +419,8 @@ fn recorded_copies(state: &State, vm: &Vm, reachable: &BTreeSet<NodeId>) -> Vec<
     found
 }
 
-/// Key that sorts the copies of a disk.
+/// Key that sorts the copies of a disk: the last content that a copy shares with the disk's head, and then the copy's
+/// own content. Each is a [`Stamp::order`].
 pub type CopyRank = (Option<(u32, u64)>, Option<(u32, u64)>);
 
 impl Planner<'_> {
@@ -475,18 +479,15 @@ impl Planner<'_> {
         disks.filter(|disk| !content.disks.contains_key(disk) && !self.is_at_hand(*disk))
     }
 
+    /// Returns the image below a copy, if that is not the VM's present image.
     fn other_image_of(&self, content: &CopyContent) -> Option<ImageName> {
         let stamp = content.disks.get(&DiskId::of_vm(self.vm.id))?;
         let id = self.state.image_below(self.vm, stamp.as_ref());
         if id == self.vm.image() {
             return None;
         }
-        Some(
-            self.state
-                .image_as_in(self.vm.name.project(), id)?
-                .name
-                .clone(),
-        )
+        let image = self.state.image_as_in(self.vm.name.project(), id)?;
+        Some(image.name.clone())
     }
 
     fn is_at_hand(&self, disk: DiskId) -> bool {
@@ -519,20 +520,24 @@ impl Planner<'_> {
 
     /// Returns the time of day until which the guest may have written.
     fn last_write_at(&self, now: UnixMs) -> UnixMs {
-        let head = self
-            .disks
-            .first()
-            .and_then(|disk| self.state.head_of(*disk));
-        if let Some(head) = head.filter(|head| !head.is_open()) {
+        if let Some(first) = self.disks.first()
+            && let Some(head) = self.state.head_of(*first)
+            && !head.is_open()
+        {
             return head.at;
         }
-        let node = self.vm.placement.map(|at| at.node);
-        let Some(lost) = node.filter(|node| self.state.history.lost.contains(node)) else {
-            return now;
-        };
-        let mut newest_first = self.state.history.events.iter().rev();
-        let loss = newest_first.find(|event| event.what == EventKind::NodeLost { node: lost });
-        loss.map_or(now, |event| event.at)
+
+        // Without a closed stamp, the guest may have written until now, or until the loss of its node.
+        let history = &self.state.history;
+        if let Some(at) = self.vm.placement
+            && history.lost.contains(&at.node)
+        {
+            let loss = EventKind::NodeLost { node: at.node };
+            if let Some(event) = history.events.iter().rev().find(|event| event.what == loss) {
+                return event.at;
+            }
+        }
+        now
     }
 
     /// Returns the origin of each volume that has to change if the VM continues from a copy.
@@ -549,11 +554,11 @@ impl Planner<'_> {
             if content.disks.contains_key(&disk) {
                 sources.insert(disk, VolumeSource::SameCopy);
             } else if !self.is_at_hand(disk) {
-                let replica = self.best_replica_of(disk, others);
-                sources.insert(
-                    disk,
-                    replica.map_or(VolumeSource::Detached, VolumeSource::Replica),
-                );
+                let source = match self.best_replica_of(disk, others) {
+                    Some(node) => VolumeSource::Replica(node),
+                    None => VolumeSource::Detached,
+                };
+                sources.insert(disk, source);
             }
         }
         sources
@@ -576,6 +581,7 @@ impl Planner<'_> {
         replicas.into_iter().max().map(|(.., node)| node)
     }
 
+    /// Returns the command that continues from a copy, if that command passes the checks of apply.
     fn recovery_from(
         &self,
         place: &CopyPlace,
@@ -617,13 +623,18 @@ impl Planner<'_> {
             starts: true,
         };
         let mut refusals = Vec::new();
-        for node in node.map_or_else(|| self.nodes_for_restore(), |node| vec![node]) {
+        let nodes = match node {
+            Some(node) => vec![node],
+            None => self.nodes_for_restore(),
+        };
+        for node in nodes {
             recovery.node = node;
             match self.state.check_recovery(&recovery) {
                 Ok(()) => return Ok(recovery),
                 Err(rejection) => refusals.push(rejection.to_string()),
             }
         }
+
         if refusals.is_empty() {
             return Err("no node that runs VMs answers".to_owned());
         }

@@ -55,8 +55,9 @@ pub enum VolumeSource {
 impl Recovery {
     /// Returns the volumes that continue from the same copy as the VM's own disk.
     pub fn volumes_of_copy(&self) -> impl Iterator<Item = DiskId> {
-        let volumes = self.volumes.iter();
-        let same = volumes.filter(|(_, source)| **source == VolumeSource::SameCopy);
-        same.map(|(disk, _)| *disk)
+        self.volumes
+            .iter()
+            .filter(|(_, source)| **source == VolumeSource::SameCopy)
+            .map(|(disk, _)| *disk)
     }
 }

@@ -1,6 +1,6 @@
 //! The checks that a recovery has to pass, and the starts that need one.
 
-use super::last_copies::{obstacle_of_pool, way_to_awaited_volume};
+use super::advice::{obstacle_of_pool, way_to_awaited_volume};
 use super::record::{Recovery, RecoverySource, VolumeSource};
 use super::refusal::CopiesRefusal;
 use crate::disk::{DiskGroup, Original};
@@ -39,12 +39,13 @@ impl State {
             return Ok(());
         };
         let name = &vm.name;
-        let next = self.points_of(id).next_job().map(|job| &job.task);
-        if next == Some(&JobKind::Restore(RestoreSource::Update)) {
+        let next_job = self.points_of(id).next_job().map(|job| &job.task);
+        if next_job == Some(&JobKind::Restore(RestoreSource::Update)) {
             return Ok(());
         }
+
         // A container whose image is lost gets another one by an update, which needs a root disk to replace.
-        let is_empty = next == Some(&JobKind::Restore(RestoreSource::Empty));
+        let is_empty = next_job == Some(&JobKind::Restore(RestoreSource::Empty));
         let needs_image = !(is_empty && self.is_container(vm));
         let image = self.image_as_in(vm.name.project(), self.image_of_restore(vm));
         if let Some(image) = image
@@ -56,6 +57,7 @@ impl State {
                 "no node has image {image} any more: import it again, or restore a backup, which has it"
             ));
         }
+
         for (disk, volume) in self.volumes_of(id) {
             let is_elsewhere = volume.node != vm.placement.map(|at| at.node);
             let is_arriving = self.storage.promotions.contains_key(&disk);
@@ -86,7 +88,9 @@ impl State {
         if vm.epoch != recovery.epoch {
             return Err(VmRefusal::NodeChanged { vm: name.clone() }.into());
         }
-        self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
+        if !self.nodes.contains_key(&node) {
+            return Err(Rejection::UnknownNode(node));
+        }
         for (disk, source) in &recovery.volumes {
             check_volume_source(self, vm, *disk, *source)?;
         }
@@ -266,7 +270,10 @@ fn check_point_fits(
         // A replica has reserved the space.
         if state.replica(disk, node).is_none() {
             let volume = state.storage.volumes.get(&disk);
-            let mib = volume.map_or(definition.disk_mib(), |volume| volume.definition.size.0);
+            let mib = match volume {
+                Some(volume) => volume.definition.size.0,
+                None => definition.disk_mib(),
+            };
             needed.add(&pool, mib);
         }
     }

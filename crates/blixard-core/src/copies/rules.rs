@@ -58,8 +58,9 @@ impl State {
         };
         // Until the VM has collected the snapshot of its last writes, only the old node has that snapshot. The pool of
         // the old node may have returned without the snapshot since the report.
-        let is_there = |snapshot: PointId| in_folder.contains(&snapshot);
-        if incoming.supersedes(held) || is_in_snapshot(self, held, is_there) {
+        if incoming.supersedes(held)
+            || is_in_snapshot(self, held, |snapshot| in_folder.contains(&snapshot))
+        {
             return Overwrite::Allowed;
         }
         Overwrite::SetAside
@@ -82,19 +83,20 @@ impl State {
             head if head.is_open() => &head.at_end_of_branch(),
             head => head,
         };
-        history.own == OwnCopy::Current && head.supersedes(copy)
-            || is_in_snapshot(self, copy, |_| true)
+        let is_superseded = history.own == OwnCopy::Current && head.supersedes(copy);
+        is_superseded || is_in_snapshot(self, copy, |_| true)
     }
 
     /// Returns true if each disk of a point is superseded by one of the `kept` points, or may expire without them.
     pub(crate) fn may_expire_point(&self, vm: VmId, point: &Point, kept: &[&Point]) -> bool {
         if point.stamps.is_empty() {
             // Among the points of earlier releases, only the time of day tells which one is the last.
-            let is_later = |other: &&Point| {
-                other.stamps.is_empty() && other.created_at >= point.created_at
-                    || other.supersedes(&Stamp::of_unstamped(DiskId::of_vm(vm)))
-            };
-            return kept.iter().any(is_later) || self.may_expire(DiskId::of_vm(vm), None);
+            let disk = DiskId::of_vm(vm);
+            let has_later_point = kept.iter().any(|other| {
+                let is_later = other.stamps.is_empty() && other.created_at >= point.created_at;
+                is_later || other.supersedes(&Stamp::of_unstamped(disk))
+            });
+            return has_later_point || self.may_expire(disk, None);
         }
         point.stamps.iter().all(|disk| {
             kept.iter().any(|other| other.supersedes(&disk.stamp))
@@ -118,8 +120,10 @@ impl State {
             }
         }
         scheduled.sort_by_key(|(point, _)| std::cmp::Reverse(point.created_at));
-        let times = scheduled.iter();
-        let times = Vec::from_iter(times.map(|(point, policy)| (point.created_at, policy.clone())));
+        let times: Vec<_> = scheduled
+            .iter()
+            .map(|(point, policy)| (point.created_at, policy.clone()))
+            .collect();
 
         let mut due = Vec::new();
         for position in self.expired_backups(vm, &times, newest.created_at) {
@@ -129,9 +133,8 @@ impl State {
                 due.push(point);
             }
         }
-        let all = backups.iter().map(|backup| &backup.point);
-        let is_due = |point: &Point| due.iter().any(|other| other.id == point.id);
-        let mut kept = Vec::from_iter(all.filter(|point| !is_due(point)));
+        let mut kept: Vec<&Point> = backups.iter().map(|backup| &backup.point).collect();
+        kept.retain(|point| due.iter().all(|other| other.id != point.id));
 
         // The last backup of a lost branch is found first, and then lets the earlier ones of that branch go.
         due.sort_by_key(|point| std::cmp::Reverse(point.order()));

@@ -9,20 +9,16 @@ use crate::{DiskId, NodeId, State, VmId};
 impl State {
     /// Checks that a node has no work left that would delete or move the files of a disk.
     pub(crate) fn check_no_work_on(&self, disk: DiskId, node: NodeId) -> Checked {
-        let is_dropped = self.replica(disk, node).is_some_and(|it| !it.is_wanted());
-        let is_salvaged = self.storage.salvages.values().any(|it| {
-            it.at.node == node && it.saved.is_none() && it.disks().any(|own| own == disk)
-        });
-        let is_vacated = self
-            .moves
-            .departures
-            .values()
-            .any(|it| it.at.node == node && it.disks.contains(&disk));
-        let is_promoted = self
-            .storage
-            .promotions
-            .get(&disk)
-            .is_some_and(|it| it.node == node);
+        let is_dropped = self.is_replica_dropped(disk, node);
+        let mut salvages = self.storage.salvages.values();
+        let is_salvaged =
+            salvages.any(|salvage| salvage.at.node == node && salvage.has_unsaved_disk(disk));
+        let mut departures = self.moves.departures.values();
+        let is_vacated = departures
+            .any(|departure| departure.at.node == node && departure.disks.contains(&disk));
+        let promotion = self.storage.promotions.get(&disk);
+        let is_promoted = promotion.is_some_and(|promotion| promotion.node == node);
+
         if is_dropped || is_salvaged || is_vacated || is_promoted {
             return Err(CopiesRefusal::FilesAreMoving { node }.into());
         }

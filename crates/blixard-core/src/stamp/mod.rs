@@ -4,6 +4,13 @@
 //! `copies` takes the decisions that follow from stamps. These items are no interface for other programs, unless the
 //! root of the crate exports them.
 //!
+//! ```text
+//! order.rs    a stamp, and the rules that compare two stamps
+//! record.rs   the history that the state has of each disk, and the reports of nodes
+//! own.rs      says whether the node of a disk has the newest content
+//! uptime.rs   ages that do not depend on the time of day
+//! ```
+//!
 //! Uses `cluster`.
 
 mod order;

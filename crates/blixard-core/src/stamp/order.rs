@@ -87,8 +87,8 @@ fn reach(forks: &[Fork], branch: Branch) -> Option<u64> {
     of_branch.map(|fork| fork.until).max()
 }
 
-/// Sorts a list, and leaves one entry for each of the newest branches.
-fn tidy(forks: &mut Vec<Fork>) {
+/// Sorts a list, and leaves the highest position of each of the newest branches.
+fn keep_newest(forks: &mut Vec<Fork>) {
     forks.sort_by_key(|fork| std::cmp::Reverse((fork.branch.number, fork.branch.id, fork.until)));
     forks.dedup_by_key(|fork| fork.branch);
     forks.truncate(FORKS_MAX);
@@ -117,19 +117,21 @@ impl Stamp {
     /// Records that a new branch begins with the content of another copy.
     pub(crate) fn descend_from(&mut self, origin: &Self) {
         self.ancestors = origin.lineage();
-        tidy(&mut self.ancestors);
+        keep_newest(&mut self.ancestors);
         self.replaced.extend(&origin.replaced);
-        tidy(&mut self.replaced);
+        keep_newest(&mut self.replaced);
     }
 
     /// Records that a user's command has replaced the content of another copy.
     pub(crate) fn replace(&mut self, earlier: &Self) {
         self.replaced.extend(earlier.lineage());
         self.replaced.extend(&earlier.replaced);
+
+        // Content that is among the ancestors was not replaced. `None` sorts below every position.
         let ancestors = &self.ancestors;
         self.replaced
             .retain(|fork| reach(ancestors, fork.branch) < Some(fork.until));
-        tidy(&mut self.replaced);
+        keep_newest(&mut self.replaced);
     }
 
     /// Returns a stamp that stands for all content of this branch.
@@ -243,7 +245,7 @@ impl Stamp {
     /// Returns true if this copy contains another, or if a user has replaced the other on the way here.
     pub(crate) fn supersedes(&self, other: &Self) -> bool {
         let has_replaced = reach(&self.replaced, other.branch) >= Some(other.position);
-        self.contains(other) || self.disk == other.disk && has_replaced
+        self.contains(other) || (self.disk == other.disk && has_replaced)
     }
 
     /// Returns true if the disk has been at a later place than this copy, or has left its branch.

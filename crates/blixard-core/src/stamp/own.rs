@@ -1,4 +1,4 @@
-//! Says whether the node of a disk has the newest content, and has that node read the stamp again.
+//! Says whether the node of a disk has the newest content, and asks that node to read the stamp again.
 
 use super::order::Stamp;
 use super::record::OwnCopy;
@@ -48,7 +48,7 @@ impl State {
         }
     }
 
-    /// Has the node of a disk read its stamp again. A disk that is outdated stays so until then.
+    /// Asks the node of a disk to read the stamp again. An outdated disk stays outdated until then.
     pub(crate) fn reread_stamp(&mut self, disk: DiskId) {
         if self.own_copy(disk) == Some(OwnCopy::Current) {
             self.set_own_copy(disk, OwnCopy::Unread);
@@ -56,13 +56,14 @@ impl State {
     }
 }
 
+/// Returns true if a disk waits for its promotion, and a pool was away since the copy was chosen.
 pub(crate) fn is_promotion_interrupted(state: &State, disk: DiskId) -> bool {
     let history = state.histories.get(&disk);
     state.storage.promotions.contains_key(&disk)
         && history.is_some_and(|history| history.is_promotion_interrupted)
 }
 
-/// Does the same after a pool was out of sight. The pool may now have another copy than a user has accepted.
+/// Asks for the stamp of a disk whose pool was unavailable. The pool may now have another copy than a user has accepted.
 pub(crate) fn reread_stamp_in_pool(state: &mut State, disk: DiskId) {
     if state.own_copy(disk) == Some(OwnCopy::Accepted) {
         state.set_own_copy(disk, OwnCopy::Outdated);

@@ -40,6 +40,7 @@ impl KeptTime {
 
     /// Returns the count at a later instant.
     pub fn at(self, now: Uptime) -> Self {
+        // After a reboot, only the time since that boot is known to have passed.
         let passed_ms = now.since_ms(self.until).unwrap_or(now.ms);
         Self {
             ms: self.ms.saturating_add(passed_ms),
