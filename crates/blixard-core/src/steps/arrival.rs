@@ -1,4 +1,4 @@
-//! The new node of a move: copies the disks as a replica, commits the move, and takes the VM over.
+//! The new node of a migration: copies the disks as a replica, commits the migration, and takes the VM over.
 //!
 //! ```text
 //! live:  check -> image -> disks -> receive -> memory -> last writes -> hold --+
@@ -6,7 +6,7 @@
 //! cold:           image -> disks -> shut down -> image -> disks ---------------+
 //! ```
 //!
-//! A failure before the commit cancels the move. After the commit, each step is repeated until it succeeds.
+//! A failure before the commit cancels the migration. After the commit, each step is repeated until it succeeds.
 
 use super::PlantedBug;
 use super::copy::ReplicaSource;
@@ -23,11 +23,11 @@ const FAILING_MS_MAX: u64 = 30_000;
 const SHORT_POINT_MS: u64 = 1_500;
 /// Points in a row that may be nearly as long as the one before.
 const SLOW_POINTS_MAX: u32 = 3;
-/// Shortest wait between two copies that have not brought the move further.
+/// Shortest wait between two copies that have not brought the migration further.
 const PAUSE_MS_MIN: u64 = 50;
 const TOO_FAST: &str = "the guest writes faster than the link copies, or a host is overloaded: try again later, or with --cold";
 
-/// Action of the new node of a move.
+/// Step of the new node of a migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ArrivalStep {
     /// Wait for a change of the state, because this node lacks an image of the VM.
@@ -60,7 +60,7 @@ pub enum ArrivalStep {
     Resume(Option<PointMark>),
     /// Propose this report. A lack of acceptance is a failure.
     Report(StorageReport),
-    /// Clean up, because the move has ended.
+    /// Clean up, because the migration has ended.
     CleanUp,
 }
 
@@ -121,7 +121,7 @@ struct Pace {
     slow_points: u32,
 }
 
-/// State of the new node of one move. All times are those of one monotonic clock.
+/// State of the new node of one migration. All times are those of one monotonic clock.
 #[derive(Debug)]
 pub struct Arrival {
     vm: VmId,
@@ -130,7 +130,7 @@ pub struct Arrival {
     /// Wait that comes before the next step.
     sleep_ms: Option<u64>,
     pace: Pace,
-    /// True once the guest of a cold move has ended.
+    /// True once the guest of a cold migration has ended.
     is_stopped: bool,
     point: Option<PointInfo>,
     promoted: Option<(StorageReport, PointMark)>,
@@ -141,7 +141,7 @@ pub struct Arrival {
 }
 
 impl Arrival {
-    /// Begins or continues a move.
+    /// Begins or continues a migration.
     pub fn new(vm: VmId, migration: Migration) -> Self {
         let stage = match migration.stage {
             MigrationStage::Committed => Stage::Promote,
@@ -169,7 +169,7 @@ impl Arrival {
         Self { bug, ..self }
     }
 
-    /// Returns true while the move cannot go on without its old node.
+    /// Returns true while the migration cannot go on without its old node.
     pub fn needs_old_node(&self) -> bool {
         matches!(
             self.stage,
@@ -185,14 +185,14 @@ impl Arrival {
         )
     }
 
-    /// Cancels a move whose old node has been silent for [`SILENCE_MS_MAX`](super::SILENCE_MS_MAX).
+    /// Cancels a migration whose old node has been silent for [`SILENCE_MS_MAX`](super::SILENCE_MS_MAX).
     pub fn give_up(&mut self) {
         let node = self.migration.from.node;
         self.sleep_ms = None;
         self.stage = Stage::Cancel(format!("node {node} does not answer"));
     }
 
-    /// Returns the next action. Its result has to be recorded before the next call.
+    /// Returns the next step. Its result has to be recorded before the next call.
     pub fn next(&mut self, state: &State, now_ms: u64) -> ArrivalStep {
         let Some(present) = state.migration(self.vm, self.migration.id) else {
             return ArrivalStep::CleanUp;
@@ -208,7 +208,7 @@ impl Arrival {
         }
     }
 
-    /// Returns the action of the present stage. Without one, it has gone on to another stage, or has set a wait.
+    /// Returns the step of the present stage. A stage without a step advances, or sets a wait.
     fn step_or_skip(
         &mut self,
         state: &State,
@@ -216,7 +216,6 @@ impl Arrival {
         now_ms: u64,
     ) -> Option<ArrivalStep> {
         let disk = DiskId::of_vm(self.vm);
-        let source = || state.replica_source(disk, self.migration.to).map(Box::new);
         self.stage = match &self.stage {
             // A refusal comes before the disks are copied.
             Stage::Check => return Some(ArrivalStep::CheckGuest),
@@ -229,7 +228,7 @@ impl Arrival {
             Stage::Disks if state.disk_group(disk).is_none() => self.stage_after_disks(),
             Stage::Disks => {
                 self.pace.begun_ms = now_ms;
-                match source() {
+                match self.source(state) {
                     Some(source) => return Some(ArrivalStep::CopyDisks(source)),
                     None => {
                         self.failed_copy("an old replica is still being deleted", false, now_ms)
@@ -250,14 +249,14 @@ impl Arrival {
             Stage::LastWrites => {
                 // An earlier point lacks the last writes, so it must not be committed.
                 self.point = None;
-                match source() {
+                match self.source(state) {
                     Some(source) => return Some(ArrivalStep::CopyLastWrites(source)),
                     None => Stage::Hold,
                 }
             }
             Stage::Hold if self.bug == Some(PlantedBug::CommitBeforeHold) => Stage::Commit,
             Stage::Hold => return Some(ArrivalStep::HoldGuest),
-            Stage::Commit => match source() {
+            Stage::Commit => match self.source(state) {
                 // The old node may not have known yet that its guest has ended for good.
                 Some(source) if self.is_stopped && !self.has_all_data(&source) => {
                     self.sleep_ms = Some(PAUSE_MS_MIN);
@@ -265,7 +264,7 @@ impl Arrival {
                 }
                 _ => return Some(ArrivalStep::Propose(self.commit(state))),
             },
-            // The cluster rejects this if an earlier attempt has committed the move.
+            // The cluster rejects this if an earlier attempt has committed the migration.
             Stage::Cancel(reason) => return Some(ArrivalStep::Propose(cancellation(reason))),
             Stage::AwaitCommit if stage == MigrationStage::Committed => Stage::Promote,
             Stage::AwaitCommit | Stage::AwaitEnd => return Some(ArrivalStep::AwaitState),
@@ -273,9 +272,14 @@ impl Arrival {
             Stage::PromoteFolder if state.is_disk_made(self.vm) => Stage::Resume,
             Stage::PromoteFolder => return Some(ArrivalStep::PromoteFolder),
             Stage::Resume => {
-                let keeps_replicas = state.disk_group(disk).is_some_and(|it| it.replicas > 0);
-                let mark = self.promoted.as_ref().map(|(_, mark)| *mark);
-                return Some(ArrivalStep::Resume(mark.filter(|_| keeps_replicas)));
+                let keeps_replicas = state
+                    .disk_group(disk)
+                    .is_some_and(|group| group.replicas > 0);
+                let mark = match &self.promoted {
+                    Some((_, mark)) if keeps_replicas => Some(*mark),
+                    _ => None,
+                };
+                return Some(ArrivalStep::Resume(mark));
             }
             Stage::Report => match &self.promoted {
                 Some((report, _)) => return Some(ArrivalStep::Report(report.clone())),
@@ -288,25 +292,31 @@ impl Arrival {
         None
     }
 
+    fn source(&self, state: &State) -> Option<Box<ReplicaSource>> {
+        let disk = DiskId::of_vm(self.vm);
+        state.replica_source(disk, self.migration.to).map(Box::new)
+    }
+
     fn has_images(&self, state: &State) -> bool {
-        let is_here = |id| {
+        let Some(vm) = state.vms.get(&self.vm) else {
+            return false;
+        };
+        state.images_of(vm).all(|id| {
             let image = state.images.get(&id);
             image.is_some_and(|image| image.holders.contains(&self.migration.to))
-        };
-        let vm = state.vms.get(&self.vm);
-        vm.is_some_and(|vm| state.images_of(vm).all(is_here))
+        })
     }
 
     fn has_all_data(&self, source: &ReplicaSource) -> bool {
-        self.point.is_some_and(|it| it.is_current(source.version))
+        self.point
+            .is_some_and(|point| point.is_current(source.version))
     }
 
     fn commit(&self, state: &State) -> MigrationStep {
         let disk = DiskId::of_vm(self.vm);
         // Without a source, the point of a stopped VM was not compared with the version of its disks.
-        let is_checked =
-            !self.is_stopped || state.replica_source(disk, self.migration.to).is_some();
-        let point = self.point.filter(|_| is_checked);
+        let is_checked = !self.is_stopped || self.source(state).is_some();
+        let point = if is_checked { self.point } else { None };
         let disks = match state.disk_group(disk) {
             Some(group) if point.is_some() => group.disk_ids(),
             _ => Vec::new(),
@@ -315,7 +325,7 @@ impl Arrival {
         MigrationStep::Commit { disks, point }
     }
 
-    /// Records the result of the last action.
+    /// Records the result of the last step.
     pub fn record(&mut self, result: ArrivalResult, now_ms: u64) {
         if self.sleep_ms.take().is_some() {
             return;
@@ -376,7 +386,7 @@ impl Arrival {
     fn stage_after_failure(&mut self, reason: String, is_lasting: bool, now_ms: u64) -> Stage {
         match &self.stage {
             Stage::Disks => self.failed_copy(&reason, is_lasting, now_ms),
-            // An earlier attempt may have taken these steps, or the move has ended.
+            // An earlier attempt may have taken these steps, or the migration has ended.
             Stage::ShutDown | Stage::Cancel(_) | Stage::Arrived => self.stage_after_success(),
             Stage::Promote | Stage::PromoteFolder | Stage::Resume | Stage::Report => {
                 self.failures += 1;

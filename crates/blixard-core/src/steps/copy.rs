@@ -12,7 +12,7 @@
 //! A step that fails ends the round. The replica confirms and reports only a point that it has flushed.
 
 use super::{PlantedBug, StepError};
-use crate::disk::{DiskGroup, StorageReport};
+use crate::disk::{DiskGroup, Replica, StorageReport};
 use crate::point::PointInfo;
 use crate::{BlobHash, DiskId, NodeId, PointId, State};
 
@@ -70,7 +70,12 @@ impl State {
         let mut snapshots = Vec::new();
         let mut uncollected = Vec::new();
         if let Some(vm) = group.vm() {
-            snapshots.extend(self.points_of(vm).snapshots.iter().map(|it| it.point.id));
+            snapshots.extend(
+                self.points_of(vm)
+                    .snapshots
+                    .iter()
+                    .map(|snapshot| snapshot.point.id),
+            );
             uncollected = self.uncollected_snapshots(vm, me);
         }
         Some(ReplicaSource {
@@ -86,13 +91,16 @@ impl State {
     /// Returns a group of this node, if another node has to keep a replica of all its disks.
     pub fn served_group(&self, id: DiskId, me: NodeId, asking: NodeId) -> Option<DiskGroup> {
         let group = self.disk_group(id)?;
-        (group.node == Some(me) && is_replica_of(self, &group, asking)).then_some(group)
+        if group.node != Some(me) || !is_replica_of(self, &group, asking) {
+            return None;
+        }
+        Some(group)
     }
 
     /// Returns the report for a replica that has a complete point, unless the state knows that.
     pub fn report_of_whole_replica(&self, group: &DiskGroup, me: NodeId) -> Option<StorageReport> {
         let source = self.replica_source(group.id, me);
-        if source.is_some_and(|it| it.is_listed_as_whole) {
+        if source.is_some_and(|source| source.is_listed_as_whole) {
             return None;
         }
         Some(StorageReport::Copied {
@@ -102,9 +110,12 @@ impl State {
     }
 }
 
+/// Returns true if a node has to keep a replica of each disk of a group.
 fn is_replica_of(state: &State, group: &DiskGroup, node: NodeId) -> bool {
-    let is_wanted = |disk| state.replica(disk, node).is_some_and(|it| it.is_wanted());
-    group.disks.iter().all(|disk| is_wanted(disk.id))
+    group
+        .disks
+        .iter()
+        .all(|disk| state.replica(disk.id, node).is_some_and(Replica::is_wanted))
 }
 
 /// Content that a replica asks for.
@@ -120,7 +131,7 @@ pub enum ReceiveMode {
     LastWrites,
 }
 
-/// Action for a replica.
+/// Step of the update of a replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CopyStep {
     /// Propose a report once. The next round repeats a lost one.
@@ -211,7 +222,7 @@ impl CopyRound {
         self.point
     }
 
-    /// Returns the next action, or none at the end of the round.
+    /// Returns the next step, or none at the end of the round.
     ///
     /// # Errors
     /// When a volume that moves here has changed during the round.
@@ -226,7 +237,7 @@ impl CopyRound {
         Ok(None)
     }
 
-    /// Returns the action of the present stage, if it has one, and the stage that follows.
+    /// Returns the step of the present stage, if it has one, and the stage that follows.
     fn leave_stage(&self, state: &State) -> Result<(Option<CopyStep>, Stage), StepError> {
         let group = &self.source.group;
         Ok(match self.stage {

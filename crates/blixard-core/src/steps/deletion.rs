@@ -1,4 +1,4 @@
-//! The deletion of a replica. The leader may have ordered it before the disk's host was lost, or before it knew that.
+//! The deletion of a replica. The leader may have dropped the replica before it knew of the loss of the disk's host.
 //! So a complete replica goes only after the node of the disk has answered. A replica also stays while its VM has yet
 //! to get one of its snapshots back.
 
@@ -28,7 +28,7 @@ pub enum VolumeFate {
     Moved,
 }
 
-/// Action for a replica that is to be deleted.
+/// Step for a replica that is to be deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DeletionStep {
     /// Do nothing for now.
@@ -47,17 +47,19 @@ pub enum DeletionStep {
 }
 
 impl State {
-    /// Returns the next action for this node's replica of a disk.
+    /// Returns the next step for this node's replica of a disk.
     pub fn plan_deletion(&self, disk: DiskId, me: NodeId, facts: DeletionFacts) -> DeletionStep {
-        let Some(order) = self.replica(disk, me).filter(|it| !it.is_wanted()) else {
-            return DeletionStep::Wait;
+        let replica = match self.replica(disk, me) {
+            Some(replica) if !replica.is_wanted() => replica,
+            _ => return DeletionStep::Wait,
         };
         let original = self.original_of(disk);
 
-        if order == Replica::Dropped && facts.has_point && self.may_use_replica(disk) {
+        if replica == Replica::Dropped && facts.has_point && self.may_use_replica(disk) {
             let is_last_copy = match original {
                 Original::On(node) | Original::Promoting(node) => {
-                    if ![facts.answering, facts.silent].contains(&Some(node)) {
+                    let was_asked = facts.answering == Some(node) || facts.silent == Some(node);
+                    if !was_asked {
                         return DeletionStep::Ask(node);
                     }
                     facts.silent == Some(node)
@@ -65,7 +67,7 @@ impl State {
                 Original::Missing(node) => node != Some(me),
                 Original::Deleted => false,
             };
-            // Below that level, the order stays until the disk's node answers.
+            // Below that level, the deletion waits until the disk's node answers.
             if is_last_copy && self.level < FeatureLevel::FOURTH {
                 return DeletionStep::Wait;
             }
@@ -78,12 +80,12 @@ impl State {
             return DeletionStep::Wait;
         }
 
-        let volume = match (order, original) {
+        let volume = match (replica, original) {
             (Replica::Retired, Original::Deleted) => Some(VolumeFate::Deleted),
             (Replica::Retired, _) => Some(VolumeFate::Moved),
             _ => None,
         };
-        let report = StorageReport::Deleted(disk, order);
+        let report = StorageReport::Deleted(disk, replica);
         DeletionStep::Discard { volume, report }
     }
 }

@@ -1,7 +1,7 @@
 //! The disks that a VM has left on its old node become a replica.
 //!
-//! After a move, they have the point that the new node has got. After a failover, they have writes that no other node
-//! has, so the old node first saves them as a snapshot.
+//! After a migration, they have the point that the new node has got. After a failover, they have writes that no other
+//! node has, so the old node first saves them as a snapshot.
 
 use super::reason_of;
 use crate::cluster::FeatureLevel;
@@ -35,7 +35,7 @@ pub enum OldGuest {
     Unknown,
 }
 
-/// Order to turn disks into a replica.
+/// Plan to turn disks into a replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Demotion {
     /// Their VM.
@@ -65,7 +65,7 @@ pub struct SalvageFacts {
     pub has_waited: bool,
 }
 
-/// Action of the old node of a failover.
+/// Step of the old node of a failover.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SalvageStep {
     /// Do nothing for now.
@@ -79,6 +79,10 @@ pub enum SalvageStep {
 }
 
 impl SalvageStep {
+    fn give_up(id: PointId, reason: &str) -> Self {
+        Self::GiveUp(Self::failure(id, reason))
+    }
+
     /// Returns the report that the files of a failover stay as they are.
     pub fn failure(id: PointId, reason: impl ToString) -> StorageReport {
         StorageReport::NotSalvaged(id, reason_of(reason))
@@ -86,16 +90,15 @@ impl SalvageStep {
 }
 
 impl State {
-    /// Returns the next action for the files that a failover has left on this node.
+    /// Returns the next step for the files that a failover has left on this node.
     pub fn plan_salvage(&self, id: PointId, me: NodeId, facts: &SalvageFacts) -> SalvageStep {
-        let give_up = |reason| SalvageStep::GiveUp(SalvageStep::failure(id, reason));
         let Some(salvage) = self.storage.salvages.get(&id) else {
             return SalvageStep::Wait;
         };
         if salvage.saved.is_some() {
             return match facts.snapshot {
                 Some(_) => SalvageStep::Wait,
-                None => give_up("the snapshot was deleted"),
+                None => SalvageStep::give_up(id, "the snapshot was deleted"),
             };
         }
 
@@ -103,16 +106,16 @@ impl State {
             Some((OldGuest::Running, _)) => return SalvageStep::Wait,
             Some((OldGuest::Ended { at, is_clean }, epoch)) if epoch == salvage.at.epoch => {
                 if facts.snapshot.is_none() {
-                    match has_later_writes(self, salvage, me, facts, at) {
-                        None if is_clean => return SalvageStep::Wait,
-                        Some(false) if is_clean => {}
+                    match later_writes(self, salvage, me, facts, at) {
+                        LaterWrites::NotKnownYet if is_clean => return SalvageStep::Wait,
+                        LaterWrites::Absent if is_clean => {}
                         _ => return SalvageStep::Save(at),
                     }
                 }
             }
             // An earlier attempt has ended before its report.
             None if facts.has_replica => {}
-            _ => return give_up("it has no files of that placement"),
+            _ => return SalvageStep::give_up(id, "it has no files of that placement"),
         }
 
         let mut demotion = Demotion {
@@ -133,11 +136,13 @@ impl State {
 
     /// Returns the VM's own disk, and then those of its old volumes that this node has not got back.
     pub fn disks_left_by(&self, salvage: &Salvage, me: NodeId) -> Vec<DiskId> {
-        let is_back = |disk: &DiskId| {
-            let volume = self.storage.volumes.get(disk);
-            volume.is_some_and(|volume| volume.node == Some(me))
-        };
-        salvage.disks().filter(|disk| !is_back(disk)).collect()
+        salvage
+            .disks()
+            .filter(|disk| {
+                let volume = self.storage.volumes.get(disk);
+                volume.is_none_or(|volume| volume.node != Some(me))
+            })
+            .collect()
     }
 
     /// Returns the authority that the guest of the old disks trusts. Later rotations have reached only the new disks.
@@ -145,46 +150,62 @@ impl State {
         salvage.login.or_else(|| self.login_of_guest(salvage.vm))
     }
 
-    /// Returns the order for the files that a move has left on this node, once their guest has ended.
+    /// Plans the demotion of the files that a migration has left on this node, once their guest has ended.
     pub fn plan_vacating(&self, id: PointId, folder: Option<OldFolder>) -> Option<Demotion> {
-        let left = self.moves.departures.get(&id)?;
+        let departure = self.moves.departures.get(&id)?;
         // A later folder belongs to the VM's return.
-        let folder = folder.filter(|folder| folder.epoch <= left.at.epoch);
+        let folder = folder.filter(|folder| folder.epoch <= departure.at.epoch);
         if folder.is_some_and(|folder| folder.guest == OldGuest::Running) {
             return None;
         }
 
-        let own = DiskId::of_vm(left.vm);
-        let mut disks = left.disks.clone();
+        let own = DiskId::of_vm(departure.vm);
+        let mut disks = departure.disks.clone();
         disks.retain(|disk| *disk != own || folder.is_some());
         disks.reverse();
         Some(Demotion {
-            vm: left.vm,
+            vm: departure.vm,
             disks,
-            point: left.point.map(|(mark, at)| PointInfo::new(mark.into(), at)),
+            point: departure
+                .point
+                .map(|(mark, at)| PointInfo::new(mark.into(), at)),
             login: self
                 .vms
-                .get(&left.vm)
+                .get(&departure.vm)
                 .and_then(|vm| self.login_of_guest(vm.id)),
-            discards_folder: folder.is_some() && !left.disks.contains(&own),
+            discards_folder: folder.is_some() && !departure.disks.contains(&own),
         })
     }
 }
 
-/// Returns true if the old disks may have writes that the VM now lacks, or none until its new node has told.
-fn has_later_writes(
+/// Writes on the old disks of a failover that the VM now lacks.
+enum LaterWrites {
+    /// The stamps or the clocks show that the VM has all writes.
+    Absent,
+    /// The old disks may have such writes.
+    Possible,
+    /// The VM's new node has yet to report its stamps.
+    NotKnownYet,
+}
+
+fn later_writes(
     state: &State,
     salvage: &Salvage,
     me: NodeId,
     facts: &SalvageFacts,
     ended_at: UnixMs,
-) -> Option<bool> {
+) -> LaterWrites {
     let Some(stamps) = &facts.stamps else {
-        return Some(state.has_stamps() || ended_at >= salvage.point_at);
+        // Only a cluster without stamps trusts the time of day.
+        if !state.has_stamps() && ended_at < salvage.point_at {
+            return LaterWrites::Absent;
+        }
+        return LaterWrites::Possible;
     };
     if stamps.iter().any(Stamp::is_open) {
-        return Some(true);
+        return LaterWrites::Possible;
     }
+
     for stamp in stamps {
         let disk = stamp.disk();
         if state.own_copy(disk) == Some(OwnCopy::Unread) {
@@ -192,12 +213,15 @@ fn has_later_writes(
                 state.node_of_disk(disk),
                 Some(node) if node != me && state.nodes_in_reach().contains(&node)
             );
-            return (facts.has_waited || !may_tell).then_some(true);
+            if may_tell && !facts.has_waited {
+                return LaterWrites::NotKnownYet;
+            }
+            return LaterWrites::Possible;
         }
-        let head = state.head_of(disk);
-        if !head.is_some_and(|head| head.contains(stamp)) || state.needs_its_copies(disk) {
-            return Some(true);
+        let is_in_head = state.head_of(disk).is_some_and(|head| head.contains(stamp));
+        if !is_in_head || state.needs_its_copies(disk) {
+            return LaterWrites::Possible;
         }
     }
-    Some(false)
+    LaterWrites::Absent
 }

@@ -1,7 +1,8 @@
-//! The old node of a move. The new node drives the move, so the old one only cancels it when that node is silent or slow.
+//! The old node of a migration. The new node drives the migration, so the old one only cancels it when that node is
+//! silent or slow.
 //!
 //! ```text
-//! watch -> close the stream -> propose the cancellation -> wait for the end of the move
+//! watch -> close the stream -> propose the cancellation -> wait for the end of the migration
 //! ```
 //!
 //! The log decides between this cancellation and the commit of the new node.
@@ -11,10 +12,10 @@ use super::migrations::{SILENCE_MS_MAX, cancellation};
 use crate::migration::{Migration, MigrationStep};
 use crate::{State, VmId};
 
-/// Time in which the rest of a paused guest has to be sent, and the move to be committed.
+/// Time in which the rest of a paused guest has to be sent, and the migration to be committed.
 const COMMIT_MS_MAX: u64 = 5_000;
 
-/// Action of the old node of a move.
+/// Step of the old node of a migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DepartureStep {
     /// Look again when the state has changed, or in a moment.
@@ -22,7 +23,7 @@ pub enum DepartureStep {
     /// End the stream of the guest's memory. Unless the hypervisor has sent all, it then resumes the guest by itself,
     /// also without a majority.
     CloseStream,
-    /// Propose this step until the cluster has answered. It is rejected if the move is committed.
+    /// Propose this step until the cluster has answered. It is rejected if the migration is committed.
     Propose(MigrationStep),
     /// Clean up, which resumes a guest that is still placed here.
     CleanUp,
@@ -35,7 +36,7 @@ enum Stage {
     AwaitEnd,
 }
 
-/// State of the old node of one move. All times are those of one monotonic clock.
+/// State of the old node of one migration. All times are those of one monotonic clock.
 #[derive(Debug)]
 pub struct DepartureWatch {
     vm: VmId,
@@ -46,7 +47,7 @@ pub struct DepartureWatch {
 }
 
 impl DepartureWatch {
-    /// Begins to watch a move.
+    /// Begins to watch a migration.
     pub fn new(vm: VmId, migration: Migration, now_ms: u64) -> Self {
         Self {
             vm,
@@ -67,7 +68,7 @@ impl DepartureWatch {
         self.heard_ms = self.heard_ms.max(at_ms);
     }
 
-    /// Returns the next action. `held_ms` is the time at which the new node has asked for the rest of the guest.
+    /// Returns the next step. `held_ms` is the time at which the new node has asked for the rest of the guest.
     pub fn next(&mut self, state: &State, held_ms: Option<u64>, now_ms: u64) -> DepartureStep {
         let Migration { id, from, .. } = self.migration;
         if !state.takes_part_in(self.vm, id.into(), from.node) {

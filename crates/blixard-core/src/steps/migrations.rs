@@ -1,6 +1,6 @@
-//! The moves and suspended guests that a node follows, and what they leave behind.
+//! The migrations and suspended guests that a node follows, and what they leave behind.
 //!
-//! Neither node ends its paused guest, or resumes it, before it has applied the end of the move.
+//! Neither node ends its paused guest, or resumes it, before it has applied the end of the migration.
 
 use std::collections::BTreeMap;
 
@@ -9,21 +9,21 @@ use super::reason_of;
 use crate::migration::{Migration, MigrationStep};
 use crate::{HolderId, NodeId, OperationId, State, VmId};
 
-/// Time for which the other node of a move may not answer, as during its restart.
+/// Time for which the other node of a migration may not answer, as during its restart.
 pub const SILENCE_MS_MAX: u64 = 20_000;
 
 /// Part that a node has in what happens to a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MigrationRole {
-    /// The VM moves here.
+    /// The VM migrates here.
     NewNode(Migration),
-    /// The VM moves away, and the move is not committed.
+    /// The VM migrates away, and the migration is not committed.
     OldNode(Migration),
     /// The VM is suspended here.
     Suspended,
 }
 
-/// Work that follows the end of a move or suspension. A guest that waits in the folder of a replica always ends.
+/// Work that follows the end of a migration or suspension. A guest that waits in the folder of a replica always ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CleanUp {
     /// Epoch of the guest that may execute again.
@@ -32,27 +32,27 @@ pub struct CleanUp {
     pub discards_memory: bool,
 }
 
-/// The VMs for which a node has a part in a move or suspension, or has yet to clean up after one.
+/// The VMs for which a node has a part in a migration or suspension, or has yet to clean up after one.
 #[derive(Debug, Default)]
 pub struct FollowedMigrations(BTreeMap<VmId, Followed>);
 
 #[derive(Debug, Default)]
 struct Followed {
     is_cleaning_up: bool,
-    /// True if a move or suspension was seen after the last clean-up began.
+    /// True if a migration or suspension was seen after the last clean-up began.
     has_news: bool,
 }
 
 impl FollowedMigrations {
-    /// Records that a VM may have a guest or files of a move.
+    /// Records that a VM may have a guest or files of a migration.
     pub fn note(&mut self, vm: VmId) {
         self.0.entry(vm).or_default().has_news = true;
     }
 
-    /// Notes the moves that the state has for this node, and returns the tasks for all that it follows.
+    /// Notes the migrations that the state has for this node, and returns a step for each followed VM.
     pub fn tasks(&mut self, state: &State, me: NodeId) -> impl Iterator<Item = NodeStep> {
-        let moves = &state.moves;
-        for vm in moves.active.keys().chain(moves.suspended.keys()) {
+        let migrations = &state.moves;
+        for vm in migrations.active.keys().chain(migrations.suspended.keys()) {
             if state.move_role(*vm, me).is_some() {
                 self.note(*vm);
             }
@@ -78,7 +78,7 @@ impl FollowedMigrations {
 
     /// Records the end of a clean-up. Returns true if the VM has to be followed again.
     pub fn end_clean_up(&mut self, vm: VmId) -> bool {
-        let has_news = self.0.remove(&vm).is_some_and(|it| it.has_news);
+        let has_news = self.0.remove(&vm).is_some_and(|followed| followed.has_news);
         if has_news {
             self.note(vm);
         }
@@ -91,12 +91,12 @@ pub(super) fn cancellation(reason: impl ToString) -> MigrationStep {
 }
 
 impl State {
-    /// Returns the part that a node has in the move or suspension of a VM.
+    /// Returns the part that a node has in the migration or suspension of a VM.
     pub fn move_role(&self, vm: VmId, me: NodeId) -> Option<MigrationRole> {
         match self.moves.active.get(&vm) {
-            Some(it) if it.to == me => Some(MigrationRole::NewNode(*it)),
-            Some(it) if it.from.node == me && !it.is_committed() => {
-                Some(MigrationRole::OldNode(*it))
+            Some(migration) if migration.to == me => Some(MigrationRole::NewNode(*migration)),
+            Some(migration) if migration.from.node == me && !migration.is_committed() => {
+                Some(MigrationRole::OldNode(*migration))
             }
             _ if self.moves.suspended.contains_key(&vm) && epoch_on(self, vm, me).is_some() => {
                 Some(MigrationRole::Suspended)
@@ -105,10 +105,12 @@ impl State {
         }
     }
 
-    /// Returns true while a node has its part in the move with this id.
+    /// Returns true while a node has its part in the migration with this id.
     pub fn takes_part_in(&self, vm: VmId, id: OperationId, me: NodeId) -> bool {
         match self.move_role(vm, me) {
-            Some(MigrationRole::NewNode(it) | MigrationRole::OldNode(it)) => it.id == id.into(),
+            Some(MigrationRole::NewNode(migration) | MigrationRole::OldNode(migration)) => {
+                migration.id == id.into()
+            }
             Some(MigrationRole::Suspended) | None => false,
         }
     }
@@ -126,8 +128,8 @@ impl State {
         holder: Option<HolderId>,
     ) -> Result<(), &'static str> {
         match self.move_role(vm, me) {
-            Some(MigrationRole::OldNode(it))
-                if it.id == id.into() && it.is_live && it.to == asking =>
+            Some(MigrationRole::OldNode(migration))
+                if migration.id == id.into() && migration.is_live && migration.to == asking =>
             {
                 self.check_handover(vm, holder)
             }
@@ -135,17 +137,22 @@ impl State {
         }
     }
 
-    /// Plans the clean-up for a VM. `sending` is the move for which this node sends its guest now.
+    /// Plans the clean-up for a VM. `sending` is the migration for which this node sends its guest now.
     pub fn plan_clean_up(&self, vm: VmId, me: NodeId, sending: Option<OperationId>) -> CleanUp {
         let is_sending = sending.is_some_and(|id| self.takes_part_in(vm, id, me));
         let should_run = self.vms.get(&vm).is_some_and(|vm| vm.should_run());
         CleanUp {
-            resumed_epoch: epoch_on(self, vm, me).filter(|_| !is_sending),
+            resumed_epoch: if is_sending {
+                None
+            } else {
+                epoch_on(self, vm, me)
+            },
             discards_memory: !should_run && !self.moves.suspended.contains_key(&vm),
         }
     }
 }
 
+/// Returns the epoch of a VM, if the VM is placed on this node.
 fn epoch_on(state: &State, vm: VmId, node: NodeId) -> Option<u64> {
     let placement = state.vms.get(&vm)?.placement?;
     (placement.node == node).then_some(placement.epoch)

@@ -1,17 +1,17 @@
-//! Steps of the work that takes a node time: state and local facts in, the next action out.
+//! Steps of the work that takes a node time: state and local facts in, the next step out.
 //!
-//! `blixard-storage` carries the actions out on real disks and guests, and the simulator on virtual ones. Neither
+//! `blixard-storage` carries the steps out on real disks and guests, and the simulator on virtual ones. Neither
 //! decides about their order. These items are no interface for other programs.
 //!
 //! ```text
-//! node_step.rs   the tasks that the state gives to a node, and the waits between their attempts
+//! node_step.rs   the steps that the state gives to a node, and the waits between their attempts
 //! copy.rs        one update of a replica
 //! deletion.rs    the deletion of a replica
 //! promotion.rs   replicas become disks
-//! demotion.rs    disks that a failover or move has left behind become a replica
-//! arrival.rs     the new node of a move
-//! departure.rs   the old node of a move
-//! migrations.rs  the moves that a node follows, and what they leave behind
+//! demotion.rs    disks that a failover or migration has left behind become a replica
+//! arrival.rs     the new node of a migration
+//! departure.rs   the old node of a migration
+//! migrations.rs  the migrations that a node follows, and what they leave behind
 //! ```
 //!
 //! Uses `attachment`, `cluster`, `copies`, `disk`, `failover`, `image`, `migration`, `point`, `pool`, `stamp`, `vm`.
@@ -45,9 +45,9 @@ pub use {FollowedMigrations as FollowedMoves, MigrationRole as MoveRole, NodeSte
 pub enum PlantedBug {
     /// A replica confirms a point that it has not flushed.
     ConfirmedBeforeFlush,
-    /// The old node of a move resumes its guest without a cancellation.
+    /// The old node of a migration resumes its guest without a cancellation.
     ResumeWithoutCancel,
-    /// The new node commits a live move before the old one holds its guest.
+    /// The new node commits a live migration before the old one holds its guest.
     CommitBeforeHold,
 }
 

@@ -1,4 +1,4 @@
-//! The tasks that the state gives to a node. A task is attempted again and again, until the state no longer lists it.
+//! The steps that the state gives to a node. A step is attempted again and again, until the state no longer lists it.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use crate::disk::{DiskStep, Replica};
 use crate::point::GuestAttachments;
 use crate::pool::Relocation;
 use crate::stamp::{DiskHistory, DiskUse};
-use crate::{DiskId, NodeId, OperationId, State, VmId};
+use crate::{DiskId, NodeId, OperationId, PointId, State, VmId};
 
 /// Work of a node that takes time. Each attempt may be interrupted at any moment, and can be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,7 +18,7 @@ pub enum NodeStep {
     Schedules,
     /// Work on volumes or replicas.
     Disk(DiskStep),
-    /// Follows the move or the suspension of a VM, and cleans up after it.
+    /// Follows the migration or the suspension of a VM, and cleans up after it.
     Moves(VmId),
     /// Imports the image that an operation needs.
     Import(OperationId),
@@ -30,7 +30,7 @@ pub enum NodeStep {
     Stamp(DiskId),
 }
 
-/// Facts that a task waits for between two attempts. A change ends the wait.
+/// Facts that a step waits for between two attempts. A change ends the wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AwaitedFacts {
     /// The source of a replica.
@@ -71,7 +71,7 @@ impl NodeStep {
         (first_ms << doublings).min(longest_ms)
     }
 
-    /// Returns true if the task has to report its failure, in place of another attempt.
+    /// Returns true if the step has to report its failure, in place of another attempt.
     pub fn gives_up_after(self, failures: u32) -> bool {
         match self {
             // A guest that stops or reboots during a point fails one attempt.
@@ -89,18 +89,18 @@ impl NodeStep {
 }
 
 impl State {
-    /// Returns the tasks of a node, apart from those of its [moves](super::FollowedMigrations).
+    /// Returns the steps of a node, apart from those of its [migrations](super::FollowedMigrations).
     pub fn tasks_of(&self, me: NodeId) -> BTreeSet<NodeStep> {
-        let mut tasks = BTreeSet::from_iter(self.disk_duties(me).into_iter().map(NodeStep::Disk));
+        let mut steps = BTreeSet::from_iter(self.disk_duties(me).into_iter().map(NodeStep::Disk));
         for vm in self.vms_on(me).filter(|vm| !vm.desired.deleting) {
             if let Some(job) = self.points_of(vm.id).next_job() {
-                tasks.insert(NodeStep::Job(vm.id, job.id.into()));
+                steps.insert(NodeStep::Job(vm.id, job.id.into()));
             }
             if self.backup_policy(vm).is_some() || self.snapshot_policy(vm).is_some() {
-                tasks.insert(NodeStep::Schedules);
+                steps.insert(NodeStep::Schedules);
             }
             if self.attachments_of(vm.id).is_some() {
-                tasks.insert(NodeStep::Attachments(vm.id));
+                steps.insert(NodeStep::Attachments(vm.id));
             }
         }
 
@@ -108,24 +108,24 @@ impl State {
             let of_vms = self.vms_on(me).map(|vm| DiskId::of_vm(vm.id));
             let disks = of_vms.chain(self.disks_on(me));
             let due = disks.filter(|disk| self.is_stamp_due(*disk, me));
-            tasks.extend(due.map(NodeStep::Stamp));
+            steps.extend(due.map(NodeStep::Stamp));
         }
 
         let located = self.pools.located_on(me);
         let misplaced = located.filter(|disk| self.relocation_of(*disk, me).is_some());
-        tasks.extend(misplaced.map(NodeStep::Relocate));
+        steps.extend(misplaced.map(NodeStep::Relocate));
         // The leader gives the import of a witness to another node.
         if self.nodes.get(&me).is_some_and(|node| !node.is_witness()) {
             let imports = self.operations.running();
             let own = imports.filter(|operation| operation.importing_node() == Some(me));
-            tasks.extend(own.map(|operation| NodeStep::Import(operation.id)));
+            steps.extend(own.map(|operation| NodeStep::Import(operation.id)));
         }
-        tasks
+        steps
     }
 
-    /// Returns the facts whose change ends a wait of this task, if there are any.
-    pub fn awaited_facts(&self, task: NodeStep, me: NodeId) -> Option<AwaitedFacts> {
-        match task {
+    /// Returns the facts whose change ends a wait of this step, if there are any.
+    pub fn awaited_facts(&self, step: NodeStep, me: NodeId) -> Option<AwaitedFacts> {
+        match step {
             NodeStep::Disk(DiskStep::Replicate(group)) => {
                 let mut source = self.replica_source(group, me);
                 // The replica reports this change itself.
@@ -155,32 +155,31 @@ impl State {
         }
     }
 
-    /// Describes a task for the log.
-    pub fn describe_task(&self, task: NodeStep) -> String {
-        let own_disk = |vm: Option<VmId>| vm.map(DiskId::of_vm);
-        let salvaged = |id| own_disk(self.storage.salvages.get(&id).map(|it| it.vm));
-        let (work, disk) = match task {
+    /// Describes a step for the log.
+    pub fn describe_task(&self, step: NodeStep) -> String {
+        let (work, disk) = match step {
             NodeStep::Schedules => {
                 return "begin the backups and snapshots that are due".to_owned();
             }
             NodeStep::Import(id) => return format!("import the image for operation {id}"),
-            NodeStep::Job(vm, _) => ("carry out a job of", own_disk(Some(vm))),
-            NodeStep::Attachments(vm) => ("serve what is attached to", own_disk(Some(vm))),
+            NodeStep::Job(vm, _) => ("carry out a job of", Some(DiskId::of_vm(vm))),
+            NodeStep::Attachments(vm) => ("serve what is attached to", Some(DiskId::of_vm(vm))),
             NodeStep::Relocate(disk) => ("change the pool of", Some(disk)),
             NodeStep::Stamp(disk) => ("read the stamp of", Some(disk)),
-            NodeStep::Moves(vm) => ("clean up after a move of", own_disk(Some(vm))),
-            NodeStep::Disk(duty) => match duty {
+            NodeStep::Moves(vm) => ("clean up after a move of", Some(DiskId::of_vm(vm))),
+            NodeStep::Disk(disk_step) => match disk_step {
                 DiskStep::Create(disk) => ("create", Some(disk)),
                 DiskStep::Release(disk, _) => ("detach", Some(disk)),
                 DiskStep::Replicate(disk) => ("update the replica of", Some(disk)),
                 DiskStep::Watch(disk) => ("watch the replicas of", Some(disk)),
                 DiskStep::Promote(disk) => ("promote the replica of", Some(disk)),
                 DiskStep::Delete(disk) => ("delete the replica of", Some(disk)),
-                DiskStep::Salvage(id) => ("save the last writes of", salvaged(id)),
-                DiskStep::Collect(id) => ("fetch a snapshot of", salvaged(id)),
+                DiskStep::Salvage(id) => ("save the last writes of", salvaged_disk(self, id)),
+                DiskStep::Collect(id) => ("fetch a snapshot of", salvaged_disk(self, id)),
                 DiskStep::Vacate(id) => {
-                    let vm = self.moves.departures.get(&id).map(|it| it.vm);
-                    ("make a replica from the old disks of", own_disk(vm))
+                    let departure = self.moves.departures.get(&id);
+                    let disk = departure.map(|departure| DiskId::of_vm(departure.vm));
+                    ("make a replica from the old disks of", disk)
                 }
             },
         };
@@ -189,4 +188,9 @@ impl State {
             None => format!("{work} a deleted VM or volume"),
         }
     }
+}
+
+/// Returns the own disk of the VM that a salvage belongs to.
+fn salvaged_disk(state: &State, id: PointId) -> Option<DiskId> {
+    Some(DiskId::of_vm(state.storage.salvages.get(&id)?.vm))
 }

@@ -48,7 +48,11 @@ impl State {
     /// Returns the promotion for which disks of a group wait on this node.
     pub fn pending_promotion(&self, id: DiskId, me: NodeId) -> Option<PendingPromotion> {
         let group = self.disk_group(id)?;
-        let promotion = self.promotion_of(&group).filter(|it| it.node == me)?;
+        let promotion = self.promotion_of(&group)?;
+        if promotion.node != me {
+            return None;
+        }
+
         let mut disks = Vec::new();
         for (disk, known) in &self.storage.promotions {
             if *known == promotion {
@@ -57,7 +61,11 @@ impl State {
         }
         Some(PendingPromotion {
             id: promotion.id,
-            vm: group.vm().filter(|_| disks.contains(&id)),
+            vm: if disks.contains(&id) {
+                group.vm()
+            } else {
+                None
+            },
             disks,
         })
     }
@@ -84,11 +92,11 @@ impl PendingPromotion {
     /// # Errors
     /// When the disks are not from one instant.
     pub fn plan(&self, facts: &[PromotionFacts]) -> Result<PromotionPlan, StepError> {
-        let points = Vec::from_iter(facts.iter().map(|it| it.promoted.or(it.replica)));
+        let points = Vec::from_iter(facts.iter().map(|copy| copy.promoted.or(copy.replica)));
         let point = PointInfo::common(&points).ok_or(StepError::PointLost)?;
 
-        let pending = facts.iter().filter(|it| it.promoted.is_none());
-        let mut disks = Vec::from_iter(pending.map(|it| it.disk));
+        let pending = facts.iter().filter(|copy| copy.promoted.is_none());
+        let mut disks = Vec::from_iter(pending.map(|copy| copy.disk));
         // The VM's own disk goes last, because its folder lets the guest start.
         disks.sort_by_key(|disk| self.vm.map(DiskId::of_vm) == Some(*disk));
         Ok(PromotionPlan { point, disks })
