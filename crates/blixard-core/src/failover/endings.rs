@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::automatic::VOTERS_MIN;
 use crate::limits::listed;
-use crate::vm::{Policies, Policy, PolicySetting, Vm, VmDefinition, VmName};
+use crate::vm::{Policies, Policy, PolicySetting, VmDefinition, VmName};
 use crate::{NodeId, PolicyName, ProjectName, State};
 
 /// Changes that a client considers. All names have their project.
@@ -99,8 +99,10 @@ impl State {
             .collect();
 
         let mut ended = BTreeMap::<Protection, Vec<String>>::new();
-        let is_affected = |vm: &&Vm| !vm.desired.deleting && is_visible(vm.name.project());
-        for vm in self.vms.values().filter(is_affected) {
+        for vm in self.vms.values() {
+            if vm.desired.deleting || !is_visible(vm.name.project()) {
+                continue;
+            }
             let present = self.definition(vm);
             let next = definitions.get(&vm.name).copied().unwrap_or(&present);
             let kept = self.policies.kept_replicas(vm.id);

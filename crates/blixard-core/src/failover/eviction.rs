@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::automatic::{self, CopyAge, PlannedFailover};
+use super::automatic::{CopyAge, PlannedFailover, Planner};
 use crate::lease::AvailabilityChange;
 use crate::vm::Vm;
 use crate::{NodeId, State, UnixMs, VmId, pool};
@@ -33,15 +33,17 @@ impl State {
         if vms.is_empty() {
             return Vec::new();
         }
-        let set_aside = self.nodes_set_aside(now);
-        let moves = automatic::moves(self, &self.loads(None), vms, open, (now, &set_aside), &copy);
-        let steps = moves
+
+        let loads = self.loads(None);
+        let failovers = Planner::new(self, &loads, open, &copy).at(now).plan(vms);
+        failovers
             .into_iter()
-            .map(|planned| step_of_eviction(self, planned, now));
-        steps.flatten().collect()
+            .filter_map(|planned| step_of_eviction(self, planned, now))
+            .collect()
     }
 }
 
+/// Returns the command that ends the guest, and once the guest has ended, the command for its failover.
 fn step_of_eviction(
     state: &State,
     planned: PlannedFailover,
@@ -51,6 +53,11 @@ fn step_of_eviction(
     if planned.to.is_err() || state.has_ended_eviction(&state.vms[&vm]) {
         return state.step_of_failover(planned, now);
     }
-    let epoch = planned.from.epoch;
-    (!state.is_evicted(vm)).then_some(AvailabilityChange::Evict { vm, epoch })
+    if state.is_evicted(vm) {
+        return None;
+    }
+    Some(AvailabilityChange::Evict {
+        vm,
+        epoch: planned.from.epoch,
+    })
 }

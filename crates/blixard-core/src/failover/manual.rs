@@ -116,11 +116,11 @@ impl State {
                     ));
                 }
                 (Ok(()), ReplicaAnswer::Complete(point)) => {
+                    let has_version = version.is_some() && point.version == version;
                     let plan = FailoverPlan {
                         to: *node,
                         point_at: point.at,
-                        is_current: version.is_some() && point.version == version
-                            || are_complete(self, &point.stamps),
+                        is_current: has_version || are_complete(self, &point.stamps),
                         lacking_snapshots: self.snapshots_lacked(group, point.snapshots.as_deref()),
                         loses_memory: is_suspended(self, group),
                     };
@@ -129,26 +129,28 @@ impl State {
             }
         }
 
-        plans
-            .into_iter()
-            .max_by_key(|(plan, rank)| {
-                let lacking = Reverse(plan.lacking_snapshots.len());
-                (
-                    plan.is_current,
-                    plan.is_current.then_some(lacking),
-                    *rank,
-                    plan.point_at,
-                )
-            })
-            .map(|(plan, _)| plan)
-            .ok_or_else(|| {
-                refusals.extend(advice_on_volumes(self, group));
-                // A failover may have overtaken a restore on that node, whose entry is then still in the trash.
-                if lacks_files && !from_answers && self.level >= FeatureLevel::FOURTH {
-                    refusals.push(copies::advice_on_trash(name));
-                }
-                format!("no replica can take over {name}: {}", refusals.join("; "))
-            })
+        // The number of snapshots decides only between replicas that both have every write.
+        let best = plans.into_iter().max_by_key(|(plan, rank)| {
+            let lacking = if plan.is_current {
+                plan.lacking_snapshots.len()
+            } else {
+                0
+            };
+            (plan.is_current, Reverse(lacking), *rank, plan.point_at)
+        });
+        if let Some((plan, _)) = best {
+            return Ok(plan);
+        }
+
+        refusals.extend(advice_on_volumes(self, group));
+        // A failover may have overtaken a restore on that node, whose entry is then still in the trash.
+        if lacks_files && !from_answers && self.level >= FeatureLevel::FOURTH {
+            refusals.push(copies::advice_on_trash(name));
+        }
+        Err(format!(
+            "no replica can take over {name}: {}",
+            refusals.join("; ")
+        ))
     }
 
     pub(crate) fn rank_of_replica(&self, group: &DiskGroup, stamps: &[Stamp]) -> CopyRank {
@@ -181,7 +183,9 @@ impl State {
         let Some(node) = group.node else {
             return Ok(());
         };
-        if let Some(name) = group.name.vm().filter(|_| is_suspended(self, group)) {
+        if let Some(name) = group.name.vm()
+            && is_suspended(self, group)
+        {
             return Err(format!(
                 "VM {name} is suspended, and only node {node} has its memory: run `blixard vm resume {name}` and \
                  `blixard vm migrate {name}`, or discard the memory with `blixard vm stop {name}`"
@@ -216,7 +220,7 @@ fn advice_on_volumes(state: &State, group: &DiskGroup) -> Option<String> {
     let volumes = group
         .disks
         .iter()
-        .filter_map(|it| state.storage.volumes.get(&it.id));
+        .filter_map(|disk| state.storage.volumes.get(&disk.id));
     // The saved memory keeps a suspended VM from giving up a volume.
     let stop = if is_suspended(state, group) {
         format!("{} and ", group.name.command("stop"))

@@ -2,6 +2,16 @@
 //!
 //! `lease` has the records, and makes sure that a protected guest never runs twice.
 //!
+//! ```text
+//! automatic.rs   which VMs get protection, and where the VMs of a lost node go
+//! gaps.rs        the reasons why a VM with `ha` would not come back by itself
+//! eviction.rs    the protected VMs that leave a failed pool
+//! manual.rs      chooses the replica for a failover that a user asks for
+//! endings.rs     the protections that a proposed change would end
+//! change.rs      applies the commands
+//! refusal.rs     the refusals of this topic
+//! ```
+//!
 //! Uses `cluster`, `copies`, `disk`, `host`, `lease`, `migration`, `placement`, `point`, `pool`, `replica`, `stamp`,
 //! `vm`.
 
@@ -9,11 +19,13 @@ mod automatic;
 mod change;
 mod endings;
 mod eviction;
+mod gaps;
 mod manual;
 mod refusal;
 
-pub use automatic::{CopyAge, PlannedFailover, ProtectionGap};
+pub use automatic::{CopyAge, PlannedFailover};
 pub use endings::Proposal;
+pub use gaps::ProtectionGap;
 pub use manual::{FailoverPlan, ReplicaAnswer, ReplicaPoint};
 
 pub(crate) use change::{
