@@ -9,11 +9,9 @@ use super::salvage::{
 };
 use crate::cluster::FeatureLevel;
 use crate::disk::{
-    self, Failover, GroupName, Original, Promotion, Replica, Salvage, StorageEvent,
-    StorageEventKind, StorageReport,
+    self, GroupName, Original, Promotion, Replica, StorageEvent, StorageEventKind, StorageReport,
 };
 use crate::state::VmSet;
-use crate::vm::Vm;
 use crate::{
     Answer, Change, DiskId, EventKind, NodeId, Outcome, Rejection, State, VmId, container, volume,
 };
@@ -21,91 +19,98 @@ use crate::{
 impl State {
     /// Returns the event of a command about volumes or replicas that is about to be applied.
     pub(crate) fn storage_event(&self, change: &Change) -> Option<EventKind> {
-        use StorageEventKind::*;
-
-        let volume = |id: &DiskId| {
-            Some(GroupName::Volume(
-                self.storage.volumes.get(id)?.definition.name.clone(),
-            ))
-        };
-        let (of, node, what) = match change {
+        match change {
             Change::DefineVolume { id, definition } => {
-                let what = volume(id).map_or(VolumeCreated, |_| VolumeChanged);
-                (GroupName::Volume(definition.name.clone()), None, what)
+                let what = if self.storage.volumes.contains_key(id) {
+                    StorageEventKind::VolumeChanged
+                } else {
+                    StorageEventKind::VolumeCreated
+                };
+                Some(event(
+                    GroupName::Volume(definition.name.clone()),
+                    None,
+                    what,
+                ))
             }
-            Change::DeleteVolume(id) => (volume(id)?, None, VolumeDeleted),
-            Change::FailOver(Failover {
-                group,
-                to,
-                point_at,
-                ..
-            }) => (
-                self.disk_group(*group)?.name,
-                Some(to.node),
-                FailedOver(*point_at),
-            ),
-            Change::ReportStorage {
-                node,
-                report: StorageReport::VolumeArrived { volume: id, .. },
-            } => (volume(id)?, Some(*node), VolumeMoved),
-            Change::ReportStorage {
-                node,
-                report:
-                    StorageReport::Copied {
-                        disks,
-                        is_whole: true,
-                    },
-            } => {
-                let group = self.disk_group(self.group_id_of(*disks.first()?))?;
-                self.replicas_of(&group)
-                    .get(node)
-                    .filter(|replica| !replica.is_whole() && group.replicas > 0)?;
-                (group.name, Some(*node), ReplicaWhole)
+            Change::DeleteVolume(id) => Some(event(
+                name_of_volume(self, *id)?,
+                None,
+                StorageEventKind::VolumeDeleted,
+            )),
+            Change::FailOver(failover) => {
+                let group = self.disk_group(failover.group)?;
+                let what = StorageEventKind::FailedOver(failover.point_at);
+                Some(event(group.name, Some(failover.to.node), what))
             }
-            Change::ReportStorage {
-                report:
-                    StorageReport::Lag {
-                        group,
-                        replica,
-                        is_behind,
-                    },
-                ..
-            } => {
-                let group = self.disk_group(*group)?;
-                self.replicas_of(&group)
-                    .get(replica)
-                    .filter(|known| known.is_behind() != *is_behind)?;
-                (
-                    group.name,
-                    Some(*replica),
-                    if *is_behind {
-                        ReplicaBehind
-                    } else {
-                        ReplicaCaughtUp
-                    },
-                )
-            }
-            Change::ReportStorage {
-                report: StorageReport::ImageOfCopy { vm, work, image },
-                ..
-            } if self.is_promotion_of(*vm, *work) => return self.image_event(*vm, *image),
-            Change::ReportStorage { node, report } => return salvage_event(self, *node, report),
-            _ => return None,
-        };
-        Some(EventKind::Storage(StorageEvent { of, node, what }))
+            Change::ReportStorage { node, report } => report_event(self, *node, report),
+            _ => None,
+        }
     }
 }
 
+fn event(of: GroupName, node: Option<NodeId>, what: StorageEventKind) -> EventKind {
+    EventKind::Storage(StorageEvent { of, node, what })
+}
+
+fn name_of_volume(state: &State, id: DiskId) -> Option<GroupName> {
+    let volume = state.storage.volumes.get(&id)?;
+    Some(GroupName::Volume(volume.definition.name.clone()))
+}
+
+/// Returns the event of a node's report that is about to be applied. A report without news has none.
+fn report_event(state: &State, node: NodeId, report: &StorageReport) -> Option<EventKind> {
+    match report {
+        StorageReport::VolumeArrived { volume, .. } => Some(event(
+            name_of_volume(state, *volume)?,
+            Some(node),
+            StorageEventKind::VolumeMoved,
+        )),
+        StorageReport::Copied {
+            disks,
+            is_whole: true,
+        } => {
+            let group = state.disk_group(state.group_id_of(*disks.first()?))?;
+            let known = *state.replicas_of(&group).get(&node)?;
+            if known.is_whole() || group.replicas == 0 {
+                return None;
+            }
+            Some(event(
+                group.name,
+                Some(node),
+                StorageEventKind::ReplicaWhole,
+            ))
+        }
+        StorageReport::Lag {
+            group,
+            replica,
+            is_behind,
+        } => {
+            let group = state.disk_group(*group)?;
+            let known = *state.replicas_of(&group).get(replica)?;
+            let what = match (known.is_behind(), *is_behind) {
+                (false, true) => StorageEventKind::ReplicaBehind,
+                (true, false) => StorageEventKind::ReplicaCaughtUp,
+                _ => return None,
+            };
+            Some(event(group.name, Some(*replica), what))
+        }
+        StorageReport::ImageOfCopy { vm, work, image } if state.is_promotion_of(*vm, *work) => {
+            state.image_event(*vm, *image)
+        }
+        _ => salvage_event(state, node, report),
+    }
+}
+
+/// Applies the leader's choice of the nodes that keep the replicas of a group.
 pub(crate) fn set_replicas(state: &mut State, id: DiskId, nodes: &BTreeSet<NodeId>) -> Outcome {
     let group = disk::existing_group(state, id)?;
     if let Some(unknown) = nodes.iter().find(|node| !state.nodes.contains_key(node)) {
         return Err(Rejection::UnknownNode(*unknown));
     }
+
     // A decision from before a failover or the removal of a node must not drop the copies that are left.
-    let drops_target = group
-        .vm()
-        .and(group.destination)
-        .is_some_and(|to| !nodes.contains(&to));
+    let drops_target =
+        group.vm().is_some() && group.destination.is_some_and(|to| !nodes.contains(&to));
     if group.node.is_none_or(|own| nodes.contains(&own))
         || drops_target
         || state.promotion_of(&group).is_some()
@@ -115,12 +120,18 @@ pub(crate) fn set_replicas(state: &mut State, id: DiskId, nodes: &BTreeSet<NodeI
         }
         .into());
     }
+
     let existing = state.replicas_of(&group);
+    let dropped: Vec<NodeId> = existing
+        .keys()
+        .copied()
+        .filter(|node| !nodes.contains(node))
+        .collect();
     let whole = existing
         .iter()
         .filter(|(node, replica)| replica.is_whole() && nodes.contains(node))
         .count();
-    if whole < usize::from(group.replicas) && existing.keys().any(|node| !nodes.contains(node)) {
+    if whole < usize::from(group.replicas) && !dropped.is_empty() {
         return Err(ReplicaRefusal::TooFewWouldRemain {
             group: group.name.clone(),
         }
@@ -128,31 +139,32 @@ pub(crate) fn set_replicas(state: &mut State, id: DiskId, nodes: &BTreeSet<NodeI
     }
 
     for disk in &group.disks {
-        for node in existing.keys().filter(|node| !nodes.contains(node)) {
-            disk::replica_mut(state, disk.id, *node)
-                .into_iter()
-                .for_each(|replica| *replica = Replica::Dropped);
+        for node in &dropped {
+            if let Some(replica) = disk::replica_mut(state, disk.id, *node) {
+                *replica = Replica::Dropped;
+            }
         }
         if let Some(record) = state.disks.get_mut(&disk.id) {
-            let drops_any = existing.keys().any(|node| !nodes.contains(node));
-            record.has_had_replica |= drops_any && state.level >= FeatureLevel::FOURTH;
+            record.has_had_replica |= !dropped.is_empty() && state.level >= FeatureLevel::FOURTH;
         }
         state.reindex_disk(disk.id);
-        nodes
-            .iter()
-            .for_each(|node| state.add_replica(disk.id, *node, Replica::Copying));
+        for node in nodes {
+            state.add_replica(disk.id, *node, Replica::Copying);
+        }
     }
     Ok(Answer::Done)
 }
 
 /// Forgets the replicas of a removed node, and that it has volumes.
 pub(crate) fn remove_storage_of(state: &mut State, node: NodeId) {
+    // Both lists come from the records that are removed below.
     let waiting: Vec<VmId> = state
         .vms_in(VmSet::On(None))
         .filter(|vm| state.awaits_failover(vm))
         .map(|vm| vm.id)
         .collect();
     let disks = state.disks_on(node);
+
     state.storage.replicas.retain(|_, replicas| {
         replicas.remove(&node);
         !replicas.is_empty()
@@ -162,13 +174,15 @@ pub(crate) fn remove_storage_of(state: &mut State, node: NodeId) {
         .promotions
         .retain(|_, promotion| promotion.node != node);
     remove_salvages_on(state, node);
-    state
-        .storage
-        .volumes
-        .values_mut()
-        .filter(|volume| volume.node == Some(node))
-        .for_each(|volume| volume.node = None);
-    disks.into_iter().for_each(|disk| state.reindex_disk(disk));
+    for volume in state.storage.volumes.values_mut() {
+        if volume.node == Some(node) {
+            volume.node = None;
+        }
+    }
+    for disk in disks {
+        state.reindex_disk(disk);
+    }
+
     for vm in waiting {
         if !state.has_copy_for_failover(vm) {
             state.forget_own_disk(vm);
@@ -209,8 +223,8 @@ pub(crate) fn report_storage(state: &mut State, node: NodeId, report: &StorageRe
                 // Without the disk's node, a replica cannot change. An operator decides what it is still worth.
                 let has_node = state
                     .disk_group(state.group_id_of(*disk))
-                    .is_some_and(|it| it.node.is_some());
-                if let Some(replica) = disk::replica_mut(state, *disk, node).filter(|_| has_node) {
+                    .is_some_and(|group| group.node.is_some());
+                if has_node && let Some(replica) = disk::replica_mut(state, *disk, node) {
                     *replica = Replica::wanted(*is_whole, replica.is_behind());
                 }
             }
@@ -266,98 +280,81 @@ pub(crate) fn report_storage(state: &mut State, node: NodeId, report: &StorageRe
 /// Checks that volumes, replicas and promotions belong to what exists.
 pub(crate) fn check_storage(state: &State) -> Result<(), String> {
     let storage = &state.storage;
-    let is_member = |node: &NodeId| state.nodes.contains_key(node);
-    let names: BTreeSet<_> = storage
-        .volumes
+    for salvage in storage.salvages.values() {
+        if !state.nodes.contains_key(&salvage.at.node) || !state.vms.contains_key(&salvage.vm) {
+            return Err("old files belong to an unknown VM or node".to_owned());
+        }
+    }
+    check_volumes(state)?;
+
+    for (disk, replicas) in &storage.replicas {
+        for (node, replica) in replicas {
+            if !may_have_replica(state, *disk, *node, *replica) {
+                return Err(
+                    "a replica has no disk or no node, or is on the node of its disk".to_owned(),
+                );
+            }
+        }
+    }
+    for (disk, promotion) in &storage.promotions {
+        let replica = state.replica(*disk, promotion.node);
+        if state.node_of_disk(*disk) != Some(promotion.node)
+            || !replica.is_some_and(Replica::is_wanted)
+        {
+            return Err("a promotion has no replica on the node of its disk".to_owned());
+        }
+    }
+    Ok(())
+}
+
+fn check_volumes(state: &State) -> Result<(), String> {
+    let volumes = &state.storage.volumes;
+    let names: BTreeSet<_> = volumes
         .values()
         .map(|volume| &volume.definition.name)
         .collect();
-    let held: BTreeSet<_> = storage
-        .volumes
+    if names.len() != volumes.len() {
+        return Err("two volumes have one name".to_owned());
+    }
+    let mut nodes = volumes.values().filter_map(|volume| volume.node);
+    if nodes.any(|node| !state.nodes.contains_key(&node)) {
+        return Err("a volume is on an unknown node".to_owned());
+    }
+
+    let held: BTreeSet<_> = volumes
         .iter()
         .filter_map(|(id, volume)| Some((volume.vm?, *id)))
         .collect();
-    let indexed = storage
-        .by_vm
-        .iter()
-        .flat_map(|(vm, volumes)| volumes.iter().map(|id| (*vm, *id)));
-    let has_listed = |vm: &Vm| {
-        let has = |name| {
-            state
-                .volume_named(name)
-                .is_ok_and(|(_, volume)| volume.vm == Some(vm.id))
-        };
-        state.definition(vm).volumes.iter().all(has)
-    };
+    let by_vm = state.storage.by_vm.iter();
+    let indexed = by_vm.flat_map(|(vm, volumes)| volumes.iter().map(|id| (*vm, *id)));
+    if !indexed.eq(held.iter().copied()) {
+        return Err("the volumes by VM differ from the VMs of the volumes".to_owned());
+    }
+    if held.iter().any(|(vm, _)| !state.vms.contains_key(vm)) {
+        return Err("an unknown VM has a volume".to_owned());
+    }
 
-    let node_of = |disk: &DiskId| match storage.volumes.get(disk) {
-        Some(volume) => Some(volume.node),
-        None => state
-            .vm_with_disk(*disk)
-            .map(|vm| vm.placement.map(|placement| placement.node)),
-    };
-    let mut replicas = storage
-        .replicas
-        .iter()
-        .flat_map(|(disk, on)| on.iter().map(move |entry| (disk, entry)));
-    let may_exist = |(disk, (node, replica)): (&DiskId, (&NodeId, &Replica))| {
-        let is_own = node_of(disk) == Some(Some(*node));
-        let may_be_wanted =
-            node_of(disk).is_some() && (!is_own || storage.promotions.contains_key(disk));
-        is_member(node)
-            && if replica.is_wanted() {
-                may_be_wanted
-            } else {
-                !is_own || *replica == Replica::Dropped
+    for vm in state.vms.values() {
+        for name in &state.definition(vm).volumes {
+            let found = state.volume_named(name);
+            if !found.is_ok_and(|(_, volume)| volume.vm == Some(vm.id)) {
+                return Err("a VM lists a volume that it does not have".to_owned());
             }
-    };
-    let is_promotable = |(disk, Promotion { node, .. }): (&DiskId, &Promotion)| {
-        node_of(disk) == Some(Some(*node))
-            && state.replica(*disk, *node).is_some_and(Replica::is_wanted)
-    };
+        }
+    }
+    Ok(())
+}
 
-    let is_known = |it: &Salvage| is_member(&it.at.node) && state.vms.contains_key(&it.vm);
-
-    let rules = [
-        (
-            storage.salvages.values().all(is_known),
-            "old files belong to an unknown VM or node",
-        ),
-        (
-            names.len() == storage.volumes.len(),
-            "two volumes have one name",
-        ),
-        (
-            storage
-                .volumes
-                .values()
-                .flat_map(|it| &it.node)
-                .all(is_member),
-            "a volume is on an unknown node",
-        ),
-        (
-            indexed.eq(held.iter().copied()),
-            "the volumes by VM differ from the VMs of the volumes",
-        ),
-        (
-            held.iter().all(|(vm, _)| state.vms.contains_key(vm)),
-            "an unknown VM has a volume",
-        ),
-        (
-            state.vms.values().all(has_listed),
-            "a VM lists a volume that it does not have",
-        ),
-        (
-            replicas.all(may_exist),
-            "a replica has no disk or no node, or is on the node of its disk",
-        ),
-        (
-            storage.promotions.iter().all(is_promotable),
-            "a promotion has no replica on the node of its disk",
-        ),
-    ];
-    rules
-        .iter()
-        .find(|(holds, _)| !holds)
-        .map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
+/// Returns true if a node may have a replica of a disk in this state.
+fn may_have_replica(state: &State, disk: DiskId, node: NodeId, replica: Replica) -> bool {
+    if !state.nodes.contains_key(&node) {
+        return false;
+    }
+    let is_own = state.node_of_disk(disk) == Some(node);
+    if !replica.is_wanted() {
+        // A retired replica takes the file of the volume with it.
+        return !is_own || replica == Replica::Dropped;
+    }
+    let exists = state.storage.volumes.contains_key(&disk) || state.vm_with_disk(disk).is_some();
+    exists && (!is_own || state.storage.promotions.contains_key(&disk))
 }

@@ -2,6 +2,14 @@
 //!
 //! The records are in `disk/volume.rs`. `steps` has the order in which a node updates a replica.
 //!
+//! ```text
+//! plan.rs        chooses the nodes that keep replicas
+//! change.rs      applies that choice, and the reports of nodes
+//! promotion.rs   the checks before a replica becomes a disk
+//! salvage.rs     the files that a failover leaves on the old node
+//! refusal.rs     the refusals of this topic
+//! ```
+//!
 //! Uses `cluster`, `container`, `disk`, `host`, `lease`, `placement`, `point`, `pool`, `stamp`, `vm`, `volume`.
 
 mod change;

@@ -28,75 +28,96 @@ impl State {
         present: &BTreeSet<NodeId>,
         reachable: &BTreeSet<NodeId>,
     ) -> Vec<(DiskId, BTreeSet<NodeId>)> {
-        let wanting = self
-            .vms_in(VmSet::Replicated)
-            .filter(|vm| self.replicas_wanted(vm) > 0);
-        let of_vms = wanting
-            .map(|vm| vm.id)
-            .chain(self.moves.active.keys().copied())
-            .map(DiskId::of_vm);
-        let others = self
-            .storage
-            .volumes
-            .keys()
-            .chain(self.storage.replicas.keys());
-        let ids: BTreeSet<DiskId> = of_vms
-            .chain(others.map(|disk| self.group_id_of(*disk)))
-            .collect();
+        let ids = groups_to_examine(self);
         if ids.is_empty() {
             return Vec::new();
         }
 
-        let is_in_reach = |group: &DiskGroup| {
-            let mut originals = group.disks.iter().map(|disk| self.original_of(disk.id));
-            originals.all(|it| matches!(it, Original::On(node) if reachable.contains(&node)))
-        };
         // A node that is being drained keeps a replica until another one has it.
-        let present = &present
-            .iter()
-            .copied()
-            .filter(|node| self.moves.drain_of(*node).is_none())
-            .collect();
-        let reachable = &reachable
-            .iter()
-            .copied()
-            .filter(|node| !self.moves.cordons.contains_key(node))
-            .collect();
+        let mut counting = present.clone();
+        counting.retain(|node| self.moves.drain_of(*node).is_none());
+        let mut uncordoned = reachable.clone();
+        uncordoned.retain(|node| !self.moves.cordons.contains_key(node));
         let mut choice = Choice {
-            present,
-            reachable,
+            present: &counting,
+            reachable: &uncordoned,
             used: space_of_nodes(self),
         };
 
-        let groups = ids.into_iter().filter_map(|id| self.disk_group(id));
-        let settled =
-            groups.filter(|group| group.node.is_some() && self.promotion_of(group).is_none());
-        let change = |group: DiskGroup| {
+        let mut changes = Vec::new();
+        for group in ids.into_iter().filter_map(|id| self.disk_group(id)) {
+            if group.node.is_none() || self.promotion_of(&group).is_some() {
+                continue;
+            }
+            let existing = self.replicas_of(&group);
+
             let mut nodes = replica_nodes(self, &group, &mut choice);
-            let is_needed =
-                |node: &NodeId| !is_in_reach(&group) || self.is_collected_from(&group, *node);
-            nodes.extend(self.replicas_of(&group).into_keys().filter(is_needed));
+            let has_originals = has_originals_on(self, &group, reachable);
+            for node in existing.keys() {
+                if !has_originals || self.is_collected_from(&group, *node) {
+                    nodes.insert(*node);
+                }
+            }
+
             // A node first deletes a dropped replica, and gets a new one afterwards.
-            let is_listed = |node: &NodeId| {
-                group
-                    .disks
-                    .iter()
-                    .all(|disk| self.replica(disk.id, *node).is_some())
-            };
-            let is_done = nodes.iter().all(is_listed)
-                && self.replicas_of(&group).keys().all(|it| nodes.contains(it));
-            (!is_done).then_some((group.id, nodes))
-        };
-        settled.filter_map(change).collect()
+            let adds_none = nodes.iter().all(|node| is_listed(self, &group, *node));
+            let drops_none = existing.keys().all(|node| nodes.contains(node));
+            if !adds_none || !drops_none {
+                changes.push((group.id, nodes));
+            }
+        }
+        changes
     }
 
     /// Returns true if the replica on a node has a snapshot that the group's node has yet to get. The node would neither
     /// delete it nor offer it for a failover.
     pub(crate) fn is_collected_from(&self, group: &DiskGroup, node: NodeId) -> bool {
         let mut salvages = self.storage.salvages.values();
-        salvages.any(|it| Some(it.vm) == group.vm() && it.at.node == node && it.saved.is_some())
-            && self.replica(group.id, node).is_some_and(Replica::is_whole)
+        salvages.any(|salvage| {
+            Some(salvage.vm) == group.vm() && salvage.at.node == node && salvage.saved.is_some()
+        }) && self.replica(group.id, node).is_some_and(Replica::is_whole)
     }
+}
+
+/// Returns the ids of the groups that have replicas, or may need some.
+fn groups_to_examine(state: &State) -> BTreeSet<DiskId> {
+    let mut ids = BTreeSet::new();
+    for vm in state.vms_in(VmSet::Replicated) {
+        if state.replicas_wanted(vm) > 0 {
+            ids.insert(DiskId::of_vm(vm.id));
+        }
+    }
+    for vm in state.moves.active.keys() {
+        ids.insert(DiskId::of_vm(*vm));
+    }
+    for disk in state
+        .storage
+        .volumes
+        .keys()
+        .chain(state.storage.replicas.keys())
+    {
+        ids.insert(state.group_id_of(*disk));
+    }
+    ids
+}
+
+/// Returns true if the original of each disk of a group is intact, and on one of these nodes.
+fn has_originals_on(state: &State, group: &DiskGroup, nodes: &BTreeSet<NodeId>) -> bool {
+    group
+        .disks
+        .iter()
+        .all(|disk| match state.original_of(disk.id) {
+            Original::On(node) => nodes.contains(&node),
+            _ => false,
+        })
+}
+
+/// Returns true if the state lists a replica of each disk of a group on a node, even a dropped replica.
+fn is_listed(state: &State, group: &DiskGroup, node: NodeId) -> bool {
+    group
+        .disks
+        .iter()
+        .all(|disk| state.replica(disk.id, node).is_some())
 }
 
 fn space_of_nodes(state: &State) -> BTreeMap<NodeId, Space> {
@@ -124,23 +145,22 @@ pub(crate) fn replica_nodes_among(
     )
 }
 
+/// Returns the nodes that should have a replica of a group, and reserves the space of the new replicas.
 fn replica_nodes(state: &State, group: &DiskGroup, choice: &mut Choice<'_>) -> BTreeSet<NodeId> {
     let existing = state.replicas_of(group);
     let wanted = usize::from(group.replicas);
+
+    // The best of the existing replicas stay.
     let mut ranked: Vec<NodeId> = existing
         .keys()
         .copied()
         .filter(|node| choice.present.contains(node) && has_hardware_for(state, group, *node))
         .collect();
-    let has_first_disk = |node| {
-        state
-            .replica(group.disks[0].id, node)
-            .is_some_and(Replica::is_whole)
-    };
     ranked.sort_by_key(|node| {
+        let first_disk = state.replica(group.disks[0].id, *node);
         (
             !existing[node].is_whole(),
-            !has_first_disk(*node),
+            !first_disk.is_some_and(Replica::is_whole),
             !choice.reachable.contains(node),
             existing[node].is_behind(),
         )
@@ -148,39 +168,54 @@ fn replica_nodes(state: &State, group: &DiskGroup, choice: &mut Choice<'_>) -> B
     let mut chosen: BTreeSet<NodeId> = ranked.into_iter().take(wanted).collect();
 
     while chosen.len() < wanted {
-        let pairs = |node: NodeId| {
-            state.pairs_in_zones(chosen.iter().copied().chain(group.node).chain([node]))
-        };
         let needs = state.space_of_group(group);
-        let fitting = choice.used.iter().filter(|(node, used)| {
-            let is_new = Some(**node) != group.node && !chosen.contains(node);
-            is_new
-                && state.check_pools(&state.nodes[*node], used, &needs).is_ok()
-                && choice.reachable.contains(node)
-                && may_copy_to(state, group, **node)
-        });
-        let rank = |(node, used): (&NodeId, &Space)| {
-            let free_mib = state.free_mib_for(&state.nodes[node], used, &needs);
-            (
-                pairs(*node),
-                fallbacks_for(state, group, *node),
-                Reverse(free_mib),
-                *node,
-            )
-        };
-        let Some((.., node)) = fitting.map(rank).min() else {
+        let Some(node) = best_new_node(state, group, choice, &chosen, &needs) else {
             break;
         };
         choice.used.entry(node).or_default().add_all(&needs);
         chosen.insert(node);
     }
 
-    let is_whole = |node: &NodeId| existing.get(node).is_some_and(|replica| replica.is_whole());
-    if chosen.len() < wanted || !chosen.iter().all(is_whole) {
+    // No replica is dropped until enough others are whole.
+    let are_whole = chosen
+        .iter()
+        .all(|node| existing.get(node).is_some_and(|replica| replica.is_whole()));
+    if chosen.len() < wanted || !are_whole {
         chosen.extend(existing.keys());
     }
     chosen.extend(group.destination);
     chosen
+}
+
+/// Returns the best node for one more replica, beside the `chosen` nodes.
+fn best_new_node(
+    state: &State,
+    group: &DiskGroup,
+    choice: &Choice<'_>,
+    chosen: &BTreeSet<NodeId>,
+    needs: &Space,
+) -> Option<NodeId> {
+    let mut ranks = Vec::new();
+    for (&node, used) in &choice.used {
+        let member = &state.nodes[&node];
+        let is_new = Some(node) != group.node && !chosen.contains(&node);
+        let fits = is_new
+            && state.check_pools(member, used, needs).is_ok()
+            && choice.reachable.contains(&node)
+            && may_copy_to(state, group, node);
+        if !fits {
+            continue;
+        }
+
+        let with_copy = chosen.iter().copied().chain(group.node).chain([node]);
+        ranks.push((
+            state.pairs_in_zones(with_copy),
+            fallbacks_for(state, group, node),
+            Reverse(state.free_mib_for(member, used, needs)),
+            node,
+        ));
+    }
+    ranks.into_iter().min().map(|(.., node)| node)
 }
 
 fn fallbacks_for(state: &State, group: &DiskGroup, node: NodeId) -> Fallbacks {
@@ -206,7 +241,7 @@ fn has_hardware_for(state: &State, group: &DiskGroup, node: NodeId) -> bool {
 
 /// Returns true if a node can run a group's VM, and has its image or can get it.
 fn may_copy_to(state: &State, group: &DiskGroup, node: NodeId) -> bool {
-    let Some((vm, node)) = state.vm_with_disk(group.id).zip(state.nodes.get(&node)) else {
+    let (Some(vm), Some(node)) = (state.vm_with_disk(group.id), state.nodes.get(&node)) else {
         return has_hardware_for(state, group, node);
     };
     let definition = state.definition(vm);

@@ -37,21 +37,23 @@ impl Salvage {
 impl State {
     /// Records the files of a VM that is about to fail over, if its node has any of its own.
     pub(crate) fn add_salvage(&mut self, group: &DiskGroup, failover: &Failover) {
-        let Some((vm, at)) = group
-            .vm()
-            .and_then(|vm| Some((vm, self.vms.get(&vm)?.placement?)))
-        else {
+        let Some(vm) = group.vm() else {
+            return;
+        };
+        let Some(at) = self.vms.get(&vm).and_then(|vm| vm.placement) else {
             return;
         };
         if !group.disks.iter().any(|disk| disk.id == group.id) {
             return;
         }
+
         // A node that has yet to promote its replica may have the last copy of a snapshot, too.
         let is_fourth_level = self.level >= FeatureLevel::FOURTH;
         if is_fourth_level {
             salvage_snapshots(self, vm, at, failover);
         }
-        // The guest of a move writes before its node reports the promotion.
+
+        // The guest of a migration writes before its node reports the promotion.
         let may_have_written =
             self.promotion_of(group).is_none() || self.moves.active.contains_key(&vm);
         if !may_have_written {
@@ -59,17 +61,15 @@ impl State {
         }
 
         let salvages = self.storage.salvages.values();
-        if salvages
-            .filter(|it| it.vm == vm && it.name.is_none())
-            .count()
-            >= SALVAGES_PER_VM_MAX
-        {
+        let last_writes = salvages.filter(|salvage| salvage.vm == vm && salvage.name.is_none());
+        if last_writes.count() >= SALVAGES_PER_VM_MAX {
             return;
         }
+
         let volumes = group
             .disks
             .iter()
-            .filter_map(|it| Some((it.id, PointVolume::new(it.serial.clone()?, it.size))));
+            .filter_map(|disk| Some((disk.id, PointVolume::new(disk.serial.clone()?, disk.size))));
         let salvage = Salvage {
             vm,
             at,
@@ -78,13 +78,17 @@ impl State {
             saved: None,
             name: None,
             schedule: None,
-            login: self.login_of_guest(vm).filter(|_| is_fourth_level),
+            login: if is_fourth_level {
+                self.login_of_guest(vm)
+            } else {
+                None
+            },
             missing_on: BTreeSet::new(),
         };
         self.storage.salvages.insert(failover.to.id, salvage);
     }
 
-    /// Has the node of a VM look for its lost snapshots in a folder that has come back, from the trash or with a pool.
+    /// Asks the node of a VM to look for the lost snapshots in a folder that is back from the trash or with a pool.
     pub(crate) fn seek_lost_snapshots(&mut self, vm: VmId, point_at: UnixMs) {
         let Some(at) = self.vms.get(&vm).and_then(|vm| vm.placement) else {
             return;
@@ -117,44 +121,19 @@ impl State {
         id: PointId,
         node: NodeId,
     ) -> Result<(VmId, Snapshot), Rejection> {
-        let salvage = self
-            .storage
-            .salvages
-            .get(&id)
-            .filter(|it| self.collector_of(it) == Some(node));
-        let (salvage, point) = salvage
-            .and_then(|it| Some((it, it.saved.clone()?)))
-            .ok_or_else(|| unknown(id))?;
+        let salvage = match self.storage.salvages.get(&id) {
+            Some(salvage) if self.collector_of(salvage) == Some(node) => salvage,
+            _ => return Err(unknown(id)),
+        };
+        let point = salvage.saved.clone().ok_or_else(|| unknown(id))?;
 
-        let points = self.points_of(salvage.vm);
-        let queued = points.jobs.iter().filter_map(|job| {
-            if let JobKind::Snapshot(it) = &job.task {
-                Some(it)
-            } else {
-                None
+        let Some(name) = free_snapshot_name(self, id, salvage) else {
+            return Err(ReplicaRefusal::SnapshotLimitReached {
+                vm: self.vms[&salvage.vm].name.clone(),
+                node: salvage.at.node,
             }
-        });
-        let taken: Vec<&SnapshotName> = points
-            .snapshots
-            .iter()
-            .map(|snapshot| &snapshot.name)
-            .chain(queued)
-            .collect();
-        let names = [salvage.snapshot_name(), format!("before-failover-{id}")];
-        let name = names
-            .iter()
-            .filter_map(|name| name.parse().ok())
-            .find(|name| !taken.contains(&name));
-        let name = name
-            .filter(|_| taken.len() < SNAPSHOTS_PER_VM_MAX)
-            .ok_or_else(|| {
-                let vm = &self.vms[&salvage.vm].name;
-                let old = salvage.at.node;
-                ReplicaRefusal::SnapshotLimitReached {
-                    vm: vm.clone(),
-                    node: old,
-                }
-            })?;
+            .into());
+        };
         Ok((
             salvage.vm,
             Snapshot {
@@ -176,12 +155,34 @@ impl State {
         add_lost_snapshots(self, vm, self.points_of(vm).snapshots.clone());
         leave_salvages_of(self, vm);
         self.drop_replicas_of(DiskId::of_vm(vm));
-        self.points
-            .vms
-            .entry(vm)
-            .and_modify(|points| points.snapshots.clear());
+        if let Some(points) = self.points.vms.get_mut(&vm) {
+            points.snapshots.clear();
+        }
         self.logins.unfinished.remove(&vm);
     }
+}
+
+/// Returns a name for the snapshot of a salvage that no snapshot or queued job has, unless the VM has too many snapshots.
+fn free_snapshot_name(state: &State, id: PointId, salvage: &Salvage) -> Option<SnapshotName> {
+    let points = state.points_of(salvage.vm);
+    let mut taken: Vec<&SnapshotName> = points
+        .snapshots
+        .iter()
+        .map(|snapshot| &snapshot.name)
+        .collect();
+    for job in &points.jobs {
+        if let JobKind::Snapshot(name) = &job.task {
+            taken.push(name);
+        }
+    }
+    if taken.len() >= SNAPSHOTS_PER_VM_MAX {
+        return None;
+    }
+
+    [salvage.snapshot_name(), format!("before-failover-{id}")]
+        .iter()
+        .filter_map(|name| name.parse().ok())
+        .find(|name| !taken.contains(&name))
 }
 
 /// Records the snapshots of a VM as being on its old node. The promotion shows which of them the new node has.
@@ -243,7 +244,9 @@ fn give_up_source(state: &mut State, id: PointId) {
 
 /// Returns a further node that may have the earlier snapshot of a salvage. Lost nodes come last.
 fn next_source(state: &State, salvage: &Salvage) -> Option<NodeId> {
+    // Only the old node has the snapshot of the last writes, which has no name yet.
     salvage.name.as_ref()?;
+
     let replicas = state.storage.replicas.get(&DiskId::of_vm(salvage.vm));
     let with_replica = replicas.into_iter().flat_map(BTreeMap::keys).copied();
     let salvages = state.storage.salvages.values();
@@ -265,15 +268,16 @@ pub(super) fn report_salvaged(
     node: NodeId,
     point: Option<&Point>,
 ) -> Outcome {
-    let is_valid = |it: &&mut Salvage| {
-        it.at.node == node && it.saved.is_none() && point.is_none_or(|it| it.id == id)
-    };
     let salvage = state
         .storage
         .salvages
         .get_mut(&id)
-        .filter(is_valid)
         .ok_or_else(|| unknown(id))?;
+    let is_awaited = salvage.at.node == node && salvage.saved.is_none();
+    if !is_awaited || point.is_some_and(|point| point.id != id) {
+        return Err(unknown(id));
+    }
+
     salvage.saved = point.cloned();
     let vm = salvage.vm;
     let disks: Vec<DiskId> = salvage.disks().collect();
@@ -305,11 +309,11 @@ pub(super) fn report_not_salvaged(
     reason: &str,
 ) -> Outcome {
     limits::at_most("bytes in a reason", reason.len(), EVENT_REASON_BYTES_MAX)?;
-    let salvage = state.storage.salvages.get(&id);
-    let vm = salvage
-        .filter(|salvage| salvage.at.node == node)
-        .ok_or_else(|| unknown(id))?
-        .vm;
+    let vm = match state.storage.salvages.get(&id) {
+        Some(salvage) if salvage.at.node == node => salvage.vm,
+        _ => return Err(unknown(id)),
+    };
+
     let was_waiting = state.awaits_failover(&state.vms[&vm]);
     give_up_source(state, id);
     if was_waiting && !state.has_copy_for_failover(vm) {
@@ -324,12 +328,17 @@ pub(super) fn report_collected(state: &mut State, id: PointId, node: NodeId) -> 
         .storage
         .salvages
         .remove(&id)
-        .is_some_and(|it| it.name.is_some());
+        .is_some_and(|salvage| salvage.name.is_some());
+
+    // A snapshot from before the failover returns to its old place in the list. The last writes go to the end.
     let snapshots = &mut state.points.vms.entry(vm).or_default().snapshots;
-    let position = snapshots
+    let next = snapshots
         .iter()
-        .position(|other| is_earlier && other.point.order() > snapshot.point.order());
-    snapshots.insert(position.unwrap_or(snapshots.len()), snapshot);
+        .position(|other| other.point.order() > snapshot.point.order());
+    match next {
+        Some(position) if is_earlier => snapshots.insert(position, snapshot),
+        _ => snapshots.push(snapshot),
+    }
     Ok(Answer::Done)
 }
 
@@ -353,15 +362,17 @@ pub(super) fn salvage_event(
     report: &StorageReport,
 ) -> Option<EventKind> {
     let (id, what) = match report {
-        StorageReport::Collected(id) => (
-            id,
-            AvailabilityEventKind::Salvaged(state.snapshot_to_collect(*id, node).ok()?.1.name),
-        ),
+        StorageReport::Collected(id) => {
+            let (_, snapshot) = state.snapshot_to_collect(*id, node).ok()?;
+            (id, AvailabilityEventKind::Salvaged(snapshot.name))
+        }
         StorageReport::NotSalvaged(id, reason) => {
             (id, AvailabilityEventKind::NotSalvaged(reason.clone()))
         }
         _ => return None,
     };
+
+    // A snapshot from before the failover gets an event only when no node is left that may have it.
     let salvage = state.storage.salvages.get(id)?;
     let what = match (&salvage.name, what) {
         (Some(_), AvailabilityEventKind::Salvaged(_)) => return None,
