@@ -59,7 +59,7 @@ pub struct State {
     pub clients: BTreeMap<EndpointId, Client>,
     /// The catalog of images.
     pub images: BTreeMap<ImageId, Image>,
-    /// The vms.
+    /// The VMs.
     pub vms: BTreeMap<VmId, Vm>,
     /// Answers to the last requests, oldest first, so that a retry gets the first answer.
     pub answered: VecDeque<(RequestKey, Outcome)>,
@@ -72,7 +72,7 @@ pub struct State {
     pub boots: BTreeMap<ImageId, BootRecord>,
     /// Prefetches of images, by node.
     pub prefetches: BTreeMap<ImageId, BTreeMap<NodeId, Prefetch>>,
-    /// Recent starts of vms of each image, by the site of their nodes.
+    /// Recent starts of VMs of each image, by the site of their nodes.
     pub starts: BTreeMap<ImageId, BTreeMap<String, Starts>>,
     /// Last log position before each of the last recoveries of the cluster, oldest first.
     pub recoveries: VecDeque<LogPosition>,
@@ -81,7 +81,7 @@ pub struct State {
     /// Feature level. This field and all later ones are sections of a snapshot: see `format.rs`.
     #[serde(skip)]
     pub level: FeatureLevel,
-    /// Options of the vms that do not have the default ones.
+    /// Options of the VMs that do not have the default ones.
     #[serde(skip)]
     #[deprecated(since = "0.3.0", note = "use `State::definition`")]
     pub vm_options: BTreeMap<VmId, VmOptions>,
@@ -118,7 +118,7 @@ pub struct State {
     /// LANs, and the networks that each node can give to guests.
     #[serde(skip)]
     pub lans: Lans,
-    /// Moves, cordons and suspended guests.
+    /// Migrations, cordons and suspended guests.
     #[serde(skip)]
     pub moves: Migrations,
     /// Names of the nodes' hosts.

@@ -16,7 +16,7 @@ const PAUSE_MARGIN_MS: u64 = 500;
 const LOOK_EVERY_MS: u64 = 1_000;
 const URGENT_LOOK_EVERY_MS: u64 = 50;
 
-/// Action of a guard. They have to be carried out in their order.
+/// Step of a guard. The steps have to be carried out in the given order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum GuardStep {
@@ -38,7 +38,7 @@ enum Guest {
 /// Decides when the guest of one run may execute.
 #[derive(Debug)]
 pub struct Enforcer {
-    /// Number of the last protection that an order has named.
+    /// Number of the last protection that a request has named.
     number: u64,
     is_enforced: bool,
     /// Latest end of all permits that have covered the guest.
@@ -81,7 +81,7 @@ impl Enforcer {
         }
     }
 
-    /// Resumes the guest no more. The hypervisor has paused it for a move.
+    /// Resumes the guest no more. The hypervisor has paused it for a migration.
     pub fn hold(&mut self) {
         self.is_held = true;
     }
@@ -96,7 +96,8 @@ impl Enforcer {
         self.end_ms = self.end_ms.max(end_ms);
     }
 
-    /// Begins to enforce the lease. Returns false for an outdated order, and for one that would pause the guest at once.
+    /// Begins to enforce the lease. Returns false for an outdated request, and for one that would pause the guest at
+    /// once.
     pub fn enforce(&mut self, number: u64, now_ms: u64) -> bool {
         if number > self.number && (self.is_enforced || self.is_valid(now_ms)) {
             self.number = number;
@@ -105,7 +106,7 @@ impl Enforcer {
         self.is_enforced && self.number == number
     }
 
-    /// Ends all protections up to this number. An order that was delayed cannot end a later one.
+    /// Ends all protections up to this number. A request that was delayed cannot end a later one.
     pub fn release(&mut self, number: u64) {
         if number >= self.number {
             self.number = number;
@@ -134,7 +135,7 @@ impl Enforcer {
         now_ms + PAUSE_MARGIN_MS < self.end_ms
     }
 
-    /// Returns the actions that are due.
+    /// Returns the steps that are due.
     pub fn steps(&mut self, now_ms: u64) -> Vec<GuardStep> {
         let may_run = !self.is_enforced || self.is_valid(now_ms);
         let has_retry = std::mem::take(&mut self.has_retry);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::record::{AvailabilityChange, Lease, LeaseRequest};
 use crate::limits::LEASE_MS_MAX;
-use crate::{NodeId, State};
+use crate::{HolderId, NodeId, State};
 
 /// Length of a lease without the time for elections, and the step by which lengths grow. Each new length is a write.
 const BASE_MS: u64 = 2_500;
@@ -52,10 +52,14 @@ impl LeaderContacts {
     /// at the end of an outage, the old leader is often heard just before an election replaces it.
     fn last_lasting_ms(self, gap_ms_max: u64, lease_ms: u64) -> Option<u64> {
         let last_ms = self.last_ms?;
-        let outage = self.gap_ms.filter(|(start_ms, end_ms)| {
-            *end_ms > start_ms + gap_ms_max && last_ms < end_ms + lease_ms
-        });
-        Some(outage.map_or(last_ms, |(start_ms, _)| start_ms))
+        match self.gap_ms {
+            Some((start_ms, end_ms))
+                if end_ms > start_ms + gap_ms_max && last_ms < end_ms + lease_ms =>
+            {
+                Some(start_ms)
+            }
+            _ => Some(last_ms),
+        }
     }
 }
 
@@ -113,18 +117,46 @@ impl Grants {
 
     /// Returns the time at which the node has to be fenced, unless it gets a grant.
     fn fence_ms(&self, lease: &Lease, outage_end_ms: Option<u64>) -> Option<u64> {
-        let first_grant_ms =
-            self.needed_since_ms.filter(|_| lease.fenced_at.is_none())? + wait_ms(lease.length_ms);
-        let grace_ms = outage_end_ms
-            .filter(|end_ms| self.granted_ms < Some(*end_ms))
-            .map(|end_ms| end_ms + GRACE_MS);
-        let earliest_ms = if self.granted_ms >= self.needed_since_ms {
-            0
-        } else {
-            first_grant_ms
-        };
-        let due_ms = self.ended_ms.max(earliest_ms) + self.stalled_ms.min(GRACE_MS);
-        Some(due_ms.max(grace_ms.unwrap_or(0)))
+        if lease.fenced_at.is_some() {
+            return None;
+        }
+        let needed_since_ms = self.needed_since_ms?;
+
+        // A node without a grant since it needs the lease has the time of one lease to ask for a grant.
+        let mut due_ms = self.ended_ms;
+        if self.granted_ms < Some(needed_since_ms) {
+            due_ms = due_ms.max(needed_since_ms + wait_ms(lease.length_ms));
+        }
+        due_ms += self.stalled_ms.min(GRACE_MS);
+
+        // The first grant after an outage ends the grace.
+        if let Some(end_ms) = outage_end_ms
+            && self.granted_ms < Some(end_ms)
+        {
+            due_ms = due_ms.max(end_ms + GRACE_MS);
+        }
+        Some(due_ms)
+    }
+
+    /// Returns the next holder with the length of its lease, if the holder has to change. No holder means a fence.
+    fn next_holder(
+        &self,
+        lease: &Lease,
+        fence_ms: Option<u64>,
+        now_ms: u64,
+    ) -> Option<(Option<HolderId>, u64)> {
+        // A host that has rebooted in time keeps its VMs, and with them all their writes.
+        let is_free = lease.holder.is_none() || now_ms >= self.ended_ms;
+        if let Some((request, asked_ms)) = self.candidate
+            && is_free
+            && now_ms <= asked_ms + request.length_ms / 2
+        {
+            return Some((Some(request.holder), request.length_ms));
+        }
+        if fence_ms.is_some_and(|fence_ms| now_ms >= fence_ms) {
+            return Some((None, lease.length_ms));
+        }
+        None
     }
 
     /// A lease gets shorter only when no longer grant is left, so a new leader can rely on the length in the state.
@@ -173,7 +205,12 @@ impl Grantor {
     fn note_outage(&mut self, state: &State, now_ms: u64, heard: LeaderContacts, usual_ms: u64) {
         self.outage_ends_ms
             .retain(|_, end_ms| now_ms < *end_ms + GRACE_MS);
-        let last_leader = heard.leader.filter(|_| heard.last_ms > self.confirmed_ms);
+        let last_leader = if heard.last_ms > self.confirmed_ms {
+            heard.leader
+        } else {
+            None
+        };
+
         for (node, lease) in &state.availability.leases {
             let lease_ms = lease.length_ms.min(usual_ms);
             // The loss of a leader explains a slow election, and must not delay the failover of its own VMs.
@@ -256,21 +293,14 @@ impl Grantor {
             if grants.needed_since_ms.is_none() {
                 grants.stalled_ms = 0;
             }
-            grants.needed_since_ms = needing
-                .contains(&node)
-                .then(|| grants.needed_since_ms.unwrap_or(now_ms));
-            let fence_ms = grants.fence_ms(lease, outage_end_ms);
+            if needing.contains(&node) {
+                grants.needed_since_ms.get_or_insert(now_ms);
+            } else {
+                grants.needed_since_ms = None;
+            }
 
-            // A host that has rebooted in time keeps its VMs, and with them all their writes.
-            let is_free = lease.holder.is_none() || now_ms >= grants.ended_ms;
-            let candidate = grants
-                .candidate
-                .filter(|(it, at_ms)| is_free && now_ms <= at_ms + it.length_ms / 2);
-            let next = candidate.map(|(request, _)| (Some(request.holder), request.length_ms));
-            let next = next.or(fence_ms
-                .filter(|ms| now_ms >= *ms)
-                .map(|_| (None, lease.length_ms)));
-            if let Some((holder, length_ms)) = next {
+            let fence_ms = grants.fence_ms(lease, outage_end_ms);
+            if let Some((holder, length_ms)) = grants.next_holder(lease, fence_ms, now_ms) {
                 grants.closing.get_or_insert(AvailabilityChange::SetHolder {
                     node,
                     epoch,
@@ -279,24 +309,29 @@ impl Grantor {
                 });
             }
 
-            changes.extend(grants.closing.clone().or_else(|| {
-                fences.extend(fence_ms);
-                Some(AvailabilityChange::SetLength {
+            // A change of the holder is repeated until the lease has a new epoch.
+            if let Some(closing) = &grants.closing {
+                changes.push(closing.clone());
+                continue;
+            }
+            fences.extend(fence_ms);
+            if let Some(length_ms) = grants.new_length_ms(lease, now_ms) {
+                changes.push(AvailabilityChange::SetLength {
                     node,
                     epoch,
-                    length_ms: grants.new_length_ms(lease, now_ms)?,
-                })
-            }));
+                    length_ms,
+                });
+            }
         }
         (changes, fences.into_iter().min())
     }
 
     /// Records that a change was applied. No earlier one can follow it in the log.
     pub fn applied(&mut self, change: &AvailabilityChange) {
-        if let AvailabilityChange::SetLength { node, .. } = change {
-            self.nodes
-                .entry(*node)
-                .and_modify(|grants| grants.shorter_ms = None);
+        if let AvailabilityChange::SetLength { node, .. } = change
+            && let Some(grants) = self.nodes.get_mut(node)
+        {
+            grants.shorter_ms = None;
         }
     }
 }

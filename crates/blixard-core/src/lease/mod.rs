@@ -2,6 +2,14 @@
 //!
 //! This topic has the records, and the decisions of the leader and of guards. `failover` has the commands.
 //!
+//! ```text
+//! record.rs       the records of leases and protections, and their commands
+//! protection.rs   finds the protected VMs, and the requests to their guards
+//! grantor.rs      the decisions of the leader
+//! enforcer.rs     the decisions of a guard
+//! refusal.rs      the refusals of this topic
+//! ```
+//!
 //! Uses `cluster`, `disk`, `point`, `vm`.
 
 mod enforcer;
@@ -18,5 +26,5 @@ pub use record::{
     LeaseRequest, Permit, Protection,
 };
 
-pub(crate) use protection::{lease_mut, move_protection, outdated};
+pub(crate) use protection::{lease_mut, outdated, transfer_protection};
 pub(crate) use refusal::LeaseRefusal;

@@ -1,4 +1,4 @@
-//! Finds the VMs that are protected, and the orders for their guards. Keeps a lease for each of their nodes.
+//! Finds the VMs that are protected, and the requests to their guards. Keeps a lease for each of their nodes.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::refusal::LeaseRefusal;
 use crate::vm::{Phase, Placement, Vm};
 use crate::{DiskId, EventKind, NodeId, Rejection, State, VmId};
 
-/// Order of a node to the guard of a running guest.
+/// Request of a node to the guard of a running guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum GuardRequest {
@@ -32,15 +32,18 @@ impl State {
 
     /// Returns true if a node has to ask for its lease: for its guests, or to show that it is back.
     pub fn needs_lease(&self, node: NodeId) -> bool {
-        self.is_fenced(node)
-            || !self.availability.protections.is_empty()
-                && self
-                    .vms_on(node)
-                    .chain(self.vms_moving_to(node))
-                    .any(|vm| self.availability.protections.contains_key(&vm.id))
+        if self.is_fenced(node) {
+            return true;
+        }
+        let protections = &self.availability.protections;
+        if protections.is_empty() {
+            return false;
+        }
+        let mut vms = self.vms_on(node).chain(self.vms_moving_to(node));
+        vms.any(|vm| protections.contains_key(&vm.id))
     }
 
-    /// Returns the orders that the guards of a node have to get once.
+    /// Returns the requests that the guards of a node have to get once.
     pub fn guard_orders(&self, node: NodeId) -> BTreeMap<VmId, GuardRequest> {
         let Availability {
             leases,
@@ -48,31 +51,33 @@ impl State {
             last_number,
             ..
         } = &self.availability;
-        let order = |vm: &Vm| match protections.get(&vm.id) {
-            Some(protection) if protection.is_enforced => None,
-            Some(protection) => Some((
-                vm.id,
-                GuardRequest::Enforce(vm.placement?, protection.number),
-            )),
-            None => Some((vm.id, GuardRequest::Release(*last_number))),
-        };
-        self.vms_on(node)
-            .take_while(|_| leases.contains_key(&node))
-            .filter(|vm| vm.should_run())
-            .filter_map(order)
-            .collect()
+        let mut requests = BTreeMap::new();
+        if !leases.contains_key(&node) {
+            return requests;
+        }
+
+        for vm in self.vms_on(node).filter(|vm| vm.should_run()) {
+            let request = match (protections.get(&vm.id), vm.placement) {
+                (None, _) => GuardRequest::Release(*last_number),
+                (Some(protection), Some(at)) if !protection.is_enforced => {
+                    GuardRequest::Enforce(at, protection.number)
+                }
+                (Some(_), _) => continue,
+            };
+            requests.insert(vm.id, request);
+        }
+        requests
     }
 
     /// Returns the VMs that a grant under this lease epoch covers, or none if this state has another lease epoch.
     ///
-    /// A running VM leaves a node only after a fence, which ends the lease epoch. A move and an eviction stop the
-    /// guest first. A grant also covers the next placement of a VM that moves here, so that its guest need not wait for one.
-    /// The guard holds that guest until the move is committed.
+    /// A running VM leaves a node only after a fence, which ends the lease epoch. A migration and an eviction stop the
+    /// guest first. A grant also covers the next placement of a VM that migrates here, so that its guest need not wait
+    /// for another grant. The guard holds that guest until the migration is committed.
     pub fn covered_vms(&self, node: NodeId, epoch: u64) -> Option<BTreeMap<VmId, u64>> {
-        self.availability
-            .leases
-            .get(&node)
-            .filter(|lease| lease.epoch == epoch)?;
+        if self.availability.leases.get(&node)?.epoch != epoch {
+            return None;
+        }
         let arriving = self.vms_moving_to(node).map(|vm| (vm.id, vm.epoch + 1));
         Some(
             self.vms_on(node)
@@ -162,7 +167,7 @@ pub(crate) fn lease_mut(
 }
 
 /// Keeps a VM protected on its new node.
-pub(crate) fn move_protection(state: &mut State, vm: VmId, to: NodeId) {
+pub(crate) fn transfer_protection(state: &mut State, vm: VmId, to: NodeId) {
     if let Some(protection) = state.availability.protections.get_mut(&vm) {
         protection.obstacle = None;
         protection.is_evicted = false;

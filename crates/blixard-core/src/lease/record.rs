@@ -1,7 +1,7 @@
 //! Records of leases and of the protection of VMs, from feature level 3 on.
 //!
 //! A protected guest executes only while its node has a lease. The leader fences a node whose lease has certainly ended,
-//! and then moves its VMs. The state has the holder of each lease. Its end changes twice a second, so only the leader and
+//! and then fails its VMs over. The state has the holder of each lease. Its end changes twice a second, so only the leader and
 //! the holder know it.
 //!
 //! ```text
@@ -10,7 +10,7 @@
 //! ```
 //!
 //! A VM whose pool has failed leaves a node that still has its lease. The leader evicts the VM, which begins a run that
-//! the node never launches. Once the node has reported that run, the earlier guest has ended, and the VM moves.
+//! the node never launches. Once the node has reported that run, the earlier guest has ended, and the VM fails over.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -107,7 +107,7 @@ pub enum AvailabilityChange {
         /// Number of the protection.
         number: u64,
     },
-    /// Moves a protected VM away from its fenced node, or after its eviction.
+    /// Fails a protected VM over from its fenced node, or after its eviction.
     MoveVm {
         /// The VM.
         vm: VmId,
@@ -125,7 +125,7 @@ pub enum AvailabilityChange {
         /// The reason.
         reason: String,
     },
-    /// Ends the guest of a protected VM whose pool has failed, so that the VM can move.
+    /// Ends the guest of a protected VM whose pool has failed, so that the VM can fail over.
     Evict {
         /// The VM.
         vm: VmId,

@@ -1,6 +1,6 @@
-//! Moves, cordons, drains and suspended guests.
+//! Applies the commands about migrations, cordons, drains and suspended guests.
 
-use super::plan::{ATTEMPTS_MAX, MigrationMode, check_target, move_mode};
+use super::plan::{ATTEMPTS_MAX, MigrationMode, check_target, migration_mode};
 use super::record::{
     Cordon, Departure, Drain, EndedMigration, Migration, MigrationChange, MigrationEvent,
     MigrationEventKind, MigrationStage, MigrationStep,
@@ -10,11 +10,19 @@ use crate::cluster::{Actor, FeatureLevel};
 use crate::disk::{Promotion, Replica};
 use crate::limits::{self, Checked, EVENT_REASON_BYTES_MAX, STOP_TIMEOUT_MS_DEFAULT};
 use crate::state::check_reporter;
-use crate::vm::{DiskBus, Observed, Phase, Placement, Power};
+use crate::vm::{DiskBus, Observed, Phase, Placement, Power, Vm, VmName};
 use crate::{
     Answer, DiskId, EventKind, NodeId, Outcome, PointId, Rejection, State, UnixMs, VmId,
     attachment, device, host, lease,
 };
+
+fn cannot_migrate(vm: &Vm, reason: String) -> Rejection {
+    MigrationRefusal::CannotMove {
+        vm: vm.name.clone(),
+        reason,
+    }
+    .into()
+}
 
 fn outdated() -> Rejection {
     MigrationRefusal::Outdated.into()
@@ -26,7 +34,9 @@ fn check_reason(reason: &str) -> Checked {
 
 impl State {
     pub(crate) fn set_cordon(&mut self, node: NodeId, cordon: Option<Cordon>) -> Checked {
-        self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
+        if !self.nodes.contains_key(&node) {
+            return Err(Rejection::UnknownNode(node));
+        }
         match cordon {
             Some(cordon) => self.moves.cordons.insert(node, cordon),
             None => self.moves.cordons.remove(&node),
@@ -34,44 +44,38 @@ impl State {
         Ok(())
     }
 
+    /// Checks a planned migration again, and gives the new node its replicas and its lease.
     pub(crate) fn begin_move(&mut self, id: VmId, migration: Migration) -> Checked {
         let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
         let to = migration.to;
-        let refusal = |reason: String| {
-            MigrationRefusal::CannotMove {
-                vm: vm.name.clone(),
-                reason,
-            }
-            .into()
-        };
-        let mode =
-            move_mode(self, vm, !migration.is_live).map_err(|obstacle| refusal(obstacle.reason))?;
+        let mode = migration_mode(self, vm, !migration.is_live)
+            .map_err(|obstacle| cannot_migrate(vm, obstacle.reason))?;
+
         let is_current = vm.placement == Some(migration.from)
             && migration.is_live == (mode == MigrationMode::Live);
-        let is_new =
-            migration.stage == MigrationStage::Copying && !is_move_id_taken(self, migration.id);
+        let is_new = migration.stage == MigrationStage::Copying
+            && !is_migration_id_taken(self, migration.id);
         if !is_current || !is_new || to == migration.from.node {
-            return Err(refusal(
-                "it has changed since the move was planned; try again".to_owned(),
+            let reason = "it has changed since the move was planned; try again";
+            return Err(cannot_migrate(vm, reason.to_owned()));
+        }
+
+        // Only the VM's node knows the hardware of the guest. The new node checks that before it copies anything.
+        let load = self.load_of(to);
+        let members = self.nodes.keys().copied().collect();
+        if let Err(obstacle) =
+            check_target(self, vm, MigrationMode::Cold, (to, &load), &members, None)
+        {
+            return Err(cannot_migrate(
+                vm,
+                format!("node {to}: {}", obstacle.reason),
             ));
         }
-        // Only the VM's node knows the hardware of the guest. The new node checks that before it copies anything.
-        check_target(
-            self,
-            vm,
-            MigrationMode::Cold,
-            (to, &self.load_of(to)),
-            &self.nodes.keys().copied().collect(),
-            None,
-        )
-        .map_err(|obstacle| refusal(format!("node {to}: {}", obstacle.reason)))?;
 
-        for disk in self
-            .disk_group(DiskId::of_vm(id))
-            .into_iter()
-            .flat_map(|group| group.disks)
-        {
-            self.add_replica(disk.id, to, Replica::Copying);
+        if let Some(group) = self.disk_group(DiskId::of_vm(id)) {
+            for disk in group.disks {
+                self.add_replica(disk.id, to, Replica::Copying);
+            }
         }
         if self.availability.protections.contains_key(&id) {
             self.add_lease(to);
@@ -80,6 +84,7 @@ impl State {
         Ok(())
     }
 
+    /// Takes a migration to its next stage, or ends the migration. `record.rs` has the diagram of the stages.
     pub(crate) fn step_move(
         &mut self,
         vm: VmId,
@@ -93,33 +98,32 @@ impl State {
             (MigrationStep::Cancel(reason), ..) => {
                 check_reason(reason)?;
                 count_failure(self, vm, &migration, reason, by);
-                end_move(self, vm, Err(reason));
+                end_migration(self, vm, Err(reason));
                 return Ok(());
             }
             (MigrationStep::ShutDown, MigrationStage::Copying, false) => {
                 check_reporter(by, migration.to)?;
                 // The last stop of a user may have had no patience.
-                let running = self
-                    .vms
-                    .get_mut(&vm)
-                    .filter(|vm| vm.desired.power == Power::On);
-                running
-                    .into_iter()
-                    .for_each(|vm| vm.desired.stop_timeout_ms = STOP_TIMEOUT_MS_DEFAULT);
+                if let Some(vm) = self.vms.get_mut(&vm)
+                    && vm.desired.power == Power::On
+                {
+                    vm.desired.stop_timeout_ms = STOP_TIMEOUT_MS_DEFAULT;
+                }
                 MigrationStage::Stopping
             }
             (MigrationStep::Stopped, MigrationStage::Stopping, _) => {
-                check_reporter(by, migration.from.node).map(|()| MigrationStage::Stopped)?
+                check_reporter(by, migration.from.node)?;
+                MigrationStage::Stopped
             }
             (MigrationStep::Commit { disks, point }, MigrationStage::Copying, true)
             | (MigrationStep::Commit { disks, point }, MigrationStage::Stopped, false) => {
                 check_reporter(by, migration.to)?;
-                commit_move(self, vm, &migration, disks, *point)?;
+                commit_migration(self, vm, &migration, disks, *point)?;
                 MigrationStage::Committed
             }
             (MigrationStep::Arrived(pause_ms), MigrationStage::Committed, _) => {
                 check_reporter(by, migration.to)?;
-                end_move(self, vm, Ok(*pause_ms));
+                end_migration(self, vm, Ok(*pause_ms));
                 return Ok(());
             }
             _ => return Err(outdated()),
@@ -130,7 +134,7 @@ impl State {
         Ok(())
     }
 
-    /// Ends the moves of the selected VMs that are not committed.
+    /// Ends the migrations of the selected VMs that are not committed.
     pub(crate) fn cancel_moves(
         &mut self,
         is_selected: impl Fn(VmId, &Migration) -> bool,
@@ -141,55 +145,45 @@ impl State {
             .arrivals()
             .filter(|(vm, migration)| is_selected(*vm, migration));
         for vm in selected.map(|(vm, _)| vm).collect::<Vec<_>>() {
-            end_move(self, vm, Err(reason));
+            end_migration(self, vm, Err(reason));
         }
     }
 
-    /// Forgets the move and the saved guest of a VM whose files are lost or deleted.
+    /// Forgets the migration and the saved guest of a VM whose files are lost or deleted.
     pub(crate) fn abandon_run(&mut self, vm: VmId, reason: &str) {
-        end_move(self, vm, Err(reason));
+        end_migration(self, vm, Err(reason));
         self.moves.suspended.remove(&vm);
     }
 
     /// Returns the event of a change that is about to be applied.
     pub(crate) fn move_event(&self, change: &MigrationChange) -> Option<EventKind> {
-        let node_of = |vm: &VmId| Some(self.vms.get(vm)?.placement?.node);
-        let (vm, node, what) = match change {
-            MigrationChange::Begin(vm, it) => (
-                Some(vm),
-                it.from.node,
-                MigrationEventKind::Began(it.to, it.is_live),
-            ),
-            MigrationChange::Step(vm, _, MigrationStep::Cancel(reason)) => (
-                Some(vm),
-                node_of(vm)?,
-                MigrationEventKind::Cancelled(reason.clone()),
-            ),
-            MigrationChange::Step(vm, id, MigrationStep::Arrived(pause_ms)) => (
-                Some(vm),
-                node_of(vm)?,
-                MigrationEventKind::Moved(self.migration(*vm, *id)?.from.node, *pause_ms),
-            ),
+        match change {
+            MigrationChange::Begin(vm, migration) => {
+                let what = MigrationEventKind::Began(migration.to, migration.is_live);
+                Some(event(migration.from.node, self.vm_name(*vm), what))
+            }
+            MigrationChange::Step(vm, _, MigrationStep::Cancel(reason)) => {
+                event_of_vm(self, *vm, MigrationEventKind::Cancelled(reason.clone()))
+            }
+            MigrationChange::Step(vm, id, MigrationStep::Arrived(pause_ms)) => {
+                let from = self.migration(*vm, *id)?.from.node;
+                event_of_vm(self, *vm, MigrationEventKind::Moved(from, *pause_ms))
+            }
             MigrationChange::Suspend(vm) if self.vms.get(vm)?.is_running() => {
-                (Some(vm), node_of(vm)?, MigrationEventKind::Suspending)
+                event_of_vm(self, *vm, MigrationEventKind::Suspending)
             }
-            MigrationChange::NotSuspended(vm, _, reason) => (
-                Some(vm),
-                node_of(vm)?,
-                MigrationEventKind::NotSuspended(reason.clone()),
-            ),
-            MigrationChange::Cordon(node) => (None, *node, MigrationEventKind::Cordoned),
-            MigrationChange::Drain(node, _) => (None, *node, MigrationEventKind::Draining),
+            MigrationChange::NotSuspended(vm, _, reason) => {
+                event_of_vm(self, *vm, MigrationEventKind::NotSuspended(reason.clone()))
+            }
+            MigrationChange::Cordon(node) => Some(event(*node, None, MigrationEventKind::Cordoned)),
+            MigrationChange::Drain(node, _) => {
+                Some(event(*node, None, MigrationEventKind::Draining))
+            }
             MigrationChange::Uncordon(node) if self.moves.cordons.contains_key(node) => {
-                (None, *node, MigrationEventKind::Uncordoned)
+                Some(event(*node, None, MigrationEventKind::Uncordoned))
             }
-            _ => return None,
-        };
-        Some(EventKind::Move(MigrationEvent {
-            node,
-            vm: vm.and_then(|vm| Some(self.vms.get(vm)?.name.clone())),
-            what,
-        }))
+            _ => None,
+        }
     }
 
     /// Gives a VM to another node, without its files.
@@ -197,6 +191,8 @@ impl State {
         let Some(vm) = self.vms.get_mut(&id) else {
             return Answer::Done;
         };
+
+        // Without its report, a VM whose guest has ended for good would start again on the new node.
         let has_stopped = vm
             .observed
             .as_ref()
@@ -215,15 +211,25 @@ impl State {
         self.reindex(id);
         self.guests.remove(&id);
         self.halts.remove(&id);
-        self.disks
-            .entry(DiskId::of_vm(id))
-            .and_modify(|disk| disk.holders.clear());
+        if let Some(disk) = self.disks.get_mut(&DiskId::of_vm(id)) {
+            disk.holders.clear();
+        }
         self.cancel_jobs(id, "the VM has failed over to another node");
         self.abandon_run(id, "it has failed over");
         self.assign_volumes(id);
-        lease::move_protection(self, id, node);
+        lease::transfer_protection(self, id, node);
         Answer::Vm { id, run }
     }
+}
+
+fn event(node: NodeId, vm: Option<VmName>, what: MigrationEventKind) -> EventKind {
+    EventKind::Move(MigrationEvent { node, vm, what })
+}
+
+/// Returns an event on the present node of a VM.
+fn event_of_vm(state: &State, id: VmId, what: MigrationEventKind) -> Option<EventKind> {
+    let vm = state.vms.get(&id)?;
+    Some(event(vm.placement?.node, Some(vm.name.clone()), what))
 }
 
 pub(crate) fn change_moves(state: &mut State, change: &MigrationChange, by: Actor) -> Outcome {
@@ -231,27 +237,24 @@ pub(crate) fn change_moves(state: &mut State, change: &MigrationChange, by: Acto
         MigrationChange::Begin(vm, migration) => state.begin_move(*vm, *migration)?,
         MigrationChange::Step(vm, id, step) => state.step_move(*vm, *id, step, by)?,
         MigrationChange::Vacated(id) => {
-            check_reporter(
-                by,
-                state.moves.departures.get(id).ok_or_else(outdated)?.at.node,
-            )?;
+            let departure = state.moves.departures.get(id).ok_or_else(outdated)?;
+            check_reporter(by, departure.at.node)?;
             state.moves.departures.remove(id);
         }
         MigrationChange::Suspend(vm) => return suspend(state, *vm),
         MigrationChange::NotSuspended(id, run, reason) => {
             check_reason(reason)?;
-            let is_awaited = state.moves.suspended.get(id) == Some(run);
-            let vm = state
-                .vms
-                .get_mut(id)
-                .filter(|_| is_awaited)
-                .ok_or(Rejection::UnknownVm)?;
+            if state.moves.suspended.get(id) != Some(run) {
+                return Err(Rejection::UnknownVm);
+            }
+            let vm = state.vms.get_mut(id).ok_or(Rejection::UnknownVm)?;
             check_reporter(by, vm.placement.ok_or(Rejection::UnknownVm)?.node)?;
             vm.desired.power = Power::On;
             state.moves.suspended.remove(id);
         }
         MigrationChange::Cordon(node) => state.set_cordon(*node, Some(Cordon::default()))?,
         MigrationChange::Drain(node, allows_cold) => {
+            // A second drain of a node forgets the failed attempts, and keeps the nodes that were chosen for volumes.
             let volumes = state
                 .moves
                 .drain_of(*node)
@@ -266,16 +269,13 @@ pub(crate) fn change_moves(state: &mut State, change: &MigrationChange, by: Acto
         }
         MigrationChange::Uncordon(node) => state.set_cordon(*node, None)?,
         MigrationChange::SendVolume(id, to) => {
-            let node = state.storage.volumes.get(id).and_then(|volume| volume.node);
-            let node = node
-                .filter(|node| node != to && state.nodes.contains_key(to))
-                .ok_or_else(outdated)?;
-            let drain = state
-                .moves
-                .cordons
-                .get_mut(&node)
-                .and_then(|cordon| cordon.drain.as_mut());
-            drain.ok_or_else(outdated)?.volumes.insert(*id, *to);
+            let volume = state.storage.volumes.get(id);
+            let node = volume.and_then(|volume| volume.node).ok_or_else(outdated)?;
+            if node == *to || !state.nodes.contains_key(to) {
+                return Err(outdated());
+            }
+            let drain = state.moves.drain_mut(node).ok_or_else(outdated)?;
+            drain.volumes.insert(*id, *to);
         }
         MigrationChange::ReportHypervisor(node, hypervisor) => {
             check_reporter(by, *node)?;
@@ -285,7 +285,7 @@ pub(crate) fn change_moves(state: &mut State, change: &MigrationChange, by: Acto
     Ok(Answer::Done)
 }
 
-fn is_move_id_taken(state: &State, id: PointId) -> bool {
+fn is_migration_id_taken(state: &State, id: PointId) -> bool {
     state.moves.departures.contains_key(&id)
         || state
             .moves
@@ -300,24 +300,21 @@ fn is_move_id_taken(state: &State, id: PointId) -> bool {
             .any(|promotion| promotion.id == id)
 }
 
-/// Notes a cancelled move in the drain of its node. A drain does not repeat what a user has cancelled.
+/// Notes a cancelled migration in the drain of its node. A drain does not repeat what a user has cancelled.
 fn count_failure(state: &mut State, vm: VmId, migration: &Migration, reason: &str, by: Actor) {
-    let drain = state
-        .moves
-        .cordons
-        .get_mut(&migration.from.node)
-        .and_then(|cordon| cordon.drain.as_mut());
-    if let Some((count, last)) = drain.map(|drain| drain.failures.entry(vm).or_default()) {
-        *count = if matches!(by, Actor::Client(_)) {
-            ATTEMPTS_MAX
-        } else {
-            count.saturating_add(1)
-        };
-        reason.clone_into(last);
-    }
+    let Some(drain) = state.moves.drain_mut(migration.from.node) else {
+        return;
+    };
+    let (count, last_reason) = drain.failures.entry(vm).or_default();
+    *count = match by {
+        Actor::Client(_) => ATTEMPTS_MAX,
+        _ => count.saturating_add(1),
+    };
+    reason.clone_into(last_reason);
 }
 
-fn commit_move(
+/// Places a VM on the new node of its migration, if that node has a whole replica of each disk.
+fn commit_migration(
     state: &mut State,
     id: VmId,
     migration: &Migration,
@@ -325,18 +322,19 @@ fn commit_move(
     point: Option<(PointId, UnixMs)>,
 ) -> Checked {
     let vm = state.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-    let group = state.disk_group(DiskId::of_vm(id));
-    let has_all = group
-        .iter()
-        .flat_map(|group| &group.disks)
-        .map(|disk| &disk.id)
-        .eq(disks)
+    let present_disks = match state.disk_group(DiskId::of_vm(id)) {
+        Some(group) => group.disk_ids(),
+        None => Vec::new(),
+    };
+    let has_all = present_disks == disks
         && disks.iter().all(|disk| {
             state
                 .replica(*disk, migration.to)
                 .is_some_and(Replica::is_whole)
         });
-    if !has_all || point.is_none() != disks.is_empty() || state.is_fenced(migration.to) {
+    // Only a VM without disks has no point.
+    let point_fits = point.is_none() == disks.is_empty();
+    if !has_all || !point_fits || state.is_fenced(migration.to) {
         return Err(MigrationRefusal::DiskIsMissing {
             node: migration.to,
             vm: vm.name.clone(),
@@ -344,6 +342,7 @@ fn commit_move(
         .into());
     }
 
+    // `place_anew` forgets both, but the guest of a live migration runs on.
     let observed = vm.observed.clone();
     let report = state.guests.get(&id).cloned();
     for disk in disks {
@@ -351,6 +350,8 @@ fn commit_move(
         // The leader drops these replicas, if others are enough, once the new node has promoted its own.
         state.set_replica(*disk, migration.from.node, Replica::Whole);
     }
+
+    // `place_anew` would otherwise end this migration as a failed one.
     state.moves.active.remove(&id);
     state.place_anew(id, migration.to);
     state.moves.departures.insert(
@@ -363,18 +364,22 @@ fn commit_move(
         },
     );
 
-    if let Some(vm) = state.vms.get_mut(&id).filter(|_| migration.is_live) {
+    if migration.is_live
+        && let Some(vm) = state.vms.get_mut(&id)
+    {
         vm.observed = observed.map(|observed| Observed {
             epoch: vm.epoch,
             ..observed
         });
-        state.guests.extend(report.map(|report| (id, report)));
+        if let Some(report) = report {
+            state.guests.insert(id, report);
+        }
     }
     Ok(())
 }
 
-/// Ends the move of a VM, if it has one: with the pause that was measured, or with the reason for its failure.
-fn end_move(state: &mut State, vm: VmId, result: Result<Option<u64>, &str>) {
+/// Ends the migration of a VM, if it has one: with the pause that was measured, or with the reason for its failure.
+fn end_migration(state: &mut State, vm: VmId, result: Result<Option<u64>, &str>) {
     let Some(Migration { id, from, to, .. }) = state.moves.active.remove(&vm) else {
         return;
     };
@@ -425,6 +430,7 @@ fn suspend(state: &mut State, id: VmId) -> Outcome {
         }
         .into());
     }
+
     // The saved guest would need a volume that the VM loses as soon as that guest has ended.
     let mut volumes = state.volumes_of(id).map(|(_, volume)| volume);
     if state.level >= FeatureLevel::FIFTH
@@ -438,56 +444,53 @@ fn suspend(state: &mut State, id: VmId) -> Outcome {
     }
     drop(volumes);
 
-    let shrinks = state
-        .vms
-        .get(&id)
-        .is_some_and(|vm| state.wanted_size(vm) != vm.reserved_size());
-    let is_suspended = state.moves.suspended.contains_key(&id);
-    let has_nvme = state
-        .vms
-        .get(&id)
-        .is_some_and(|vm| state.definition(vm).hardware.disk_bus == DiskBus::Nvme);
-    let vm = state.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
-    if vm.is_running() && shrinks {
-        return Err(MigrationRefusal::NeedsRestart {
-            vm: vm.name.clone(),
+    let vm = state.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+    let run = vm.desired.run;
+    if !vm.is_running() {
+        // A repeated request succeeds.
+        let is_suspended = state.moves.suspended.contains_key(&id);
+        if is_suspended && vm.desired.power != Power::On {
+            return Ok(Answer::Vm { id, run });
         }
-        .into());
-    } else if vm.is_running() && has_nvme {
-        return Err(MigrationRefusal::HasNvme {
-            vm: vm.name.clone(),
-        }
-        .into());
-    } else if vm.is_running() {
-        vm.desired.power = Power::Off;
-        vm.desired.stop_timeout_ms = STOP_TIMEOUT_MS_DEFAULT;
-        state.moves.suspended.insert(id, vm.desired.run);
-    } else if !is_suspended || vm.desired.power == Power::On {
         return Err(MigrationRefusal::NotRunning {
             vm: vm.name.clone(),
         }
         .into());
     }
-    Ok(Answer::Vm {
-        id,
-        run: vm.desired.run,
-    })
+    if state.wanted_size(vm) != vm.reserved_size() {
+        return Err(MigrationRefusal::NeedsRestart {
+            vm: vm.name.clone(),
+        }
+        .into());
+    }
+    if state.definition(vm).hardware.disk_bus == DiskBus::Nvme {
+        return Err(MigrationRefusal::HasNvme {
+            vm: vm.name.clone(),
+        }
+        .into());
+    }
+
+    let vm = state.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
+    vm.desired.power = Power::Off;
+    vm.desired.stop_timeout_ms = STOP_TIMEOUT_MS_DEFAULT;
+    state.moves.suspended.insert(id, run);
+    Ok(Answer::Vm { id, run })
 }
 
 /// Returns the object of the audit entry for a request of a client.
 pub(crate) fn move_object(state: &State, change: &MigrationChange) -> Option<String> {
-    let name = |id: &VmId| {
-        state
-            .vms
-            .get(id)
-            .map_or_else(|| id.to_string(), |vm| vm.name.to_string())
-    };
     Some(match change {
-        MigrationChange::Begin(vm, it) => {
-            format!("migrate vm={} to={} live={}", name(vm), it.to, it.is_live)
+        MigrationChange::Begin(vm, migration) => {
+            let name = name_or_id(state, *vm);
+            format!(
+                "migrate vm={name} to={} live={}",
+                migration.to, migration.is_live
+            )
         }
-        MigrationChange::Step(vm, _, MigrationStep::Cancel(_)) => format!("cancel vm={}", name(vm)),
-        MigrationChange::Suspend(vm) => format!("suspend vm={}", name(vm)),
+        MigrationChange::Step(vm, _, MigrationStep::Cancel(_)) => {
+            format!("cancel vm={}", name_or_id(state, *vm))
+        }
+        MigrationChange::Suspend(vm) => format!("suspend vm={}", name_or_id(state, *vm)),
         MigrationChange::Cordon(node) => format!("cordon node={node}"),
         MigrationChange::Drain(node, allows_cold) => {
             format!("drain node={node} cold={allows_cold}")
@@ -497,54 +500,74 @@ pub(crate) fn move_object(state: &State, change: &MigrationChange) -> Option<Str
     })
 }
 
-/// Checks that moves, cordons and saved guests belong to what exists.
-pub(crate) fn check_moves(state: &State) -> Result<(), String> {
-    let moves = &state.moves;
-    let is_member = |node: &NodeId| state.nodes.contains_key(node);
-    let placement = |vm: &VmId| {
-        state
-            .vms
-            .get(vm)
-            .filter(|vm| !vm.desired.deleting)
-            .and_then(|vm| vm.placement)
-    };
-    let is_placed = |(vm, it): (&VmId, &Migration)| match placement(vm) {
-        Some(at) if it.is_committed() => (at.node, at.epoch) == (it.to, it.from.epoch + 1),
-        at => at == Some(it.from) && is_member(&it.to),
-    };
-    let mut nodes = moves
+fn name_or_id(state: &State, id: VmId) -> String {
+    match state.vms.get(&id) {
+        Some(vm) => vm.name.to_string(),
+        None => id.to_string(),
+    }
+}
+
+/// Checks that migrations, cordons and saved guests belong to what exists.
+pub(crate) fn check_migrations(state: &State) -> Result<(), String> {
+    let migrations = &state.moves;
+    if !migrations
+        .active
+        .iter()
+        .all(|(vm, migration)| is_placed_for(state, *vm, migration))
+    {
+        return Err("a VM is not where its move has it".to_owned());
+    }
+    if migrations
+        .ended
+        .keys()
+        .any(|vm| !state.vms.contains_key(vm))
+    {
+        return Err("an unknown VM has moved".to_owned());
+    }
+
+    let mut nodes = migrations
         .departures
         .values()
-        .map(|it| &it.at.node)
-        .chain(moves.cordons.keys())
-        .chain(moves.hypervisors.keys());
-    let rules = [
-        (
-            moves.active.iter().all(is_placed),
-            "a VM is not where its move has it",
-        ),
-        (
-            moves.ended.keys().all(|vm| state.vms.contains_key(vm)),
-            "an unknown VM has moved",
-        ),
-        (
-            nodes.all(is_member),
-            "an unknown node has files, a cordon or a hypervisor",
-        ),
-        (
-            moves.suspended.keys().all(|vm| placement(vm).is_some()),
-            "a suspended VM has no node",
-        ),
-        (
-            moves
-                .suspended
-                .keys()
-                .all(|vm| !moves.active.contains_key(vm)),
-            "a suspended VM moves",
-        ),
-    ];
-    rules
-        .iter()
-        .find(|(holds, _)| !holds)
-        .map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
+        .map(|departure| &departure.at.node)
+        .chain(migrations.cordons.keys())
+        .chain(migrations.hypervisors.keys());
+    if nodes.any(|node| !state.nodes.contains_key(node)) {
+        return Err("an unknown node has files, a cordon or a hypervisor".to_owned());
+    }
+
+    if migrations
+        .suspended
+        .keys()
+        .any(|vm| placement_of(state, *vm).is_none())
+    {
+        return Err("a suspended VM has no node".to_owned());
+    }
+    if migrations
+        .suspended
+        .keys()
+        .any(|vm| migrations.active.contains_key(vm))
+    {
+        return Err("a suspended VM moves".to_owned());
+    }
+    Ok(())
+}
+
+/// Returns true if a VM is on the old node until the commit of its migration, and on the new node afterwards.
+fn is_placed_for(state: &State, vm: VmId, migration: &Migration) -> bool {
+    let Some(at) = placement_of(state, vm) else {
+        return false;
+    };
+    if migration.is_committed() {
+        return at.node == migration.to && at.epoch == migration.from.epoch + 1;
+    }
+    at == migration.from && state.nodes.contains_key(&migration.to)
+}
+
+/// Returns the placement of a VM that is not being deleted.
+fn placement_of(state: &State, id: VmId) -> Option<Placement> {
+    let vm = state.vms.get(&id)?;
+    if vm.desired.deleting {
+        return None;
+    }
+    vm.placement
 }

@@ -1,4 +1,4 @@
-//! Records of moves, cordons and suspended guests, from feature level 3 on. `migration/plan/` has the decisions.
+//! Records of migrations, cordons and suspended guests, from feature level 3 on. `migration/plan/` has the decisions.
 //!
 //! ```text
 //!                       live: Commit
@@ -7,8 +7,8 @@
 //! -------> copying --------> stopping ---------> stopped --------> committed --------> (nothing)
 //! ```
 //!
-//! The new node drives a move. `Cancel` ends it before `Commit`, and the log decides between the two. So a guest that has
-//! been paused for a move continues only when its node has applied one of them.
+//! The new node drives a migration. `Cancel` ends it before `Commit`, and the log decides between the two. So a guest
+//! that has been paused for a migration continues only when its node has applied one of them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,16 +20,16 @@ use crate::host::Hypervisor;
 use crate::vm::{Placement, VmName};
 use crate::{DiskId, NodeId, PointId, State, UnixMs, VmId};
 
-/// Moves, and what they depend on.
+/// Migrations, and what they depend on.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Migrations {
-    /// Moves in progress.
+    /// Migrations in progress.
     pub active: BTreeMap<VmId, Migration>,
-    /// Last move of each VM that has ended.
+    /// Last migration of each VM that has ended.
     pub ended: BTreeMap<VmId, EndedMigration>,
-    /// Files that moves have left on old nodes, by the id of the move.
+    /// Files that migrations have left on old nodes, by the id of the migration.
     pub departures: BTreeMap<PointId, Departure>,
     /// VMs whose next start continues a saved guest, each with the run of that guest.
     pub suspended: BTreeMap<VmId, u64>,
@@ -39,7 +39,7 @@ pub struct Migrations {
     pub hypervisors: BTreeMap<NodeId, Hypervisor>,
 }
 
-/// Move of a VM to another node.
+/// Migration of a VM to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Migration {
@@ -55,12 +55,12 @@ pub struct Migration {
     pub stage: MigrationStage,
 }
 
-/// Stage of a move.
+/// Stage of a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum MigrationStage {
-    /// The new node copies the disks, and then the memory of a live move.
+    /// The new node copies the disks, and then the memory of a live migration.
     Copying,
     /// The old node shuts the guest down.
     Stopping,
@@ -109,28 +109,28 @@ pub struct Cordon {
     pub drain: Option<Drain>,
 }
 
-/// Order to empty a node.
+/// Request to empty a node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Drain {
-    /// True if guests that cannot move live are shut down for their move.
+    /// True if guests that cannot move live are shut down for their migration.
     pub allows_cold: bool,
-    /// Number of cancelled moves of each VM, and the last reason.
+    /// Number of cancelled migrations of each VM, and the last reason.
     pub failures: BTreeMap<VmId, (u8, String)>,
     /// New nodes of the volumes that no VM has.
     pub volumes: BTreeMap<DiskId, NodeId>,
 }
 
-/// Request, decision or report about moves.
+/// Request, decision or report about migrations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum MigrationChange {
-    /// Begins a move, and reserves room on its new node.
+    /// Begins a migration, and reserves room on its new node.
     Begin(VmId, Migration),
-    /// Takes the move with this id one step further.
+    /// Takes the migration with this id one step further.
     Step(VmId, PointId, MigrationStep),
-    /// Reports that the old node of this move has turned its files into a replica.
+    /// Reports that the old node of this migration has turned its files into a replica.
     Vacated(PointId),
     /// Saves the memory of a running guest, and ends it.
     Suspend(VmId),
@@ -138,7 +138,7 @@ pub enum MigrationChange {
     NotSuspended(VmId, u64, String),
     /// Keeps new VMs and replicas off a node, and ends its drain.
     Cordon(NodeId),
-    /// Cordons a node, and has the leader empty it. True allows cold moves.
+    /// Cordons a node, and has the leader empty it. True allows cold migrations.
     Drain(NodeId, bool),
     /// Ends the cordon of a node.
     Uncordon(NodeId),
@@ -148,14 +148,14 @@ pub enum MigrationChange {
     ReportHypervisor(NodeId, Hypervisor),
 }
 
-/// Step of a move.
+/// Step of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum MigrationStep {
-    /// Ends a move that is not committed, for this reason.
+    /// Ends a migration that is not committed, for this reason.
     Cancel(String),
-    /// The new node of a cold move lacks only the last writes.
+    /// The new node of a cold migration lacks only the last writes.
     ShutDown,
     /// The guest on the old node has ended.
     Stopped,
@@ -170,7 +170,7 @@ pub enum MigrationStep {
     Arrived(Option<u64>),
 }
 
-/// Event about a move, a cordon or a suspended guest.
+/// Event about a migration, a cordon or a suspended guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MigrationEvent {
@@ -187,11 +187,11 @@ pub struct MigrationEvent {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum MigrationEventKind {
-    /// A move to this node has begun. True for a live one.
+    /// A migration to this node has begun. True for a live one.
     Began(NodeId, bool),
     /// A VM has come from this node, after a pause of this many milliseconds.
     Moved(NodeId, Option<u64>),
-    /// A move was cancelled, for this reason.
+    /// A migration was cancelled, for this reason.
     Cancelled(String),
     /// A guest is to be saved.
     Suspending,
@@ -206,7 +206,7 @@ pub enum MigrationEventKind {
 }
 
 impl Migration {
-    /// Describes a new move.
+    /// Describes a new migration.
     pub fn new(id: PointId, from: Placement, to: NodeId, is_live: bool) -> Self {
         Self {
             id,
@@ -228,13 +228,17 @@ impl Migrations {
     pub(crate) fn arrivals(&self) -> impl Iterator<Item = (VmId, &Migration)> {
         self.active
             .iter()
-            .filter(|(_, it)| !it.is_committed())
-            .map(|(vm, it)| (*vm, it))
+            .filter(|(_, migration)| !migration.is_committed())
+            .map(|(vm, migration)| (*vm, migration))
     }
 
     /// Returns the drain of a node.
     pub fn drain_of(&self, node: NodeId) -> Option<&Drain> {
         self.cordons.get(&node)?.drain.as_ref()
+    }
+
+    pub(super) fn drain_mut(&mut self, node: NodeId) -> Option<&mut Drain> {
+        self.cordons.get_mut(&node)?.drain.as_mut()
     }
 }
 
@@ -266,7 +270,10 @@ impl fmt::Display for MigrationEvent {
             }
             MigrationEventKind::Moved(from, pause_ms) => {
                 write!(f, "VM {vm} has moved from node {from} to node {node}")?;
-                pause_ms.map_or(Ok(()), |ms| write!(f, ", with a pause of {ms} ms"))
+                match pause_ms {
+                    Some(ms) => write!(f, ", with a pause of {ms} ms"),
+                    None => Ok(()),
+                }
             }
             MigrationEventKind::Cancelled(reason) => {
                 write!(f, "VM {vm} stays on node {node}: {reason}")
@@ -283,7 +290,7 @@ impl fmt::Display for MigrationEvent {
 }
 
 impl State {
-    /// Returns the move of a VM, if it has this id.
+    /// Returns the migration of a VM, if it has this id.
     pub fn migration(&self, vm: VmId, id: PointId) -> Option<Migration> {
         self.moves
             .active

@@ -1,4 +1,4 @@
-//! Fit of a vm on a node: whether the node can carry the vm, and how well.
+//! Fit of a VM on a node: whether the node can carry the VM, and how well.
 //!
 //! The scheduler uses it to decide, apply uses it to check a decision before it takes effect, and `vm explain` shows it
 //! to users. All three get the same answer from the same code.
@@ -27,10 +27,10 @@ pub(super) const WHOLE_PPM: u64 = 1_000_000;
 /// emptier (pack). A fetch happens once, while an unbalanced cluster stays unbalanced.
 const HELD_IMAGE_WORTH_PPM: u64 = 250_000;
 
-/// Quality of the fit, for a node that can carry a vm.
+/// Quality of the fit, for a node that can carry a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fit {
-    /// Share of the node that would be reserved with the vm on it, in millionths. It is that of the scarcest resource.
+    /// Share of the node that would be reserved with the VM on it, in millionths. It is that of the scarcest resource.
     pub fullness_ppm: u64,
     /// True if the node already holds the image.
     pub holds_image: bool,
@@ -90,7 +90,7 @@ impl State {
         })
     }
 
-    /// Returns the load of each node, without the vm `excluded`.
+    /// Returns the load of each node, without the VM `excluded`.
     pub(crate) fn loads(&self, excluded: Option<&Vm>) -> BTreeMap<NodeId, Load<'_>> {
         let mut loads: BTreeMap<_, _> = self
             .nodes
@@ -105,20 +105,21 @@ impl State {
             load.remove(vm);
             load.space.remove_all(&Space::of_vm(&self.definition(vm)));
         }
-        for (vm, to) in self
-            .moves
-            .arrivals()
-            .filter_map(|(vm, it)| Some((self.vms.get(&vm)?, it.to)))
-        {
-            loads.entry(to).and_modify(|load| load.add_guest(self, vm));
+        for (id, migration) in self.moves.arrivals() {
+            if let Some(vm) = self.vms.get(&id)
+                && let Some(load) = loads.get_mut(&migration.to)
+            {
+                load.add_guest(self, vm);
+            }
         }
         loads
     }
 
     pub(crate) fn load_of(&self, node: NodeId) -> Load<'_> {
         let mut load = load_of_vms(self, node);
-        self.vms_moving_to(node)
-            .for_each(|arriving| load.add_guest(self, arriving));
+        for arriving in self.vms_moving_to(node) {
+            load.add_guest(self, arriving);
+        }
         load
     }
 
@@ -134,10 +135,10 @@ impl State {
         let definition = self.definition(vm);
         check_node(&definition, node)?;
         self.check_host(node.id, vm, &definition)?;
-        let mut others = load.vms.iter().filter(|other| other.name != vm.name);
-        others.try_for_each(|other| {
-            check_group(&definition, other).and(check_claims(&definition, other))
-        })?;
+        for other in load.vms.iter().filter(|other| other.name != vm.name) {
+            check_group(&definition, other)?;
+            check_claims(&definition, other)?;
+        }
         let holds_image = self.image_for(node, vm, is_reachable)?;
         check_resources(
             node.capacity.allocatable(),
@@ -150,7 +151,8 @@ impl State {
         })
     }
 
-    /// Returns true if the node holds the vm's images, and false if it can fetch them. Refuses a node that can do neither.
+    /// Returns true if the node holds the VM's images, and false if it can fetch them. Refuses a node that can do
+    /// neither.
     pub(crate) fn image_for(
         &self,
         node: &Node,
@@ -170,7 +172,9 @@ pub(crate) fn can_take_over_as(
     definition: &VmDefinition,
 ) -> Result<(), RefusalReason> {
     state.check_host(node.id, vm, definition)?;
-    neighbours(state, node, vm).try_for_each(|other| check_claims(definition, &other))?;
+    for other in neighbours(state, node, vm) {
+        check_claims(definition, &other)?;
+    }
     check_resources(
         node.capacity.allocatable(),
         state.used_on(node.id),
@@ -178,7 +182,7 @@ pub(crate) fn can_take_over_as(
     )
 }
 
-/// Checks that a node can carry a vm that is not placed, as far as replicas can know. Reachability is not checked.
+/// Checks that a node can carry a VM that is not placed, as far as replicas can know. Reachability is not checked.
 pub(crate) fn can_carry(state: &State, node: &Node, vm: &Vm) -> Result<Fit, RefusalReason> {
     fit(
         state,
@@ -209,8 +213,8 @@ fn load_of_vms(state: &State, node: NodeId) -> Load<'_> {
     }
 }
 
-/// Checks that a VM can move to a node with this load.
-pub(crate) fn can_move(
+/// Checks that a VM can migrate to a node with this load.
+pub(crate) fn can_migrate(
     state: &State,
     node: &Node,
     vm: &Vm,
@@ -240,13 +244,14 @@ pub(crate) fn breaks_rules_beside(
     load: &Load<'_>,
 ) -> Option<RefusalReason> {
     let definition = state.definition(vm);
+    if let Err(reason) = check_node(&definition, node) {
+        return Some(reason);
+    }
     let mut others = load.vms.iter().filter(|other| other.name != vm.name);
-    check_node(&definition, node)
-        .and_then(|()| others.try_for_each(|other| check_group(&definition, other)))
-        .err()
+    others.find_map(|other| check_group(&definition, other).err())
 }
 
-/// Checks that the node of a vm can carry it after a change. Only additional resources count, so that a vm on a node
+/// Checks that the node of a VM can carry it after a change. Only additional resources count, so that a VM on a node
 /// that has shrunk can still be changed.
 pub(crate) fn can_grow(
     state: &State,
@@ -254,25 +259,26 @@ pub(crate) fn can_grow(
     before: &Vm,
     after: &Record,
 ) -> Result<(), RefusalReason> {
-    neighbours(state, node, before)
-        .try_for_each(|other| check_claims(&after.definition, &other))?;
-    let present = state.definition(before);
-    let mut added = after
-        .definition
-        .lan_cards()
-        .filter(|(name, _)| present.lan_cards().all(|(own, _)| own != *name));
-    if let Some((name, _)) = added.find(|(name, _)| {
-        !state
-            .lans
-            .is_offered(node.id, &Network::Lan((*name).clone()))
-    }) {
-        return Err(Unfit::Network(Network::Lan(name.clone())).into());
+    for other in neighbours(state, node, before) {
+        check_claims(&after.definition, &other)?;
     }
+
+    let present = state.definition(before);
+    for (name, _) in after.definition.lan_cards() {
+        let is_added = present.lan_cards().all(|(own, _)| own != name);
+        let network = Network::Lan(name.clone());
+        if is_added && !state.lans.is_offered(node.id, &network) {
+            return Err(Unfit::Network(network).into());
+        }
+    }
+
+    // Hardware that the host lacks already does not stand in the way of another change.
     let tolerated = state.missing_hardware(node.id, before, &present);
     let missing = state.missing_hardware(node.id, &after.vm, &after.definition);
-    if let Some(unfit) = missing.into_iter().find(|it| !tolerated.contains(it)) {
+    if let Some(unfit) = missing.into_iter().find(|unfit| !tolerated.contains(unfit)) {
         return Err(unfit.into());
     }
+
     let more = after
         .vm
         .reserved_for_guest()
@@ -289,9 +295,10 @@ pub(crate) fn breaks_rules(
     vm: &Vm,
     definition: &VmDefinition,
 ) -> Option<RefusalReason> {
-    let groups =
-        || neighbours(state, node, vm).try_for_each(|other| check_group(definition, &other));
-    check_node(definition, node).and_then(|()| groups()).err()
+    if let Err(reason) = check_node(definition, node) {
+        return Some(reason);
+    }
+    neighbours(state, node, vm).find_map(|other| check_group(definition, &other).err())
 }
 
 /// Returns the definitions of the other VMs on a node that may collide with a VM.
@@ -307,7 +314,7 @@ fn neighbours<'a>(
         .map(|other| state.definition(other))
 }
 
-/// Checks that a node can carry a vm on top of a load, and returns the first reason against it. Reasons that users
+/// Checks that a node can carry a VM on top of a load, and returns the first reason against it. Reasons that users
 /// cannot change on this node are checked first, those that may change by themselves last.
 pub(super) fn fit(
     state: &State,
@@ -331,10 +338,13 @@ pub(super) fn fit(
     }
     check_no_cordon(state, node.id)?;
     state.check_host(node.id, vm, definition)?;
-    for other in load.vms.iter().filter(|_| definition.is_exclusive()) {
-        check_group(definition, other)?;
-        check_claims(definition, other)?;
+    if definition.is_exclusive() {
+        for other in &load.vms {
+            check_group(definition, other)?;
+            check_claims(definition, other)?;
+        }
     }
+
     let holds_image = holds_images(state, node, images.iter().copied(), is_reachable)?;
     check_resources(
         node.capacity.allocatable(),
@@ -377,14 +387,14 @@ fn holds_image(
     if !node.shares_images {
         return Err(RefusalReason::SharesNoImages);
     }
-    let can_provide = |id: &NodeId| {
+    let can_fetch = image.holders.iter().any(|id| {
         is_reachable(id)
             && state
                 .nodes
                 .get(id)
                 .is_some_and(|holder| holder.shares_images)
-    };
-    if image.holders.iter().any(can_provide) {
+    });
+    if can_fetch {
         Ok(false)
     } else {
         Err(RefusalReason::ImageNowhere)
@@ -473,7 +483,7 @@ fn check_resources(
             offered.memory_mib,
         ),
     ] {
-        // A vm that needs none of a resource fits on any node, even where more is reserved than the node now offers.
+        // A VM that needs none of a resource fits on any node, even where more is reserved than the node now offers.
         if needs > free {
             return Err(RefusalReason::TooLittle {
                 resource,

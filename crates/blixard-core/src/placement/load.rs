@@ -31,8 +31,8 @@ impl<'a> Load<'a> {
         self.space.add_all(&Space::of_vm(&state.definition(vm)));
     }
 
-    /// Adds a VM that is to move to this node, with the disk space that no replica has reserved.
-    pub(crate) fn add_moving(&mut self, state: &'a State, vm: &Vm, node: NodeId) {
+    /// Adds a VM that is to migrate to this node, with the disk space that no replica has reserved.
+    pub(crate) fn add_arriving(&mut self, state: &'a State, vm: &Vm, node: NodeId) {
         self.add_guest(state, vm);
         self.space.add_all(&state.space_to_copy(vm, node));
     }
@@ -40,8 +40,10 @@ impl<'a> Load<'a> {
     /// Adds a VM whose replica has reserved the disk space.
     pub(crate) fn add_guest(&mut self, state: &'a State, vm: &Vm) {
         self.used = self.used.plus(vm.reserved_for_guest());
-        self.vms
-            .extend(Some(state.definition(vm)).filter(|it| it.is_exclusive()));
+        let definition = state.definition(vm);
+        if definition.is_exclusive() {
+            self.vms.push(definition);
+        }
     }
 
     /// Removes the guest of a VM. Its disks may stay as a replica.

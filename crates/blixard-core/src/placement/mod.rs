@@ -2,6 +2,14 @@
 //!
 //! `lifecycle` applies the decision.
 //!
+//! ```text
+//! load.rs       the VMs on a node, and the resources that they reserve
+//! pools.rs      the disk space that is needed and left in the pools of a node
+//! fit.rs        whether a node can carry a VM, and how well
+//! schedule.rs   chooses a node for each VM, and explains the choice
+//! refusal.rs    the refusals of this topic
+//! ```
+//!
 //! Uses `cluster`, `disk`, `host`, `image`, `pool`, `vm`.
 
 mod fit;
@@ -15,7 +23,7 @@ pub use refusal::{RefusalReason, Resource};
 pub use schedule::{NodeVerdict, Verdict};
 
 pub(crate) use fit::{
-    breaks_rules, breaks_rules_beside, can_carry, can_grow, can_move, can_take_over_as,
+    breaks_rules, breaks_rules_beside, can_carry, can_grow, can_migrate, can_take_over_as,
     check_labels,
 };
 pub(crate) use load::Load;

@@ -14,7 +14,7 @@ impl State {
         let mut capacity = node.capacity;
         if !pool.is_default() {
             let found = self.pools.get(node.id, pool);
-            capacity.physical.disk_mib = found.map_or(0, |it| it.status.size_mib);
+            capacity.physical.disk_mib = found.map_or(0, |pool| pool.status.size_mib);
         }
         capacity.allocatable().disk_mib
     }
@@ -26,13 +26,17 @@ impl State {
 
     /// Returns the space of a VM's disks of which a node has no replica.
     pub(crate) fn space_to_copy(&self, vm: &Vm, node: NodeId) -> Space {
-        let lacks = |disk| !self.replica(disk, node).is_some_and(Replica::is_wanted);
         let mut space = Space::default();
-        if lacks(DiskId::of_vm(vm.id)) {
+        if !self
+            .replica(DiskId::of_vm(vm.id), node)
+            .is_some_and(Replica::is_wanted)
+        {
             space.add_all(&Space::of_vm(&self.definition(vm)));
         }
-        for (_, volume) in self.volumes_of(vm.id).filter(|(id, _)| lacks(*id)) {
-            space.add(&volume.definition.pool, volume.definition.size.0);
+        for (id, volume) in self.volumes_of(vm.id) {
+            if !self.replica(id, node).is_some_and(Replica::is_wanted) {
+                space.add(&volume.definition.pool, volume.definition.size.0);
+            }
         }
         space
     }
@@ -47,16 +51,16 @@ impl State {
 
     /// Returns the least space in MiB that is left in the pools which some disks need, before they get it.
     pub(crate) fn free_mib_for(&self, node: &Node, used: &Space, needs: &Space) -> u64 {
-        let free = |pool: &PoolName| {
+        let in_named = needs.named.keys().map(|pool| {
             self.allocatable_in(node, pool)
                 .saturating_sub(used.mib_in(pool))
-        };
+        });
         let in_default = node
             .capacity
             .allocatable()
             .disk_mib
             .saturating_sub(used.default_mib);
-        match needs.named.keys().map(free).min() {
+        match in_named.min() {
             Some(in_named) if needs.default_mib == 0 => in_named,
             Some(in_named) => in_named.min(in_default),
             None => in_default,
@@ -100,11 +104,10 @@ impl State {
 /// Returns the space of a VM's volumes that a node would have to make or fetch.
 pub(super) fn volumes_space_for(state: &State, vm: &Vm, node: NodeId) -> Space {
     let mut space = Space::default();
-    for (_, volume) in state
-        .volumes_of(vm.id)
-        .filter(|(_, it)| it.node != Some(node))
-    {
-        space.add(&volume.definition.pool, volume.definition.size.0);
+    for (_, volume) in state.volumes_of(vm.id) {
+        if volume.node != Some(node) {
+            space.add(&volume.definition.pool, volume.definition.size.0);
+        }
     }
     space
 }

@@ -1,4 +1,4 @@
-//! Scheduler: the choice of a node for each vm, with the reasons.
+//! Scheduler: the choice of a node for each VM, with the reasons.
 //!
 //! Decisions are data. The leader proposes each one as [`crate::Change::PlaceVm`], and apply checks it again. The
 //! scheduler depends on nothing but its arguments, so equal states give equal decisions.
@@ -12,39 +12,38 @@ use super::fit::{self, Fit, demand_of};
 use super::load::{Demand, Load};
 use super::pools::volumes_space_for;
 use super::refusal::RefusalReason;
-use crate::cluster::Node;
 use crate::host::Fallbacks;
 use crate::state::VmSet;
 use crate::vm::Vm;
 use crate::{NodeId, State, VmId};
 
-/// Verdict of the scheduler on one node for one vm.
+/// Verdict of the scheduler on one node for one VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// The vm is on this node.
+    /// The VM is on this node.
     Placed,
-    /// The vm will be placed on this node next.
+    /// The VM will be placed on this node next.
     Chosen(Fit),
-    /// The node could carry the vm, but another node is preferred or already has it.
+    /// The node could carry the VM, but another node is preferred or already has it.
     Fits {
-        /// Rank among the nodes that could carry the vm, counted from 1.
+        /// Rank among the nodes that could carry the VM, counted from 1.
         rank: u32,
         /// Quality of the fit.
         fit: Fit,
     },
-    /// The node cannot carry the vm.
+    /// The node cannot carry the VM.
     Refused(RefusalReason),
 }
 
 impl Verdict {
-    /// Returns true if the vm is on the node or could be.
+    /// Returns true if the VM is on the node or could be.
     pub fn fits(&self) -> bool {
         !matches!(self, Self::Refused(_))
     }
 
-    /// Returns the node's rank among those that could carry the vm, counted from 1. Returns 0 for the node that has the
-    /// vm, and `None` for a node that cannot carry it.
+    /// Returns the node's rank among those that could carry the VM, counted from 1. Returns 0 for the node that has the
+    /// VM, and `None` for a node that cannot carry it.
     pub fn rank(&self) -> Option<u32> {
         match self {
             Self::Placed => Some(0),
@@ -78,11 +77,11 @@ pub struct NodeVerdict {
 type Loads<'a> = BTreeMap<NodeId, Load<'a>>;
 
 impl State {
-    /// Chooses a node for every vm that is neither placed nor being deleted, if a node can carry it. Returns each such
-    /// vm with its node and the epoch of the placement. A vm is placed when it is created, even if it is not to run
+    /// Chooses a node for every VM that is neither placed nor being deleted, if a node can carry it. Returns each such
+    /// VM with its node and the epoch of the placement. A VM is placed when it is created, even if it is not to run
     /// yet, because its disk needs a node.
     ///
-    /// The oldest vm comes first, and each decision takes the earlier ones into account. `reachable` contains the nodes
+    /// The oldest VM comes first, and each decision takes the earlier ones into account. `reachable` contains the nodes
     /// that the leader hears from.
     pub fn schedule(&self, reachable: &BTreeSet<NodeId>) -> Vec<(VmId, NodeId, u64)> {
         self.placements(reachable).collect()
@@ -99,19 +98,15 @@ impl State {
         } else {
             self.loads(None)
         };
-        let place = move |vm: &'a Vm| {
-            Some((
-                vm.id,
-                choose(self, vm, &mut loads, reachable)?,
-                vm.epoch.checked_add(1)?,
-            ))
-        };
-        waiting.into_iter().filter_map(place)
+        waiting.into_iter().filter_map(move |vm| {
+            let node = choose(self, vm, &mut loads, reachable)?;
+            Some((vm.id, node, vm.epoch.checked_add(1)?))
+        })
     }
 
-    /// Returns the verdicts on all nodes for a vm, in the order of the nodes' ids.
+    /// Returns the verdicts on all nodes for a VM, in the order of the nodes' ids.
     ///
-    /// For a vm that is not placed yet, the older waiting vms get their nodes first, as in
+    /// For a VM that is not placed yet, the older waiting VMs get their nodes first, as in
     /// [`schedule`](Self::schedule).
     pub fn explain(&self, vm: &Vm, reachable: &BTreeSet<NodeId>) -> Vec<NodeVerdict> {
         let mut loads = self.loads(Some(vm));
@@ -126,16 +121,17 @@ impl State {
         verdicts(self, vm, &loads, reachable)
     }
 
-    /// Calls `report` with each waiting vm and its verdicts, oldest vm first. The verdicts are those of
-    /// [`explain`](Self::explain). All vms together cost about as much as one [`schedule`](Self::schedule), because
-    /// many vms may wait.
+    /// Calls `report` with each waiting VM and its verdicts, oldest VM first. The verdicts are those of
+    /// [`explain`](Self::explain). All VMs together cost about as much as one [`schedule`](Self::schedule), because
+    /// many VMs may wait.
     pub fn explain_waiting(
         &self,
         reachable: &BTreeSet<NodeId>,
         mut report: impl FnMut(&Vm, Vec<NodeVerdict>),
     ) {
-        self.explanations(reachable)
-            .for_each(|(vm, verdicts)| report(vm, verdicts));
+        for (vm, verdicts) in self.explanations(reachable) {
+            report(vm, verdicts);
+        }
     }
 
     /// Returns the reports of [`explain_waiting`](Self::explain_waiting) one by one.
@@ -165,35 +161,35 @@ fn verdicts(
         .zip(1_u32..)
         .map(|((_, node, fit), rank)| (node, (rank, fit)));
     let ranks: BTreeMap<NodeId, (u32, Fit)> = ranks.collect();
-    let mut verdict = |id: &NodeId| match ranks.get(id) {
-        _ if vm.placement.is_some_and(|placement| placement.node == *id) => Verdict::Placed,
-        Some((1, fit)) if vm.placement.is_none() => Verdict::Chosen(*fit),
-        Some((rank, fit)) => Verdict::Fits {
-            rank: *rank,
-            fit: *fit,
-        },
-        None => Verdict::Refused(refused.remove(id).unwrap_or(RefusalReason::NotReachable)),
-    };
-    state
-        .nodes
-        .keys()
-        .map(|id| NodeVerdict {
-            node: *id,
-            verdict: verdict(id),
-        })
-        .collect()
+
+    let mut verdicts = Vec::new();
+    for &node in state.nodes.keys() {
+        let verdict = match ranks.get(&node) {
+            _ if vm.placement.is_some_and(|placement| placement.node == node) => Verdict::Placed,
+            Some((1, fit)) if vm.placement.is_none() => Verdict::Chosen(*fit),
+            Some((rank, fit)) => Verdict::Fits {
+                rank: *rank,
+                fit: *fit,
+            },
+            None => Verdict::Refused(refused.remove(&node).unwrap_or(RefusalReason::NotReachable)),
+        };
+        verdicts.push(NodeVerdict { node, verdict });
+    }
+    verdicts
 }
 
-/// Returns the vms to be placed, oldest first. The id decides ties.
+/// Returns the VMs to be placed, oldest first. The id decides ties.
 fn waiting(state: &State) -> Vec<&Vm> {
-    let is_waiting = |vm: &&Vm| !vm.desired.deleting && !state.awaits_failover(vm);
-    let mut waiting: Vec<&Vm> = state.vms_in(VmSet::On(None)).filter(is_waiting).collect();
+    let mut waiting: Vec<&Vm> = state
+        .vms_in(VmSet::On(None))
+        .filter(|vm| !vm.desired.deleting && !state.awaits_failover(vm))
+        .collect();
     waiting.sort_by_key(|vm| (vm.created_at, vm.id));
     waiting
 }
 
-/// Chooses the node for a vm and adds the vm to its load. This is the first node of the [`ranking`](Self::ranking),
-/// found without storing the others: many vms may wait for long, and each is examined in every round.
+/// Chooses the node for a VM and adds the VM to its load. This is the first node of the [`ranking`](Self::ranking),
+/// found without storing the others: many VMs may wait for long, and each is examined in every round.
 fn choose<'a>(
     state: &'a State,
     vm: &'a Vm,
@@ -201,16 +197,15 @@ fn choose<'a>(
     reachable: &BTreeSet<NodeId>,
 ) -> Option<NodeId> {
     let demand = demand_of(state, vm);
-    let cost = |(node, load): (&Node, &Load<'_>)| {
-        let fit = fit::fit(state, node, &demand, load, Some(reachable)).ok()?;
-        Some((cost_on(state, node.id, &demand, fit), node.id))
-    };
     // Both maps have the same keys.
     let (_, node) = state
         .nodes
         .values()
         .zip(loads.values())
-        .filter_map(cost)
+        .filter_map(|(node, load)| {
+            let fit = fit::fit(state, node, &demand, load, Some(reachable)).ok()?;
+            Some((cost_on(state, node.id, &demand, fit), node.id))
+        })
         .min()?;
     loads.get_mut(&node)?.add(state, vm);
     Some(node)
@@ -256,7 +251,7 @@ struct Cost {
     fit: u64,
 }
 
-/// Nodes for a vm: those that can carry it, best first, and the reasons why the others cannot.
+/// Nodes for a VM: those that can carry it, best first, and the reasons why the others cannot.
 struct Ranking {
     fits: Vec<(Cost, NodeId, Fit)>,
     refused: BTreeMap<NodeId, RefusalReason>,

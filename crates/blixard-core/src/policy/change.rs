@@ -2,8 +2,10 @@
 
 use crate::cluster::Actor;
 use crate::limits::{self, POLICIES_MAX, POLICIES_PER_PROJECT_MAX, check_limit};
-use crate::vm::{Policies, Policy, PolicyChange, PolicySetting, ScheduleSettings, Vm};
-use crate::{Answer, AuditOperation, Outcome, Rejection, State, UnixMs, VmId, project};
+use crate::vm::{
+    Policies, Policy, PolicyChange, PolicySetting, Retention, ScheduleSettings, Vm, VmDefinition,
+};
+use crate::{Answer, AuditOperation, Outcome, PolicyName, Rejection, State, UnixMs, VmId, project};
 
 impl State {
     /// Returns the policies that the state would have after a change.
@@ -44,7 +46,7 @@ impl State {
         for vm in self.vms_of_project(name.project(), None) {
             let kept = self.kept_replicas_after(vm.id, &self.definition(vm), &policies);
             policies.keep_replicas(vm.id, kept);
-            check_move_goes_on(self, vm, &policies)?;
+            check_migration_goes_on(self, vm, &policies)?;
         }
         project::check_policy_quota(self, name.project(), &policies)?;
         Ok(policies)
@@ -60,14 +62,15 @@ pub(crate) fn check_label_policy(state: &State, policy: &Policy) -> limits::Chec
     Ok(())
 }
 
-/// Checks that a VM which moves keeps its HA and its replicas, as its own definition has to.
-fn check_move_goes_on(state: &State, vm: &Vm, policies: &Policies) -> limits::Checked {
+/// Checks that a migrating VM keeps its HA and its replicas, as its own definition has to.
+fn check_migration_goes_on(state: &State, vm: &Vm, policies: &Policies) -> limits::Checked {
     let definition = state.definition(vm);
-    let settings = |policies: &Policies| {
-        let replicas = policies.replicas_wanted(&definition, policies.kept_replicas(vm.id));
-        (policies.has_ha(&definition), replicas)
-    };
-    if settings(&state.policies) == settings(policies) {
+    let keeps_ha = policies.has_ha(&definition) == state.policies.has_ha(&definition);
+    let replicas_before = state
+        .policies
+        .replicas_wanted(&definition, state.policies.kept_replicas(vm.id));
+    let replicas_after = policies.replicas_wanted(&definition, policies.kept_replicas(vm.id));
+    if keeps_ha && replicas_before == replicas_after {
         return Ok(());
     }
     state.check_not_moving(vm.id)
@@ -81,8 +84,8 @@ pub(crate) fn change_policy(
 ) -> Outcome {
     let policies = state.plan_policy(change)?;
     let name = change.name();
-    let keep_in = |policies: &Policies| Some(policies.named(name)?.backup.as_ref()?.keep);
-    let orders_retention = state.is_admin(by, at) && keep_in(&state.policies) != keep_in(&policies);
+    let sets_retention = state.is_admin(by, at)
+        && retention_in(&state.policies, name) != retention_in(&policies, name);
 
     let mut schedules: Vec<(VmId, ScheduleSettings)> = Vec::new();
     let mut with_other_replicas = Vec::new();
@@ -96,11 +99,10 @@ pub(crate) fn change_policy(
         }
 
         // The backups of a VM that comes from another policy expire as that policy has said.
-        let is_source = |policies: &Policies| {
-            let source = policies.source(&definition, PolicySetting::Backup);
-            source.is_some_and(|policy| policy.name == *name)
-        };
-        if orders_retention && is_source(&state.policies) && is_source(&policies) {
+        if sets_retention
+            && gives_backups(&state.policies, name, &definition)
+            && gives_backups(&policies, name, &definition)
+        {
             with_new_retention.push(vm.id);
         }
     }
@@ -116,6 +118,16 @@ pub(crate) fn change_policy(
         state.record_admin_retention(id, at);
     }
     Ok(Answer::Done)
+}
+
+fn retention_in(policies: &Policies, name: &PolicyName) -> Option<Retention> {
+    Some(policies.named(name)?.backup.as_ref()?.keep)
+}
+
+/// Returns true if a VM gets its backups from the policy with this name.
+fn gives_backups(policies: &Policies, name: &PolicyName, vm: &VmDefinition) -> bool {
+    let source = policies.source(vm, PolicySetting::Backup);
+    source.is_some_and(|policy| policy.name == *name)
 }
 
 impl PolicyChange {

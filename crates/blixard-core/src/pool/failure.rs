@@ -13,7 +13,7 @@ impl State {
     }
 }
 
-/// Lets the VMs start where they are whose pools have returned before they have moved.
+/// Lets a VM start where it is, if its pools have returned before its failover.
 pub(super) fn end_needless_evictions(state: &mut State) {
     let mut staying = Vec::new();
     for (vm, at, protection) in state.protected_vms() {

@@ -1,5 +1,14 @@
 //! Pools: the folders of a host for disks, their condition, and the place of each copy in them.
 //!
+//! ```text
+//! record.rs       pools, the places of copies, and the commands
+//! change.rs       applies the commands, and checks the pools that definitions name
+//! space.rs        amounts of disk space by pool
+//! relocation.rs   the copies that a node has to move to another pool
+//! failure.rs      the protected VMs that have to leave a failed pool
+//! refusal.rs      the refusals of this topic
+//! ```
+//!
 //! Uses `cluster`, `disk`, `lease`, `point`, `stamp`, `vm`.
 
 mod change;

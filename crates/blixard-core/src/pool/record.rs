@@ -193,9 +193,10 @@ impl Pools {
     pub fn obstacle_of_copy(&self, node: NodeId, disk: DiskId) -> Option<String> {
         let location = self.location(node, disk)?;
         let Some(name) = &location.pool else {
-            return location
-                .is_lost
-                .then(|| "its file is missing from a pool that was removed".to_owned());
+            if location.is_lost {
+                return Some("its file is missing from a pool that was removed".to_owned());
+            }
+            return None;
         };
         if location.is_lost {
             return Some(format!("its file is missing from pool {name}"));

@@ -18,7 +18,7 @@ pub enum CopyKind {
     Replica,
 }
 
-/// Order to a node to move its copy of a disk to another pool.
+/// Plan for a node to move its copy of a disk to another pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Relocation {
@@ -49,7 +49,7 @@ impl State {
     }
 
     /// Returns true if the state should learn the place in which a node has found its copy of a disk. Files that a failover
-    /// or move has left there are in no folder of a copy, and keep the last place that was reported.
+    /// or migration has left there are in no folder of a copy, and keep the last place that was reported.
     pub fn is_new_location(
         &self,
         node: NodeId,
@@ -59,7 +59,7 @@ impl State {
         if found.is_none() && self.has_left_files(disk, node) {
             return false;
         }
-        let record = found.and_then(|it| record_of_location(self, disk, it.clone()));
+        let record = found.and_then(|location| record_of_location(self, disk, location.clone()));
         record.as_ref() != self.pools.location(node, disk)
     }
 
@@ -82,16 +82,13 @@ impl State {
             Some(volume) => volume.vm,
             None => Some(disk.owning_vm()),
         };
-        let is_busy = |id: VmId| {
-            let is_deleting = self.vms.get(&id).is_none_or(|vm| vm.desired.deleting);
-            is_deleting || self.moves.active.contains_key(&id) || self.points_of(id).is_restoring()
-        };
-        // The note in the data directory may be all that shows an old disk as such, and a move replaces that note.
+
+        // The note in the data directory may be all that shows an old disk as such, and a relocation replaces that note.
         let is_unverified = kind != CopyKind::Replica
             && self
                 .own_copy(disk)
                 .is_some_and(|own| own != OwnCopy::Current);
-        if vm.is_some_and(is_busy)
+        if vm.is_some_and(|vm| is_busy(self, vm))
             || is_unverified
             || self.storage.promotions.contains_key(&disk)
             || self.has_left_files(disk, me)
@@ -101,12 +98,21 @@ impl State {
 
         let to = self.pool_of_disk(disk)?;
         // A replica on a host without the pool stays as it is, until another host has replaced it.
-        if kind == CopyKind::Replica && !to.is_default() {
-            self.pools.get(me, &to)?;
+        if kind == CopyKind::Replica && !to.is_default() && self.pools.get(me, &to).is_none() {
+            return None;
         }
-        let vm = vm.filter(|_| kind != CopyKind::Replica);
+        let vm = match kind {
+            CopyKind::Vm | CopyKind::Volume => vm,
+            CopyKind::Replica => None,
+        };
         Some(Relocation { kind, vm, to })
     }
+}
+
+/// Returns true if a deletion, a migration or a restore moves or replaces the disks of a VM.
+fn is_busy(state: &State, id: VmId) -> bool {
+    let is_deleting = state.vms.get(&id).is_none_or(|vm| vm.desired.deleting);
+    is_deleting || state.moves.active.contains_key(&id) || state.points_of(id).is_restoring()
 }
 
 fn kind_of_copy(state: &State, disk: DiskId, node: NodeId) -> Option<CopyKind> {

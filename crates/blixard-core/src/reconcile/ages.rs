@@ -1,4 +1,4 @@
-//! Time for which vms have been in their present state.
+//! Time for which VMs have been in their present state.
 //!
 //! Records on a host have dates of its wall clock, which people and time servers set forwards and backwards. A wait
 //! computed from two such dates may end at once, or never. For example, a guest could be killed before its time to shut
@@ -28,7 +28,7 @@ struct Age {
 }
 
 impl Ages {
-    /// Sets the time for which each vm has been in its present state. `now` is the time of this look at the host by the
+    /// Sets the time for which each VM has been in its present state. `now` is the time of this look at the host by the
     /// wall clock, and `steady_ms` by a monotonic clock.
     pub fn fill_in(&mut self, local: &mut LocalView, now: UnixMs, steady_ms: u64) {
         self.vms.retain(|id, _| local.vms.contains_key(id));
@@ -60,13 +60,13 @@ impl Ages {
                 .map_or(u64::MAX, |looked_ms| steady_ms.saturating_sub(looked_ms));
             vm.for_ms = match dated(&vm.state) {
                 Some(date) if date <= now => now.since_ms(date).min(since_last_look),
-                // A date in the future does not show how long ago something happened, and no vm should wait because of
+                // A date in the future does not show how long ago something happened, and no VM should wait because of
                 // it.
                 Some(_) => since_last_look,
                 None => 0,
             };
             if matches!(vm.state, LocalVmState::Busy { .. }) {
-                // The order may fail, and then the vm is still in its previous state.
+                // The step may fail, and then the VM is still in its previous state.
                 continue;
             }
             let age = self.vms.entry(*id).or_insert_with(|| Age {
@@ -95,7 +95,7 @@ impl Ages {
     }
 }
 
-/// Returns the date since which the vm is in this state, according to the host's records.
+/// Returns the date since which the VM is in this state, according to the host's records.
 fn dated(state: &LocalVmState) -> Option<UnixMs> {
     match state {
         LocalVmState::Running { since, .. } => Some(*since),

@@ -10,17 +10,14 @@ use crate::{Change, DiskId, NodeId, State, VmId};
 impl State {
     /// Returns the VMs on a node whose disk was made, and is no longer there.
     pub fn vms_with_missing_disk(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
-        let is_on_its_way = |vm: VmId| {
-            self.points_of(vm).is_restoring()
-                || self.storage.promotions.contains_key(&DiskId::of_vm(vm))
-        };
-        self.vms_on(node)
-            .filter(move |vm| !is_on_its_way(vm.id))
-            .filter(move |vm| {
-                self.disks
-                    .get(&DiskId::of_vm(vm.id))
-                    .is_some_and(|disk| disk.is_made && !disk.holders.contains(&node))
-            })
+        self.vms_on(node).filter(move |vm| {
+            let disk = DiskId::of_vm(vm.id);
+            let is_on_its_way =
+                self.points_of(vm.id).is_restoring() || self.storage.promotions.contains_key(&disk);
+            let record = self.disks.get(&disk);
+            !is_on_its_way
+                && record.is_some_and(|record| record.is_made && !record.holders.contains(&node))
+        })
     }
 }
 
@@ -28,15 +25,15 @@ impl LocalView {
     /// Returns the VMs that have files on this host, although the state does not place them here, or has placed them
     /// here anew.
     pub fn stray_vms<'a>(&'a self, me: NodeId, state: &'a State) -> impl Iterator<Item = VmId> {
-        let is_stray = move |(id, found): &(&VmId, &LocalVm)| {
+        let strays = self.vms.iter().filter(move |(id, found)| {
             let made_for = Placement {
                 node: me,
                 epoch: found.epoch,
             };
             state.node_of_disk(DiskId::of_vm(**id)) != Some(me)
                 || state.is_superseded(**id, made_for)
-        };
-        self.vms.iter().filter(is_stray).map(|(id, _)| *id)
+        });
+        strays.map(|(id, _)| *id)
     }
 }
 
@@ -69,14 +66,12 @@ pub(super) fn report(vm: VmId, at: Placement, state: &State, local: &LocalView, 
 
 /// Returns true for the folder that a VM without a disk has left behind in a failover. It has only records and logs.
 pub(super) fn is_obsolete(id: VmId, found: &LocalVm, state: &State, local: &LocalView) -> bool {
-    let Some(vm) = state
-        .vms
-        .get(&id)
-        .filter(|vm| (1..vm.epoch).contains(&found.epoch))
-    else {
+    let Some(vm) = state.vms.get(&id) else {
         return false;
     };
-    state.has_ha(vm)
+    let is_earlier = (1..vm.epoch).contains(&found.epoch);
+    is_earlier
+        && state.has_ha(vm)
         && state.definition(vm).disks.is_empty()
         && !local.disks.contains(&DiskId::of_vm(id))
 }

@@ -9,7 +9,7 @@ use crate::{Change, ImageId, NodeId, State, UnixMs};
 /// Time until the next look at an image that could not be fetched, in milliseconds, to see if data arrives again.
 const FAILURE_LOOK_MS: u64 = 1000;
 
-/// Plans the actions for every image that is here or should be.
+/// Plans the steps for every image that is here or should be.
 pub(super) fn reconcile(
     me: NodeId,
     state: &State,
@@ -18,7 +18,7 @@ pub(super) fn reconcile(
     now: UnixMs,
     plan: &mut Plan,
 ) {
-    // A vm that the state no longer contains may still have a disk based on an image that the catalog no longer
+    // A VM that the state no longer contains may still have a disk based on an image that the catalog no longer
     // contains.
     let has_strays = local.vms.keys().any(|id| !state.vms.contains_key(id));
     let ids: BTreeSet<ImageId> = local

@@ -1,22 +1,30 @@
-//! Reconciliation: the next actions of a node's agent, derived from the desired state of the cluster and the actual
+//! Reconciliation: the next steps of a node's agent, derived from the desired state of the cluster and the actual
 //! state of the host.
 //!
 //! It is level-triggered: every plan is made from scratch. So a plan that is carried out in part, twice or not at all
-//! does no harm. Each vm gets at most one order per plan, and none while an earlier one is being carried out.
+//! does no harm. Each VM gets at most one step per plan, and none while an earlier one is being carried out.
 //!
 //! ```text
 //!  power on                                                     power off
 //!  (nothing) --FetchImage--> (image) --Launch--> running --Stop--> stopping --(guest ends, or Kill)--> exited
 //!                                                   |                                                    ^
 //!                                                   +--(ends by itself)--> exited --Launch, with backoff |
-//!  A lazy vm is launched while its image is still on its way:  running --(image complete) Settle--> running
+//!  A lazy VM is launched while its image is still on its way:  running --(image complete) Settle--> running
 //!  deleting:          running --Kill--> exited --Remove--> (nothing) --ForgetVm
 //!  not placed here:   running --Kill--> exited, and its files stay
 //! ```
 //!
 //! A plan is only as good as the replica from which it is made. The agent must not reconcile before its replica has
-//! applied everything that it had applied when the agent last acted. An older replica does not know the vms created in
+//! applied everything that it had applied when the agent last acted. An older replica does not know the VMs created in
 //! between, and the plan would kill their guests.
+//!
+//! ```text
+//! mod.rs      the view of the host, the steps, and the plan
+//! vms.rs      the steps for guests
+//! disks.rs    the steps for the files of VMs
+//! images.rs   the steps for images
+//! ages.rs     the time for which each VM has been in its present state
+//! ```
 //!
 //! Uses `cluster`, `copies`, `disk`, `failover`, `image`, `lease`, `migration`, `point`, `pool`, `vm`.
 
@@ -39,7 +47,7 @@ pub struct LocalView {
     pub vms: BTreeMap<VmId, LocalVm>,
     /// Images with blobs on the host.
     pub images: BTreeMap<ImageId, LocalImage>,
-    /// Images that are still being fetched, but of which enough is here to start a lazy vm. These are the parts that a
+    /// Images that are still being fetched, but of which enough is here to start a lazy VM. These are the parts that a
     /// boot needs as a whole and the beginning of the disk, which shows that a source provides it.
     pub bootable: BTreeSet<ImageId>,
     /// Vms that run and read their image while it is being fetched.
@@ -81,7 +89,7 @@ impl Halted {
     }
 }
 
-/// A vm on this host.
+/// A VM on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalVm {
     /// Epoch under which it was launched.
@@ -96,12 +104,12 @@ pub struct LocalVm {
     pub for_ms: u64,
 }
 
-/// State of a vm on this host.
+/// State of a VM on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LocalVmState {
-    /// An order is being carried out. Until it is done, the vm gets no other.
+    /// A step is being carried out. Until it is done, the VM gets no other.
     Busy {
-        /// The order.
+        /// The step.
         what: AgentStepKind,
     },
     /// The guest runs.
@@ -131,17 +139,17 @@ pub enum LocalVmState {
         /// Time of the failure.
         at: UnixMs,
     },
-    /// The files of the vm on this host cannot be used.
+    /// The files of the VM on this host cannot be used.
     Damaged {
         /// Reason, for people.
         reason: String,
     },
 }
 
-/// Order that is being carried out.
+/// Kind of the step that is being carried out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AgentStepKind {
-    /// Make the vm's disk.
+    /// Make the VM's disk.
     Prepare,
     /// See [`AgentStep::Launch`].
     Launch,
@@ -181,13 +189,13 @@ pub enum LocalImage {
 pub enum Need {
     /// An additional copy, for which nothing waits.
     Copy,
-    /// A vm, which cannot start without it.
+    /// A VM, which cannot start without it.
     Vm,
     /// A running guest, which reads the image while it is being fetched.
     Guest,
 }
 
-/// Action of an agent.
+/// Step of an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(
     clippy::large_enum_variant,
@@ -221,9 +229,9 @@ pub enum AgentStep {
         /// The image.
         image: ImageId,
     },
-    /// Start a guest. This makes the vm's disk first, if it has none yet.
+    /// Start a guest. This makes the VM's disk first, if it has none yet.
     Launch {
-        /// The vm.
+        /// The VM.
         vm: VmId,
         /// The epoch to record with it.
         epoch: u64,
@@ -234,24 +242,24 @@ pub enum AgentStep {
     },
     /// Ask a guest to shut down, and force it after the timeout.
     Stop {
-        /// The vm.
+        /// The VM.
         vm: VmId,
         /// The timeout in milliseconds.
         timeout_ms: u64,
     },
     /// End a guest at once and keep its files.
     Kill {
-        /// The vm.
+        /// The VM.
         vm: VmId,
     },
     /// Switch a running guest, which has read its image while it was being fetched, to the complete image.
     Settle {
-        /// The vm.
+        /// The VM.
         vm: VmId,
     },
-    /// Remove every file of a vm that does not run.
+    /// Remove every file of a VM that does not run.
     Remove {
-        /// The vm.
+        /// The VM.
         vm: VmId,
     },
     /// Propose a report to the cluster. Every plan repeats it until the replica has applied it; the agent sends it
@@ -260,7 +268,7 @@ pub enum AgentStep {
 }
 
 impl AgentStep {
-    /// Returns the VM of an action that concerns nothing else.
+    /// Returns the VM of a step that concerns nothing else.
     #[doc(hidden)]
     pub fn only_vm(&self) -> Option<VmId> {
         match self {
@@ -278,8 +286,8 @@ impl AgentStep {
         }
     }
 
-    /// Returns the position of an action in the plan. Actions that free a resource come before those that take one, so
-    /// that a port or memory can pass from one vm to another within one plan.
+    /// Returns the position of a step in the plan. Steps that free a resource come before those that take one, so
+    /// that a port or memory can pass from one VM to another within one plan.
     fn rank(&self) -> u8 {
         match self {
             Self::Kill { .. } => 0,
@@ -294,18 +302,18 @@ impl AgentStep {
     }
 }
 
-/// Actions for now, and the time of the next plan if nothing changes before.
+/// Steps for now, and the time of the next plan if nothing changes before.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Plan {
-    /// Actions to carry out now, in this order.
+    /// Steps to carry out now, in this order.
     pub actions: Vec<AgentStep>,
     /// Time when something is due: a restart, a retry, or the end of a guest's time to shut down.
     pub look_again_at: Option<UnixMs>,
 }
 
 impl Plan {
-    fn push(&mut self, action: AgentStep) {
-        self.actions.push(action);
+    fn push(&mut self, step: AgentStep) {
+        self.actions.push(step);
     }
 
     fn look_again(&mut self, at: UnixMs) {
@@ -313,11 +321,11 @@ impl Plan {
     }
 }
 
-/// Plans the actions of node `me`, from the cluster's state in its replica, the state of the host, and the time.
+/// Plans the steps of node `me`, from the cluster's state in its replica, the state of the host, and the time.
 pub fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixMs) -> Plan {
     let mut plan = Plan::default();
     if state.cluster.is_none() {
-        // An empty replica knows no vms, so it cannot show that those on the host should end.
+        // An empty replica knows no VMs, so it cannot show that those on the host should end.
         return plan;
     }
     if !state.nodes.contains_key(&me) {
@@ -332,7 +340,7 @@ pub fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixMs) -> P
 
 /// Plans like [`reconcile`], but only for some VMs. The view needs all images, and no other VMs.
 ///
-/// Returns none if their actions depend on other VMs, or concern images.
+/// Returns none if their steps depend on other VMs, or concern images.
 #[doc(hidden)]
 pub fn reconcile_vms(
     me: NodeId,
@@ -341,7 +349,10 @@ pub fn reconcile_vms(
     ids: &BTreeSet<VmId>,
     now: UnixMs,
 ) -> Option<Plan> {
-    let are_complete = local.images.values().all(|it| *it == LocalImage::Complete);
+    let are_complete = local
+        .images
+        .values()
+        .all(|image| *image == LocalImage::Complete);
     if !state.nodes.contains_key(&me) || !are_complete {
         return None;
     }
@@ -351,5 +362,11 @@ pub fn reconcile_vms(
     let needs = vms::reconcile_each(me, state, local, ids, &mut boot_slots, now, &mut plan);
     let has_images = needs.keys().all(|image| local.images.contains_key(image));
     plan.actions.sort_by_key(AgentStep::rank);
-    (has_images && boot_slots == usize::MAX).then_some(plan)
+
+    // A guest that has taken a boot slot competes with the other VMs.
+    let has_taken_slot = boot_slots != usize::MAX;
+    if !has_images || has_taken_slot {
+        return None;
+    }
+    Some(plan)
 }

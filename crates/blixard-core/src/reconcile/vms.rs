@@ -1,4 +1,4 @@
-//! Reconciliation of the vms on a host.
+//! Reconciliation of the VMs on a host.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +14,7 @@ use crate::migration::{Migration, MigrationChange, MigrationStage, MigrationStep
 use crate::vm::{GuestHalt, Observed, Phase, Placement, Power, RestartPolicy, Vm, VmDefinition};
 use crate::{Change, DiskId, ImageId, ImageName, NodeId, State, UnixMs, VmId, copies};
 
-/// Advice that follows the reason why a vm's folder cannot be used. Only a person can judge whether its disk is intact.
+/// Advice that follows the reason why a VM's folder cannot be used. Only a person can judge whether its disk is intact.
 const DAMAGED_ADVICE: &str = ". Its disk is left as it is in the vm's folder: restore that file, or delete the vm to give the disk up";
 /// Reason of a VM whose folder is from an earlier time on this host. The VM may have run elsewhere since.
 const EARLIER_PLACEMENT: &str = "its node still has its files from an earlier placement, which may be outdated: move \
@@ -35,18 +35,18 @@ const BOOTING_MAX: usize = 4;
 /// Time after its launch, in milliseconds, for which a guest counts as booting.
 const BOOTING_MS: u64 = 3_000;
 
-/// Images that vms here need, with the purpose.
+/// Images that VMs here need, with the purpose.
 pub(super) type Needs = BTreeMap<ImageId, Need>;
 
 /// Plans for a node that is no longer a member: no guest may run there. Files stay, because they may be all that is
-/// left of a vm. The operator decides whether they are still worth something.
+/// left of a VM. The operator decides whether they are still worth something.
 pub(super) fn plan_removed_node(local: &LocalView, plan: &mut Plan) {
     for (id, vm) in &local.vms {
         disks::keep(*id, vm, plan);
     }
 }
 
-/// Plans the actions for every vm that is here or should be, and returns the images that they need.
+/// Plans the steps for every VM that is here or should be, and returns the images that they need.
 pub(super) fn reconcile(
     me: NodeId,
     state: &State,
@@ -66,7 +66,7 @@ pub(super) fn reconcile(
     needs
 }
 
-/// Plans the actions for some VMs, and returns the images that they need. Each guest that is resumed takes a boot slot.
+/// Plans the steps for some VMs, and returns the images that they need. Each guest that is resumed takes a boot slot.
 pub(super) fn reconcile_each(
     me: NodeId,
     state: &State,
@@ -79,40 +79,21 @@ pub(super) fn reconcile_each(
     let mut needs = Needs::new();
     // Guests of a higher priority get the first of the boot slots.
     let mut ids = Vec::from_iter(ids.iter().copied());
-    ids.sort_by_cached_key(|id| {
-        Reverse(
-            state
-                .vms
-                .get(id)
-                .map_or(0, |vm| state.definition(vm).priority),
-        )
+    ids.sort_by_cached_key(|id| match state.vms.get(id) {
+        Some(vm) => Reverse(state.definition(vm).priority),
+        None => Reverse(0),
     });
+
     for id in ids {
         let here = local.vms.get(&id);
-        let placed = state.vms.get(&id).and_then(|vm| {
-            vm.placement
-                .filter(|placed| placed.node == me)
-                .map(|at| (vm, at))
-        });
+        let placed = placed_on(state, id, me);
         let reads_lazily = local.lazy.contains(&id);
-        if let Some((vm, _)) = placed.filter(|(vm, _)| !vm.desired.deleting) {
-            let need = match vm.desired.power {
-                _ if reads_lazily => Need::Guest,
-                Power::On => Need::Vm,
-                // The image is fetched before it is needed, so that a start is quick.
-                Power::Off => Need::Copy,
-            };
-            for image in state.images_of(vm) {
-                let need = if image == vm.image() { need } else { Need::Vm };
-                needs
-                    .entry(image)
-                    .and_modify(|known| *known = need.max(*known))
-                    .or_insert(need);
-            }
-            for image in state.other_images_of(vm) {
-                needs.entry(image).or_insert(Need::Copy);
-            }
+        if let Some((vm, _)) = placed
+            && !vm.desired.deleting
+        {
+            add_needs(state, vm, reads_lazily, &mut needs);
         }
+
         match (placed, here) {
             (_, Some(found)) if disks::is_obsolete(id, found, state, local) => {
                 disks::delete(id, found, plan)
@@ -144,6 +125,11 @@ pub(super) fn reconcile_each(
                     .map(|(name, cd)| (name, local.images.get(&cd.id)))
                     .find(|(_, here)| *here != Some(&LocalImage::Complete));
                 let is_same_run = found.is_some_and(|found| found.run == vm.desired.run);
+                let unchanged_ms = if is_same_run {
+                    local.unchanged_ms.get(&id).copied()
+                } else {
+                    None
+                };
                 let mut context = VmContext {
                     awaited_cd,
                     me,
@@ -158,43 +144,21 @@ pub(super) fn reconcile_each(
                     state,
                     has_lost_guard: local.lost_guards.contains(&id),
                     host_failures: local.host_failures.get(&id).copied(),
-                    unchanged_ms: local.unchanged_ms.get(&id).copied().filter(|_| is_same_run),
+                    unchanged_ms,
                     boot_slots: &mut *boot_slots,
                     now,
                     plan,
                 };
-                match (earlier, vm.desired.power) {
-                    _ if is_promoting => {
-                        let has_guest = migration.is_some_and(|it| it.is_live);
-                        let failure = local.promotion_failures.get(&id);
-                        context.await_promotion(earlier, has_guest, failure)
-                    }
-                    (Some(earlier), _) => context.blocked_by(earlier),
-                    _ if let Some((it, reason)) =
-                        migration.zip(state.check_handover(id, local.holder).err()) =>
-                    {
-                        context.take_step(it, MigrationStep::Cancel(reason.to_owned()));
-                    }
-                    _ if migration.is_some_and(|it| it.stage != MigrationStage::Copying) => {
-                        // A move that does not know of a new disk would leave it behind.
-                        let is_known =
-                            !local.disks.contains(&DiskId::of_vm(id)) || state.is_disk_made(id);
-                        context.leave(
-                            found,
-                            migration.filter(|it| it.stage == MigrationStage::Stopping && is_known),
-                        );
-                    }
-                    // The new node may have the guest already. Another one starts only if the move is cancelled.
-                    _ if let Some(migration) =
-                        migration.filter(|it| it.is_live && !has_guest(found)) =>
-                    {
-                        context.take_step(
-                            migration,
-                            MigrationStep::Cancel("its guest has ended".to_owned()),
-                        );
-                    }
-                    (None, Power::On) => context.on(found),
-                    (None, Power::Off) => context.off(found),
+                if is_promoting {
+                    let has_guest = migration.is_some_and(|migration| migration.is_live);
+                    let failure = local.promotion_failures.get(&id);
+                    context.await_promotion(earlier, has_guest, failure);
+                } else if let Some(earlier) = earlier {
+                    context.blocked_by(earlier);
+                } else if let Some(migration) = migration {
+                    context.migrate(migration, found, local);
+                } else {
+                    context.follow_power(found);
                 }
             }
             (Some((vm, at)), None) => plan.push(AgentStep::Propose(Change::ForgetVm {
@@ -210,6 +174,33 @@ pub(super) fn reconcile_each(
     needs
 }
 
+/// Returns a VM with its placement, if the VM is placed on this node.
+fn placed_on(state: &State, id: VmId, node: NodeId) -> Option<(&Vm, Placement)> {
+    let vm = state.vms.get(&id)?;
+    match vm.placement {
+        Some(at) if at.node == node => Some((vm, at)),
+        _ => None,
+    }
+}
+
+/// Adds the images that a VM needs. Of several purposes for one image, the most urgent counts.
+fn add_needs(state: &State, vm: &Vm, reads_lazily: bool, needs: &mut Needs) {
+    let need = match vm.desired.power {
+        _ if reads_lazily => Need::Guest,
+        Power::On => Need::Vm,
+        // The image is fetched before it is needed, so that a start is quick.
+        Power::Off => Need::Copy,
+    };
+    for image in state.images_of(vm) {
+        let need = if image == vm.image() { need } else { Need::Vm };
+        let known = needs.entry(image).or_insert(need);
+        *known = need.max(*known);
+    }
+    for image in state.other_images_of(vm) {
+        needs.entry(image).or_insert(Need::Copy);
+    }
+}
+
 fn is_booting(vm: &LocalVm) -> bool {
     match vm.state {
         LocalVmState::Busy { what } => what == AgentStepKind::Launch,
@@ -218,8 +209,8 @@ fn is_booting(vm: &LocalVm) -> bool {
     }
 }
 
-/// Returns true if the files on this host belong to the vm's placement. A damaged record counts as belonging: it does
-/// not show its placement, and its folder may hold the vm's only disk.
+/// Returns true if the files on this host belong to the VM's placement. A damaged record counts as belonging: it does
+/// not show its placement, and its folder may hold the VM's only disk.
 fn belongs(found: &LocalVm, at: Placement) -> bool {
     found.epoch == at.epoch || matches!(found.state, LocalVmState::Damaged { .. })
 }
@@ -238,14 +229,14 @@ fn has_guest(found: Option<&LocalVm>) -> bool {
     })
 }
 
-/// A vm that belongs here, with the facts needed to decide about it.
+/// A VM that belongs here, with the facts needed to decide about it.
 struct VmContext<'a> {
     me: NodeId,
     vm: &'a Vm,
     definition: &'a VmDefinition,
     at: Placement,
     image: Option<&'a LocalImage>,
-    /// True if enough of the image is here to start this vm, but not all of it.
+    /// True if enough of the image is here to start this VM, but not all of it.
     is_bootable: bool,
     /// True if the guest reads the image while it is being fetched.
     reads_lazily: bool,
@@ -278,6 +269,33 @@ struct Ending<'a> {
 }
 
 impl VmContext<'_> {
+    fn follow_power(&mut self, found: Option<&LocalVm>) {
+        match self.vm.desired.power {
+            Power::On => self.on(found),
+            Power::Off => self.off(found),
+        }
+    }
+
+    /// Plans for the old node of a migration that is not committed.
+    fn migrate(&mut self, migration: &Migration, found: Option<&LocalVm>, local: &LocalView) {
+        let id = self.vm.id;
+        if let Err(reason) = self.state.check_handover(id, local.holder) {
+            return self.take_step(migration, MigrationStep::Cancel(reason.to_owned()));
+        }
+        if migration.stage != MigrationStage::Copying {
+            // A migration that does not know of a new disk would leave that disk behind.
+            let is_known = !local.disks.contains(&DiskId::of_vm(id)) || self.state.is_disk_made(id);
+            let awaits_end = migration.stage == MigrationStage::Stopping && is_known;
+            return self.leave(found, awaits_end.then_some(migration));
+        }
+        // The new node may have the guest already. Another guest starts only if the migration is cancelled.
+        if migration.is_live && !has_guest(found) {
+            let reason = "its guest has ended".to_owned();
+            return self.take_step(migration, MigrationStep::Cancel(reason));
+        }
+        self.follow_power(found);
+    }
+
     fn on(&mut self, found: Option<&LocalVm>) {
         let desired = self.vm.desired.run;
         match found {
@@ -389,9 +407,9 @@ impl VmContext<'_> {
         has_guest: bool,
         failure: Option<&String>,
     ) {
-        earlier
-            .into_iter()
-            .for_each(|earlier| disks::keep(self.vm.id, earlier, self.plan));
+        if let Some(earlier) = earlier {
+            disks::keep(self.vm.id, earlier, self.plan);
+        }
         let phase = match failure {
             Some(reason) => Phase::Failed {
                 reason: cut(&format!("its replica cannot become its disk: {reason}")),
@@ -403,7 +421,8 @@ impl VmContext<'_> {
         self.report(self.vm.desired.run, 0, phase, None);
     }
 
-    /// Shuts the guest down for a cold move, and starts no other. `waiting` is the move if it has to learn of the end.
+    /// Shuts the guest down for a cold migration, and starts no other. `waiting` is the migration, if that has to learn
+    /// of the end.
     fn leave(&mut self, found: Option<&LocalVm>, waiting: Option<&Migration>) {
         let step = match found.map(|found| (found, &found.state)) {
             Some((found, LocalVmState::Busy { what })) => return self.report_busy(found, *what),
@@ -480,7 +499,9 @@ impl VmContext<'_> {
         if let Some(phase) = self.obstacle_of_disks() {
             return self.report(run, restarts, phase, None);
         }
-        if let Some(lost) = self.awaited_volume.filter(|volume| volume.node.is_none()) {
+        if let Some(lost) = self.awaited_volume
+            && lost.node.is_none()
+        {
             let name = &lost.definition.name;
             let reason = format!(
                 "the node of volume {name} was removed: detach it, or `blixard volume failover {name}`"
@@ -549,7 +570,10 @@ impl VmContext<'_> {
             self.plan.look_again(self.now.plus_ms(BOOTING_MS / 4));
             return self.report(run, restarts, Phase::Preparing, None);
         }
-        *self.boot_slots -= usize::from(self.is_ready());
+        // A VM that cannot start yet takes no slot.
+        if self.is_ready() {
+            *self.boot_slots -= 1;
+        }
         self.launch(restarts);
     }
 
@@ -579,7 +603,7 @@ impl VmContext<'_> {
         );
     }
 
-    /// Returns true if the vm's volumes are here, and enough of its image to start it.
+    /// Returns true if the VM's volumes are here, and enough of its image to start it.
     fn is_ready(&self) -> bool {
         match self.image {
             _ if self.awaited_volume.is_some() || self.awaited_cd.is_some() => false,

@@ -1,7 +1,7 @@
 //! Invariants of the state, which hold after any sequence of commands.
 //!
 //! Tests check all of them after every command. The capacity of nodes is not among them on purpose: a node may come
-//! back with less memory than its vms were promised, and the state has to show that. Instead, apply asserts that no vm
+//! back with less memory than its VMs were promised, and the state has to show that. Instead, apply asserts that no VM
 //! is *placed* beyond the capacity of its node.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +40,32 @@ impl State {
             return ensure(*self == empty, || "there is state without a cluster".into());
         }
         self.check_sizes()?;
+        self.check_history()?;
+        self.check_nodes()?;
+        self.check_hosts()?;
+        self.check_versions()?;
+        self.check_clients()?;
+        self.check_catalog()?;
+        self.check_prefetches()?;
+        self.check_notifications()?;
+        self.check_details()?;
+        self.check_teams()?;
+        self.check_policies()?;
+        vm::check_definitions(self)?;
+        self.check_index()?;
+        self.check_vms()?;
+        self.check_disks()?;
+        copies::check_histories(self)?;
+        job::check_points(self)?;
+        replica::check_storage(self)?;
+        failover::check_availability(self)?;
+        migration::check_migrations(self)?;
+        operation::check_operations(self)?;
+        self.check_neighbours()
+    }
+
+    /// Checks that the audit trail and the events have no gap, and that only members are noted as lost.
+    fn check_history(&self) -> Check {
         let mut numbers = (1..=self.audit.count)
             .rev()
             .zip(self.audit.entries.iter().rev());
@@ -48,13 +74,15 @@ impl State {
             is_whole && numbers.all(|(number, entry)| entry.number == number),
             || "the audit trail has a gap".into(),
         )?;
+
         let numbers = self.history.events.iter().rev().map(|event| event.number);
-        ensure(
-            numbers.eq((1..=self.history.count)
-                .rev()
-                .take(self.history.events.len())),
-            || "an event is missing or duplicated".into(),
-        )?;
+        let expected = (1..=self.history.count)
+            .rev()
+            .take(self.history.events.len());
+        ensure(numbers.eq(expected), || {
+            "an event is missing or duplicated".into()
+        })?;
+
         let lost = self
             .history
             .lost
@@ -62,16 +90,20 @@ impl State {
             .find(|node| !self.nodes.contains_key(node));
         ensure(lost.is_none(), || {
             format!("node {lost:?} is noted as lost, but is not a member")
-        })?;
-        self.check_nodes()?;
-        self.check_hosts()?;
+        })
+    }
+
+    fn check_versions(&self) -> Check {
         let is_readable = self
             .nodes
             .values()
             .all(|node| self.level.is_readable_by(&node.version));
         ensure(is_readable, || {
             format!("a member cannot read feature level {}", self.level)
-        })?;
+        })
+    }
+
+    fn check_clients(&self) -> Check {
         let has_admin = self
             .clients
             .values()
@@ -84,42 +116,52 @@ impl State {
         ensure(
             self.tokens.iter().all(|(id, token)| *id == token.id),
             || "a token has two ids".into(),
-        )?;
+        )
+    }
+
+    fn check_catalog(&self) -> Check {
         let names: BTreeSet<_> = self.images.values().map(|image| &image.name).collect();
         ensure(names.len() == self.images.len(), || {
             "two images have one name".into()
         })?;
-        self.images.iter().try_for_each(|(id, image)| {
+        for (id, image) in &self.images {
             ensure(*id == image.id, || format!("image {id} has two ids"))?;
-            self.check_image(image)
-        })?;
-        self.boots.iter().try_for_each(|(id, record)| {
+            self.check_image(image)?;
+        }
+        for (id, record) in &self.boots {
             let image = self
                 .images
                 .get(id)
                 .ok_or_else(|| format!("there is a boot record of the unknown image {id}"))?;
             image::check(record, image)
-                .map_err(|broken| format!("boot record of image {}: {broken}", image.name))
-        })?;
-        self.check_prefetches()?;
+                .map_err(|broken| format!("boot record of image {}: {broken}", image.name))?;
+        }
+        Ok(())
+    }
+
+    fn check_notifications(&self) -> Check {
         let Notifications {
             recipients,
             queue,
             full_disks,
             ..
         } = &self.notifications;
-        let is_awaited = |notification| {
-            recipients
+        for queued in queue {
+            let is_awaited = recipients
                 .values()
-                .any(|known| notification::awaits(known, notification))
-        };
-        ensure(queue.iter().all(is_awaited), || {
-            "a notification waits for no recipient".into()
-        })?;
+                .any(|known| notification::awaits(known, queued));
+            ensure(is_awaited, || {
+                "a notification waits for no recipient".into()
+            })?;
+        }
         ensure(
             full_disks.iter().all(|node| self.nodes.contains_key(node)),
             || "a full disk has no node".into(),
-        )?;
+        )
+    }
+
+    /// Checks that the facts which the state keeps beside VMs and images have their VM or image.
+    fn check_details(&self) -> Check {
         let are_of_vms = self
             .guests
             .keys()
@@ -132,27 +174,19 @@ impl State {
             .all(|id| self.images.contains_key(id));
         ensure(are_of_vms && are_of_images, || {
             "there are details of an unknown vm or image".into()
-        })?;
-        self.check_teams()?;
-        self.check_policies()?;
-        vm::check_definitions(self)?;
-        self.check_index()?;
+        })
+    }
+
+    fn check_vms(&self) -> Check {
         let names: BTreeSet<_> = self.vms.values().map(|vm| &vm.name).collect();
         ensure(names.len() == self.vms.len(), || {
             "two vms have one name".into()
         })?;
-        self.vms.iter().try_for_each(|(id, vm)| {
+        for (id, vm) in &self.vms {
             ensure(*id == vm.id, || format!("vm {id} has two ids"))?;
-            self.check_vm(vm)
-        })?;
-        self.check_disks()?;
-        copies::check_histories(self)?;
-        job::check_points(self)?;
-        replica::check_storage(self)?;
-        failover::check_availability(self)?;
-        migration::check_moves(self)?;
-        operation::check_operations(self)?;
-        self.check_neighbours()
+            self.check_vm(vm)?;
+        }
+        Ok(())
     }
 
     fn check_disks(&self) -> Check {
@@ -192,20 +226,21 @@ impl State {
     /// Checks that all names of projects, images and rules exist, and that each VM stays within its project.
     fn check_teams(&self) -> Check {
         let teams = &self.teams;
-        let grants = || teams.keys.values().flat_map(|key| &key.grants);
+        let mut grants = teams.keys.values().flat_map(|key| &key.grants);
         let volumes = self.storage.volumes.values();
-        let named = grants()
+        let named = grants
+            .clone()
             .filter_map(|grant| grant.project.clone())
             .chain(teams.rules.values().filter_map(|rule| rule.project.clone()))
             .chain(teams.image_projects.values().flatten().cloned())
             .chain(volumes.map(|volume| volume.definition.name.project_name()));
         for project in named {
-            self.check_project(&project).map_err(|it| it.to_string())?;
+            self.check_project(&project)
+                .map_err(|broken| broken.to_string())?;
         }
 
-        let has_rule = |id| teams.rules.contains_key(&id);
         ensure(
-            grants().all(|grant| grant.rule.is_none_or(has_rule)),
+            grants.all(|grant| grant.rule.is_none_or(|id| teams.rules.contains_key(&id))),
             || "a grant has outlived its rule".into(),
         )?;
         ensure(
@@ -246,7 +281,7 @@ impl State {
         for vm in self.vms.values().filter(|vm| !vm::is_leaving(self, vm)) {
             let project = vm.name.project();
             project::check_confinement(self, &self.definition(vm))
-                .map_err(|it| format!("VM {}: {it}", vm.name))?;
+                .map_err(|broken| format!("VM {}: {broken}", vm.name))?;
             ensure(
                 self.images_of(vm)
                     .all(|image| teams.has_image(project, image)),
@@ -260,7 +295,7 @@ impl State {
         for policy in self.policies.all() {
             self.check_project(&policy.name.project_name())
                 .and(policy::check_label_policy(self, policy))
-                .map_err(|it| format!("policy {}: {it}", policy.name))?;
+                .map_err(|broken| format!("policy {}: {broken}", policy.name))?;
         }
         let mut keeping = self.policies.kept_replicas.keys();
         ensure(keeping.all(|id| self.vms.contains_key(id)), || {
@@ -439,7 +474,7 @@ impl State {
         self.level >= FeatureLevel::THIRD
     }
 
-    /// Checks that vms on one node share neither an anti-affinity group nor a published port.
+    /// Checks that VMs on one node share neither an anti-affinity group nor a published port.
     fn check_neighbours(&self) -> Check {
         let mut placed: BTreeMap<NodeId, Vec<&Vm>> = BTreeMap::new();
         for vm in self.vms.values() {

@@ -274,8 +274,12 @@ impl State {
     }
 
     fn with_sections(&self, bytes: Vec<u8>) -> Vec<u8> {
-        let encode = |section: &Section| Some((section.name, (section.encode)(self)?));
-        let sections: Vec<_> = SECTIONS.iter().filter_map(encode).collect();
+        let mut sections = Vec::new();
+        for section in SECTIONS.iter() {
+            if let Some(encoded) = (section.encode)(self) {
+                sections.push((section.name, encoded));
+            }
+        }
         if format_of(self.level) == POSTCARD {
             assert!(
                 sections.is_empty(),

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::State;
 use super::index_tables::{Tables, VmIndex, VmSet};
 use crate::cluster::Resources;
-use crate::disk::{Replica, Volume};
+use crate::disk::Volume;
 use crate::pool::Space;
 use crate::vm::{Vm, VmDefinition, VmName};
 use crate::{DiskId, NodeId, VmId};
@@ -31,14 +31,13 @@ impl VmSet {
     }
 
     fn contains(self, state: &State, vm: &Vm) -> bool {
-        let has = |property: fn(&VmDefinition) -> bool| property(&state.definition(vm));
         match self {
             Self::On(node) => node_of(vm) == node,
-            Self::ExclusiveOn(node) => node_of(vm) == node && has(VmDefinition::is_exclusive),
+            Self::ExclusiveOn(node) => node_of(vm) == node && state.definition(vm).is_exclusive(),
             Self::Replicated => state.replicas_wanted(vm) > 0,
-            Self::InLan => has(|it| it.lan_cards().next().is_some()),
-            Self::Publishing => has(|it| !it.card().publish.is_empty()),
-            Self::NeedingRouter => has(|it| it.card().needs_router()),
+            Self::InLan => state.definition(vm).lan_cards().next().is_some(),
+            Self::Publishing => !state.definition(vm).card().publish.is_empty(),
+            Self::NeedingRouter => state.definition(vm).card().needs_router(),
         }
     }
 }
@@ -55,19 +54,20 @@ impl VmDefinition {
 impl Tables {
     fn of(state: &State) -> Self {
         let mut tables = Self::default();
-        state.vms.values().for_each(|vm| tables.add(state, vm));
-        state
-            .all_disks()
-            .for_each(|disk| tables.update_disk(state, disk));
+        for vm in state.vms.values() {
+            tables.add(state, vm);
+        }
+        for disk in state.all_disks() {
+            tables.update_disk(state, disk);
+        }
         tables
     }
 
     fn update_disk(&mut self, state: &State, disk: DiskId) {
         for node in self.entered_disks.remove(&disk).unwrap_or_default() {
-            if self
-                .disks
-                .get_mut(&node)
-                .is_some_and(|it| it.remove(&disk) && it.is_empty())
+            if let Some(disks) = self.disks.get_mut(&node)
+                && disks.remove(&disk)
+                && disks.is_empty()
             {
                 self.disks.remove(&node);
             }
@@ -158,10 +158,9 @@ impl State {
             return;
         };
         tables.remove(id);
-        self.vms
-            .get(&id)
-            .into_iter()
-            .for_each(|vm| tables.add(self, vm));
+        if let Some(vm) = self.vms.get(&id) {
+            tables.add(self, vm);
+        }
         tables.update_disk(self, DiskId::of_vm(id));
         self.index.0 = Some(tables);
     }
@@ -196,7 +195,11 @@ impl State {
     fn nodes_of_disk(&self, disk: DiskId) -> impl Iterator<Item = NodeId> {
         let replicas = self.storage.replicas.get(&disk);
         let is_stored = replicas.is_some() || self.storage.volumes.contains_key(&disk);
-        let own = self.node_of_disk(disk).filter(|_| is_stored);
+        let own = if is_stored {
+            self.node_of_disk(disk)
+        } else {
+            None
+        };
         own.into_iter()
             .chain(replicas.into_iter().flatten().map(|(node, _)| *node))
     }
@@ -218,13 +221,12 @@ impl State {
             .promotions
             .get(&disk)
             .map(|promotion| promotion.node);
-        let reserves = move |(node, replica): &(&NodeId, &Replica)| {
-            replica.is_wanted() && Some(**node) != promoter
-        };
         let replicas = self.storage.replicas.get(&disk).into_iter().flatten();
+        let reserving =
+            replicas.filter(move |(node, replica)| replica.is_wanted() && Some(**node) != promoter);
         self.node_of_disk(disk)
             .into_iter()
-            .chain(replicas.filter(reserves).map(|(node, _)| *node))
+            .chain(reserving.map(|(node, _)| *node))
     }
 
     /// Returns the volumes and replicated disks that a node has, or has a replica of.
@@ -295,7 +297,7 @@ impl State {
             .chain(searched.filter(move |vm| set.contains(self, vm)))
     }
 
-    /// Returns the vms placed on a node.
+    /// Returns the VMs placed on a node.
     pub fn vms_on(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         self.vms_in(VmSet::On(Some(node)))
     }
@@ -326,7 +328,7 @@ impl State {
         }
     }
 
-    /// Returns the vm with this name.
+    /// Returns the VM with this name.
     pub fn vm_named(&self, name: &VmName) -> Option<&Vm> {
         match &self.index.0 {
             Some(tables) => self.vms.get(tables.by_name.get(name)?),
@@ -361,7 +363,8 @@ impl State {
             (Some(tables), Some(project)) => tables.by_project.get(project),
             (None, _) => {
                 searched.extend(self.vms.values().filter(|vm| {
-                    Some(&vm.name) > after && project.is_none_or(|it| vm.name.project() == it)
+                    Some(&vm.name) > after
+                        && project.is_none_or(|project| vm.name.project() == project)
                 }));
                 searched.sort_by_key(|vm| &vm.name);
                 None

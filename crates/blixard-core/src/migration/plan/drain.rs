@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 
 use super::target::{
-    Loads, MigrationKind, MigrationMode, Obstacle, PlannedMigration, best_target, move_mode,
+    Loads, MigrationKind, MigrationMode, Obstacle, PlannedMigration, choose_target,
 };
-use crate::disk::DiskGroup;
+use crate::disk::{DiskGroup, Replica};
 use crate::image::Image;
 use crate::migration::record::{Drain, Migration, MigrationChange};
 use crate::pool::Space;
 use crate::vm::Vm;
-use crate::{Change, DiskId, NodeId, PointId, State, UnixMs, replica};
+use crate::{Change, NodeId, PointId, State, UnixMs, VmId, replica};
 
-/// Moves that leave one node at a time. More would only share its link.
-const MOVES_AT_ONCE: usize = 2;
-/// Cancelled moves after which a VM stays. If cold moves are allowed, the last attempt is one.
+/// Migrations that leave one node at a time. More would only share its link.
+const MIGRATIONS_AT_ONCE: usize = 2;
+/// Cancelled migrations after which a VM stays. If cold migrations are allowed, the last attempt is one.
 pub(crate) const ATTEMPTS_MAX: u8 = 3;
 
 /// Line of a plan, with the change that begins it.
@@ -43,12 +43,10 @@ impl State {
     /// Returns the next decisions of the leader for all drains. [`plan_replicas`](Self::plan_replicas) moves replicas.
     pub fn plan_drains(&self, open: &BTreeSet<NodeId>, now: UnixMs) -> Vec<Change> {
         let mut changes = Vec::new();
-        for (node, drain) in self
-            .moves
-            .cordons
-            .iter()
-            .filter_map(|(node, it)| Some((*node, it.drain.as_ref()?)))
-        {
+        for (&node, cordon) in &self.moves.cordons {
+            let Some(drain) = &cordon.drain else {
+                continue;
+            };
             let active = self
                 .moves
                 .active
@@ -63,7 +61,7 @@ impl State {
             changes.extend(
                 vms.into_iter()
                     .filter_map(|(_, change)| change)
-                    .take(MOVES_AT_ONCE.saturating_sub(active)),
+                    .take(MIGRATIONS_AT_ONCE.saturating_sub(active)),
             );
             changes.extend(others.into_iter().filter_map(|(_, change)| change));
         }
@@ -71,6 +69,7 @@ impl State {
     }
 }
 
+/// Returns the lines for the VMs, the volumes without a VM, and the images of which a node has the last copy.
 fn drain_lines(
     state: &State,
     node: NodeId,
@@ -79,8 +78,10 @@ fn drain_lines(
     now: UnixMs,
 ) -> Vec<Line> {
     let mut vms: Vec<&Vm> = state.vms_on(node).collect();
-    let is_detached = |group: &DiskGroup| group.vm().is_none();
-    let volumes: Vec<DiskGroup> = state.groups_on(node).filter(is_detached).collect();
+    let volumes: Vec<DiskGroup> = state
+        .groups_on(node)
+        .filter(|group| group.vm().is_none())
+        .collect();
     let mut loads = if vms.is_empty() && volumes.is_empty() {
         Loads::new()
     } else {
@@ -93,40 +94,31 @@ fn drain_lines(
         .into_iter()
         .filter_map(|vm| vm_line(state, vm, drain, &mut loads, open, now))
         .collect();
-    for migration in state
-        .moves
-        .active
-        .iter()
-        .filter(|(_, it)| it.from.node == node && it.is_committed())
-    {
-        lines.extend(
-            state
-                .vms
-                .get(migration.0)
-                .map(|vm| (active_line(vm, migration.1), None)),
-        );
-    }
-    lines.extend(
-        volumes
-            .iter()
-            .map(|volume| volume_line(state, node, volume, &mut loads, open)),
-    );
 
-    let is_last = |image: &&Image| {
-        image.holders.contains(&node)
-            && image
-                .holders
-                .iter()
-                .all(|it| *it == node || state.moves.drain_of(*it).is_some())
-    };
-    lines.extend(
-        state
-            .images
-            .values()
-            .filter(is_last)
-            .map(|image| image_line(state, node, image, open)),
-    );
+    // These VMs are placed elsewhere already, but their migrations have yet to end.
+    for (id, migration) in &state.moves.active {
+        if migration.from.node == node
+            && migration.is_committed()
+            && let Some(vm) = state.vms.get(id)
+        {
+            lines.push((active_line(vm, migration), None));
+        }
+    }
+    for volume in &volumes {
+        lines.push(volume_line(state, node, volume, &mut loads, open));
+    }
+    for image in state.images.values() {
+        if is_last_holder(state, node, image) {
+            lines.push(image_line(state, node, image, open));
+        }
+    }
     lines
+}
+
+/// Returns true if a node has an image, and all other holders are being drained.
+fn is_last_holder(state: &State, node: NodeId, image: &Image) -> bool {
+    let mut others = image.holders.iter().filter(|holder| **holder != node);
+    image.holders.contains(&node) && others.all(|holder| state.moves.drain_of(*holder).is_some())
 }
 
 fn vm_line<'a>(
@@ -147,40 +139,55 @@ fn vm_line<'a>(
         return Some((active_line(vm, migration), None));
     }
 
-    let plan = |is_cold| {
-        let mode = move_mode(state, vm, is_cold)?;
-        Ok((best_target(state, vm, mode, loads, open, None)?, mode))
-    };
-    let planned: Result<_, Obstacle> = match drain.failures.get(&vm.id) {
-        Some((ATTEMPTS_MAX.., reason)) => Err(Obstacle::lasting(format!(
-            "its move was cancelled: {reason}"
-        ))),
-        Some((failures, _)) if drain.allows_cold && failures + 1 == ATTEMPTS_MAX => plan(true),
-        _ => plan(false).or_else(|it: Obstacle| {
-            if drain.allows_cold && !it.is_passing {
-                plan(true)
-            } else {
-                Err(it)
-            }
-        }),
-    };
+    let target = target_in_drain(state, vm, drain, loads, open);
+    let mut change = None;
+    if let Ok((to, mode)) = target {
+        if let Some(load) = loads.get_mut(&to) {
+            load.add_arriving(state, vm, to);
+        }
+        let id = migration_id(vm.id, at.epoch, now);
+        let migration = Migration::new(id, at, to, mode == MigrationMode::Live);
+        change = Some(Change::Move(MigrationChange::Begin(vm.id, migration)));
+    }
+    Some((PlannedMigration::of_vm(vm, at.node, target), change))
+}
 
-    let change = planned.as_ref().ok().map(|(to, mode)| {
-        loads
-            .entry(*to)
-            .and_modify(|load| load.add_moving(state, vm, *to));
-        let facts = format!("{} {} {}", vm.id, at.epoch, now.0);
-        let mut id = PointId([0; 8]);
-        blake3::Hasher::new()
-            .update(facts.as_bytes())
-            .finalize_xof()
-            .fill(&mut id.0);
-        Change::Move(MigrationChange::Begin(
-            vm.id,
-            Migration::new(id, at, *to, *mode == MigrationMode::Live),
-        ))
-    });
-    Some((PlannedMigration::of_vm(vm, at.node, planned), change))
+/// Chooses the node and the mode for a VM. A drain that allows cold migrations uses one as the last resort.
+fn target_in_drain(
+    state: &State,
+    vm: &Vm,
+    drain: &Drain,
+    loads: &Loads<'_>,
+    open: &BTreeSet<NodeId>,
+) -> Result<(NodeId, MigrationMode), Obstacle> {
+    if let Some((failures, reason)) = drain.failures.get(&vm.id) {
+        if *failures >= ATTEMPTS_MAX {
+            return Err(Obstacle::lasting(format!(
+                "its move was cancelled: {reason}"
+            )));
+        }
+        if drain.allows_cold && failures + 1 == ATTEMPTS_MAX {
+            return choose_target(state, vm, true, loads, open);
+        }
+    }
+
+    match choose_target(state, vm, false, loads, open) {
+        Err(obstacle) if drain.allows_cold && !obstacle.is_passing => {
+            choose_target(state, vm, true, loads, open)
+        }
+        target => target,
+    }
+}
+
+/// Derives the id of a migration from a hash, because the core has no randomness.
+fn migration_id(vm: VmId, epoch: u64, now: UnixMs) -> PointId {
+    let facts = format!("{vm} {epoch} {}", now.0);
+    let mut id = PointId([0; 8]);
+    blake3::Hasher::new()
+        .update(facts.as_bytes())
+        .finalize_xof()
+        .fill(&mut id.0);
+    id
 }
 
 fn volume_line(
@@ -191,7 +198,7 @@ fn volume_line(
     open: &BTreeSet<NodeId>,
 ) -> Line {
     let line = |to| PlannedMigration::new(MigrationKind::Volume, volume.name.as_str(), node, to);
-    // A volume goes to the node of its VM. An order to send it elsewhere would have no effect, and be repeated.
+    // A volume goes to the node of its VM. A command to send it elsewhere would have no effect, and be repeated.
     let awaited_on = state.node_awaiting(&state.storage.volumes[&volume.id]);
     if let Some(to) = awaited_on.filter(|to| !open.contains(to)) {
         let reason = format!("its VM is on node {to}, which does not answer");
@@ -210,42 +217,49 @@ fn volume_line(
         );
     }
 
+    let to = match best_node_for_volume(state, node, volume, loads, open) {
+        Some(to) if open.contains(&node) => to,
+        _ => {
+            let reason = "its node does not answer, or no other one has the space in its pool";
+            return (line(Err(Obstacle::lasting(reason))), None);
+        }
+    };
+    if let Some(load) = loads.get_mut(&to) {
+        load.space.add_all(&space_to_send(state, volume, to));
+    }
+    let change = Change::Move(MigrationChange::SendVolume(volume.id, to));
+    (line(Ok(to)), Some(change))
+}
+
+/// Returns the node that has to copy the least of a volume, and of those the one with the most free space.
+fn best_node_for_volume(
+    state: &State,
+    from: NodeId,
+    volume: &DiskGroup,
+    loads: &Loads<'_>,
+    open: &BTreeSet<NodeId>,
+) -> Option<NodeId> {
     let space = state.space_of_group(volume);
-    let space_for = |to| match state
-        .replica(volume.id, to)
-        .is_some_and(|it| it.is_wanted())
-    {
-        true => Space::default(),
-        false => space.clone(),
-    };
-    let rank = |to: &NodeId| {
-        let member = state.nodes.get(to)?;
-        let used = &loads.get(to)?.space;
-        let needs = space_for(*to);
-        state.check_pools(member, used, &needs).ok()?;
-        let free_mib = state.free_mib_for(member, used, &space);
-        Some((needs.total_mib(), std::cmp::Reverse(free_mib), *to))
-    };
-    let best = takers(state, node, open)
-        .iter()
-        .filter_map(rank)
-        .min()
-        .filter(|_| open.contains(&node));
-    let Some((_, _, to)) = best else {
-        return (
-            line(Err(Obstacle::lasting(
-                "its node does not answer, or no other one has the space in its pool",
-            ))),
-            None,
-        );
-    };
-    loads
-        .entry(to)
-        .and_modify(|load| load.space.add_all(&space_for(to)));
-    (
-        line(Ok(to)),
-        Some(Change::Move(MigrationChange::SendVolume(volume.id, to))),
-    )
+    let mut ranks = Vec::new();
+    for to in takers(state, from, open) {
+        let (Some(member), Some(load)) = (state.nodes.get(&to), loads.get(&to)) else {
+            continue;
+        };
+        let needs = space_to_send(state, volume, to);
+        if state.check_pools(member, &load.space, &needs).is_ok() {
+            let free_mib = state.free_mib_for(member, &load.space, &space);
+            ranks.push((needs.total_mib(), std::cmp::Reverse(free_mib), to));
+        }
+    }
+    ranks.into_iter().min().map(|(.., to)| to)
+}
+
+/// Returns the further space that a volume needs on a node. A replica there has reserved the space already.
+fn space_to_send(state: &State, volume: &DiskGroup, to: NodeId) -> Space {
+    if state.replica(volume.id, to).is_some_and(Replica::is_wanted) {
+        return Space::default();
+    }
+    state.space_of_group(volume)
 }
 
 fn image_line(state: &State, node: NodeId, image: &Image, open: &BTreeSet<NodeId>) -> Line {
@@ -263,66 +277,68 @@ fn image_line(state: &State, node: NodeId, image: &Image, open: &BTreeSet<NodeId
 
     let held = state.held_bytes();
     let can_send = !image.holders.is_disjoint(&state.sharing_nodes(open));
-    match takers
-        .into_iter()
-        .min_by_key(|to| held.get(to))
-        .filter(|_| can_send)
-    {
-        Some(to) => (
-            line(Ok(to)),
-            Some(Change::WantCopy {
+    match takers.into_iter().min_by_key(|to| held.get(to)) {
+        Some(to) if can_send => {
+            let change = Change::WantCopy {
                 image: image.id,
                 node: to,
-            }),
-        ),
-        None => (
-            line(Err(Obstacle::lasting(
-                "two nodes that answer and share images are needed",
-            ))),
-            None,
-        ),
+            };
+            (line(Ok(to)), Some(change))
+        }
+        _ => {
+            let reason = "two nodes that answer and share images are needed";
+            (line(Err(Obstacle::lasting(reason))), None)
+        }
     }
 }
 
 fn replica_lines(state: &State, node: NodeId, open: &BTreeSet<NodeId>) -> Vec<PlannedMigration> {
-    let here = state
-        .storage
-        .replicas
-        .iter()
-        .filter(|(_, on)| on.get(&node).is_some_and(|it| it.is_wanted()));
-    let groups: BTreeSet<DiskId> = here.map(|(disk, _)| state.group_id_of(*disk)).collect();
-    let groups = groups
+    let mut groups = BTreeSet::new();
+    for (disk, replicas) in &state.storage.replicas {
+        if replicas
+            .get(&node)
+            .is_some_and(|replica| replica.is_wanted())
+        {
+            groups.insert(state.group_id_of(*disk));
+        }
+    }
+
+    groups
         .into_iter()
         .filter_map(|id| state.disk_group(id))
-        .filter(|it| it.node != Some(node));
-    let takers = takers(state, node, open);
+        .filter(|group| group.node != Some(node))
+        .map(|group| replica_line(state, node, &group, open))
+        .collect()
+}
 
-    let line = |group: DiskGroup| {
-        let existing = state.replicas_of(&group);
-        let nodes = replica::replica_nodes_among(state, &group, &takers);
-        let new = nodes
-            .iter()
-            .copied()
-            .find(|to| *to != node && !existing.get(to).is_some_and(|it| it.is_whole()));
-        let to = match new {
-            _ if group.node.is_none_or(|own| !open.contains(&own)) => {
-                Err(Obstacle::lasting("its original does not answer"))
-            }
-            Some(to) => Ok(to),
-            None if nodes.contains(&node) && group.destination != Some(node) => {
-                Err(Obstacle::lasting(
-                    "no other node can keep it: add one, lower --replicas, or leave it until this node is back",
-                ))
-            }
-            None => Err(Obstacle::passing("it is no longer needed")),
-        };
-        let is_active = new.is_some_and(|to| existing.contains_key(&to));
-        PlannedMigration {
-            is_active,
-            ..PlannedMigration::new(MigrationKind::Replica, group.name.as_str(), node, to)
+fn replica_line(
+    state: &State,
+    node: NodeId,
+    group: &DiskGroup,
+    open: &BTreeSet<NodeId>,
+) -> PlannedMigration {
+    let existing = state.replicas_of(group);
+    let nodes = replica::replica_nodes_among(state, group, &takers(state, node, open));
+    let new = nodes
+        .iter()
+        .copied()
+        .find(|to| *to != node && !existing.get(to).is_some_and(|replica| replica.is_whole()));
+
+    let to = match new {
+        _ if group.node.is_none_or(|own| !open.contains(&own)) => {
+            Err(Obstacle::lasting("its original does not answer"))
         }
+        Some(to) => Ok(to),
+        None if nodes.contains(&node) && group.destination != Some(node) => Err(Obstacle::lasting(
+            "no other node can keep it: add one, lower --replicas, or leave it until this node is back",
+        )),
+        None => Err(Obstacle::passing("it is no longer needed")),
     };
-    groups.map(line).collect()
+    let is_active = new.is_some_and(|to| existing.contains_key(&to));
+    PlannedMigration {
+        is_active,
+        ..PlannedMigration::new(MigrationKind::Replica, group.name.as_str(), node, to)
+    }
 }
 
 /// Returns the nodes that may get what leaves a node.
@@ -334,15 +350,12 @@ fn takers(state: &State, node: NodeId, open: &BTreeSet<NodeId>) -> BTreeSet<Node
 }
 
 fn active_line(vm: &Vm, migration: &Migration) -> PlannedMigration {
-    let cold = if vm.should_run() {
+    let mode = if migration.is_live {
+        MigrationMode::Live
+    } else if vm.should_run() {
         MigrationMode::Cold
     } else {
         MigrationMode::Stopped
-    };
-    let mode = if migration.is_live {
-        MigrationMode::Live
-    } else {
-        cold
     };
     PlannedMigration {
         is_active: true,

@@ -1,4 +1,4 @@
-//! Decisions about moves: the target of one move, a drain, and a rebalancing.
+//! Decisions about migrations: the target of one migration, a drain, and a rebalancing.
 
 mod drain;
 mod rebalance;
@@ -7,4 +7,4 @@ mod target;
 pub use target::{MigrationKind, MigrationMode, Obstacle, PlannedMigration};
 
 pub(crate) use drain::ATTEMPTS_MAX;
-pub(crate) use target::{check_target, move_mode};
+pub(crate) use target::{check_target, migration_mode};

@@ -1,10 +1,12 @@
-//! Plans few moves that restore placement rules and even out the load. No guest reboots for it, and each VM moves at
-//! most once.
+//! Plans few migrations that restore placement rules and even out the load. No guest reboots for the plan, and each VM
+//! migrates at most once.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::target::{Loads, MigrationMode, PlannedMigration, best_target, check_target, move_mode};
+use super::target::{
+    Loads, MigrationMode, PlannedMigration, check_target, choose_target, migration_mode,
+};
 use crate::placement::{self, Load};
 use crate::vm::{Strategy, Vm};
 use crate::{NodeId, State, VmId};
@@ -12,20 +14,21 @@ use crate::{NodeId, State, VmId};
 /// Difference between the shares of two nodes below which they count as even, in millionths.
 const EVEN_WITHIN_PPM: u64 = 100_000;
 const PPM_PER_PERCENT: u64 = 10_000;
-/// Moves of one plan that even out the load.
-const MOVES_MAX: usize = 100;
+/// Migrations of one plan that even out the load.
+const MIGRATIONS_MAX: usize = 100;
 
-/// Plan in the making, with the loads after its moves.
+/// Plan in the making, with the loads after its migrations.
 struct Rebalancing<'a> {
     state: &'a State,
     open: &'a BTreeSet<NodeId>,
     loads: Loads<'a>,
+    /// VMs that migrate already, or that have a line.
     moved: BTreeSet<VmId>,
     lines: Vec<PlannedMigration>,
 }
 
 impl State {
-    /// Returns the moves in the order in which they have to be made, and the VMs that break a rule and cannot move.
+    /// Returns the migrations in the order in which they have to be made, and the VMs that break a rule and cannot move.
     pub fn plan_rebalancing(&self, open: &BTreeSet<NodeId>) -> Vec<PlannedMigration> {
         let moved = self.moves.active.keys().copied().collect();
         let mut plan = Rebalancing {
@@ -37,7 +40,9 @@ impl State {
         };
         let mut vms: Vec<&Vm> = self.vms.values().collect();
         vms.sort_by_key(|vm| (vm.reserved().memory_mib, &vm.name));
-        vms.iter().for_each(|vm| plan.restore_rules(vm));
+        for vm in &vms {
+            plan.restore_rules(vm);
+        }
 
         // A node of which no VM can move stays as it is.
         let mut nodes: Vec<NodeId> = self
@@ -46,7 +51,7 @@ impl State {
             .copied()
             .filter(|node| open.contains(node))
             .collect();
-        let limit = plan.lines.len() + MOVES_MAX;
+        let limit = plan.lines.len() + MIGRATIONS_MAX;
         while let Some(fullest) = nodes
             .iter()
             .copied()
@@ -65,29 +70,30 @@ impl<'a> Rebalancing<'a> {
         self.loads[&node].guest_share_ppm(&self.state.nodes[&node].capacity, Default::default())
     }
 
+    /// Adds a line for a VM that breaks a placement rule on its node.
     fn restore_rules(&mut self, vm: &Vm) {
         let state = self.state;
         let Some(node) = vm.placement.and_then(|at| state.nodes.get(&at.node)) else {
             return;
         };
-        let broken = placement::breaks_rules_beside(state, node, vm, &self.loads[&node.id]);
-        let Some(broken) = broken.filter(|_| !self.moved.contains(&vm.id)) else {
+        if self.moved.contains(&vm.id) {
+            return;
+        }
+        let Some(broken) = placement::breaks_rules_beside(state, node, vm, &self.loads[&node.id])
+        else {
             return;
         };
 
-        let target = |mode| {
-            Ok((
-                best_target(state, vm, mode, &self.loads, self.open, None)?,
-                mode,
-            ))
-        };
-        let line =
-            PlannedMigration::of_vm(vm, node.id, move_mode(state, vm, false).and_then(target));
-        self.add(vm, line, broken.to_string());
+        let target = choose_target(state, vm, false, &self.loads, self.open);
+        self.add(
+            vm,
+            PlannedMigration::of_vm(vm, node.id, target),
+            broken.to_string(),
+        );
     }
 
-    /// Adds the move that lowers the share of a node the most, without making another node as full. Returns false if
-    /// there is none.
+    /// Adds the migration that lowers the share of a node the most, without making another node as full. Returns false
+    /// if there is none.
     fn relieve(&mut self, from: NodeId, vms: &[&Vm]) -> bool {
         let state = self.state;
         let share = self.share(from);
@@ -97,47 +103,42 @@ impl<'a> Rebalancing<'a> {
             .copied()
             .filter(|to| self.share(*to) + EVEN_WITHIN_PPM <= share)
             .collect();
-        let may_move = |vm: &&&Vm| {
-            let is_here =
-                vm.placement.is_some_and(|at| at.node == from) && !self.moved.contains(&vm.id);
-            is_here && state.definition(vm).placement.strategy == Strategy::Spread
-        };
+        if emptier.is_empty() {
+            return false;
+        }
 
         let mut choices = Vec::new();
-        for vm in vms.iter().filter(|_| !emptier.is_empty()).filter(may_move) {
-            let Ok(mode) = move_mode(state, vm, false) else {
+        for vm in vms {
+            let is_here =
+                vm.placement.is_some_and(|at| at.node == from) && !self.moved.contains(&vm.id);
+            let definition = state.definition(vm);
+            if !is_here || definition.placement.strategy != Strategy::Spread {
+                continue;
+            }
+            let Ok(mode) = migration_mode(state, vm, false) else {
                 continue;
             };
             let mut rest: Load<'_> = self.loads[&from].clone();
             rest.remove(vm);
             let left = rest.guest_share_ppm(&state.nodes[&from].capacity, Default::default());
-            let rank = |to: &NodeId| {
-                let filled =
-                    self.loads[to].guest_share_ppm(&state.nodes[to].capacity, vm.reserved());
-                // Among equal moves, that of a running guest also moves real load.
-                let rank = (
-                    left.max(filled),
-                    mode != MigrationMode::Live,
-                    state.mib_to_copy(vm, *to),
-                    filled,
-                    *to,
-                );
-                let fits = || {
-                    check_target(state, vm, mode, (*to, &self.loads[to]), self.open, None).is_ok()
-                };
+
+            for &to in &emptier {
+                let load = &self.loads[&to];
+                let filled = load.guest_share_ppm(&state.nodes[&to].capacity, vm.reserved());
+                let highest = left.max(filled);
                 // An even load is not worth an emulated guest.
-                let definition = state.definition(vm);
                 let is_as_good =
-                    state.fallbacks_on(*to, &definition) <= state.fallbacks_on(from, &definition);
-                (rank.0 < share && is_as_good && fits()).then_some(rank)
-            };
-            choices.extend(
-                emptier
-                    .iter()
-                    .filter_map(rank)
-                    .min()
-                    .map(|rank| (rank, *vm, mode)),
-            );
+                    state.fallbacks_on(to, &definition) <= state.fallbacks_on(from, &definition);
+                if highest < share
+                    && is_as_good
+                    && check_target(state, vm, mode, (to, load), self.open, None).is_ok()
+                {
+                    // Among equal migrations, that of a running guest also moves real load.
+                    let is_idle = mode != MigrationMode::Live;
+                    let rank = (highest, is_idle, state.mib_to_copy(vm, to), filled, to);
+                    choices.push((rank, *vm, mode));
+                }
+            }
         }
 
         let Some(((.., to), vm, mode)) = choices.into_iter().min_by_key(|(rank, ..)| *rank) else {
@@ -162,7 +163,7 @@ impl<'a> Rebalancing<'a> {
                 .and_modify(|load| load.remove(vm));
             self.loads
                 .entry(to)
-                .and_modify(|load| load.add_moving(state, vm, to));
+                .and_modify(|load| load.add_arriving(state, vm, to));
         }
         self.moved.insert(vm.id);
         self.lines.push(PlannedMigration {

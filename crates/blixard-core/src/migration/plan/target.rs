@@ -1,4 +1,4 @@
-//! Decides whether a VM can move, where to, and how. Requests, drains, rebalancing and apply use the same checks.
+//! Decides whether a VM can migrate, where to, and how. Requests, drains, rebalancing and apply use the same checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,7 +10,7 @@ use crate::host::{self, RunHardware};
 use crate::placement::{self, Fit, Load};
 use crate::point::{JobKind, RestoreSource};
 use crate::vm::{DiskBus, Phase, Vm};
-use crate::{DiskId, NodeId, State, attachment};
+use crate::{DiskId, NodeId, State, VmId, attachment};
 
 /// Nodes whose reasons a refusal lists.
 const REASONS_MAX: usize = 4;
@@ -173,8 +173,8 @@ impl fmt::Display for MigrationKind {
 }
 
 impl State {
-    /// Chooses the node for the move of a VM, unless `only` names it. `run` is the hardware of its guest, if its node
-    /// has told it.
+    /// Chooses the node for the migration of a VM, unless `only` names it. `run` is the hardware of the guest, if the
+    /// VM's node has told it.
     ///
     /// # Errors
     /// The reason why the VM cannot move in this way.
@@ -186,17 +186,19 @@ impl State {
         open: &BTreeSet<NodeId>,
         run: Option<&RunHardware>,
     ) -> Result<(NodeId, MigrationMode), Obstacle> {
-        let mode = move_mode(self, vm, is_cold)?;
-        if let Some(node) = only.filter(|node| !self.nodes.contains_key(node)) {
-            return Err(Obstacle::lasting(format!(
-                "there is no node {node}: `blixard cluster status` lists them"
-            )));
-        }
-        if let Some(node) = only.filter(|node| vm.placement.is_some_and(|at| at.node == *node)) {
-            return Err(Obstacle::lasting(format!("it is on node {node} already")));
-        }
+        let mode = migration_mode(self, vm, is_cold)?;
         let mut loads = self.loads(None);
-        loads.retain(|node, _| only.is_none_or(|only| only == *node));
+        if let Some(only) = only {
+            if !self.nodes.contains_key(&only) {
+                return Err(Obstacle::lasting(format!(
+                    "there is no node {only}: `blixard cluster status` lists them"
+                )));
+            }
+            if vm.placement.is_some_and(|at| at.node == only) {
+                return Err(Obstacle::lasting(format!("it is on node {only} already")));
+            }
+            loads.retain(|node, _| *node == only);
+        }
         Ok((best_target(self, vm, mode, &loads, open, run)?, mode))
     }
 
@@ -206,84 +208,30 @@ impl State {
     }
 }
 
-/// Checks all that does not depend on the new node.
-pub(crate) fn move_mode(state: &State, vm: &Vm, is_cold: bool) -> Result<MigrationMode, Obstacle> {
-    let id = vm.id;
-    let name = &vm.name;
-    let at = vm
-        .placement
-        .ok_or_else(|| Obstacle::lasting("it has no node"))?;
-    let reads_it = |task: &JobKind| matches!(task, JobKind::Restore(RestoreSource::Vm(of) | RestoreSource::Snapshot(of, _)) if *of == id);
-    let has_job = !state.points_of(id).jobs.is_empty()
-        || state.operations.is_stopping_for_restore(id)
-        || state
-            .points
-            .vms
-            .values()
-            .flat_map(|points| &points.jobs)
-            .any(|job| reads_it(&job.task));
-    let is_promoting = state
-        .disk_group(DiskId::of_vm(id))
-        .is_some_and(|it| state.promotion_of(&it).is_some());
-    let lacks_image = state
-        .images
-        .get(&vm.image())
-        .is_some_and(|image| !image.holders.contains(&at.node));
-    let passing = [
-        (vm.desired.deleting, "it is being deleted"),
-        (state.moves.active.contains_key(&id), "it is moving already"),
-        (
-            has_job,
-            "a snapshot, backup, clone or restore of it is in progress",
-        ),
-        (is_promoting, "its failover is in progress"),
-        (
-            state.awaited_volume(id).is_some_and(|it| it.node.is_some()),
-            "one of its volumes is on its way to it",
-        ),
-        (
-            lacks_image && vm.has_been_started(),
-            "its node is still fetching its image",
-        ),
-    ];
-    let lasting = if state.moves.suspended.contains_key(&id) {
-        Some(format!(
-            "it is suspended: run `blixard vm resume {name}` first"
-        ))
-    } else if let Some((_, volume)) = state
-        .volumes_of(id)
-        .find(|(_, it)| it.node.is_none() || state.is_detaching(it))
-    {
-        Some(format!(
-            "its volume {} is lost or being detached: see `blixard volume list`",
-            volume.definition.name
-        ))
-    } else {
-        let salvage = state
-            .storage
-            .salvages
-            .values()
-            .find(|salvage| salvage.vm == id);
-        match salvage.map(|it| (it.at.node, &it.name)) {
-            Some((node, Some(snapshot))) if state.history.lost.contains(&node) => Some(format!(
-                "node {node} may have the last copy of its snapshot {snapshot}: start or remove that node"
-            )),
-            Some((_, Some(snapshot))) => {
-                return Err(Obstacle::passing(format!(
-                    "it is getting its snapshot {snapshot} back"
-                )));
-            }
-            Some((node, None)) => Some(format!(
-                "node {node} has its last writes from before a failover: start or remove that node"
-            )),
-            None => None,
-        }
+/// Chooses the mode, and the best of the nodes in `loads`, for a VM whose node has not told the guest's hardware.
+pub(super) fn choose_target(
+    state: &State,
+    vm: &Vm,
+    is_cold: bool,
+    loads: &Loads<'_>,
+    open: &BTreeSet<NodeId>,
+) -> Result<(NodeId, MigrationMode), Obstacle> {
+    let mode = migration_mode(state, vm, is_cold)?;
+    Ok((best_target(state, vm, mode, loads, open, None)?, mode))
+}
+
+/// Checks all that does not depend on the new node, and returns the way in which a VM would migrate.
+pub(crate) fn migration_mode(
+    state: &State,
+    vm: &Vm,
+    is_cold: bool,
+) -> Result<MigrationMode, Obstacle> {
+    let Some(at) = vm.placement else {
+        return Err(Obstacle::lasting("it has no node"));
     };
-    if let Some(reason) = lasting {
-        return Err(Obstacle::lasting(reason));
-    }
-    if let Some((_, reason)) = passing.iter().find(|(holds, _)| *holds) {
-        return Err(Obstacle::passing(*reason));
+    check_files_are_ready(state, vm)?;
+    if let Some(reason) = work_in_progress(state, vm, at.node) {
+        return Err(Obstacle::passing(reason));
     }
 
     match vm.observed.as_ref().map(|seen| &seen.phase) {
@@ -304,8 +252,85 @@ pub(crate) fn move_mode(state: &State, vm: &Vm, is_cold: bool) -> Result<Migrati
     }
 }
 
+/// Checks that a VM has no saved memory, no lost volume, and no files left from a failover.
+fn check_files_are_ready(state: &State, vm: &Vm) -> Result<(), Obstacle> {
+    if state.moves.suspended.contains_key(&vm.id) {
+        let name = &vm.name;
+        return Err(Obstacle::lasting(format!(
+            "it is suspended: run `blixard vm resume {name}` first"
+        )));
+    }
+    for (_, volume) in state.volumes_of(vm.id) {
+        if volume.node.is_none() || state.is_detaching(volume) {
+            return Err(Obstacle::lasting(format!(
+                "its volume {} is lost or being detached: see `blixard volume list`",
+                volume.definition.name
+            )));
+        }
+    }
+
+    let mut salvages = state.storage.salvages.values();
+    let Some(salvage) = salvages.find(|salvage| salvage.vm == vm.id) else {
+        return Ok(());
+    };
+    let node = salvage.at.node;
+    Err(match &salvage.name {
+        Some(snapshot) if state.history.lost.contains(&node) => Obstacle::lasting(format!(
+            "node {node} may have the last copy of its snapshot {snapshot}: start or remove that node"
+        )),
+        Some(snapshot) => Obstacle::passing(format!("it is getting its snapshot {snapshot} back")),
+        None => Obstacle::lasting(format!(
+            "node {node} has its last writes from before a failover: start or remove that node"
+        )),
+    })
+}
+
+/// Describes the work that has to end before a VM can leave its node.
+fn work_in_progress(state: &State, vm: &Vm, node: NodeId) -> Option<&'static str> {
+    if vm.desired.deleting {
+        return Some("it is being deleted");
+    }
+    if state.moves.active.contains_key(&vm.id) {
+        return Some("it is moving already");
+    }
+    if is_used_by_job(state, vm.id) {
+        return Some("a snapshot, backup, clone or restore of it is in progress");
+    }
+    if let Some(group) = state.disk_group(DiskId::of_vm(vm.id))
+        && state.promotion_of(&group).is_some()
+    {
+        return Some("its failover is in progress");
+    }
+    if let Some(volume) = state.awaited_volume(vm.id)
+        && volume.node.is_some()
+    {
+        return Some("one of its volumes is on its way to it");
+    }
+    if let Some(image) = state.images.get(&vm.image())
+        && !image.holders.contains(&node)
+        && vm.has_been_started()
+    {
+        return Some("its node is still fetching its image");
+    }
+    None
+}
+
+/// Returns true if a VM has a job or stops for one, or if the restore of any VM reads its disks or snapshots.
+fn is_used_by_job(state: &State, vm: VmId) -> bool {
+    if !state.points_of(vm).jobs.is_empty() || state.operations.is_stopping_for_restore(vm) {
+        return true;
+    }
+    let mut jobs = state.points.vms.values().flat_map(|points| &points.jobs);
+    jobs.any(|job| match &job.task {
+        JobKind::Restore(RestoreSource::Vm(source) | RestoreSource::Snapshot(source, _)) => {
+            *source == vm
+        }
+        _ => false,
+    })
+}
+
 /// Returns the best of the nodes in `loads`: first those with KVM, then those that have to copy the least.
-pub(super) fn best_target(
+fn best_target(
     state: &State,
     vm: &Vm,
     mode: MigrationMode,
@@ -313,76 +338,75 @@ pub(super) fn best_target(
     open: &BTreeSet<NodeId>,
     run: Option<&RunHardware>,
 ) -> Result<NodeId, Obstacle> {
-    let strategy = state.definition(vm).placement.strategy;
+    let definition = state.definition(vm);
     let from = vm.placement.map(|at| at.node);
-    if let Some(node) = from.filter(|node| !open.contains(node)) {
+    if let Some(node) = from
+        && !open.contains(&node)
+    {
         return Err(Obstacle::lasting(format!(
             "its node {node} does not answer"
         )));
     }
 
-    let rank = |(node, load): (&NodeId, &Load<'_>)| {
-        let fit = check_target(state, vm, mode, (*node, load), open, run);
-        (
-            *node,
-            fit.map(|fit| {
-                (
-                    state.fallbacks_on(*node, &state.definition(vm)),
-                    state.mib_to_copy(vm, *node),
-                    fit.cost(strategy),
-                )
-            }),
-        )
-    };
-    let ranks: Vec<_> = loads
-        .iter()
-        .filter(|(node, _)| Some(**node) != from)
-        .map(rank)
-        .collect();
-    if let Some((_, best)) = ranks
-        .iter()
-        .filter_map(|(node, rank)| Some((rank.as_ref().ok()?, *node)))
-        .min()
-    {
-        return Ok(best);
+    let mut ranks = Vec::new();
+    let mut refusals = Vec::new();
+    for (&node, load) in loads {
+        if Some(node) == from {
+            continue;
+        }
+        match check_target(state, vm, mode, (node, load), open, run) {
+            Ok(fit) => ranks.push((
+                state.fallbacks_on(node, &definition),
+                state.mib_to_copy(vm, node),
+                fit.cost(definition.placement.strategy),
+                node,
+            )),
+            Err(obstacle) => refusals.push((node, obstacle)),
+        }
     }
 
-    let refusals: Vec<_> = ranks
-        .into_iter()
-        .filter_map(|(node, rank)| Some((node, rank.err()?)))
-        .collect();
-    let listed = refusals
-        .iter()
-        .take(REASONS_MAX)
-        .map(|(node, it)| format!("node {node}: {}", it.reason));
-    let mut reason = Vec::from_iter(listed).join("; ");
-    let fits_cold = |(node, _): &(NodeId, _)| {
-        check_target(
-            state,
-            vm,
-            MigrationMode::Cold,
-            (*node, &loads[node]),
-            open,
-            None,
-        )
-        .is_ok()
-    };
+    match ranks.into_iter().min() {
+        Some((.., best)) => Ok(best),
+        None => Err(Obstacle {
+            reason: explain_refusals(state, vm, &refusals, loads, open),
+            is_passing: refusals.iter().any(|(_, obstacle)| obstacle.is_passing),
+        }),
+    }
+}
+
+/// Says why no node can take a VM, with the next step if there is one.
+fn explain_refusals(
+    state: &State,
+    vm: &Vm,
+    refusals: &[(NodeId, Obstacle)],
+    loads: &Loads<'_>,
+    open: &BTreeSet<NodeId>,
+) -> String {
     if refusals.is_empty() {
-        reason += "the cluster has no other node";
-    } else if state.definition(vm).placement.node.is_some()
-        && state.definition(vm).placement.node == from
+        return "the cluster has no other node".to_owned();
+    }
+    if let Some(at) = vm.placement
+        && state.definition(vm).placement.node == Some(at.node)
     {
-        reason = format!(
+        return format!(
             "it is pinned to its node: run `blixard vm set {} --unset node` first",
             vm.name
         );
-    } else if refusals.iter().any(fits_cold) {
+    }
+
+    let listed = refusals
+        .iter()
+        .take(REASONS_MAX)
+        .map(|(node, obstacle)| format!("node {node}: {}", obstacle.reason));
+    let mut reason = Vec::from_iter(listed).join("; ");
+    let fits_cold = refusals.iter().any(|(node, _)| {
+        let target = (*node, &loads[node]);
+        check_target(state, vm, MigrationMode::Cold, target, open, None).is_ok()
+    });
+    if fits_cold {
         reason += "; --cold moves it with a reboot";
     }
-    Err(Obstacle {
-        reason,
-        is_passing: refusals.iter().any(|(_, it)| it.is_passing),
-    })
+    reason
 }
 
 /// Checks that a node with a load can take a VM.
@@ -394,12 +418,11 @@ pub(crate) fn check_target(
     open: &BTreeSet<NodeId>,
     run: Option<&RunHardware>,
 ) -> Result<Fit, Obstacle> {
-    let node = state
-        .nodes
-        .get(&to)
-        .filter(|_| open.contains(&to) && !state.is_fenced(to));
-    let node = node.ok_or_else(|| Obstacle::lasting("not reachable"))?;
-    let fit = placement::can_move(state, node, vm, load, open).map_err(|reason| Obstacle {
+    let node = match state.nodes.get(&to) {
+        Some(node) if open.contains(&to) && !state.is_fenced(to) => node,
+        _ => return Err(Obstacle::lasting("not reachable")),
+    };
+    let fit = placement::can_migrate(state, node, vm, load, open).map_err(|reason| Obstacle {
         is_passing: reason.is_passing(),
         reason: reason.to_string(),
     })?;
@@ -408,25 +431,25 @@ pub(crate) fn check_target(
             "cannot use its replica: {obstacle}"
         )));
     }
+
     if mode == MigrationMode::Live {
         if !state.moves.hypervisors.contains_key(&to) {
             return Err(Obstacle::passing("has not reported its hypervisor yet"));
         }
-        let run = run.cloned().or_else(|| host::likely_hardware(state, vm));
-        run.map_or(Ok(()), |run| state.check_hardware(vm, &run, to))
-            .map_err(Obstacle::lasting)?;
+        if let Some(run) = run.cloned().or_else(|| host::likely_hardware(state, vm)) {
+            state
+                .check_hardware(vm, &run, to)
+                .map_err(Obstacle::lasting)?;
+        }
     }
-    match state
-        .moves
-        .departures
-        .values()
-        .any(|left| (left.vm, left.at.node) == (vm.id, to))
-    {
-        true => Err(Obstacle::passing(
+
+    let mut departures = state.moves.departures.values();
+    if departures.any(|departure| departure.vm == vm.id && departure.at.node == to) {
+        return Err(Obstacle::passing(
             "still has the files of the VM's last move",
-        )),
-        false => Ok(fit),
+        ));
     }
+    Ok(fit)
 }
 
 /// Describes the failed pool that has a node's replica of a VM. The disks may have got another pool since. A replica
@@ -439,7 +462,7 @@ fn failed_pool_of_replica(state: &State, vm: &Vm, node: NodeId) -> Option<String
             state
                 .pools
                 .location(node, *disk)
-                .is_some_and(|it| !it.is_lost)
+                .is_some_and(|location| !location.is_lost)
         })
         .find_map(|disk| state.pools.obstacle_of_copy(node, disk))
 }
