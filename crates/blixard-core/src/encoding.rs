@@ -2,17 +2,9 @@
 
 /// Decodes UTF-8, UTF-16 or else Latin-1, without the byte order mark. Returns `None` for binary data.
 pub fn decode_text(bytes: &[u8]) -> Option<String> {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let (pairs, []) = bytes.as_chunks() else {
-            return None;
-        };
-        char::decode_utf16(pairs.iter().copied().map(unit))
-            .collect::<Result<String, _>>()
-            .ok()
-    };
     let text = match bytes {
-        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => utf16(u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => utf16(u16::from_be_bytes)?,
+        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => decode_utf16(bytes, u16::from_le_bytes)?,
+        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => decode_utf16(bytes, u16::from_be_bytes)?,
         _ => match str::from_utf8(bytes) {
             Ok(text) => text.to_owned(),
             // Latin-1 has no letters in this range, so the file has another encoding.
@@ -20,7 +12,21 @@ pub fn decode_text(bytes: &[u8]) -> Option<String> {
             Err(_) => bytes.iter().copied().map(char::from).collect(),
         },
     };
-    (!text.contains('\0')).then(|| text.trim_start_matches('\u{feff}').to_owned())
+
+    if text.contains('\0') {
+        return None;
+    }
+    Some(text.trim_start_matches('\u{feff}').to_owned())
+}
+
+/// `unit` reads two bytes in the byte order of the text.
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
+    let (pairs, []) = bytes.as_chunks() else {
+        return None;
+    };
+    char::decode_utf16(pairs.iter().copied().map(unit))
+        .collect::<Result<String, _>>()
+        .ok()
 }
 
 #[cfg(test)]

@@ -94,7 +94,7 @@ bytes_id!(
     BlobHash, 32, "a blob hash"
 );
 bytes_id!(
-    /// BLAKE3 hash of an image's manifest. A vm pins its image by this hash.
+    /// BLAKE3 hash of an image's manifest. A VM pins its image by this hash.
     ImageId, 32, "an image id"
 );
 bytes_id!(
@@ -118,7 +118,7 @@ bytes_id!(
     ShareId, 8, "a share id"
 );
 bytes_id!(
-    /// Identifies a vm as long as it exists. A later vm may reuse its name, but not its id.
+    /// Identifies a VM as long as it exists. A later VM may reuse its name, but not its id.
     VmId, 16, "a vm id"
 );
 bytes_id!(

@@ -26,11 +26,10 @@ pub(crate) fn check(
     max: usize,
     allowed: fn(char) -> bool,
 ) -> Result<(), NameError> {
-    let is_edge = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     if text.len() <= max
         && text.chars().all(allowed)
-        && text.starts_with(is_edge)
-        && text.ends_with(is_edge)
+        && text.starts_with(is_letter_or_digit)
+        && text.ends_with(is_letter_or_digit)
     {
         return Ok(());
     }
@@ -44,6 +43,10 @@ pub(crate) fn check(
         },
         text: text.chars().take(80).collect(),
     })
+}
+
+fn is_letter_or_digit(c: char) -> bool {
+    c.is_ascii_lowercase() || c.is_ascii_digit()
 }
 
 /// Returns true for the characters of a label in a host name.
@@ -152,7 +155,7 @@ macro_rules! name_in_project_type {
             fn from_str(text: &str) -> Result<Self, Self::Err> {
                 let base = match text.split_once('.') {
                     // The VM `web` has no second name `web.default`.
-                    Some((base, project)) if project.parse().is_ok_and(|it: $crate::ProjectName| !it.is_default()) => base,
+                    Some((base, project)) if project.parse().is_ok_and(|project: $crate::ProjectName| !project.is_default()) => base,
                     _ => text,
                 };
                 $crate::names::check(base, $what, $max, $crate::names::is_label_char)?;

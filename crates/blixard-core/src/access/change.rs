@@ -39,7 +39,7 @@ impl State {
             if !known
                 .grants
                 .iter()
-                .all(|it| keeps(known.identity.as_ref(), it))
+                .all(|grant| keeps(known.identity.as_ref(), grant))
             {
                 affected.push((*key, known.identity.clone()));
             }

@@ -2,6 +2,12 @@
 //!
 //! `team` gives and takes the grants that expire or hold for one project.
 //!
+//! ```text
+//! record.rs   grants, and the rights that they add up to
+//! roles.rs    finds the grants, the rights and the name of a key
+//! change.rs   grants and revokes the permanent roles of clients
+//! ```
+//!
 //! Uses `cluster`.
 
 mod change;

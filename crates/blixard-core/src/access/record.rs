@@ -107,10 +107,11 @@ impl Rights {
 
     /// Returns true if these rights allow all that the others do.
     pub fn include(&self, others: &Self) -> bool {
-        let is_kept = |(project, role): (&ProjectName, &ClientRole)| {
-            self.in_project(project.as_str()) >= Some(*role)
-        };
-        self.cluster >= others.cluster && others.projects.iter().all(is_kept)
+        let has_projects = others
+            .projects
+            .iter()
+            .all(|(project, role)| self.in_project(project.as_str()) >= Some(*role));
+        self.cluster >= others.cluster && has_projects
     }
 }
 

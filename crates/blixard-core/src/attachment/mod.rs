@@ -2,6 +2,11 @@
 //!
 //! The records are in `point/attachment.rs`, because they are stored with the points of a VM.
 //!
+//! ```text
+//! change.rs    attaches and detaches points, and keeps them from being deleted meanwhile
+//! refusal.rs   the refusals of this topic
+//! ```
+//!
 //! Uses `cluster`, `point`, `project`, `vm`.
 
 mod change;

@@ -3,6 +3,13 @@
 //! The records are in `point`. `job` has the command that makes a backup, and `copies` decides which backups may
 //! expire.
 //!
+//! ```text
+//! targets.rs    adds and removes targets
+//! policy.rs     checks the backup policy of a VM, and records an admin's retention
+//! schedule.rs   when a backup or a verification is due, and which backups have expired
+//! refusal.rs    the refusals of this topic
+//! ```
+//!
 //! Uses `cluster`, `disk`, `point`, `vm`.
 
 mod policy;

@@ -7,10 +7,10 @@ use crate::{State, UnixMs, VmId};
 
 impl State {
     pub(crate) fn check_policy(&self, definition: &VmDefinition) -> Checked {
-        definition
-            .backup
-            .iter()
-            .try_for_each(|policy| self.target(&policy.target).map(drop))
+        if let Some(policy) = &definition.backup {
+            self.target(&policy.target)?;
+        }
+        Ok(())
     }
 
     /// Lets the present retention of a VM apply to its earlier backups.

@@ -159,16 +159,18 @@ impl State {
         backups: &[(UnixMs, BackupPolicy)],
         now: UnixMs,
     ) -> Vec<usize> {
-        let ordered = self.points_of(vm).admin_retention.as_ref();
+        let of_admin = self.points_of(vm).admin_retention.as_ref();
         let mut groups: Vec<(&BackupPolicy, Vec<usize>)> = Vec::new();
         for (position, (at, own)) in backups.iter().enumerate() {
-            let policy = match ordered {
-                Some(ordered) if *at <= ordered.at => &ordered.policy,
+            // A retention that an admin has set also holds for the backups from before that change.
+            let policy = match of_admin {
+                Some(retention) if *at <= retention.at => &retention.policy,
                 _ => own,
             };
-            let is_alike =
-                |other: &BackupPolicy| other.every == policy.every && other.keep == policy.keep;
-            match groups.iter_mut().find(|(other, _)| is_alike(other)) {
+            let alike = groups
+                .iter_mut()
+                .find(|(other, _)| other.every == policy.every && other.keep == policy.keep);
+            match alike {
                 Some((_, positions)) => positions.push(position),
                 None => groups.push((policy, vec![position])),
             }

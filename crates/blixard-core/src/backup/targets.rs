@@ -3,8 +3,8 @@
 use super::refusal::BackupRefusal;
 use crate::cluster::FeatureLevel;
 use crate::limits::{Checked, TARGETS_MAX, check_limit, listed};
-use crate::point::{BackupTarget, Job};
-use crate::vm::{Policy, Vm};
+use crate::point::BackupTarget;
+use crate::vm::Vm;
 use crate::{Answer, Outcome, State, TargetName};
 
 impl State {
@@ -26,9 +26,10 @@ impl State {
 
     /// Returns the VMs whose policy names a target.
     pub fn vms_backed_up_to<'a>(&'a self, name: &'a TargetName) -> impl Iterator<Item = &'a Vm> {
-        let has_target =
-            move |vm: &&Vm| self.backup_policy(vm).is_some_and(|it| it.target == *name);
-        self.vms.values().filter(has_target)
+        self.vms.values().filter(move |vm| {
+            self.backup_policy(vm)
+                .is_some_and(|backup| backup.target == *name)
+        })
     }
 }
 
@@ -75,13 +76,16 @@ fn check_known_target(state: &State, name: &TargetName, target: &BackupTarget) -
 
 pub(crate) fn remove_target(state: &mut State, name: &TargetName) -> Outcome {
     state.target(name)?;
-    let has_target = |it: &&Policy| it.backup.as_ref().is_some_and(|it| it.target == *name);
-    if let Some(Policy { name: policy, .. }) = state.policies.all().find(has_target) {
-        return Err(BackupRefusal::InUseByPolicy {
-            target: name.clone(),
-            policy: policy.clone(),
+    for policy in state.policies.all() {
+        if let Some(backup) = &policy.backup
+            && backup.target == *name
+        {
+            return Err(BackupRefusal::InUseByPolicy {
+                target: name.clone(),
+                policy: policy.name.clone(),
+            }
+            .into());
         }
-        .into());
     }
     let vms = listed(state.vms_backed_up_to(name).map(|vm| &vm.name));
     if !vms.is_empty() {
@@ -91,15 +95,10 @@ pub(crate) fn remove_target(state: &mut State, name: &TargetName) -> Outcome {
         }
         .into());
     }
-    // Only its node knows whether a restore has already replaced the disk.
-    let reads_it = |job: &Job| job.task.target() == Some(name) && !job.task.is_background();
-    if state
-        .points
-        .vms
-        .values()
-        .flat_map(|points| &points.jobs)
-        .any(reads_it)
-    {
+
+    // Only the VM's node knows whether a restore has already replaced the disk.
+    let mut jobs = state.points.vms.values().flat_map(|points| &points.jobs);
+    if jobs.any(|job| job.task.target() == Some(name) && !job.task.is_background()) {
         return Err(BackupRefusal::InUseByRestore {
             target: name.clone(),
         }

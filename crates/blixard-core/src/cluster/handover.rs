@@ -42,21 +42,23 @@ impl State {
         voters: &BTreeSet<NodeId>,
         round_trips: &RoundTrips,
     ) -> Option<NodeId> {
-        let is_witness = |id: NodeId| self.nodes.get(&id).is_some_and(Node::is_witness);
         let now_us = majority_round_trip_us(leader, voters, round_trips)?;
-        let others = voters
-            .iter()
-            .copied()
-            .filter(|id| *id != leader && self.nodes.contains_key(id) && !is_witness(*id));
+        let others = voters.iter().copied().filter(|id| {
+            *id != leader && self.nodes.get(id).is_some_and(|node| !node.is_witness())
+        });
         let with_times =
             others.filter_map(|id| Some((majority_round_trip_us(id, voters, round_trips)?, id)));
         let (best_us, best) = with_times.min()?;
-        let is_clearly_less = |less_us: u64, more_us: u64| {
-            less_us.saturating_mul(TIMES_BETTER) <= more_us
-                && less_us.saturating_add(BETTER_BY_US) <= more_us
-        };
-        let is_better = is_clearly_less(best_us, now_us)
-            || (is_witness(leader) && !is_clearly_less(now_us, best_us));
+
+        // A witness hands over unless that is clearly worse.
+        let is_witness = self.nodes.get(&leader).is_some_and(Node::is_witness);
+        let is_better =
+            is_clearly_less(best_us, now_us) || (is_witness && !is_clearly_less(now_us, best_us));
         is_better.then_some(best)
     }
+}
+
+fn is_clearly_less(less_us: u64, more_us: u64) -> bool {
+    less_us.saturating_mul(TIMES_BETTER) <= more_us
+        && less_us.saturating_add(BETTER_BY_US) <= more_us
 }

@@ -68,7 +68,7 @@ impl FeatureLevel {
     /// Level of release 0.1.0, at which the log of every cluster begins.
     pub const FIRST: Self = Self(1);
 
-    /// Level of release 0.2.0, which brings format 2 of commands and snapshots, and changes of vms.
+    /// Level of release 0.2.0, which brings format 2 of commands and snapshots, and changes of VMs.
     pub const SECOND: Self = Self(2);
 
     /// Level of release 0.3.0, which brings definitions of VMs.

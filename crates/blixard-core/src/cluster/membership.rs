@@ -203,14 +203,13 @@ impl Plan<'_> {
 
     /// Returns the learners that could vote from now on.
     fn ready(&self) -> impl Iterator<Item = NodeId> {
-        let is_ready = |id: &NodeId| {
-            self.is_member(*id) && self.raft.caught_up.contains(id) && self.raft.is_healthy(*id)
-        };
         self.raft
             .learners
             .difference(&self.raft.voters)
             .copied()
-            .filter(is_ready)
+            .filter(|id| {
+                self.is_member(*id) && self.raft.caught_up.contains(id) && self.raft.is_healthy(*id)
+            })
     }
 
     /// Rates the voters as they would be if `without` lost its vote and `with` got one. The result is the number of
@@ -223,11 +222,10 @@ impl Plan<'_> {
             .copied()
             .filter(|id| Some(*id) != without)
             .chain(with);
-        let is_witness = |id: &NodeId| self.state.nodes.get(id).is_some_and(Node::is_witness);
-        (
-            self.state.pairs_in_zones(voters.clone()),
-            voters.filter(|id| !is_witness(id)).count(),
-        )
+        let without_witnesses = voters
+            .clone()
+            .filter(|id| !self.state.nodes.get(id).is_some_and(Node::is_witness));
+        (self.state.pairs_in_zones(voters), without_witnesses.count())
     }
 
     /// Returns the steps that add one voter, the best candidate first.
@@ -238,17 +236,20 @@ impl Plan<'_> {
     }
 
     fn additions(&self) -> Option<MembershipStep> {
-        let is_new =
-            |id: &NodeId| !self.raft.voters.contains(id) && !self.raft.learners.contains(id);
-        let new: BTreeSet<NodeId> = self.state.nodes.keys().copied().filter(is_new).collect();
-        (!new.is_empty()).then_some(MembershipStep::AddLearners(new))
+        let mut new: BTreeSet<NodeId> = self.state.nodes.keys().copied().collect();
+        new.retain(|id| !self.raft.voters.contains(id) && !self.raft.learners.contains(id));
+        if new.is_empty() {
+            return None;
+        }
+        Some(MembershipStep::AddLearners(new))
     }
 
     /// Returns the steps of a leader that was removed from the cluster. It only makes sure that another voter can take
     /// over.
     fn steps_of_removed_leader(&self) -> Vec<MembershipStep> {
-        let can_lead = |id: &NodeId| self.is_member(*id) && self.raft.is_healthy(*id);
-        if let Some(successor) = self.raft.voters.iter().copied().find(can_lead) {
+        let mut voters = self.raft.voters.iter().copied();
+        if let Some(successor) = voters.find(|id| self.is_member(*id) && self.raft.is_healthy(*id))
+        {
             return vec![MembershipStep::StepDown { successor }];
         }
         let mut steps = self.promotions();
@@ -259,16 +260,22 @@ impl Plan<'_> {
     /// Returns the steps that remove nodes which are no longer members. A voter is replaced if possible, so that the
     /// number of voters does not drop.
     fn removals(&self) -> Vec<MembershipStep> {
-        let is_gone = |id: &NodeId| !self.is_member(*id);
         let mut steps: Vec<_> = self
             .raft
             .learners
             .difference(&self.raft.voters)
             .copied()
-            .filter(is_gone)
+            .filter(|id| !self.is_member(*id))
             .map(MembershipStep::Remove)
             .collect();
-        let gone: Vec<NodeId> = self.raft.voters.iter().copied().filter(is_gone).collect();
+
+        let gone: Vec<NodeId> = self
+            .raft
+            .voters
+            .iter()
+            .copied()
+            .filter(|id| !self.is_member(*id))
+            .collect();
         steps.extend(self.replaced(&gone));
         steps.extend(gone.iter().copied().map(MembershipStep::Remove));
         if !gone.is_empty() {
@@ -310,22 +317,31 @@ impl Plan<'_> {
     /// Returns the best move of a vote to another zone or to a witness, if there is one. The leader keeps its vote.
     /// This blocks no improvement: of two voters in one zone, at least one is not the leader.
     fn spread(&self) -> Option<MembershipStep> {
-        let is_steady = |id: &NodeId| *id == self.raft.leader || self.raft.steady.contains(id);
-        if !self.raft.voters.iter().all(is_steady) {
+        if !self.raft.voters.iter().all(|id| self.is_steady(*id)) {
             return None;
         }
-        let learners: Vec<NodeId> = self.ready().filter(is_steady).collect();
-        let others = self
+        let learners: Vec<NodeId> = self.ready().filter(|id| self.is_steady(*id)).collect();
+
+        let mut swaps = Vec::new();
+        for &voter in self
             .raft
             .voters
             .iter()
-            .copied()
-            .filter(|id| *id != self.raft.leader);
-        let moves = others.flat_map(|voter| learners.iter().map(move |learner| (voter, *learner)));
-        let costs = moves
-            .map(|(voter, learner)| (self.voter_cost(Some(voter), Some(learner)), voter, learner));
-        let (least, voter, learner) = costs.min()?;
-        (least < self.voter_cost(None, None)).then_some(MembershipStep::Replace { voter, learner })
+            .filter(|id| **id != self.raft.leader)
+        {
+            for &learner in &learners {
+                swaps.push((self.voter_cost(Some(voter), Some(learner)), voter, learner));
+            }
+        }
+        let (cost, voter, learner) = swaps.into_iter().min()?;
+        if cost >= self.voter_cost(None, None) {
+            return None;
+        }
+        Some(MembershipStep::Replace { voter, learner })
+    }
+
+    fn is_steady(&self, id: NodeId) -> bool {
+        id == self.raft.leader || self.raft.steady.contains(&id)
     }
 
     /// Returns the steps towards the largest odd number of voters that is both wanted and possible.

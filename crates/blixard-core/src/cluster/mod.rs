@@ -2,6 +2,23 @@
 //!
 //! `member` admits and removes nodes, because a removal concerns every other topic.
 //!
+//! ```text
+//! node.rs              nodes, their capacity, and the settings of the cluster
+//! naming.rs            the names and reported labels of nodes
+//! labels.rs            the labels that admins give to a node
+//! zones.rs             groups of nodes that would be lost together
+//! architecture.rs      the CPU architectures of nodes and images
+//! fences.rs            finds the nodes whose lease has ended
+//! clients.rs           the records of actors, join tokens and clients
+//! tokens.rs            creates, checks and revokes join tokens
+//! level.rs             feature levels
+//! change.rs            the first command, the settings, and the secret of documents
+//! membership.rs        the choice of the voters
+//! handover.rs          the choice of a better leader
+//! log.rs               positions and terms in Raft's log
+//! consensus_error.rs   the errors of proposals and reads
+//! ```
+//!
 //! Uses `document`.
 
 mod architecture;

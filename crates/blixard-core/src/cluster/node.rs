@@ -51,30 +51,26 @@ impl Resources {
     }
 }
 
-/// Capacity that a node offers to vms, from its own configuration.
+/// Capacity that a node offers to VMs, from its own configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capacity {
-    /// Resources that the host really has for vms.
+    /// Resources that the host really has for VMs.
     pub physical: Resources,
-    /// Share of the processors that vms may reserve, in percent of the physical ones; 400 allows four times as many.
+    /// Share of the processors that VMs may reserve, in percent of the physical ones; 400 allows four times as many.
     pub overcommit_vcpus_percent: u32,
-    /// Share of the memory that vms may reserve, in percent of the physical memory.
+    /// Share of the memory that VMs may reserve, in percent of the physical memory.
     pub overcommit_memory_percent: u32,
-    /// Share of the disk that vms may reserve, in percent of the physical disk.
+    /// Share of the disk that VMs may reserve, in percent of the physical disk.
     pub overcommit_disk_percent: u32,
 }
 
 impl Capacity {
-    /// Returns the resources that vms may reserve: the physical amounts times their overcommit.
+    /// Returns the resources that VMs may reserve: the physical amounts times their overcommit.
     pub fn allocatable(&self) -> Resources {
-        let times = |amount: u64, percent: u32| {
-            let product = u128::from(amount) * u128::from(percent) / 100;
-            u64::try_from(product).unwrap_or(u64::MAX)
-        };
         Resources {
-            vcpus: times(self.physical.vcpus, self.overcommit_vcpus_percent),
-            memory_mib: times(self.physical.memory_mib, self.overcommit_memory_percent),
-            disk_mib: times(self.physical.disk_mib, self.overcommit_disk_percent),
+            vcpus: percent_of(self.physical.vcpus, self.overcommit_vcpus_percent),
+            memory_mib: percent_of(self.physical.memory_mib, self.overcommit_memory_percent),
+            disk_mib: percent_of(self.physical.disk_mib, self.overcommit_disk_percent),
         }
     }
 }
@@ -90,7 +86,7 @@ pub struct Node {
     pub addresses: Vec<SocketAddr>,
     /// Relay through which other nodes can reach it, if any.
     pub relay_url: Option<String>,
-    /// Capacity that it offers to vms.
+    /// Capacity that it offers to VMs.
     pub capacity: Capacity,
     /// Labels given by its operator, matched by `--require key=value`.
     pub labels: BTreeMap<String, String>,
@@ -103,7 +99,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns true if the node is a witness: it votes, but offers nothing to vms.
+    /// Returns true if the node is a witness: it votes, but offers nothing to VMs.
     pub fn is_witness(&self) -> bool {
         self.capacity.physical == Resources::default()
     }
@@ -133,4 +129,9 @@ impl Default for Settings {
             copies: 2,
         }
     }
+}
+
+fn percent_of(amount: u64, percent: u32) -> u64 {
+    let product = u128::from(amount) * u128::from(percent) / 100;
+    u64::try_from(product).unwrap_or(u64::MAX)
 }

@@ -170,7 +170,7 @@ impl Change {
             Self::ChangeVm { change, .. } => change.name.as_ref().is_some_and(VmName::is_qualified),
             Self::DefineVm(vm) | Self::DefineVmFrom { vm, .. } => {
                 let definition = &vm.definition;
-                let mut rules = definition.network_cards.iter().flat_map(|it| &it.allow);
+                let mut rules = definition.network_cards.iter().flat_map(|card| &card.allow);
                 definition.name.is_qualified()
                     || definition.volumes.iter().any(VolumeName::is_qualified)
                     || rules.any(Allow::names_project)

@@ -2,6 +2,11 @@
 //!
 //! `definition/update.rs` begins an update.
 //!
+//! ```text
+//! root_image.rs   lets the image of a container follow its root disk
+//! refusal.rs      the refusals of this topic
+//! ```
+//!
 //! Uses `image`, `point`, `vm`.
 
 mod refusal;

@@ -4,8 +4,8 @@ use super::plan::{self, DefinitionPlan};
 use super::update::begin_update;
 use crate::cluster::{Actor, FeatureLevel};
 use crate::disk::Update;
-use crate::vm::{DefineVm, Difference};
-use crate::{Answer, Outcome, State, UnixMs, lifecycle};
+use crate::vm::{DefineVm, Difference, Retention};
+use crate::{Answer, Outcome, State, UnixMs, VmId, lifecycle};
 
 impl State {
     pub(crate) fn define_vm(&mut self, command: &DefineVm, at: UnixMs) -> Outcome {
@@ -58,8 +58,7 @@ pub(crate) fn define_vm_by(
     command: &DefineVm,
     at: UnixMs,
 ) -> Outcome {
-    let policy_in = |state: &State| state.definition(state.vms.get(&command.id)?).backup.clone();
-    let earlier_keep = policy_in(state).map(|policy| policy.keep);
+    let earlier_keep = own_retention(state, command.id);
     let answer = state.define_vm(command, at)?;
 
     // A schedule that begins, as after a pause, says nothing about the backups of earlier schedules.
@@ -67,9 +66,15 @@ pub(crate) fn define_vm_by(
     if state.level >= FeatureLevel::FOURTH
         && !is_new_schedule
         && state.is_admin(by, at)
-        && policy_in(state).is_some_and(|it| Some(it.keep) != earlier_keep)
+        && own_retention(state, command.id).is_some_and(|keep| Some(keep) != earlier_keep)
     {
         state.record_admin_retention(command.id, at);
     }
     Ok(answer)
+}
+
+/// Returns the retention of the backups in a VM's own definition.
+fn own_retention(state: &State, id: VmId) -> Option<Retention> {
+    let definition = state.definition(state.vms.get(&id)?);
+    Some(definition.backup.as_ref()?.keep)
 }

@@ -153,7 +153,7 @@ fn check_root_can_be_replaced(state: &State, vm: &Vm) -> Checked {
     state.check_takes_job(vm)
 }
 
-/// Orders the job of an update, or changes the image at once if the VM needs no job.
+/// Queues the job of an update, or changes the image at once if the VM needs no job.
 pub(super) fn begin_update(state: &mut State, vm: VmId, job: Option<Job>, image: ImageId) {
     let Some(job) = job else {
         // Its first disk will have no stamp either, and lies on the new image.

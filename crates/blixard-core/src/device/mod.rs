@@ -1,5 +1,11 @@
 //! USB and PCI devices of hosts that an admin has named for guests.
 //!
+//! ```text
+//! record.rs    the records of devices
+//! change.rs    names devices, records their problems, and checks definitions
+//! refusal.rs   the refusals of this topic
+//! ```
+//!
 //! Uses `cluster`, `vm`.
 
 mod change;

@@ -67,12 +67,7 @@ pub struct DocumentKeyError(String);
 impl FromStr for DocumentKey {
     type Err = DocumentKeyError;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let is_first = |c: char| c.is_ascii_alphanumeric() || c == '_';
-        let is_part = |part: &str| {
-            part.starts_with(is_first)
-                && part.chars().all(|c| is_first(c) || matches!(c, '.' | '-'))
-        };
-        if text.len() <= DOCUMENT_KEY_BYTES_MAX && text.split('/').all(is_part) {
+        if text.len() <= DOCUMENT_KEY_BYTES_MAX && text.split('/').all(is_part_of_key) {
             return Ok(Self(text.to_owned()));
         }
         Err(DocumentKeyError(text.chars().take(80).collect()))
@@ -129,13 +124,10 @@ pub struct GuestPathError(String);
 impl FromStr for GuestPath {
     type Err = GuestPathError;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let is_allowed =
-            |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | '+');
-        let is_part = |part: &str| part.chars().all(is_allowed) && part.chars().any(|c| c != '.');
-        let parts = text
-            .strip_prefix('/')
-            .filter(|_| text.len() <= GUEST_PATH_BYTES_MAX);
-        if parts.is_some_and(|parts| parts.split('/').all(is_part)) {
+        if let Some(parts) = text.strip_prefix('/')
+            && text.len() <= GUEST_PATH_BYTES_MAX
+            && parts.split('/').all(is_part_of_path)
+        {
             return Ok(Self(text.to_owned()));
         }
         Err(GuestPathError(text.chars().take(80).collect()))
@@ -198,9 +190,12 @@ pub enum ConfigSourceError {
 impl FromStr for ConfigSource {
     type Err = ConfigSourceError;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let form = || ConfigSourceError::Form(text.chars().take(80).collect());
-        let (path, place) = text.split_once("=doc:").ok_or_else(form)?;
-        let (document, key) = place.split_once('/').ok_or_else(form)?;
+        let Some((path, (document, key))) = text
+            .split_once("=doc:")
+            .and_then(|(path, place)| Some((path, place.split_once('/')?)))
+        else {
+            return Err(ConfigSourceError::Form(text.chars().take(80).collect()));
+        };
         Ok(Self {
             path: path.parse()?,
             document: document.parse()?,
@@ -209,7 +204,7 @@ impl FromStr for ConfigSource {
     }
 }
 
-/// File that cloud-init writes at the first boot of a vm, with the value that the key had when the vm was created.
+/// File that cloud-init writes at the first boot of a VM, with the value that the key had when the VM was created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigFile {
     /// Path of the file, and source of its value.
@@ -229,6 +224,21 @@ impl fmt::Debug for DocumentsSecret {
         // Logs may contain the debug text of a whole state or command, so this must not show the secret.
         f.write_str("DocumentsSecret(..)")
     }
+}
+
+fn is_part_of_key(part: &str) -> bool {
+    part.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
+        && part
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-'))
+}
+
+/// Returns true for the name of a file or folder. An empty name, `.` and `..` are none.
+fn is_part_of_path(part: &str) -> bool {
+    let is_allowed = part
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | '+'));
+    is_allowed && part.chars().any(|c| c != '.')
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use crate::cluster::{Actor, FeatureLevel};
 use crate::image::PrefetchReason;
 use crate::limits::{self, ADOPTED_MAX, EVENT_REASON_BYTES_MAX, EVENTS_MAX, NODES_MAX, at_most};
 use crate::point::{JobKind, JobResult};
-use crate::vm::{GuestHalt, Observed, Phase, Vm};
+use crate::vm::{GuestHalt, Observed, Phase};
 use crate::{
     Answer, Change, Command, DataAccess, Event, EventKind, ImageId, NodeId, Note, Outcome, PointId,
     Rejection, State, VmId, VmRequest, container, failover, operation, pool, team, trash,
@@ -12,29 +12,25 @@ use crate::{
 
 /// Cuts a reason to the length that an event may keep.
 fn short(reason: &str) -> String {
-    let end = (0..=EVENT_REASON_BYTES_MAX.min(reason.len()))
-        .rev()
-        .find(|end| reason.is_char_boundary(*end));
-    reason[..end.unwrap_or(0)].to_owned()
+    reason[..reason.floor_char_boundary(EVENT_REASON_BYTES_MAX)].to_owned()
 }
 
 /// Returns the events that a command causes if it is applied to this state. The caller discards them if the command
 /// is rejected.
 pub(crate) fn events_of(state: &State, command: &Command) -> Vec<EventKind> {
-    let one = |what: EventKind| vec![what];
     match &command.change {
-        Change::InitCluster { node, .. } => one(EventKind::Founded { node: node.id }),
+        Change::InitCluster { node, .. } => vec![EventKind::Founded { node: node.id }],
         Change::ChangeSettings(settings) if *settings != state.settings => {
-            one(EventKind::SettingsChanged {
+            vec![EventKind::SettingsChanged {
                 settings: *settings,
-            })
+            }]
         }
-        Change::CreateToken(token) => one(EventKind::TokenMade { token: token.id }),
+        Change::CreateToken(token) => vec![EventKind::TokenMade { token: token.id }],
         Change::RevokeToken(id) if state.tokens.get(id).is_some_and(|token| !token.revoked) => {
-            one(EventKind::TokenRevoked { token: *id })
+            vec![EventKind::TokenRevoked { token: *id }]
         }
         Change::AdmitNode { node, .. } if !state.nodes.contains_key(&node.id) => {
-            one(EventKind::NodeJoined { node: node.id })
+            vec![EventKind::NodeJoined { node: node.id }]
         }
         Change::RemoveNode { node, force } => removal_events(state, *node, *force),
         Change::Recover { node, lost, .. } => {
@@ -45,8 +41,7 @@ pub(crate) fn events_of(state: &State, command: &Command) -> Vec<EventKind> {
             let removals = lost
                 .iter()
                 .flat_map(|node| removal_events(state, *node, true));
-            one(what)
-                .into_iter()
+            std::iter::once(what)
                 .chain(removals)
                 .take(EVENTS_MAX / 2)
                 .collect()
@@ -57,10 +52,10 @@ pub(crate) fn events_of(state: &State, command: &Command) -> Vec<EventKind> {
                 .get(&client.key)
                 .is_none_or(|known| known.role != client.role) =>
         {
-            one(EventKind::ClientGranted {
+            vec![EventKind::ClientGranted {
                 name: client.name.clone(),
                 role: client.role,
-            })
+            }]
         }
         Change::RevokeClient(key) => state.revocation_events(*key),
         Change::AddImage(image)
@@ -94,7 +89,7 @@ pub(crate) fn events_of(state: &State, command: &Command) -> Vec<EventKind> {
         Change::ReleaseCopy { image, node } => {
             copy_events(state, *image, *node, CopyChange::Dropped)
         }
-        Change::CreateVm { name, .. } => one(EventKind::VmCreated { vm: name.clone() }),
+        Change::CreateVm { name, .. } => vec![EventKind::VmCreated { vm: name.clone() }],
         Change::StartVm(id) => state.order_events(*id, VmRequest::Start),
         Change::StopVm { id, .. } => state.order_events(*id, VmRequest::Stop),
         Change::RestartVm { id, .. } => state.order_events(*id, VmRequest::Restart),
@@ -122,19 +117,18 @@ pub(crate) fn events_of(state: &State, command: &Command) -> Vec<EventKind> {
             event.into_iter().collect()
         }
         Change::Trash(change) => trash::trash_events(state, change),
-        Change::ForgetVm { id, .. } => state
-            .vm_name(*id)
-            .filter(|_| state.successor_of(*id).is_none())
-            .map(|vm| EventKind::VmDeleted { vm })
-            .into_iter()
-            .collect(),
+        Change::ForgetVm { id, .. } => match state.vm_name(*id) {
+            // A container with a successor is being updated, and not deleted.
+            Some(vm) if state.successor_of(*id).is_none() => vec![EventKind::VmDeleted { vm }],
+            _ => Vec::new(),
+        },
         Change::RaiseLevel { level } if *level > state.level => {
-            one(EventKind::LevelRaised { level: *level })
+            vec![EventKind::LevelRaised { level: *level }]
         }
         Change::Note(note) => note_events(state, command, note),
-        Change::DefineVm(command) if command.is_new => one(EventKind::VmCreated {
+        Change::DefineVm(command) if command.is_new => vec![EventKind::VmCreated {
             vm: command.definition.name.clone(),
-        }),
+        }],
         Change::DefineVm(command) => state.change_events(
             command.id,
             &command.definition.name,
@@ -142,8 +136,7 @@ pub(crate) fn events_of(state: &State, command: &Command) -> Vec<EventKind> {
         ),
         // Release 0.2.0 has no events for the next three commands.
         Change::ChangeVm { id, change } if state.level >= FeatureLevel::THIRD => {
-            let Some((vm, after)) = state.vms.get(id).zip(state.record_after(*id, change).ok())
-            else {
+            let (Some(vm), Ok(after)) = (state.vms.get(id), state.record_after(*id, change)) else {
                 return Vec::new();
             };
             state.change_events(
@@ -153,20 +146,20 @@ pub(crate) fn events_of(state: &State, command: &Command) -> Vec<EventKind> {
             )
         }
         Change::AddRecipient { name, .. } if state.level >= FeatureLevel::THIRD => {
-            one(EventKind::RecipientAdded { name: name.clone() })
+            vec![EventKind::RecipientAdded { name: name.clone() }]
         }
         Change::RemoveRecipient(name) if state.level >= FeatureLevel::THIRD => {
-            one(EventKind::RecipientRemoved { name: name.clone() })
+            vec![EventKind::RecipientRemoved { name: name.clone() }]
         }
         // The founder of a cluster sets the first secret.
         Change::RotateLogins(_) if matches!(command.by, Actor::Client(_)) => {
-            one(EventKind::LoginsRotated)
+            vec![EventKind::LoginsRotated]
         }
-        Change::AddTarget { name, .. } => one(EventKind::TargetAdded { name: name.clone() }),
-        Change::RemoveTarget(name) => one(EventKind::TargetRemoved { name: name.clone() }),
-        Change::DefineVmFrom { vm, .. } => one(EventKind::VmCreated {
+        Change::AddTarget { name, .. } => vec![EventKind::TargetAdded { name: name.clone() }],
+        Change::RemoveTarget(name) => vec![EventKind::TargetRemoved { name: name.clone() }],
+        Change::DefineVmFrom { vm, .. } => vec![EventKind::VmCreated {
             vm: vm.definition.name.clone(),
-        }),
+        }],
         Change::EndJob {
             id,
             node,
@@ -182,12 +175,12 @@ pub(crate) fn events_of(state: &State, command: &Command) -> Vec<EventKind> {
             node,
             access: DataAccess::DeleteBackup(target, id, Some(vm)),
             ..
-        } => one(EventKind::JobEnded {
+        } => vec![EventKind::JobEnded {
             vm: vm.clone(),
             node: *node,
             task: JobKind::DeleteBackup(target.clone(), *id),
             failure: None,
-        }),
+        }],
         Change::DefineVolume { .. }
         | Change::DeleteVolume(_)
         | Change::FailOver(_)
@@ -249,7 +242,9 @@ pub(crate) fn record_events(state: &mut State, command: &Command, happened: &[Ev
         state.history.events.push_back(event);
     }
     match &command.change {
-        Change::RemoveNode { node, .. } => drop(state.history.lost.remove(node)),
+        Change::RemoveNode { node, .. } => {
+            state.history.lost.remove(node);
+        }
         Change::Recover { lost, .. } => state.history.lost.retain(|node| !lost.contains(node)),
         _ => {}
     }
@@ -259,13 +254,6 @@ pub(crate) fn record_events(state: &mut State, command: &Command, happened: &[Ev
 pub(crate) fn note(state: &mut State, by: Actor, note: &Note) -> Outcome {
     let Actor::Node(me) = by else {
         return Ok(Answer::Done);
-    };
-    let member = |node: &NodeId| {
-        state
-            .nodes
-            .contains_key(node)
-            .then_some(*node)
-            .ok_or(Rejection::UnknownNode(*node))
     };
     match note {
         Note::Leads { term } => {
@@ -279,8 +267,8 @@ pub(crate) fn note(state: &mut State, by: Actor, note: &Note) -> Outcome {
             state.history.voters.clone_from(voters);
         }
         Note::Lost(node) => {
-            let node = member(node)?;
-            state.history.lost.insert(node);
+            check_member(state, *node)?;
+            state.history.lost.insert(*node);
         }
         Note::Back(node) => {
             if state.history.lost.remove(node) {
@@ -295,9 +283,16 @@ pub(crate) fn note(state: &mut State, by: Actor, note: &Note) -> Outcome {
             limits::reason(reason)?;
             state.images.get(image).ok_or(Rejection::UnknownImage)?;
         }
-        Note::Path { to, .. } => drop(member(to)?),
+        Note::Path { to, .. } => check_member(state, *to)?,
     }
     Ok(Answer::Done)
+}
+
+fn check_member(state: &State, node: NodeId) -> Result<(), Rejection> {
+    if !state.nodes.contains_key(&node) {
+        return Err(Rejection::UnknownNode(node));
+    }
+    Ok(())
 }
 
 fn job_event(
@@ -308,7 +303,6 @@ fn job_event(
     result: &JobResult,
 ) -> Option<EventKind> {
     let job = state.job(id, job)?;
-    let task = job.task.clone();
     let failure = if let JobResult::Failed(reason) = result {
         Some(short(reason))
     } else {
@@ -318,7 +312,7 @@ fn job_event(
     let is_as_before = failure.is_some() == state.points_of(id).has_failed_at(job);
     let is_scheduled = job.schedule.is_some()
         || matches!(
-            task,
+            job.task,
             JobKind::ScheduledBackup(_) | JobKind::VerifyBackups(_)
         );
     if is_scheduled && is_as_before {
@@ -327,7 +321,7 @@ fn job_event(
     Some(EventKind::JobEnded {
         vm: state.vm_name(id)?,
         node,
-        task,
+        task: job.task.clone(),
         failure,
     })
 }
@@ -356,10 +350,9 @@ fn pruning_event(
 }
 
 fn removal_events(state: &State, node: NodeId, force: bool) -> Vec<EventKind> {
-    let is_lost = |vm: &&Vm| !state.has_copy_for_failover(vm.id);
     let lost = state
         .vms_on(node)
-        .filter(is_lost)
+        .filter(|vm| !state.has_copy_for_failover(vm.id))
         .map(|vm| EventKind::VmLost {
             vm: vm.name.clone(),
             node,
@@ -393,18 +386,15 @@ fn prefetch_events(
     node: NodeId,
     reason: &PrefetchReason,
 ) -> Vec<EventKind> {
-    let event = |image| EventKind::ImageAhead {
-        image,
-        node,
-        reason: short(&reason.to_string()),
-    };
     let is_known = state.prefetches_of(image).any(|(known, _)| known == node);
-    state
-        .image_name(image)
-        .filter(|_| !is_known)
-        .map(event)
-        .into_iter()
-        .collect()
+    match state.image_name(image) {
+        Some(image) if !is_known => vec![EventKind::ImageAhead {
+            image,
+            node,
+            reason: short(&reason.to_string()),
+        }],
+        _ => Vec::new(),
+    }
 }
 
 /// Returns the event of a report, if there is one: when the guest's phase has changed, or when the guest was
@@ -488,13 +478,15 @@ fn note_events(state: &State, command: &Command, note: &Note) -> Vec<EventKind> 
             reason,
             retrying,
         } => {
-            let failing = |image| EventKind::ImageFailing {
+            let Some(image) = state.image_name(*image) else {
+                return Vec::new();
+            };
+            vec![EventKind::ImageFailing {
                 image,
                 node: me,
                 reason: short(reason),
                 retrying: *retrying,
-            };
-            state.image_name(*image).map(failing).into_iter().collect()
+            }]
         }
         Note::Path { to, is_direct } if history.indirect_peers(me).contains(to) == *is_direct => {
             vec![EventKind::PathChanged {

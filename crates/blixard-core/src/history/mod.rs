@@ -2,6 +2,12 @@
 //!
 //! `event` has the records.
 //!
+//! ```text
+//! events.rs   the events of each command, and the effects of notes
+//! audit.rs    the audit entry of each command
+//! notes.rs    the notes that the leader proposes for what no command shows
+//! ```
+//!
 //! Uses `access`, `cluster`, `container`, `copies`, `definition`, `disk`, `failover`, `image`, `lifecycle`,
 //! `migration`, `operation`, `point`, `pool`, `replica`, `team`, `trash`, `vm`.
 

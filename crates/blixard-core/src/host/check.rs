@@ -163,9 +163,9 @@ fn missing_pools_and_devices(
         let text = match state.devices.get(node, name) {
             None => format!("has no device {name}"),
             // A guest starts without a USB device, and gets it when it is plugged in.
-            Some(device) => match device.problem.as_ref().filter(|_| device.is_pci()) {
-                Some(problem) => format!("cannot use device {name} ({problem})"),
-                None => continue,
+            Some(device) => match &device.problem {
+                Some(problem) if device.is_pci() => format!("cannot use device {name} ({problem})"),
+                _ => continue,
             },
         };
         missing.push(Unfit::Feature(text));

@@ -134,13 +134,9 @@ pub struct Runs {
 impl HostAbilities {
     /// Records that the host lacks a feature. Texts are cut to the limit of the state.
     pub fn add_lack(&mut self, feature: HostFeature, reason: &str, advice: &str) {
-        let cut = |text: &str| {
-            let end = text.floor_char_boundary(limits::REASON_BYTES_MAX);
-            text[..end].replace(char::is_control, " ")
-        };
         let lack = Lack {
-            reason: cut(reason),
-            advice: cut(advice),
+            reason: short_line(reason),
+            advice: short_line(advice),
         };
         self.lacking.insert(feature, lack);
     }
@@ -198,4 +194,10 @@ pub struct Hypervisor {
     /// Architecture of its guests.
     #[serde(default, skip_serializing_if = "crate::Architecture::is_default")]
     pub architecture: Architecture,
+}
+
+/// Cuts a text to the length of a reason, and replaces its control characters.
+fn short_line(text: &str) -> String {
+    let end = text.floor_char_boundary(limits::REASON_BYTES_MAX);
+    text[..end].replace(char::is_control, " ")
 }

@@ -58,10 +58,14 @@ impl State {
 
     /// Returns the newest machine type that all hypervisors for an architecture have, if they share one.
     pub fn shared_machine_type_for(&self, architecture: Architecture) -> Option<&String> {
-        let all = || hypervisors_for(self, architecture).filter(|it| !it.machine_types.is_empty());
-        let is_shared =
-            |name: &&String| *name != MICROVM && all().all(|it| it.machine_types.contains(name));
-        all().next()?.machine_types.iter().find(is_shared)
+        let lists: Vec<_> = hypervisors_for(self, architecture)
+            .map(|hypervisor| &hypervisor.machine_types)
+            .filter(|types| !types.is_empty())
+            .collect();
+        lists
+            .first()?
+            .iter()
+            .find(|name| *name != MICROVM && lists.iter().all(|types| types.contains(name)))
     }
 
     /// Returns the named CPU model with which a VM starts on a node, or none for the default of its accelerator.
@@ -72,15 +76,21 @@ impl State {
         }
 
         // All emulated guests have the same model. On ARM, KVM offers only the host's processor.
-        self.moves
-            .hypervisors
-            .get(&node)
-            .filter(|own| own.accelerator == KVM && !own.architecture.is_arm())?;
-        let with_kvm =
-            || hypervisors_for(self, Architecture::Amd64).filter(|it| it.accelerator == KVM);
+        let own = self.moves.hypervisors.get(&node)?;
+        if own.accelerator != KVM || own.architecture.is_arm() {
+            return None;
+        }
+
+        let with_kvm: Vec<&Hypervisor> = hypervisors_for(self, Architecture::Amd64)
+            .filter(|hypervisor| hypervisor.accelerator == KVM)
+            .collect();
         SHARED_MODELS
             .into_iter()
-            .find(|name| with_kvm().all(|it| it.cpu_models.contains(*name)))
+            .find(|name| {
+                with_kvm
+                    .iter()
+                    .all(|hypervisor| hypervisor.cpu_models.contains(*name))
+            })
             .map(str::to_owned)
     }
 
@@ -96,7 +106,7 @@ impl State {
 
 fn hypervisors_for(state: &State, architecture: Architecture) -> impl Iterator<Item = &Hypervisor> {
     let all = state.moves.hypervisors.values();
-    all.filter(move |it| it.architecture == architecture)
+    all.filter(move |hypervisor| hypervisor.architecture == architecture)
 }
 
 /// Turns off what one of the hosts without KVM cannot emulate.

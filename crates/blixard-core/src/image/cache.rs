@@ -10,7 +10,6 @@ use std::fmt;
 
 use crate::limits::listed;
 use crate::state::VmSet;
-use crate::vm::Vm;
 use crate::{ImageId, NodeId, State, UnixMs};
 
 /// Reason why a node keeps its copy of an image.
@@ -20,7 +19,7 @@ pub enum KeepReason {
     Pinned,
     /// Vms on the node have disks based on the image, or will have.
     Used {
-        /// Names of the vms; of many, the first few.
+        /// Names of the VMs; of many, the first few.
         vms: String,
     },
     /// Too few other nodes that can provide the image would remain.
@@ -50,7 +49,7 @@ impl fmt::Display for KeepReason {
 /// Facts about a copy that only its node knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cached {
-    /// Time when a vm on the node last needed the copy, or a user last requested it there.
+    /// Time when a VM on the node last needed the copy, or a user last requested it there.
     pub used_at: UnixMs,
     /// True if a user pinned the copy.
     pub is_pinned: bool,
@@ -60,16 +59,19 @@ impl State {
     /// Counts the other nodes that hold an image and can provide it. A node that shares no images, or is noted as lost,
     /// does not count.
     pub fn copies_elsewhere(&self, image: ImageId, node: NodeId) -> usize {
-        let can_provide = |id: &&NodeId| {
-            let shares = self
-                .nodes
-                .get(id)
-                .is_some_and(|member| member.shares_images);
-            **id != node && shares && !self.history.lost.contains(id)
+        let Some(image) = self.images.get(&image) else {
+            return 0;
         };
-        self.images
-            .get(&image)
-            .map_or(0, |image| image.holders.iter().filter(can_provide).count())
+        image
+            .holders
+            .iter()
+            .filter(|holder| **holder != node && !self.history.lost.contains(holder))
+            .filter(|holder| {
+                self.nodes
+                    .get(holder)
+                    .is_some_and(|member| member.shares_images)
+            })
+            .count()
     }
 
     /// Checks that a node may delete its copy of an image, as far as replicas can know. Returns the number of [other
@@ -78,16 +80,15 @@ impl State {
     /// # Errors
     /// The reason why the node has to keep it.
     pub fn may_release(&self, image: ImageId, node: NodeId) -> Result<usize, KeepReason> {
-        let needed_there = |vm: &&Vm| match vm.placement {
-            Some(placement) => placement.node == node,
-            None => self.definition(vm).placement.node == Some(node),
-        };
         let copied = self
             .vms_copied_to(node)
             .filter(|vm| self.uses_image(vm, image));
         let candidates = self.vms_on(node).chain(self.vms_in(VmSet::On(None)));
         let mut using: Vec<_> = candidates
-            .filter(needed_there)
+            .filter(|vm| match vm.placement {
+                Some(placement) => placement.node == node,
+                None => self.definition(vm).placement.node == Some(node),
+            })
             .filter(|vm| self.uses_image(vm, image))
             .collect();
         using.sort_by_key(|vm| vm.id);
@@ -97,6 +98,7 @@ impl State {
                 vms: listed(vms.into_iter()),
             });
         }
+
         let others = self.copies_elsewhere(image, node);
         let copies = self.settings.copies;
         if others < usize::from(copies) {

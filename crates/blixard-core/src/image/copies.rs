@@ -42,19 +42,15 @@ impl State {
         let mut held_bytes = self.held_bytes();
         let mut plan = Vec::new();
         for image in images_by_age(self) {
-            if !image
-                .holders
-                .iter()
-                .any(|holder| sharing_nodes.contains(holder))
-            {
+            if image.holders.is_disjoint(&sharing_nodes) {
                 continue;
             }
-            let lacks_space = |node: &NodeId| {
-                reports
-                    .get(&(&image.name, *node))
-                    .is_some_and(|reports| is_lasting(reports))
-            };
-            let in_progress = image.wanted.iter().filter(|node| !lacks_space(node));
+
+            // A copy on its way counts, unless its node has long lacked the space.
+            let in_progress = image.wanted.iter().filter(|node| {
+                let of_node = reports.get(&(&image.name, **node));
+                !of_node.is_some_and(|times| is_lasting(times))
+            });
             let counted = image
                 .holders
                 .iter()
@@ -62,16 +58,16 @@ impl State {
                 .filter(|node| present.contains(node))
                 .count();
             let missing = usize::from(self.settings.copies).saturating_sub(counted);
-            let is_free = |id: &&NodeId| !image.holders.contains(id) && !image.wanted.contains(id);
-            let mut free: Vec<NodeId> = sharing_nodes.iter().filter(is_free).copied().collect();
-            // A node that prefetches the image may have part of it already.
-            let is_prefetching = |id: &NodeId| {
-                self.prefetches_of(image.id)
-                    .any(|(node, prefetch)| node == *id && !prefetch.is_refused)
-            };
+
+            let mut free: Vec<NodeId> = sharing_nodes.iter().copied().collect();
+            free.retain(|id| !image.holders.contains(id) && !image.wanted.contains(id));
             free.sort_by_key(|id| {
+                // A node that prefetches the image may have part of it already.
+                let is_prefetching = self
+                    .prefetches_of(image.id)
+                    .any(|(node, prefetch)| node == *id && !prefetch.is_refused);
                 (
-                    !is_prefetching(id),
+                    !is_prefetching,
                     held_bytes.get(id).copied().unwrap_or(0),
                     *id,
                 )
@@ -94,24 +90,32 @@ impl State {
         if reports.len() > EVENTS_MAX / 4 {
             return BTreeSet::new();
         }
-        let is_due = |image: &&Image| match reports.get(&(&image.name, node)).map(Vec::as_slice) {
-            // Reports from before the copy was wanted do not count, and old ones are no longer among the events.
-            None | Some([]) => true,
-            Some(reports) => !is_lasting(reports) && is_lasting(&[reports[0], now]),
-        };
-        let wanted = self
+
+        let mut due = BTreeSet::new();
+        for image in self
             .images
             .values()
-            .filter(|image| image.wanted.contains(&node));
-        wanted.filter(is_due).map(|image| image.id).collect()
+            .filter(|image| image.wanted.contains(&node))
+        {
+            let is_due = match reports.get(&(&image.name, node)).map(Vec::as_slice) {
+                // Reports from before the copy was wanted do not count, and old ones are no longer among the events.
+                None | Some([]) => true,
+                Some(reports) => !is_lasting(reports) && is_lasting(&[reports[0], now]),
+            };
+            if is_due {
+                due.insert(image.id);
+            }
+        }
+        due
     }
 
     /// Returns the nodes of a set that can fetch and provide images.
     pub(crate) fn sharing_nodes(&self, present: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let shares = |id: &NodeId| {
-            present.contains(id) && self.nodes.get(id).is_some_and(|node| node.shares_images)
-        };
-        self.nodes.keys().copied().filter(shares).collect()
+        present
+            .iter()
+            .copied()
+            .filter(|id| self.nodes.get(id).is_some_and(|node| node.shares_images))
+            .collect()
     }
 
     /// Returns the bytes of images that each node holds or has to fetch.

@@ -1,24 +1,24 @@
 //! The events of an import and of the removal of an image.
 
 use super::record::Image;
-use crate::{EventKind, ImageId, ImageName, NodeId, State};
+use crate::{EventKind, ImageId, ImageName, State};
 
 impl State {
     pub(crate) fn import_events(&self, image: &Image) -> Vec<EventKind> {
         let known = self.images.get(&image.id);
-        let is_new = |node: &&NodeId| known.is_none_or(|known| !known.holders.contains(node));
-        let happened = |(at, node): (usize, &NodeId)| match (known, at) {
-            (None, 0) => EventKind::ImageAdded {
-                image: image.name.clone(),
-                node: *node,
-            },
-            _ => EventKind::ImageFetched {
-                image: image.name.clone(),
-                node: *node,
-            },
-        };
-        let holders = image.holders.iter().filter(is_new);
-        holders.enumerate().map(happened).collect()
+        let mut events = Vec::new();
+        for &node in &image.holders {
+            if known.is_some_and(|known| known.holders.contains(&node)) {
+                continue;
+            }
+            let image = image.name.clone();
+            if known.is_none() && events.is_empty() {
+                events.push(EventKind::ImageAdded { image, node });
+            } else {
+                events.push(EventKind::ImageFetched { image, node });
+            }
+        }
+        events
     }
 
     pub(crate) fn image_removal_events(&self, id: ImageId) -> Vec<EventKind> {

@@ -47,7 +47,7 @@ impl State {
         self.boot_modes.get(&image).copied().unwrap_or_default()
     }
 
-    /// Returns the way in which a vm boots: as its user has chosen, otherwise as its image does.
+    /// Returns the way in which a VM boots: as its user has chosen, otherwise as its image does.
     pub fn boot_mode(&self, vm: &Vm) -> BootMode {
         self.boot_mode_as(vm, &self.definition(vm))
     }

@@ -1,5 +1,21 @@
 //! Images: the catalog, the names that projects have for images, and the nodes that hold their copies.
 //!
+//! ```text
+//! record.rs        images, their manifests and their prefetches
+//! chunks.rs        chunk indexes, by which a node fetches only what it lacks
+//! boot.rs          the parts of an image that a boot reads
+//! change.rs        the commands about the catalog and the holders
+//! events.rs        the events of an import and of a removal
+//! names.rs         the names that projects have for images
+//! lookup.rs        finds an image, and the way in which it boots
+//! users.rs         the VMs and volumes that need an image
+//! below_disks.rs   the earlier images that a container still needs
+//! copies.rs        the number and the nodes of the copies
+//! prefetch.rs      the copies that nodes fetch before they need them
+//! cache.rs         the copies that a node may evict
+//! refusal.rs       the refusals of this topic
+//! ```
+//!
 //! Uses `cluster`, `disk`, `point`, `stamp`, `vm`.
 
 mod below_disks;

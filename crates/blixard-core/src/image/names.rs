@@ -133,15 +133,15 @@ fn unused_name(state: &State, image: &Image) -> ImageName {
 
 /// Renames the images of projects that are in the way of an image which all projects are to share.
 pub(super) fn make_way_for_shared(state: &mut State, image: &Image) {
-    let is_private = |id: ImageId| state.teams.image_projects.contains_key(&id);
     let is_known = state.images.contains_key(&image.id);
     let namesake = state.image_named(&image.name);
     let namesake = namesake.filter(|other| other.id != image.id);
+
     // The catalog refuses a second shared name for a content, and a second shared content for a name.
-    if !state.has_image_names()
-        || is_known && !is_private(image.id)
-        || namesake.is_some_and(|other| !is_private(other.id))
-    {
+    let private = &state.teams.image_projects;
+    let is_shared_already = is_known && !private.contains_key(&image.id);
+    let has_shared_namesake = namesake.is_some_and(|other| !private.contains_key(&other.id));
+    if !state.has_image_names() || is_shared_already || has_shared_namesake {
         return;
     }
 

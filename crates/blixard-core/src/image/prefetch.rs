@@ -75,6 +75,7 @@ impl State {
         if reasons.is_empty() {
             return Vec::new();
         }
+
         let mut held_bytes = self.held_bytes();
         let mut in_progress = prefetches_in_progress(self);
         let mut room = PREFETCHES_MAX.saturating_sub(in_progress.values().sum());
@@ -83,21 +84,17 @@ impl State {
             let Some(reasons) = reasons.get(&image.id) else {
                 continue;
             };
-            if !image
-                .holders
-                .iter()
-                .any(|holder| sharing_nodes.contains(holder))
-            {
+            if image.holders.is_disjoint(&sharing_nodes) {
                 continue;
             }
+
+            // The nodes that have the image, or will get it anyway.
             let mut has: BTreeSet<NodeId> = image.holders.union(&image.wanted).copied().collect();
-            let is_needed_on =
-                |node: &&NodeId| self.vms_on(**node).any(|vm| self.uses_image(vm, image.id));
-            has.extend(
-                sharing_nodes
-                    .difference(&image.holders)
-                    .filter(is_needed_on),
-            );
+            for node in sharing_nodes.difference(&image.holders) {
+                if self.vms_on(*node).any(|vm| self.uses_image(vm, image.id)) {
+                    has.insert(*node);
+                }
+            }
             has.extend(
                 self.prefetches_of(image.id)
                     .filter(|(_, prefetch)| !prefetch.is_refused)
@@ -105,27 +102,27 @@ impl State {
             );
             let assigned: BTreeSet<NodeId> =
                 self.prefetches_of(image.id).map(|(node, _)| node).collect();
+
             for reason in reasons {
                 let (nodes, target): (BTreeSet<NodeId>, usize) = match reason {
                     PrefetchReason::Failing(_) => {
                         (sharing_nodes.clone(), self.settings.copies.into())
                     }
                     PrefetchReason::Site(site) => {
-                        let at_site = |node: &NodeId| site_of(self, *node) == Some(site.as_str());
-                        (
-                            sharing_nodes.iter().copied().filter(at_site).collect(),
-                            SITE_COPIES,
-                        )
+                        let mut at_site = sharing_nodes.clone();
+                        at_site.retain(|node| site_of(self, *node) == Some(site.as_str()));
+                        (at_site, SITE_COPIES)
                     }
                 };
                 let missing = target.saturating_sub(has.intersection(&nodes).count());
-                let is_free = |node: &NodeId| {
+
+                let mut free: Vec<NodeId> = nodes.difference(&has).copied().collect();
+                free.retain(|node| {
                     let is_busy = in_progress
                         .get(node)
                         .is_some_and(|count| *count >= PREFETCHES_PER_NODE_MAX);
-                    !has.contains(node) && !assigned.contains(node) && !is_busy
-                };
-                let mut free: Vec<NodeId> = nodes.iter().copied().filter(is_free).collect();
+                    !assigned.contains(node) && !is_busy
+                });
                 free.sort_by_key(|node| (held_bytes.get(node).copied().unwrap_or(0), *node));
                 for node in free.into_iter().take(missing.min(room)) {
                     let held = held_bytes.entry(node).or_default();
@@ -195,17 +192,13 @@ fn prefetch_reasons(
         return Vec::new();
     };
     let mut reasons = Vec::new();
-    let is_failing = |node: &&NodeId| state.nodes.contains_key(node) && !steady.contains(node);
     let answering = record.holders.intersection(steady).count();
     if answering < usize::from(state.settings.copies) {
-        reasons.extend(
-            record
-                .holders
-                .iter()
-                .filter(is_failing)
-                .copied()
-                .map(PrefetchReason::Failing),
-        );
+        for holder in record.holders.difference(steady) {
+            if state.nodes.contains_key(holder) {
+                reasons.push(PrefetchReason::Failing(*holder));
+            }
+        }
     }
     for (site, starts) in state.starts.get(&image).into_iter().flatten() {
         // Apply rejects a reason with an empty site, and the leader would propose it again in every round.

@@ -105,7 +105,7 @@ impl Manifest {
             .collect()
     }
 
-    /// Returns the disk on which a vm's own disk is based, if the image has one.
+    /// Returns the disk on which a VM's own disk is based, if the image has one.
     pub fn disk(&self) -> Option<DiskPart> {
         match self {
             Self::Disk(disk) => Some(*disk),
@@ -175,7 +175,7 @@ pub struct Prefetch {
     pub is_refused: bool,
 }
 
-/// Recent starts of vms of an image at a site.
+/// Recent starts of VMs of an image at a site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Starts {
     /// Begin of the present period.

@@ -6,7 +6,7 @@ use crate::vm::{LAZY_BYTES_MIN, Vm, VmDefinition};
 use crate::{ImageId, State};
 
 impl State {
-    /// Returns the vms that need an image.
+    /// Returns the VMs that need an image.
     pub fn vms_using(&self, image: ImageId) -> impl Iterator<Item = &Vm> {
         self.vms
             .values()
@@ -26,7 +26,7 @@ impl State {
             .0
             .get(&vm.id)
             .into_iter()
-            .flat_map(|it| it.definition.hardware.cd_images());
+            .flat_map(|stored| stored.definition.hardware.cd_images());
         let cds = drives.filter_map(|name| Some(self.image_in(vm.name.project(), name)?.id));
         let next = self.storage.updates.get(&vm.id).map(|update| update.image);
         [vm.image()].into_iter().chain(next).chain(cds).chain(

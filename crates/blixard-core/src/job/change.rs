@@ -25,9 +25,9 @@ impl VmPoints {
             .filter(|job| is_affected(job))
             .map(|job| job.id)
             .collect();
-        affected
-            .into_iter()
-            .for_each(|id| self.record_end(id, Some(reason.to_owned())));
+        for id in affected {
+            self.record_end(id, Some(reason.to_owned()));
+        }
     }
 
     /// Ends a verification that a scheduled backup has overtaken. It would begin anew after each backup.
@@ -54,8 +54,11 @@ impl VmPoints {
 
     /// Returns the number of snapshots, with those that are being made.
     pub(super) fn count_snapshots(&self) -> usize {
-        let is_snapshot = |job: &&Job| matches!(job.task, JobKind::Snapshot(_));
-        self.snapshots.len() + self.jobs.iter().filter(is_snapshot).count()
+        let queued = self
+            .jobs
+            .iter()
+            .filter(|job| matches!(job.task, JobKind::Snapshot(_)));
+        self.snapshots.len() + queued.count()
     }
 
     pub(super) fn has_snapshot(&self, id: PointId) -> bool {
@@ -112,31 +115,27 @@ pub(crate) fn cancel_points(
     at: UnixMs,
 ) -> Outcome {
     let name = &state.vms.get(&id).ok_or(Rejection::UnknownVm)?.name;
-    let can_end = |job: &Job| job.task.can_be_cancelled() && only.is_none_or(|id| id == job.id);
     let mut jobs = state.points_of(id).jobs.clone();
-    jobs.retain(can_end);
+    jobs.retain(|job| job.task.can_be_cancelled() && only.is_none_or(|only| only == job.id));
     if jobs.is_empty() {
         return Err(JobRefusal::NothingToCancel { vm: name.clone() }.into());
     }
 
     let points = state.points.vms.entry(id).or_default();
     let reason = "it was cancelled";
-    points.cancel(can_end, reason);
-    for Job {
-        id, task, schedule, ..
-    } in jobs
-    {
-        if schedule.is_some() {
+    points.cancel(|job| jobs.contains(job), reason);
+    for job in jobs {
+        if job.schedule.is_some() {
             let reason = reason.to_owned();
             points.snapshot_failure = Some(BackupFailure { at, reason });
         }
-        match task {
-            // Its node may have stored a part of it, or all.
+        match job.task {
+            // The VM's node may have stored a part of the snapshot, or all.
             JobKind::Snapshot(_) => {
-                points.jobs.push(Job::new(
-                    PointId(id.0.map(|byte| !byte)),
-                    JobKind::DeleteSnapshot(id),
-                ));
+                let deletion = PointId(job.id.0.map(|byte| !byte));
+                points
+                    .jobs
+                    .push(Job::new(deletion, JobKind::DeleteSnapshot(job.id)));
             }
             // Without a failure, the schedule would repeat it at once.
             JobKind::ScheduledBackup(_) => {
@@ -214,9 +213,10 @@ pub(crate) fn check_points(state: &State) -> Result<(), String> {
             return Err(format!("VM {} has {what}", vm.name));
         }
     }
-    state
-        .vms
-        .values()
-        .try_for_each(|vm| state.check_policy(&state.definition(vm)))
-        .map_err(|broken| broken.to_string())
+    for vm in state.vms.values() {
+        state
+            .check_policy(&state.definition(vm))
+            .map_err(|broken| broken.to_string())?;
+    }
+    Ok(())
 }

@@ -2,6 +2,12 @@
 //!
 //! The records are in `point`. `operation` ends jobs, and shows each job to users as an operation.
 //!
+//! ```text
+//! check.rs     checks that a VM can take a job
+//! change.rs    adds and cancels jobs
+//! refusal.rs   the refusals of this topic
+//! ```
+//!
 //! Uses `attachment`, `backup`, `disk`, `point`, `project`, `stamp`, `vm`, `volume`.
 
 mod change;

@@ -5,11 +5,11 @@ use crate::vm::Power;
 use crate::{EventKind, State, VmId, VmRequest};
 
 impl State {
-    pub(crate) fn order_events(&self, id: VmId, order: VmRequest) -> Vec<EventKind> {
+    pub(crate) fn order_events(&self, id: VmId, request: VmRequest) -> Vec<EventKind> {
         let Some(vm) = self.vms.get(&id) else {
             return Vec::new();
         };
-        let changes = match order {
+        let changes = match request {
             VmRequest::Start => needs_new_run(self, vm),
             VmRequest::Stop => vm.desired.power == Power::On,
             VmRequest::Restart => true,
@@ -18,13 +18,14 @@ impl State {
         if !changes {
             return Vec::new();
         }
-        let vm_name = || vm.name.clone();
-        match (order, vm.placement) {
-            // The vm has no files on any node, so it is deleted at once.
-            (VmRequest::Delete, None) => vec![EventKind::VmDeleted { vm: vm_name() }],
+
+        let name = vm.name.clone();
+        match (request, vm.placement) {
+            // The VM has no files on any node, so it is deleted at once.
+            (VmRequest::Delete, None) => vec![EventKind::VmDeleted { vm: name }],
             _ => vec![EventKind::VmOrdered {
-                vm: vm_name(),
-                order,
+                vm: name,
+                order: request,
             }],
         }
     }

@@ -1,5 +1,13 @@
 //! The life of a VM: its first record, its placement, starts, stops, the reports of its node, and its deletion.
 //!
+//! ```text
+//! creation.rs     puts the record of a new or changed VM into the state
+//! change.rs       starts, stops and places VMs, and records the reports of nodes
+//! deletion.rs     deletes a VM
+//! successors.rs   the updates of containers at feature level 4
+//! events.rs       the events of a start, a stop or a deletion
+//! ```
+//!
 //! Uses `attachment`, `copies`, `disk`, `host`, `image`, `migration`, `network`, `placement`, `point`, `pool`, `stamp`,
 //! `vm`, `volume`.
 

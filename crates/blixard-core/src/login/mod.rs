@@ -1,5 +1,11 @@
 //! The secret from which nodes derive the keys for logins to guests, and its rotation.
 //!
+//! ```text
+//! record.rs    the secret
+//! change.rs    its rotation
+//! refusal.rs   the refusals of this topic
+//! ```
+//!
 //! Uses `vm`.
 
 mod change;

@@ -73,8 +73,8 @@ pub(crate) fn admit_node(
     Ok(Answer::Done)
 }
 
-/// Replaces a member's record with the one that it sends, even if it now offers less than its vms take. The true
-/// numbers keep the scheduler from placing more vms there.
+/// Replaces a member's record with the one that it sends, even if it now offers less than its VMs take. The true
+/// numbers keep the scheduler from placing more VMs there.
 pub(crate) fn update_node(state: &mut State, node: &Node) -> Outcome {
     limits::node(node)?;
     check_version(state, node)?;

@@ -3,6 +3,16 @@
 //!
 //! The records of nodes are in `cluster`.
 //!
+//! ```text
+//! admission.rs   admits nodes, and updates their records
+//! removal.rs     removes a node, with all that the other topics have there
+//! level.rs       raises the feature level
+//! recovery.rs    the recovery after the loss of the majority
+//! zones.rs       what the loss of each zone would do
+//! secrets.rs     the commands that take a secret out of the state
+//! refusal.rs     the refusals of this topic
+//! ```
+//!
 //! Uses `cluster`, `copies`, `disk`, `image`, `job`, `lifecycle`, `migration`, `replica`, `team`, `vm`, `volume`.
 
 mod admission;

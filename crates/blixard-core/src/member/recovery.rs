@@ -135,17 +135,16 @@ impl State {
     ) -> Result<RecoveryPlan, RecoveryRefusal> {
         // Learners may still hear from a leader that has lost its majority. If that node answers and no longer counts
         // itself as the leader, it does not count here either.
-        let leads = |leader: &NodeId| {
-            statuses
-                .get(leader)
-                .is_none_or(|own| own.leader == Some(*leader))
-        };
-        let mut led = statuses
-            .iter()
-            .filter_map(|(by, status)| Some((*by, status.leader.filter(leads)?)));
-        if let Some((by, leader)) = led.next() {
-            return Err(RecoveryRefusal::Led { leader, by });
+        for (&by, status) in statuses {
+            if let Some(leader) = status.leader
+                && statuses
+                    .get(&leader)
+                    .is_none_or(|own| own.leader == Some(leader))
+            {
+                return Err(RecoveryRefusal::Led { leader, by });
+            }
         }
+
         let survivors: BTreeSet<NodeId> = statuses.keys().copied().collect();
         // Nodes that are no longer members may still be voters in Raft.
         let voters = statuses
@@ -190,8 +189,12 @@ impl State {
         if is_majority(&best.voters, &survivors.union(&away).copied().collect()) {
             return Err(RecoveryRefusal::Enough(listed(away.iter())));
         }
-        let could_commit =
-            |set: &BTreeSet<NodeId>| set.difference(&survivors).count() * 2 > set.len();
+
+        // A majority of voters that do not answer could have committed entries that no survivor has.
+        let may_lose = best
+            .voters
+            .iter()
+            .any(|set| set.difference(&survivors).count() * 2 > set.len());
         let known = statuses
             .values()
             .map(|status| Generation::of(status.term.max(status.last().term)))
@@ -206,7 +209,7 @@ impl State {
             away,
             after: best.last(),
             last_change: best.last_change,
-            may_lose: best.voters.iter().any(could_commit),
+            may_lose,
             generation,
             survivors,
         })
@@ -221,7 +224,7 @@ impl State {
             .collect()
     }
 
-    /// Returns the names of the vms on a node.
+    /// Returns the names of the VMs on a node.
     pub fn vm_names_on(&self, node: NodeId) -> Vec<VmName> {
         self.vms_on(node).map(|vm| vm.name.clone()).collect()
     }

@@ -23,9 +23,11 @@ impl State {
                     .teams
                     .provider
                     .as_ref()
-                    .and_then(|it| it.client_secret.as_ref());
-                known.is_some()
-                    && known != provider.as_ref().and_then(|it| it.client_secret.as_ref())
+                    .and_then(|provider| provider.client_secret.as_ref());
+                let new = provider
+                    .as_ref()
+                    .and_then(|provider| provider.client_secret.as_ref());
+                known.is_some() && known != new
             }
             _ => false,
         }

@@ -37,9 +37,10 @@ impl Subnet {
     /// Returns the subnets that have addresses of a network.
     pub fn overlapping(network: Ipv4Addr, prefix_bits: u8) -> impl Iterator<Item = Self> {
         let free_bits = 32 - u32::from(prefix_bits.min(16));
-        let prefix = move |address: Ipv4Addr| u64::from(address.to_bits()) >> free_bits;
+        // The wider type allows a shift by all 32 bits.
+        let prefix = u64::from(network.to_bits()) >> free_bits;
         let all = (0..=u8::MAX).map(Self);
-        all.filter(move |subnet| prefix(subnet.address(0)) == prefix(network))
+        all.filter(move |subnet| u64::from(subnet.address(0).to_bits()) >> free_bits == prefix)
     }
 }
 
@@ -51,7 +52,9 @@ impl FromStr for Subnet {
 
     /// Reads a subnet that an admin may choose. 10.0.0.0/16 has the address from which guests see tunnels.
     fn from_str(text: &str) -> Result<Self, String> {
-        let address = text.strip_suffix("/16").and_then(|it| it.parse().ok());
+        let address = text
+            .strip_suffix("/16")
+            .and_then(|address| address.parse().ok());
         match address.map(|address: Ipv4Addr| address.octets()) {
             Some([10, number @ 1..=255, 0, 0]) => Ok(Self(number)),
             _ => Err("the subnet of guests is one of 10.1.0.0/16 to 10.255.0.0/16".to_owned()),
@@ -201,11 +204,11 @@ impl PrivateNetwork {
             .values()
             .map(|client| client.address.to_bits() as u16);
         let of_clients: BTreeSet<u16> = of_clients.collect();
-        let is_taken = |host: &u16| self.hosts.taken.contains(host) || of_clients.contains(host);
         let later = self.last.saturating_add(1).max(*HOSTS.start())..=*HOSTS.end();
         // Some programs take an address that ends in 0 or 255 for that of a network.
         later
             .chain(HOSTS)
-            .find(|host| !matches!(host & 0xff, 0 | 0xff) && !is_taken(host))
+            .filter(|host| !matches!(host & 0xff, 0 | 0xff))
+            .find(|host| !self.hosts.taken.contains(host) && !of_clients.contains(host))
     }
 }

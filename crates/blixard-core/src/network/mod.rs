@@ -1,5 +1,16 @@
 //! The private network, and the LANs that guests join.
 //!
+//! ```text
+//! addresses.rs       the addresses of VMs and clients in the private network
+//! lan.rs             LANs, and the networks that each node offers
+//! change.rs          applies the commands
+//! guests.rs          what follows from the addresses for each node
+//! guests/config.rs   the configuration of a node's router, and its routes
+//! guests/reach.rs    whether one VM may connect to another
+//! guests/subnet.rs   chooses the subnet of the private network
+//! refusal.rs         the refusals of this topic
+//! ```
+//!
 //! Uses `access`, `cluster`, `vm`.
 
 mod addresses;

@@ -1,5 +1,10 @@
 //! Notifications about problems of the cluster, and their recipients.
 //!
+//! ```text
+//! record.rs   notifications and recipients
+//! change.rs   the commands, and the notifications that follow from other commands
+//! ```
+//!
 //! Uses `disk`, `lease`, `vm`.
 
 mod change;

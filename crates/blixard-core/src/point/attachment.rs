@@ -74,10 +74,10 @@ pub enum AttachmentChange {
 impl GuestStart {
     /// Returns the start of a VM's guest, if its node has last reported that it runs.
     pub(crate) fn of(vm: &Vm) -> Option<Self> {
-        let seen = vm
-            .observed
-            .as_ref()
-            .filter(|it| it.phase == Phase::Running)?;
+        let seen = vm.observed.as_ref()?;
+        if seen.phase != Phase::Running {
+            return None;
+        }
         Some(Self {
             epoch: seen.epoch,
             since: seen.since,
@@ -87,8 +87,9 @@ impl GuestStart {
     /// Returns true unless the last report about a VM shows that this start has ended.
     pub(crate) fn goes_on_in(self, vm: &Vm) -> bool {
         let is_placed = vm.placement.is_some_and(|at| at.epoch == self.epoch);
-        let Some(seen) = vm.observed.as_ref().filter(|_| is_placed) else {
-            return false;
+        let seen = match &vm.observed {
+            Some(seen) if is_placed => seen,
+            _ => return false,
         };
         match seen.phase {
             Phase::Running => seen.since == self.since,

@@ -26,17 +26,15 @@ impl State {
     }
 
     pub(crate) fn check_not_restoring(&self, id: VmId) -> Checked {
-        let Some(vm) = self
-            .vms
-            .get(&id)
-            .filter(|_| self.points_of(id).is_restoring())
-        else {
-            return Ok(());
-        };
-        Err(PointRefusal::IsBeingRestored {
-            vm: vm.name.clone(),
+        if let Some(vm) = self.vms.get(&id)
+            && self.points_of(id).is_restoring()
+        {
+            return Err(PointRefusal::IsBeingRestored {
+                vm: vm.name.clone(),
+            }
+            .into());
         }
-        .into())
+        Ok(())
     }
 
     pub(crate) fn snapshot(&self, vm: &Vm, point: PointId) -> Result<&Snapshot, Rejection> {
@@ -58,8 +56,10 @@ impl State {
 
     /// Returns the authority that a VM's guest trusts, unless its user has turned logins off.
     pub fn login_of_guest(&self, vm: VmId) -> Option<PointLogin> {
-        let has_logins = self.definition(self.vms.get(&vm)?).first_boot.login;
-        let trusted = self.trusted_login(vm).filter(|_| has_logins)?;
+        if !self.definition(self.vms.get(&vm)?).first_boot.login {
+            return None;
+        }
+        let trusted = self.trusted_login(vm)?;
         let is_exclusive = !self.logins.unfinished.contains_key(&vm);
         Some(PointLogin::new(trusted, is_exclusive))
     }

@@ -2,6 +2,14 @@
 //!
 //! `snapshot` and `backup` have the schedules, `job` the commands, and `attachment` gives points to guests.
 //!
+//! ```text
+//! record.rs       snapshots, backups, and the jobs that make and restore them
+//! target.rs       the folders and buckets that store backups
+//! attachment.rs   the points that a running guest has as read-only disks
+//! lookup.rs       finds the snapshots and jobs of a VM
+//! refusal.rs      the refusals of this topic
+//! ```
+//!
 //! Uses `cluster`, `login`, `stamp`, `vm`.
 
 mod attachment;

@@ -341,7 +341,7 @@ impl Point {
             source,
             vm,
             created_at: self.created_at,
-            volumes: Vec::from_iter(self.volumes.iter().map(|it| it.serial.clone())),
+            volumes: Vec::from_iter(self.volumes.iter().map(|volume| volume.serial.clone())),
         }
     }
 
@@ -488,8 +488,9 @@ impl VmPoints {
 
     /// Returns the job on which the VM's node has to work now. A verification comes after all others.
     pub fn next_job(&self) -> Option<&Job> {
-        let rank = |job: &&Job| (job.task.is_background(), job.task.is_verification());
-        self.jobs.iter().min_by_key(rank)
+        self.jobs
+            .iter()
+            .min_by_key(|job| (job.task.is_background(), job.task.is_verification()))
     }
 
     /// Returns true until all restores of the VM have ended.
@@ -540,6 +541,9 @@ impl PointInfo {
     /// Returns the point that all of some disks have, if they have the same.
     pub fn common(points: &[Option<Self>]) -> Option<Self> {
         let first = *points.first()?;
-        first.filter(|_| points.iter().all(|point| *point == first))
+        if points.iter().any(|point| *point != first) {
+            return None;
+        }
+        first
     }
 }

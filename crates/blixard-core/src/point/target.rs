@@ -94,10 +94,12 @@ impl BackupTarget {
             ("the secret access key", self.secret_access_key.as_ref()),
             ("the key", self.key.as_ref()),
         ];
-        let mut given = values
-            .into_iter()
-            .filter_map(|(what, value)| Some((what, value?)));
-        given.try_for_each(|(what, value)| limits::text(what, value, TARGET_TEXT_BYTES_MAX))
+        for (what, value) in values {
+            if let Some(value) = value {
+                limits::text(what, value, TARGET_TEXT_BYTES_MAX)?;
+            }
+        }
+        Ok(())
     }
 }
 

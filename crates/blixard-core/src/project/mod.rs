@@ -2,6 +2,14 @@
 //!
 //! The state keeps the projects in the record of `team`.
 //!
+//! ```text
+//! record.rs        the definition of a project
+//! change.rs        defines and deletes projects, and records their images
+//! quota.rs         sums up what a project uses, and enforces its limits
+//! confinement.rs   keeps each VM within its project
+//! refusal.rs       the refusals of this topic
+//! ```
+//!
 //! Uses `access`, `cluster`, `device`, `image`, `network`, `point`, `pool`, `vm`.
 
 mod change;

@@ -3,7 +3,7 @@
 use crate::limits::SNAPSHOTS_PER_VM_MAX;
 use crate::point::{Job, JobKind, Snapshot, SnapshotName, VmPoints};
 use crate::vm::{self, SnapshotPolicy, Vm};
-use crate::{NodeId, PointId, State, UnixMs, backup};
+use crate::{NodeId, PointId, State, UnixMs, VmId, backup};
 
 /// Longest wait before a scheduled snapshot that has failed is made again, in milliseconds.
 const RETRY_MS_MAX: u64 = 15 * 60 * 1000;
@@ -16,7 +16,9 @@ fn name_at(at: UnixMs) -> SnapshotName {
 
 impl VmPoints {
     fn scheduled_snapshots(&self) -> impl Iterator<Item = &Snapshot> {
-        self.snapshots.iter().filter(|it| it.schedule.is_some())
+        self.snapshots
+            .iter()
+            .filter(|snapshot| snapshot.schedule.is_some())
     }
 
     /// Returns the scheduled snapshots that their schedules no longer keep at a time. Later snapshots do not count.
@@ -24,8 +26,8 @@ impl VmPoints {
     /// Each snapshot expires by the schedule that has made it. So no change of a label or a policy deletes one early.
     fn expired_snapshots(&self, now: UnixMs) -> Vec<PointId> {
         let mut scheduled = Vec::from_iter(self.scheduled_snapshots());
-        scheduled.retain(|it| it.point.created_at <= now);
-        scheduled.sort_by_key(|it| std::cmp::Reverse(it.point.created_at));
+        scheduled.retain(|snapshot| snapshot.point.created_at <= now);
+        scheduled.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.point.created_at));
 
         let times = scheduled.iter().filter_map(|snapshot| {
             let schedule = snapshot.schedule?;
@@ -37,8 +39,8 @@ impl VmPoints {
         while let Some(schedule) = scheduled.first().and_then(|newest| newest.schedule) {
             let (group, others): (Vec<_>, _) = scheduled
                 .into_iter()
-                .partition(|it| it.schedule == Some(schedule));
-            let times = Vec::from_iter(group.iter().map(|it| it.point.created_at));
+                .partition(|snapshot| snapshot.schedule == Some(schedule));
+            let times = Vec::from_iter(group.iter().map(|snapshot| snapshot.point.created_at));
             let positions = schedule.keep.expired_of(schedule.every, &times, now);
             // Earlier schedules come first, while the snapshot that vouches for the time is still there.
             let oldest_first = positions.into_iter().rev();
@@ -53,8 +55,8 @@ impl VmPoints {
         let period = policy.every.period(now);
         let newest_first = self.snapshots.iter().rev();
         let mut times = newest_first
-            .filter(|it| it.schedule == Some(policy))
-            .map(|it| it.point.created_at);
+            .filter(|snapshot| snapshot.schedule == Some(policy))
+            .map(|snapshot| snapshot.point.created_at);
         times.find(|at| policy.every.period(*at) == period)
     }
 }
@@ -77,39 +79,35 @@ impl State {
             .snapshot_failure
             .as_ref()
             .is_some_and(|failure| failure.at.0.abs_diff(now.0) < retry_ms);
-        let is_busy = points.is_restoring() || points.jobs.iter().any(|it| it.schedule.is_some());
+        let is_busy = points.is_restoring() || points.jobs.iter().any(|job| job.schedule.is_some());
         if has_just_failed || is_busy {
             return None;
         }
 
-        let expired_at = |time| {
-            let expired = points.expired_snapshots(time);
-            let all = points.snapshots.iter().map(|snapshot| &snapshot.point);
-            let (due, kept): (Vec<_>, Vec<_>) = all.partition(|point| expired.contains(&point.id));
-            expired.iter().copied().find(|id| {
-                let point = due.iter().find(|point| point.id == *id);
-                point.is_some_and(|point| self.may_expire_point(vm.id, point, &kept))
-                    && self.vms_reading(*id).next().is_none()
-            })
-        };
-        let task = match points.snapshot_of_period(policy, now) {
+        let kind = match points.snapshot_of_period(policy, now) {
             // Only a newer snapshot lets an old one go. A failover would otherwise find neither of them.
             Some(made_at) => {
                 let copied_at = newest_copied_snapshot(self, vm, has_copy)?;
-                JobKind::DeleteSnapshot(expired_at(made_at.min(copied_at))?)
+                JobKind::DeleteSnapshot(first_deletable(self, vm.id, made_at.min(copied_at))?)
             }
             // Snapshots of an earlier schedule may fill the list, and would then never expire.
             None if points.snapshots.len() >= SNAPSHOTS_PER_VM_MAX => {
                 let newest = points.snapshots.last()?.point.id;
-                JobKind::DeleteSnapshot(expired_at(now).filter(|it| *it != newest)?)
+                let deletable = first_deletable(self, vm.id, now)?;
+                if deletable == newest {
+                    return None;
+                }
+                JobKind::DeleteSnapshot(deletable)
             }
             // Each snapshot interrupts a backup, which might then never end.
             None if points.jobs.iter().any(|job| job.task.is_background()) => return None,
             None => JobKind::Snapshot(name_at(now)),
         };
-        let mut job = Job::new(id, task);
+
+        let mut job = Job::new(id, kind);
         job.schedule = Some(policy);
-        self.check_job(vm, &job, false).is_ok().then_some(job)
+        self.check_job(vm, &job, false).ok()?;
+        Some(job)
     }
 
     /// Returns the reason why the schedule of a VM makes no snapshots, or why its last one has failed.
@@ -141,7 +139,25 @@ fn newest_copied_snapshot(
     let replicas = state.whole_replicas(vm);
     let snapshots = state.points_of(vm.id).scheduled_snapshots();
     snapshots
-        .filter(|it| replicas.iter().all(|node| has_copy(*node, it.point.id)))
-        .map(|it| it.point.created_at)
+        .filter(|snapshot| {
+            replicas
+                .iter()
+                .all(|node| has_copy(*node, snapshot.point.id))
+        })
+        .map(|snapshot| snapshot.point.created_at)
         .max()
+}
+
+/// Returns the first snapshot that has expired at this time, whose content may go, and that no VM reads.
+fn first_deletable(state: &State, vm: VmId, time: UnixMs) -> Option<PointId> {
+    let points = state.points_of(vm);
+    let expired = points.expired_snapshots(time);
+    let all = points.snapshots.iter().map(|snapshot| &snapshot.point);
+    let (due, kept): (Vec<_>, Vec<_>) = all.partition(|point| expired.contains(&point.id));
+
+    expired.into_iter().find(|id| {
+        let point = due.iter().find(|point| point.id == *id);
+        point.is_some_and(|point| state.may_expire_point(vm, point, &kept))
+            && state.vms_reading(*id).next().is_none()
+    })
 }

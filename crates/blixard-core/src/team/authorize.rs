@@ -20,6 +20,14 @@ impl Reach {
         project.map_or(Self::AnyProject, |name| Self::Project(name.to_owned()))
     }
 
+    fn of_vm(state: &State, id: VmId) -> Self {
+        Self::of(state.vms.get(&id).map(|vm| vm.name.project()))
+    }
+
+    fn of_disk(state: &State, id: DiskId) -> Self {
+        Self::of(state.project_of_disk(id))
+    }
+
     fn or_cluster(project: Option<&str>) -> Self {
         project.map_or(Self::Cluster, |name| Self::Project(name.to_owned()))
     }
@@ -61,8 +69,6 @@ pub(crate) fn check_role_for(
 
 /// Returns the project of the first object that a change names. The plans keep all others in the same project.
 fn reach_of(state: &State, change: &Change) -> Reach {
-    let of_vm = |id: &VmId| Reach::of(state.vms.get(id).map(|vm| vm.name.project()));
-    let of_disk = |id: &DiskId| Reach::of(state.project_of_disk(*id));
     #[allow(deprecated, reason = "logs have commands with deprecated forms")]
     match change {
         // Documents belong to the whole cluster.
@@ -70,7 +76,7 @@ fn reach_of(state: &State, change: &Change) -> Reach {
         Change::CreateVm { spec, .. } if !spec.config_files.is_empty() => Reach::Cluster,
 
         Change::CreateVm { name, .. } => Reach::of(Some(name.project())),
-        Change::DefineVm(vm) if !vm.is_new => of_vm(&vm.id),
+        Change::DefineVm(vm) if !vm.is_new => Reach::of_vm(state, vm.id),
         Change::DefineVm(vm) | Change::DefineVmFrom { vm, .. } => {
             Reach::of(Some(vm.definition.name.project()))
         }
@@ -89,17 +95,19 @@ fn reach_of(state: &State, change: &Change) -> Reach {
             | MigrationChange::Suspend(id),
         )
         | Change::Trash(TrashChange::PurgeVm(id, _))
-        | Change::Operation(_, OperationChange::Restore(id, ..)) => of_vm(id),
+        | Change::Operation(_, OperationChange::Restore(id, ..)) => Reach::of_vm(state, *id),
 
         Change::DefineVolume { definition, .. } => Reach::of(Some(definition.name.project())),
         Change::DeleteVolume(id)
         | Change::Trash(TrashChange::PurgeVolume(id))
-        | Change::Operation(_, OperationChange::Detach(id, _)) => of_disk(id),
-        Change::Operation(_, OperationChange::Recover(recovery)) => of_vm(&recovery.vm),
-        Change::FailOver(failover) => of_disk(&failover.group),
+        | Change::Operation(_, OperationChange::Detach(id, _)) => Reach::of_disk(state, *id),
+        Change::Operation(_, OperationChange::Recover(recovery)) => {
+            Reach::of_vm(state, recovery.vm)
+        }
+        Change::FailOver(failover) => Reach::of_disk(state, failover.group),
         Change::Trash(TrashChange::Restore(restoration)) => match &restoration.owner {
             Some(owner) => Reach::of(Some(ProjectName::of_name(owner.name().as_str()))),
-            None => of_disk(&restoration.disk),
+            None => Reach::of_disk(state, restoration.disk),
         },
 
         Change::Operation(_, OperationChange::TakeOver(takeover)) => {

@@ -81,7 +81,7 @@ pub(crate) fn team_events(state: &State, change: &TeamChange) -> Vec<EventKind> 
             if state
                 .grants_of(*key)
                 .iter()
-                .all(|it| it.project == *project) =>
+                .all(|grant| grant.project == *project) =>
         {
             state.revocation_events(*key)
         }
@@ -91,7 +91,7 @@ pub(crate) fn team_events(state: &State, change: &TeamChange) -> Vec<EventKind> 
                 .teams
                 .image_projects
                 .get(id)
-                .is_some_and(|it| it.len() == 1) =>
+                .is_some_and(|projects| projects.len() == 1) =>
         {
             state.image_removal_events(*id)
         }
@@ -105,7 +105,6 @@ pub(crate) fn team_operation(
     change: &TeamChange,
     at: UnixMs,
 ) -> Option<(AuditOperation, String)> {
-    let setting = |object: String| (AuditOperation::ChangeSettings, object);
     Some(match change {
         TeamChange::CreateProject(project) | TeamChange::DefineProject(project) => {
             setting(format!("project {} {project}", project.name))
@@ -116,7 +115,9 @@ pub(crate) fn team_operation(
             format!("{key} {} name={name}", grant_words(grant, at)),
         ),
         TeamChange::Revoke(key, project) => {
-            let project = project.as_ref().map(|it| format!(" project={it}"));
+            let project = project
+                .as_ref()
+                .map(|project| format!(" project={project}"));
             let name = state.name_of_client(*key).unwrap_or_default();
             (
                 AuditOperation::RevokeClient,
@@ -133,22 +134,30 @@ pub(crate) fn team_operation(
             let name = state
                 .images
                 .get(id)
-                .map_or("unknown", |it| it.name.as_str());
+                .map_or("unknown", |image| image.name.as_str());
             let object = format!("{name} project={project} id={id}");
             (AuditOperation::DeleteImage, object)
         }
-        TeamChange::SetProvider(Some(it)) => {
-            setting(format!("sso issuer={} client={}", it.issuer, it.client_id))
-        }
+        TeamChange::SetProvider(Some(provider)) => setting(format!(
+            "sso issuer={} client={}",
+            provider.issuer, provider.client_id
+        )),
         TeamChange::SetProvider(None) => setting("sso off".to_owned()),
         TeamChange::AddRule(rule) => setting(format!("rule {} {rule}", rule.id())),
         TeamChange::RemoveRule(id) => setting(format!("delete rule {id}")),
-        TeamChange::SignIn(it) => {
-            let mut object = format!("sign-in name={} sub={}", it.name, it.identity.subject);
-            for grant in grants_for(state, it, at) {
+        TeamChange::SignIn(sign_in) => {
+            let mut object = format!(
+                "sign-in name={} sub={}",
+                sign_in.name, sign_in.identity.subject
+            );
+            for grant in grants_for(state, sign_in, at) {
                 object += &format!(" {}", grant_words(&grant, at));
             }
             setting(object)
         }
     })
+}
+
+fn setting(object: String) -> (AuditOperation, String) {
+    (AuditOperation::ChangeSettings, object)
 }

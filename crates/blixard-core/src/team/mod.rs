@@ -3,6 +3,15 @@
 //!
 //! `project` defines projects, and `access` adds up the rights of a key.
 //!
+//! ```text
+//! record.rs      the records and the commands
+//! change.rs      applies the commands, with their events and audit entries
+//! grants.rs      gives and takes grants
+//! authorize.rs   the project in which a change needs its role
+//! sign_on.rs     the identity provider, and the rules that turn claims into grants
+//! claims.rs      compares a rule with the claims of a token
+//! ```
+//!
 //! Uses `access`, `cluster`, `image`, `migration`, `operation`, `project`, `trash`, `vm`.
 
 mod authorize;

@@ -465,8 +465,8 @@ impl VmDefinition {
         self.card()
             .publish
             .iter()
-            .filter(|it| it.at.is_none())
-            .map(|it| &it.port)
+            .filter(|published| published.at.is_none())
+            .map(|published| &published.port)
     }
 
     /// Publishes ports. Each replaces those that it collides with.

@@ -33,7 +33,7 @@ impl State {
         self.vm_options.get(&vm.id)?.resize
     }
 
-    /// Returns the options of a vm.
+    /// Returns the options of a VM.
     #[deprecated(since = "0.3.0", note = "use `State::definition`")]
     pub fn options_of(&self, vm: &Vm) -> VmOptions {
         self.vm_options.get(&vm.id).cloned().unwrap_or_default()
@@ -142,20 +142,16 @@ pub(crate) fn restore_additions(
 
 /// Builds the definitions of all other VMs of a snapshot.
 pub(crate) fn restore_definitions(state: &mut State) {
-    let missing = state
-        .vms
-        .values()
-        .filter(|vm| !state.definitions.0.contains_key(&vm.id));
-    let stored = |vm: &Vm| {
-        (
-            vm.id,
-            Stored {
+    let mut restored = Vec::new();
+    for vm in state.vms.values() {
+        if !state.definitions.0.contains_key(&vm.id) {
+            let stored = Stored {
                 definition: released_definition(state, vm),
                 additions: Box::default(),
-            },
-        )
-    };
-    let restored: Vec<_> = missing.map(stored).collect();
+            };
+            restored.push((vm.id, stored));
+        }
+    }
     state.definitions.0.extend(restored);
 }
 
@@ -170,15 +166,14 @@ pub(crate) fn check_definitions(state: &State) -> Result<(), String> {
     {
         return Err(format!("there is a definition of the unknown VM {id}"));
     }
-    let differs = |vm: &&Vm| {
-        let stored = state.definitions.0.get(&vm.id);
-        stored.is_some_and(|stored| {
-            additions(&released_definition(state, vm), &stored.definition) != stored.additions
-        })
-    };
-    state.vms.values().find(differs).map_or(Ok(()), |vm| {
-        Err(format!("VM {} has two definitions", vm.name))
-    })
+    for vm in state.vms.values() {
+        if let Some(stored) = state.definitions.0.get(&vm.id)
+            && additions(&released_definition(state, vm), &stored.definition) != stored.additions
+        {
+            return Err(format!("VM {} has two definitions", vm.name));
+        }
+    }
+    Ok(())
 }
 
 fn released_definition(state: &State, vm: &Vm) -> VmDefinition {

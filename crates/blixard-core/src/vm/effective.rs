@@ -46,8 +46,10 @@ impl State {
     /// Returns the scheduled snapshots of a VM.
     pub fn snapshot_policy(&self, vm: &Vm) -> Option<SnapshotPolicy> {
         let definition = self.definition(vm);
-        let source = self.policies.source(&definition, PolicySetting::Snapshots);
-        source.map_or(definition.snapshots, |it| it.snapshots)
+        match self.policies.source(&definition, PolicySetting::Snapshots) {
+            Some(policy) => policy.snapshots,
+            None => definition.snapshots,
+        }
     }
 
     /// Lets the default values of some settings win over the policies of a definition. `id` is the VM that it changes.
@@ -62,7 +64,7 @@ impl State {
             // The same change may remove the label by which the VM has got its replicas.
             let is_kept = setting == PolicySetting::Replicas
                 && id
-                    .is_some_and(|it| self.kept_replicas_after(it, definition, &self.policies) > 0);
+                    .is_some_and(|id| self.kept_replicas_after(id, definition, &self.policies) > 0);
             if is_given || is_kept {
                 definition.ignore_policies.insert(setting);
             }
@@ -116,7 +118,7 @@ impl State {
         let backup = vm.and_then(|vm| self.backup_policy(vm));
         ScheduleSettings {
             has_backups: backup.is_some(),
-            has_verifications: backup.is_some_and(|it| it.verify.is_some()),
+            has_verifications: backup.is_some_and(|backup| backup.verify.is_some()),
             has_snapshots: vm.and_then(|vm| self.snapshot_policy(vm)).is_some(),
         }
     }

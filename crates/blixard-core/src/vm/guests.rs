@@ -7,7 +7,7 @@ use crate::limits::{self, GUEST_ADDRESSES_MAX};
 use crate::{Answer, NodeId, Outcome, Rejection, State, VmId};
 
 impl State {
-    /// Frees the reservation of a vm's old size once no guest has that size.
+    /// Frees the reservation of a VM's old size once no guest has that size.
     pub(crate) fn finish_resize(&mut self, id: VmId) {
         let Some((vm, resize)) = self
             .vms
@@ -27,7 +27,7 @@ impl State {
         }
     }
 
-    /// Returns the size with which a vm's guest starts in a run.
+    /// Returns the size with which a VM's guest starts in a run.
     pub fn size_in_run(&self, vm: &Vm, run: u64) -> GuestSize {
         match self.pending_resize(vm) {
             Some(resize) if run <= resize.last_run => resize.from,

@@ -28,7 +28,7 @@ impl State {
     }
 }
 
-/// Returns the vm, if it accepts orders: it must not be in deletion.
+/// Returns the VM, if it accepts commands: it must not be in deletion.
 pub(crate) fn vm_not_deleting(state: &mut State, id: VmId) -> Result<&mut Vm, Rejection> {
     let vm = state.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
     if vm.desired.deleting {
@@ -38,7 +38,7 @@ pub(crate) fn vm_not_deleting(state: &mut State, id: VmId) -> Result<&mut Vm, Re
     }
 }
 
-/// Returns the vm, if it is placed on `node` under `epoch`.
+/// Returns the VM, if it is placed on `node` under `epoch`.
 pub(crate) fn vm_placed(
     state: &mut State,
     id: VmId,

@@ -2,6 +2,20 @@
 //!
 //! `definition` creates and changes VMs, and `lifecycle` starts, stops and deletes them.
 //!
+//! ```text
+//! record.rs             a VM: what its user wants, its placement, and what its node observes
+//! definition.rs         all that a user can say about a VM; `definition/` has the properties
+//! definition_store.rs   keeps the definitions in the state
+//! options.rs            the properties and changes of feature level 2
+//! policies.rs           the policies, and which of them gives a setting to a VM
+//! effective.rs          the settings from a definition and its policies together
+//! lookup.rs             finds the VM of a command
+//! run.rs                whether a guest runs, or should run
+//! guests.rs             the size of a guest until its restart, and the reports from inside
+//! moving.rs             refuses commands for a VM that is migrating or suspended
+//! refusal.rs            the refusals of this topic
+//! ```
+//!
 //! Uses `cluster`, `document`.
 
 mod definition;

@@ -1,4 +1,4 @@
-//! Properties of vms and images that need feature level 2, changes of a vm, and reports from inside its guest.
+//! Properties of VMs and images that need feature level 2, changes of a VM, and reports from inside its guest.
 #![allow(deprecated, reason = "this module defines a deprecated form")]
 
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ pub struct GuestSize {
     pub memory_mib: u64,
 }
 
-/// Change of size that the next run starts with. Until then the vm reserves the largest size that was asked for,
+/// Change of size that the next run starts with. Until then the VM reserves the largest size that was asked for,
 /// because the running guest may have grown to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resize {

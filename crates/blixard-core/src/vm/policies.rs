@@ -61,9 +61,11 @@ impl Policies {
 
     /// Returns the policy that gives a setting to a VM: the one with the most labels, and then the first by name.
     pub fn source(&self, vm: &VmDefinition, setting: PolicySetting) -> Option<&Policy> {
+        if !vm.leaves_open(setting) {
+            return None;
+        }
         let mut policies = self.of_project(vm.name.project()).iter();
-        let found = policies.find(|policy| policy.gives(setting) && policy.selects(vm));
-        found.filter(|_| vm.leaves_open(setting))
+        policies.find(|policy| policy.gives(setting) && policy.selects(vm))
     }
 
     /// Returns the number of replicas that a VM keeps from a policy which no longer selects it.
@@ -77,8 +79,11 @@ impl Policies {
 
     /// Returns the number of replicas that a VM has asked for, apart from the one that HA needs.
     pub(crate) fn replicas(&self, vm: &VmDefinition, kept: u8) -> u8 {
-        let source = self.source(vm, PolicySetting::Replicas);
-        source.map_or(vm.replicas, |it| it.replicas).max(kept)
+        let replicas = match self.source(vm, PolicySetting::Replicas) {
+            Some(policy) => policy.replicas,
+            None => vm.replicas,
+        };
+        replicas.max(kept)
     }
 
     pub(crate) fn replicas_wanted(&self, vm: &VmDefinition, kept: u8) -> u8 {
@@ -87,12 +92,14 @@ impl Policies {
 
     pub(crate) fn rpo(&self, vm: &VmDefinition) -> Rpo {
         let source = self.source(vm, PolicySetting::Rpo);
-        source.and_then(|it| it.rpo).unwrap_or(vm.rpo)
+        source.and_then(|policy| policy.rpo).unwrap_or(vm.rpo)
     }
 
     pub(crate) fn backup<'a>(&'a self, vm: &'a VmDefinition) -> Option<&'a BackupPolicy> {
-        let source = self.source(vm, PolicySetting::Backup);
-        source.map_or(&vm.backup, |it| &it.backup).as_ref()
+        match self.source(vm, PolicySetting::Backup) {
+            Some(policy) => policy.backup.as_ref(),
+            None => vm.backup.as_ref(),
+        }
     }
 
     /// Replaces a policy, adds it, or removes it.
@@ -100,7 +107,7 @@ impl Policies {
         let policies = self.by_project.entry(name.project_name()).or_default();
         policies.retain(|known| known.name != *name);
         policies.extend(policy.cloned());
-        policies.sort_by_cached_key(|it| (Reverse(it.labels.len()), it.name.base()));
+        policies.sort_by_cached_key(|policy| (Reverse(policy.labels.len()), policy.name.base()));
         if policies.is_empty() {
             self.by_project.remove(name.project());
         }

@@ -25,7 +25,7 @@ use crate::names::{TEXT_PATTERN, name_in_project_type};
 use crate::{ErrorCode, ImageId, ImageName, NodeId, UnixMs, VmId};
 
 name_in_project_type!(
-    /// Name of a vm, which is also its guest's host name: lower-case letters, digits and `-`, at most 63. A dot and its
+    /// Name of a VM, which is also its guest's host name: lower-case letters, digits and `-`, at most 63. A dot and its
     /// project may follow.
     VmName, "a vm name", 63
 );
@@ -72,10 +72,12 @@ pub struct PublishedPort {
 impl PublishedPort {
     /// Returns true if the two cannot both listen on one host: same port and protocol, and addresses that overlap.
     pub fn collides_with(&self, other: &Self) -> bool {
-        let is_any =
-            |address: Option<IpAddr>| address.is_none_or(|address| address.is_unspecified());
-        let overlap = is_any(self.host_address)
-            || is_any(other.host_address)
+        let overlap = self
+            .host_address
+            .is_none_or(|address| address.is_unspecified())
+            || other
+                .host_address
+                .is_none_or(|address| address.is_unspecified())
             || self.host_address == other.host_address;
         overlap && self.host_port == other.host_port && self.protocol == other.protocol
     }
@@ -143,7 +145,7 @@ impl FromStr for PublishedPort {
 
 /// All input of cloud-init, in bytes: user data, ssh keys and the values of documents together.
 pub const SEED_BYTES_MAX: usize = 64 << 10;
-/// Public keys with ssh access to one vm.
+/// Public keys with ssh access to one VM.
 pub const SSH_KEYS_MAX: usize = 64;
 
 /// Input of cloud-init in the guest.
@@ -210,13 +212,10 @@ impl FromStr for RestartPolicy {
                 let limit = text
                     .strip_prefix("on-failure:")
                     .and_then(|limit| limit.parse().ok());
-                let expected = || {
-                    "expected always, never, on-failure or on-failure:LIMIT, such as on-failure:3"
-                        .into()
-                };
-                limit
-                    .map(|limit| Self::OnFailure { limit })
-                    .ok_or_else(expected)
+                match limit {
+                    Some(limit) => Ok(Self::OnFailure { limit }),
+                    None => Err("expected always, never, on-failure or on-failure:LIMIT, such as on-failure:3".into()),
+                }
             }
         }
     }
@@ -226,15 +225,15 @@ impl FromStr for RestartPolicy {
 #[deprecated(since = "0.3.0", note = "use `VmDefinition`")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmSpec {
-    /// Image of the vm, pinned by hash.
+    /// Image of the VM, pinned by hash.
     pub image: ImageId,
-    /// Name of the image when the vm was created, for people.
+    /// Name of the image when the VM was created, for people.
     pub image_name: ImageName,
     /// Virtual processors.
     pub vcpus: u32,
     /// Memory in MiB.
     pub memory_mib: u64,
-    /// Size of the vm's own disk in MiB; 0 when the image has no disk and none was asked for.
+    /// Size of the VM's own disk in MiB; 0 when the image has no disk and none was asked for.
     pub disk_mib: u64,
     /// Ports of the guest published on its host.
     pub publish: Vec<PublishedPort>,
@@ -252,16 +251,16 @@ pub struct VmSpec {
     pub restart: RestartPolicy,
     /// Files that cloud-init writes, with values of documents.
     pub config_files: Vec<ConfigFile>,
-    /// True if the vm boots before its node has the complete image. Without a value, this holds for large images.
+    /// True if the VM boots before its node has the complete image. Without a value, this holds for large images.
     pub lazy: Option<bool>,
 }
 
-/// Size of an image, in bytes, from which a vm boots before the image is complete, unless the user chose otherwise. On
-/// a link of 1 Gbit/s, such a vm would wait for more than two seconds, and a boot reads only a small part of the image.
+/// Size of an image, in bytes, from which a VM boots before the image is complete, unless the user chose otherwise. On
+/// a link of 1 Gbit/s, such a VM would wait for more than two seconds, and a boot reads only a small part of the image.
 pub const LAZY_BYTES_MIN: u64 = 256 << 20;
 
 impl VmSpec {
-    /// Returns the resources that the vm takes from its node's capacity.
+    /// Returns the resources that the VM takes from its node's capacity.
     pub fn resources(&self) -> Resources {
         Resources {
             vcpus: u64::from(self.vcpus),
@@ -295,20 +294,20 @@ pub struct Desired {
     pub deleting: bool,
 }
 
-/// Assignment of a vm to a node.
+/// Assignment of a VM to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     /// The node.
     pub node: NodeId,
-    /// Number of the placement. Each new placement increases it. Reports and orders with a lower epoch are stale.
+    /// Number of the placement. Each new placement increases it. Reports and commands with a lower epoch are stale.
     pub epoch: u64,
 }
 
-/// Phase of a vm, as its node reports it. Users see a [`VmPhase`].
+/// Phase of a VM, as its node reports it. Users see a [`VmPhase`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// The node fetches the image, makes the vm's disk or launches the guest.
+    /// The node fetches the image, makes the VM's disk or launches the guest.
     Preparing,
     /// The guest runs.
     Running,
@@ -351,12 +350,12 @@ pub enum GuestHalt {
     Failed,
 }
 
-/// Phase of a vm, as users see it. It follows from the whole state of the vm: see [`Vm::phase`].
+/// Phase of a VM, as users see it. It follows from the whole state of the VM: see [`Vm::phase`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VmPhase {
-    /// The vm is not placed on a node.
+    /// The VM is not placed on a node.
     Pending,
-    /// The vm's node prepares the start, or has not reported yet.
+    /// The VM's node prepares the start, or has not reported yet.
     Preparing,
     /// The guest runs.
     Running,
@@ -366,7 +365,7 @@ pub enum VmPhase {
     Stopped,
     /// The guest ended by itself, or could not be started.
     Failed,
-    /// The vm's node deletes the vm and all its files.
+    /// The VM's node deletes the VM and all its files.
     Deleting,
 }
 
@@ -401,14 +400,14 @@ impl VmPhase {
     }
 }
 
-/// Report of a node on a vm.
+/// Report of a node on a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Observed {
     /// Epoch of the placement that the report is about.
     pub epoch: u64,
     /// Run that the report is about.
     pub run: u64,
-    /// Phase of the vm.
+    /// Phase of the VM.
     pub phase: Phase,
     /// Time when the phase began, by the clock of the node.
     pub since: UnixMs,
@@ -419,14 +418,9 @@ pub struct Observed {
 impl Observed {
     /// Returns true if both reports are about the same phase of the same start of the guest.
     pub(crate) fn is_same_phase_as(&self, other: &Self) -> bool {
-        let key = |observed: &Self| {
-            (
-                discriminant(&observed.phase),
-                observed.run,
-                observed.restarts,
-            )
-        };
-        key(self) == key(other)
+        discriminant(&self.phase) == discriminant(&other.phase)
+            && self.run == other.run
+            && self.restarts == other.restarts
     }
 }
 
@@ -435,7 +429,7 @@ impl Observed {
 pub struct Vm {
     /// Its id.
     pub id: VmId,
-    /// Its name, unique among the vms of the cluster.
+    /// Its name, unique among the VMs of the cluster.
     pub name: VmName,
     /// The definition in the form of release 0.1.0. Only commands may change it.
     #[deprecated(
@@ -445,7 +439,7 @@ pub struct Vm {
     pub spec: VmSpec,
     /// The state that the user wants.
     pub desired: Desired,
-    /// The node of the vm, once the scheduler has decided.
+    /// The node of the VM, once the scheduler has decided.
     pub placement: Option<Placement>,
     /// Epoch of its last placement; 0 before the first.
     pub epoch: u64,

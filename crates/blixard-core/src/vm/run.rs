@@ -30,10 +30,12 @@ impl Vm {
 
     /// Returns true if the guest of the wanted run executes, as far as the state knows.
     pub(crate) fn is_running(&self) -> bool {
-        let is_wanted = |run| self.desired.power == Power::On && run == self.desired.run;
-        self.observed
-            .as_ref()
-            .is_some_and(|seen| seen.phase == Phase::Running && is_wanted(seen.run))
+        let Some(seen) = &self.observed else {
+            return false;
+        };
+        seen.phase == Phase::Running
+            && seen.run == self.desired.run
+            && self.desired.power == Power::On
     }
 
     /// Returns true unless it is certain that no guest of the VM runs, or is being launched.

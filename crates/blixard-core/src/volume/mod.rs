@@ -2,6 +2,11 @@
 //!
 //! The records are in `disk/volume.rs`, because groups of disks contain volumes.
 //!
+//! ```text
+//! change.rs    defines and deletes volumes, and applies the reports of nodes
+//! refusal.rs   the refusals of this topic
+//! ```
+//!
 //! Uses `cluster`, `disk`, `image`, `placement`, `point`, `pool`, `project`, `stamp`, `vm`.
 
 mod change;

@@ -23,7 +23,7 @@ pub struct RouterConfig {
     pub node: u64,
     /// VMs and clients of this node.
     pub guests: Vec<RoutedGuest>,
-    /// Addresses of those guests that still run elsewhere. Their taps stay off until their move is committed.
+    /// Addresses of those guests that still run elsewhere. Their taps stay off until their migration is committed.
     #[serde(default)]
     pub arriving: BTreeSet<Ipv4Addr>,
     /// Addresses of all VMs by their names, without the domain.
@@ -96,9 +96,10 @@ impl RouterConfig {
             _ => format!("{base}.{project}"),
         };
         let address = self.names.get(&full_name)?;
-        scope
-            .is_none_or(|it| it.contains(&full_name))
-            .then_some(*address)
+        if scope.is_some_and(|scope| !scope.contains(&full_name)) {
+            return None;
+        }
+        Some(*address)
     }
 
     /// Returns the name under which the guest at `asker` resolves an address.
@@ -172,7 +173,7 @@ struct Member<'a> {
 }
 
 /// Client in the private network.
-struct Laptop<'a> {
+struct Client<'a> {
     name: &'a str,
     rights: Rights,
     address: Ipv4Addr,
@@ -181,7 +182,7 @@ struct Laptop<'a> {
 /// VMs and clients that may connect to a guest.
 struct Sources<'a> {
     members: &'a [Member<'a>],
-    laptops: Vec<Laptop<'a>>,
+    clients: Vec<Client<'a>>,
     /// Addresses of the VMs of each project. A cluster with only `default` has none here.
     by_project: BTreeMap<&'a str, Vec<Ipv4Addr>>,
     /// VMs with a rule that names a project.
@@ -193,28 +194,33 @@ impl Sources<'_> {
     fn grants(&self, member: &Member<'_>) -> Option<Vec<Grant>> {
         let card = member.definition.card();
         let project = member.vm.name.project();
-        let laptops = || {
-            let all = self.laptops.iter();
-            all.filter(|it| it.rights.in_project(project) >= Some(ClientRole::Operator))
-        };
+        let clients: Vec<_> = self
+            .clients
+            .iter()
+            .filter(|client| client.rights.in_project(project) >= Some(ClientRole::Operator))
+            .collect();
 
         let mut grants = Vec::new();
         if !card.isolate {
             let mut sources = self.by_project.get(project)?.clone();
-            sources.extend(laptops().map(|it| it.address));
+            sources.extend(clients.iter().map(|client| client.address));
             grants.push(Grant {
                 sources,
                 ports: None,
             });
         }
         for rule in &card.allow {
-            let vms = self
-                .members
-                .iter()
-                .filter(|it| rule.admits(project, &it.definition));
-            let clients = laptops().filter(|it| rule.admits_client(it.name));
-            let sources =
-                Vec::from_iter(vms.map(|it| it.address).chain(clients.map(|it| it.address)));
+            let mut sources = Vec::new();
+            for other in self.members {
+                if rule.admits(project, &other.definition) {
+                    sources.push(other.address);
+                }
+            }
+            for client in &clients {
+                if rule.admits_client(client.name) {
+                    sources.push(client.address);
+                }
+            }
             if !sources.is_empty() {
                 grants.push(Grant {
                     sources,
@@ -229,11 +235,10 @@ impl Sources<'_> {
         if self.by_project.is_empty() {
             return None;
         }
-        let admits = |other: &&&Member<'_>| {
+        let others = self.crossing.iter().filter(|other| {
             let mut rules = other.definition.card().allow.iter();
             rules.any(|rule| rule.admits(other.vm.name.project(), &member.definition))
-        };
-        let others = self.crossing.iter().filter(admits);
+        });
         Some(NameScope {
             home: member.vm.name.project_name(),
             projects: [member.vm.name.project_name()].into(),
@@ -317,11 +322,10 @@ impl State {
                 routes.hosts.insert(address, host.endpoint);
             }
 
-            if self
-                .moves
-                .active
-                .get(&member.vm.id)
-                .is_some_and(|it| it.is_live && it.to == me && !is_here)
+            if let Some(migration) = self.moves.active.get(&member.vm.id)
+                && migration.is_live
+                && migration.to == me
+                && !is_here
             {
                 config.guests.push(routed_guest(member, &sources));
                 config.arriving.insert(address);
@@ -333,11 +337,11 @@ impl State {
             }
             for published in &member.definition.card().publish {
                 let target = (address, published.port.protocol, published.port.guest_port);
-                if published
-                    .at
-                    .as_ref()
-                    .map_or(is_here, |nodes| nodes.include(node))
-                {
+                let listens_here = match &published.at {
+                    Some(nodes) => nodes.include(node),
+                    None => is_here,
+                };
+                if listens_here {
                     let hides_clients = member.definition.lan_cards().next().is_some();
                     config.ports.push(ListenedPort {
                         port: published.port,
@@ -346,7 +350,7 @@ impl State {
                     });
                     routes.listened.insert(target);
                 }
-                if let Some(nodes) = published.at.as_ref().filter(|_| is_here) {
+                if is_here && let Some(nodes) = &published.at {
                     let others = self
                         .nodes
                         .values()
@@ -375,28 +379,32 @@ impl State {
 }
 
 fn network_members(state: &State) -> Vec<Member<'_>> {
-    let member = |id: &VmId| {
-        let vm = state.vms.get(id)?;
-        let address = state.network.address(*id)?;
-        Some(Member {
-            vm,
-            definition: state.definition(vm),
-            address,
-        })
-        .filter(|it| it.definition.card().is_private())
-    };
-    state.network.vms().filter_map(member).collect()
+    let mut members = Vec::new();
+    for id in state.network.vms() {
+        let (Some(vm), Some(address)) = (state.vms.get(id), state.network.address(*id)) else {
+            continue;
+        };
+        let definition = state.definition(vm);
+        if definition.card().is_private() {
+            members.push(Member {
+                vm,
+                definition,
+                address,
+            });
+        }
+    }
+    members
 }
 
 fn sources_among<'a>(state: &'a State, members: &'a [Member<'a>]) -> Sources<'a> {
-    let laptops = state.network.clients().iter().map(|(key, client)| Laptop {
+    let clients = state.network.clients().iter().map(|(key, client)| Client {
         name: state.name_of_client(*key).unwrap_or_default(),
         rights: state.recorded_rights_of(*key),
         address: client.address,
     });
     let mut sources = Sources {
         members,
-        laptops: laptops.collect(),
+        clients: clients.collect(),
         by_project: BTreeMap::new(),
         crossing: Vec::new(),
     };
@@ -421,7 +429,10 @@ fn sources_among<'a>(state: &'a State, members: &'a [Member<'a>]) -> Sources<'a>
 
 fn routed_guest(member: &Member<'_>, sources: &Sources<'_>) -> RoutedGuest {
     let card = member.definition.card();
-    let remote = card.publish.iter().filter(|it| it.at.is_some());
+    let remote = card
+        .publish
+        .iter()
+        .filter(|published| published.at.is_some());
     // A card after the main one was added later, and the guest may not have configured it yet.
     let mut leading = member
         .definition
@@ -434,7 +445,7 @@ fn routed_guest(member: &Member<'_>, sources: &Sources<'_>) -> RoutedGuest {
         outbound: card.outbound,
         grants: sources.grants(member),
         remote_ports: remote
-            .map(|it| (it.port.protocol, it.port.guest_port))
+            .map(|published| (published.port.protocol, published.port.guest_port))
             .collect(),
         has_lan: member.definition.lan_cards().next().is_some(),
         has_lan_gateway: leading.any(|card| card.ip.is_none() || card.gateway.is_some()),

@@ -35,21 +35,16 @@ pub struct Reachability {
 impl State {
     /// Says whether a VM reaches ports of another. Without ports, the answer is about `ping`.
     pub fn reachability(&self, from: &Vm, to: &Vm, ports: Option<Ports>) -> Reachability {
-        let address = |vm: &Vm| {
-            self.network
-                .address(vm.id)
-                .filter(|_| self.definition(vm).card().is_private())
-        };
         let (is_allowed, reason, advice) = match decide_reach(self, from, to, ports) {
             Ok(reason) => (true, reason, None),
             Err((reason, advice)) => (false, reason, Some(advice)),
         };
         Reachability {
             from: from.name.clone(),
-            from_address: address(from),
+            from_address: private_address(self, from),
             from_node: from.placement.map(|placement| placement.node),
             to: to.name.clone(),
-            to_address: address(to),
+            to_address: private_address(self, to),
             to_node: to.placement.map(|placement| placement.node),
             is_allowed,
             reason,
@@ -58,6 +53,28 @@ impl State {
     }
 }
 
+fn private_address(state: &State, vm: &Vm) -> Option<Ipv4Addr> {
+    if !state.definition(vm).card().is_private() {
+        return None;
+    }
+    state.network.address(vm.id)
+}
+
+/// Returns true if a rule opens the wanted ports. A rule without ports opens all, and a question without ports takes any.
+fn covers(rule: &Allow, wanted: Option<Ports>) -> bool {
+    match (rule.ports, wanted) {
+        (Some(open), Some(wanted)) => open.contain(&wanted),
+        _ => true,
+    }
+}
+
+fn is_reported_running(vm: &Vm) -> bool {
+    vm.observed
+        .as_ref()
+        .is_some_and(|observed| observed.phase == Phase::Running)
+}
+
+/// Returns the reason why one VM may connect to another, or the reason why not with the advice.
 fn decide_reach(
     state: &State,
     from: &Vm,
@@ -76,18 +93,10 @@ fn decide_reach(
     let server = state.definition(to);
     let name = &to.name;
     let is_same_project = from.name.project() == name.project();
-    let covers = |rule: &&Allow| {
-        rule.ports
-            .zip(ports)
-            .is_none_or(|(open, wanted)| open.contain(&wanted))
-    };
-    let reason = match server
-        .card()
-        .allow
-        .iter()
-        .filter(|rule| rule.admits(name.project(), &client))
-        .find(covers)
-    {
+    let mut rules = server.card().allow.iter();
+    let rule = rules.find(|rule| rule.admits(name.project(), &client) && covers(rule, ports));
+
+    let reason = match rule {
         _ if from.id == to.id => format!("{name} connects to itself"),
         _ if is_same_project && !server.card().isolate => format!("{name} is not isolated"),
         Some(rule) => format!("{name} has the rule {rule}"),
@@ -115,12 +124,7 @@ fn decide_reach(
         }
     };
 
-    let runs = |vm: &Vm| {
-        vm.observed
-            .as_ref()
-            .is_some_and(|observed| observed.phase == Phase::Running)
-    };
-    match [from, to].into_iter().find(|vm| !runs(vm)) {
+    match [from, to].into_iter().find(|vm| !is_reported_running(vm)) {
         Some(Vm { name, .. }) => Err((
             format!("{reason}, but {name} does not run"),
             format!("see `blixard vm show {name}`"),

@@ -20,13 +20,9 @@ impl State {
     /// Returns a subnet that no member is known to use. The choice differs between clusters.
     pub fn free_subnet(&self) -> Option<Subnet> {
         let offset = self.cluster.map_or(0, |cluster| usize::from(cluster.0[0]));
-        let rotated = |range: RangeInclusive<u8>| {
-            let count = range.len();
-            range.cycle().skip(offset % count).take(count).map(Subnet)
-        };
         let mut used = subnets_with_members(self);
         if self.level < FeatureLevel::FOURTH {
-            return rotated(PREFERRED).find(|subnet| !used.contains(subnet));
+            return rotated(PREFERRED, offset).find(|subnet| !used.contains(subnet));
         }
 
         let of_cloud = BTreeSet::from_iter(Subnet::overlapping(GOOGLE_CLOUD.0, GOOGLE_CLOUD.1));
@@ -37,7 +33,7 @@ impl State {
         for abilities in hosts.filter_map(|host| host.abilities.as_ref()) {
             used.extend(&abilities.routed_subnets);
         }
-        let mut candidates = rotated(PREFERRED).chain(rotated(RESERVE));
+        let mut candidates = rotated(PREFERRED, offset).chain(rotated(RESERVE, offset));
         candidates.find(|subnet| !used.contains(subnet))
     }
 }
@@ -58,4 +54,10 @@ fn subnets_with_members(state: &State) -> BTreeSet<Subnet> {
         }
     }
     subnets
+}
+
+/// Returns all subnets of a range, beginning at an offset and wrapping around.
+fn rotated(range: RangeInclusive<u8>, offset: usize) -> impl Iterator<Item = Subnet> {
+    let count = range.len();
+    range.cycle().skip(offset % count).take(count).map(Subnet)
 }

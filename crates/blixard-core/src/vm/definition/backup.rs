@@ -62,8 +62,10 @@ impl BackupPolicy {
     /// # Errors
     /// The unknown zone, with an example.
     pub fn check_zones(&self) -> Result<(), String> {
-        self.schedules()
-            .try_for_each(|schedule| schedule.with_known_zone().map(drop))
+        for schedule in self.schedules() {
+            schedule.with_known_zone()?;
+        }
+        Ok(())
     }
 
     fn schedules(&self) -> impl Iterator<Item = Schedule> {
@@ -123,8 +125,9 @@ impl Retention {
     /// The periods since the newest count as if they had got their points. So the points of an earlier schedule expire
     /// when that schedule would have deleted them.
     pub(crate) fn expired_of(self, every: Schedule, times: &[UnixMs], now: UnixMs) -> Vec<usize> {
-        let Some(newest) = times.first().filter(|_| self != Self::ALL) else {
-            return Vec::new();
+        let newest = match times.first() {
+            Some(newest) if self != Self::ALL => newest,
+            _ => return Vec::new(),
         };
         let clock = every.clock();
         // More points than the schedule asks for must not push older ones out.
@@ -150,10 +153,9 @@ impl Retention {
     fn not_kept(self, periods: &[Periods]) -> Vec<usize> {
         let mut is_kept = vec![false; periods.len()];
         for (unit, count) in self.0.into_iter().enumerate() {
-            let is_newest_of_period = |position: &usize| {
+            let newest = (0..periods.len()).filter(|position| {
                 *position == 0 || periods[*position][unit] != periods[position - 1][unit]
-            };
-            let newest = (0..periods.len()).filter(is_newest_of_period);
+            });
             for position in newest.take(count.into()) {
                 is_kept[position] = true;
             }

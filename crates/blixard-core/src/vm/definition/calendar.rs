@@ -26,8 +26,10 @@ pub(super) struct Clock(Option<TimeZone>);
 impl ZoneName {
     /// Returns none for a text that no database would have as a name.
     pub(super) fn new(text: &str) -> Option<Self> {
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"/_+-".contains(&byte);
-        if text.is_empty() || !text.bytes().all(is_allowed) {
+        let is_allowed = text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"/_+-".contains(&byte));
+        if text.is_empty() || !is_allowed {
             return None;
         }
         let mut bytes = [0; ZONE_BYTES_MAX];
@@ -95,13 +97,16 @@ impl Clock {
 /// Returns the beginning of a month. Months count from January of 1970.
 pub(super) fn start_of_month_s(month: i64) -> i64 {
     const DAYS_BEFORE: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334];
-    let leap_days_until = |year: i64| year / 4 - year / 100 + year / 400;
 
     let year = 1970 + month.div_euclid(12);
     let in_year = month.rem_euclid(12) as usize;
     let year_of_last_february = if in_year >= 2 { year } else { year - 1 };
     let leap_days = leap_days_until(year_of_last_february) - leap_days_until(1969);
     ((year - 1970) * 365 + leap_days + DAYS_BEFORE[in_year]) * DAY_S
+}
+
+fn leap_days_until(year: i64) -> i64 {
+    year / 4 - year / 100 + year / 400
 }
 
 /// Returns the month that contains a time.

@@ -182,7 +182,7 @@ impl CardDefinition {
 
     /// Returns true if the card cannot work as it is defined in the user-mode network.
     pub fn needs_router(&self) -> bool {
-        self.has_rules() || self.publish.iter().any(|it| it.at.is_some())
+        self.has_rules() || self.publish.iter().any(|published| published.at.is_some())
     }
 }
 
@@ -232,13 +232,13 @@ impl Allow {
 
     /// Returns true if the rule, on a VM of `project`, admits another VM.
     pub(crate) fn admits(&self, project: &str, vm: &VmDefinition) -> bool {
-        let has_name = |name: &VmName| vm.name.as_str().split('.').next() == Some(name.as_str());
+        let base = vm.name.as_str().split('.').next();
         match &self.from {
             Selector::InProject(name, project) => {
-                has_name(name) && vm.name.project() == project.as_str()
+                base == Some(name.as_str()) && vm.name.project() == project.as_str()
             }
             _ if vm.name.project() != project => false,
-            Selector::Name(name) => has_name(name),
+            Selector::Name(name) => base == Some(name.as_str()),
             // Operators choose the labels of VMs, and must not get a client's access by one.
             Selector::Label(key, _) if key == CLIENT_KEY => false,
             Selector::Label(key, value) => vm.labels.get(key) == Some(value),
@@ -254,22 +254,39 @@ impl Ports {
 
 fn label(text: &str) -> Option<(String, String)> {
     let (key, value) = text.split_once('=')?;
-    let is_word = |word: &str| !word.is_empty() && word.len() <= limits::WORD_CHARS_MAX * 4;
-    (is_word(key) && is_word(value) && !text.contains(char::is_control))
-        .then(|| (key.to_owned(), value.to_owned()))
+    let are_words = [key, value]
+        .iter()
+        .all(|word| !word.is_empty() && word.len() <= limits::WORD_CHARS_MAX * 4);
+    if !are_words || text.contains(char::is_control) {
+        return None;
+    }
+    Some((key.to_owned(), value.to_owned()))
+}
+
+/// Reads the part of a published port after the `@`.
+fn listeners(text: &str) -> Option<Listeners> {
+    if text.eq_ignore_ascii_case("all") {
+        return Some(Listeners::All);
+    }
+    if let Ok(node) = text.parse() {
+        return Some(Listeners::Node(node));
+    }
+    let (key, value) = label(text)?;
+    Some(Listeners::Label(key, value))
 }
 
 impl Text for Network {
     const EXPECTED: &str = "private, user or the name of a LAN";
 
     fn parse(text: &str) -> Result<Self, String> {
-        let lan = |error| {
-            text.to_ascii_lowercase()
-                .parse()
-                .map(Self::Lan)
-                .map_err(|_| error)
+        let refusal = match text::one_of([Self::Private, Self::User], text) {
+            Ok(network) => return Ok(network),
+            Err(refusal) => refusal,
         };
-        text::one_of([Self::Private, Self::User], text).or_else(lan)
+        match text.to_ascii_lowercase().parse() {
+            Ok(lan) => Ok(Self::Lan(lan)),
+            Err(_) => Err(refusal),
+        }
     }
 
     fn text(&self) -> String {
@@ -303,24 +320,23 @@ impl Text for Publication {
     const EXPECTED: &str = "ports such as \"8080:80/tcp\"";
 
     fn parse(text: &str) -> Result<Self, String> {
-        let (ports, nodes) = text
-            .split_once('@')
-            .map_or((text, None), |(ports, nodes)| (ports, Some(nodes)));
+        let (ports, nodes) = match text.split_once('@') {
+            Some((ports, nodes)) => (ports, Some(nodes)),
+            None => (text, None),
+        };
         let port = PublishedPort::with_any_ports(&ports.to_ascii_lowercase());
         let port = port.ok_or_else(|| PublishedPort::refusal(&shortened(text)))?;
-        let listeners = |nodes: &str| match (nodes.parse(), label(nodes)) {
-            _ if nodes.eq_ignore_ascii_case("all") => Ok(Listeners::All),
-            (Ok(node), _) => Ok(Listeners::Node(node)),
-            (_, Some((key, value))) => Ok(Listeners::Label(key, value)),
-            _ => Err(format!(
+        let Some(nodes) = nodes else {
+            return Ok(Self { port, at: None });
+        };
+
+        match listeners(nodes) {
+            Some(at) => Ok(Self { port, at: Some(at) }),
+            None => Err(format!(
                 "{:?} names no nodes after the @: expected a number, KEY=VALUE or all",
                 shortened(text)
             )),
-        };
-        Ok(Self {
-            port,
-            at: nodes.map(listeners).transpose()?,
-        })
+        }
     }
 
     fn text(&self) -> String {
@@ -355,7 +371,7 @@ impl Text for Ports {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let protocol = [Protocol::Tcp, Protocol::Udp]
             .into_iter()
-            .find(|it| it.word().eq_ignore_ascii_case(protocol));
+            .find(|known| known.word().eq_ignore_ascii_case(protocol));
         match (protocol, first.parse(), last.parse()) {
             (Some(protocol), Ok(first @ 1..), Ok(last)) if first <= last => Ok(Self {
                 protocol,

@@ -39,22 +39,24 @@ impl VmDefinition {
                 .zip(&new.disks)
                 .any(|(old, new)| new.size < old.size);
 
-        let pairs = self.properties().into_iter().zip(new.properties());
-        let difference = |(old, new): (Property, Property)| Difference {
-            property: old.path.to_owned(),
-            applies: if old.path == "disks" && shrinks {
-                Applies::Never
-            } else {
-                old.applies
-            },
-            from: old.text(),
-            to: new.text(),
-            note: None,
-        };
-        pairs
-            .filter(|(old, new)| old.items != new.items)
-            .map(difference)
-            .collect()
+        let mut differences = Vec::new();
+        for (old, new) in self.properties().into_iter().zip(new.properties()) {
+            if old.items == new.items {
+                continue;
+            }
+            differences.push(Difference {
+                property: old.path.to_owned(),
+                applies: if old.path == "disks" && shrinks {
+                    Applies::Never
+                } else {
+                    old.applies
+                },
+                from: old.text(),
+                to: new.text(),
+                note: None,
+            });
+        }
+        differences
     }
 
     fn properties(&self) -> Vec<Property> {

@@ -41,17 +41,15 @@ impl Text for LanAddress {
         "a host's IPv4 address with the length of its prefix, such as 192.168.1.50/24";
 
     fn parse(text: &str) -> Result<Self, String> {
-        let read = |(address, bits): (&str, &str)| {
-            Some(Self {
-                address: address.parse().ok()?,
-                bits: bits.parse().ok()?,
-            })
-        };
-        let parsed = text
-            .split_once('/')
-            .and_then(read)
-            .filter(|it| (1..=32).contains(&it.bits) && it.is_of_a_host());
-        parsed.ok_or_else(|| format!("{:?} is not {}", shortened(text), Self::EXPECTED))
+        if let Some((address, bits)) = text.split_once('/')
+            && let (Ok(address), Ok(bits @ 1..=32)) = (address.parse(), bits.parse())
+        {
+            let parsed = Self { address, bits };
+            if parsed.is_of_a_host() {
+                return Ok(parsed);
+            }
+        }
+        Err(format!("{:?} is not {}", shortened(text), Self::EXPECTED))
     }
 
     fn text(&self) -> String {
@@ -64,22 +62,27 @@ impl Text for MacAddress {
         "the hardware address of one card, such as 52:54:00:12:34:56, whose first byte is even";
 
     fn parse(text: &str) -> Result<Self, String> {
-        let is_byte =
-            |part: &str| part.len() == 2 && part.bytes().all(|digit| digit.is_ascii_hexdigit());
-        let byte = |part: &str| u8::from_str_radix(part, 16).ok().filter(|_| is_byte(part));
-        let bytes = text
-            .splitn(7, [':', '-'])
-            .map(byte)
-            .collect::<Option<Vec<u8>>>();
-        let parsed = bytes
-            .and_then(|bytes| <[u8; 6]>::try_from(bytes).ok())
-            .filter(|it| it[0] & 1 == 0 && *it != [0; 6]);
-        parsed
-            .map(Self)
-            .ok_or_else(|| format!("{:?} is not {}", shortened(text), Self::EXPECTED))
+        let bytes: Option<Vec<u8>> = text.splitn(7, [':', '-']).map(hex_byte).collect();
+        // The lowest bit of the first byte marks a multicast address.
+        if let Some(bytes) = bytes
+            && let Ok(mac) = <[u8; 6]>::try_from(bytes)
+            && mac[0] & 1 == 0
+            && mac != [0; 6]
+        {
+            return Ok(Self(mac));
+        }
+        Err(format!("{:?} is not {}", shortened(text), Self::EXPECTED))
     }
 
     fn text(&self) -> String {
         self.0.map(|byte| format!("{byte:02x}")).join(":")
     }
+}
+
+/// Reads exactly two hexadecimal digits.
+fn hex_byte(text: &str) -> Option<u8> {
+    if text.len() != 2 || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return None;
+    }
+    u8::from_str_radix(text, 16).ok()
 }

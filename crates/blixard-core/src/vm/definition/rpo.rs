@@ -35,19 +35,14 @@ impl FromStr for Rpo {
 
     fn from_str(given: &str) -> Result<Self, String> {
         let text = given.trim().to_ascii_lowercase();
-        let counted = |(unit, seconds): &(&str, u32)| {
-            text.strip_suffix(unit)?
-                .parse::<u32>()
-                .ok()?
-                .checked_mul(*seconds)
-        };
-        let seconds = UNITS
-            .iter()
-            .find_map(counted)
-            .filter(|seconds| (1..=SECONDS_MAX).contains(seconds));
-        seconds
-            .map(|seconds| Self { seconds })
-            .ok_or_else(|| format!("{:?} is not {}", shortened(given), Self::EXPECTED))
+        let seconds = UNITS.iter().find_map(|(unit, unit_s)| {
+            let count: u32 = text.strip_suffix(unit)?.parse().ok()?;
+            count.checked_mul(*unit_s)
+        });
+        match seconds {
+            Some(seconds @ 1..=SECONDS_MAX) => Ok(Self { seconds }),
+            _ => Err(format!("{:?} is not {}", shortened(given), Self::EXPECTED)),
+        }
     }
 }
 

@@ -150,8 +150,12 @@ impl Schedule {
     /// Returns the schedule with its time zone as the database writes it.
     pub(super) fn with_known_zone(mut self) -> Result<Self, String> {
         if let Some(zone) = self.zone {
-            let unknown = || format!("the time zone {zone} is unknown: use one like Europe/Berlin");
-            self.zone = Some(zone.known().ok_or_else(unknown)?);
+            let Some(known) = zone.known() else {
+                return Err(format!(
+                    "the time zone {zone} is unknown: use one like Europe/Berlin"
+                ));
+            };
+            self.zone = Some(known);
         }
         Ok(self)
     }
@@ -180,8 +184,10 @@ fn read_cycle(word: &str) -> Option<(Cycle, i64)> {
     if let Some((_, cycle)) = NAMED_CYCLES.iter().find(|(name, _)| *name == word) {
         return Some((*cycle, 0));
     }
-    let is_meant = |day: &&str| *day == word || day[..3] == *word;
-    if let Some(day) = WEEKDAYS.iter().position(is_meant) {
+    if let Some(day) = WEEKDAYS
+        .iter()
+        .position(|day| *day == word || day[..3] == *word)
+    {
         return Some((Cycle::WEEK, day as i64 * DAY_S));
     }
     INTERVAL_UNITS.iter().find_map(|(unit, unit_s)| {
@@ -242,8 +248,9 @@ impl Text for Schedule {
                 "{count}M may mean minutes or months: write {count}m or monthly"
             ));
         }
-        let unreadable = || format!("{:?} is not {}", shortened(given), Self::EXPECTED);
-        let schedule = read_schedule(text).ok_or_else(unreadable)?;
+        let Some(schedule) = read_schedule(text) else {
+            return Err(format!("{:?} is not {}", shortened(given), Self::EXPECTED));
+        };
         if let Cycle::Seconds(length_s) = schedule.cycle
             && !(INTERVAL_S_MIN..=INTERVAL_S_MAX).contains(&length_s)
         {
@@ -262,13 +269,15 @@ impl Text for Schedule {
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let day = (self.offset_s / DAY_S) as usize;
-        let named = NAMED_CYCLES.iter().find(|(_, it)| *it == self.cycle);
+        let named = NAMED_CYCLES.iter().find(|(_, cycle)| *cycle == self.cycle);
         if day > 0 {
             f.write_str(&WEEKDAYS[day][..3])?;
         } else if let Some((name, _)) = named {
             f.write_str(name)?;
         } else if let Cycle::Seconds(length_s) = self.cycle
-            && let Some((unit, unit_s)) = INTERVAL_UNITS.iter().find(|(_, it)| length_s % it == 0)
+            && let Some((unit, unit_s)) = INTERVAL_UNITS
+                .iter()
+                .find(|(_, unit_s)| length_s % unit_s == 0)
         {
             write!(f, "{}{unit}", length_s / unit_s)?;
         }

@@ -32,10 +32,10 @@ impl FromStr for Mebibytes {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let expected = || {
-            "expected a number with a unit, such as 512M, 1.5G or 1T (powers of 1024)".to_owned()
-        };
-        let too_large = || "the size is too large".to_owned();
+        const EXPECTED_SIZE: &str =
+            "expected a number with a unit, such as 512M, 1.5G or 1T (powers of 1024)";
+        const TOO_LARGE: &str = "the size is too large";
+
         let (number, unit) = text.split_at(
             text.find(|c: char| !c.is_ascii_digit() && c != '.')
                 .unwrap_or(text.len()),
@@ -49,17 +49,17 @@ impl FromStr for Mebibytes {
         let (_, shift) = UNITS
             .iter()
             .find(|(name, _)| *name == unit)
-            .ok_or_else(expected)?;
+            .ok_or(EXPECTED_SIZE)?;
 
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         let digits = [whole, fraction].concat();
         if digits.len() > DIGITS_MAX {
-            return Err(too_large());
+            return Err(TOO_LARGE.to_owned());
         }
-        let kib = digits.parse::<u128>().map_err(|_| expected())? << shift;
+        let kib = digits.parse::<u128>().map_err(|_| EXPECTED_SIZE)? << shift;
         let divisor = 10_u128.pow(fraction.len() as u32) << 10;
 
-        let mib = u64::try_from(kib.div_ceil(divisor)).map_err(|_| too_large())?;
+        let mib = u64::try_from(kib.div_ceil(divisor)).map_err(|_| TOO_LARGE)?;
         if kib.is_multiple_of(divisor) {
             Ok(Self(mib))
         } else {
