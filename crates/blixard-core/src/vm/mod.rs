@@ -12,7 +12,7 @@
 //! lookup.rs             finds the VM of a command
 //! run.rs                whether a guest runs, or should run
 //! guests.rs             the size of a guest until its restart, and the reports from inside
-//! moving.rs             refuses commands for a VM that is migrating or suspended
+//! migrating.rs          refuses commands for a VM that is migrating or suspended
 //! refusal.rs            the refusals of this topic
 //! ```
 //!
@@ -23,7 +23,7 @@ mod definition_store;
 mod effective;
 mod guests;
 mod lookup;
-mod moving;
+mod migrating;
 mod options;
 mod policies;
 mod record;
